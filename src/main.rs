@@ -69,10 +69,10 @@ fn main() -> ExitCode {
             matrixkv::cli::default_to_local_node(&mut args);
             ctl::ctl(args)
         }
-        Some(Command::Secret { file }) => cert::secret(&file),
-        Some(Command::Cert(args)) => cert::cert(args),
+        Some(Command::Secret { file }) => cert::run_secret_command(&file),
+        Some(Command::Cert(args)) => cert::run_cert_command(args),
         Some(Command::Inspect(args)) => inspect::inspect(&args),
-        Some(Command::TakeBack(args)) => take_back::take_back(args),
+        Some(Command::TakeBack(args)) => take_back::take_back_quarantined_files(args),
         Some(Command::Completions { shell }) => {
             clap_complete::generate(shell, &mut Cli::command(), "matrixkv", &mut std::io::stdout());
             ExitCode::SUCCESS

@@ -537,7 +537,7 @@ impl Knobs {
 
     /// The bytes of changes that a store keeps for watches.
     pub(crate) fn history_bytes_max(&self) -> u64 {
-        self.config(0, &Place::simulated).limits.history_bytes_max() as u64
+        self.config(0, &Place::simulated).limits.watch_history_bytes_max() as u64
     }
 
     /// The bytes of changes that a store surely keeps. With few floors any merge may cost it the rest.

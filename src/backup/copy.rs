@@ -23,12 +23,12 @@ use matrixkv_client::{
         keys::Cut,
     },
     denials::DenialTracker,
-    http::{Answer, RequestError, host_of, reason},
+    http::{Answer, RequestError, host_of, format_error_response},
     key_path,
-    tool::parse,
+    tool::parse_json_response,
 };
 use matrixkv_env::{Platform, SignalSender, within};
-use matrixkv_etcd::rows::RESERVED;
+use matrixkv_etcd::rows::RESERVED_RANGE_START;
 
 use super::{
     ahead::Ahead,
@@ -389,7 +389,7 @@ impl<'a, P: FnMut(Progress<'_>)> Copier<'a, P> {
         self.boundaries_due = self.env.now() + BOUNDARIES_INTERVAL;
         let asking = within(self.env, BOUNDARIES_TIMEOUT, self.client.request("GET", "/shards", None, &[]));
         if let Some(Ok(answer)) = self.ahead.beside(asking).await
-            && let Ok(shards) = parse::<Shards>(&answer)
+            && let Ok(shards) = parse_json_response::<Shards>(&answer)
         {
             self.ahead.boundaries = shards.all().iter().map(|shard| shard.range.start_key()).collect();
         }
@@ -426,9 +426,9 @@ impl<'a, P: FnMut(Progress<'_>)> Copier<'a, P> {
 
     /// Whether the cluster has reserved the range of the etcd layer.
     async fn is_reserved(&mut self) -> Result<bool, Trouble> {
-        let answer = self.ask("GET", &key_path(RESERVED)).await?;
+        let answer = self.ask("GET", &key_path(RESERVED_RANGE_START)).await?;
         if answer.status == 503 {
-            return Err(Trouble::Nodes(reason(answer.status, &answer.body)));
+            return Err(Trouble::Nodes(format_error_response(answer.status, &answer.body)));
         }
         // Only a reserved range has a key that an administrator may not read.
         Ok(answer.status == 403)

@@ -2,7 +2,7 @@
 
 use std::{io, path::Path};
 
-use matrixkv_client::row_format::FIRST_LINE;
+use matrixkv_client::row_format::FILE_HEADER_LINE;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -37,7 +37,7 @@ impl Header {
             io::Result::Ok(String::from_utf8_lossy(&line).strip_prefix(start).map(|rest| rest.trim_end().to_owned()))
         };
         let is_increment = Header::is_of_increment(&path.to_string_lossy());
-        if is_increment && after(INCREMENT)?.is_none() || after(FIRST_LINE)?.is_none() {
+        if is_increment && after(INCREMENT)?.is_none() || after(FILE_HEADER_LINE)?.is_none() {
             return Ok(None);
         }
         let cluster = after(CLUSTER)?.and_then(|id| id.parse().ok());

@@ -10,7 +10,7 @@ use matrixkv_client::{
     api::export::{Next, Page},
     row_format::{escape, unescape},
 };
-use matrixkv_etcd::rows::{Head, RESERVED, RowKeys};
+use matrixkv_etcd::rows::{Head, RESERVED_RANGE_START, RowKeys};
 
 /// The rows of one keyspace that a backup and a restore leave out.
 pub(super) struct DeadRows {
@@ -23,18 +23,18 @@ impl DeadRows {
     /// The applied log of the keyspace with this `head`, its parts, and the rows that count the applier's transactions.
     pub fn of(rows: &RowKeys, head: &Head) -> DeadRows {
         // A log row has its last revision in its key, and a part has the revision before its log row.
-        let log = KeyRange { start: rows.log(0).into(), end: rows.log(head.applied.saturating_add(1)).into() };
+        let log = KeyRange { start: rows.log_row_key(0).into(), end: rows.log_row_key(head.applied.saturating_add(1)).into() };
         let parts = KeyRange {
             start: rows.staged_part_key(0, 0, 0).into(),
             end: rows.staged_part_key(head.applied, 0, 0).into(),
         };
-        DeadRows { keyspace: rows.all(), ranges: [log, parts, KeyRange::of_prefix(&rows.legacy_fence())] }
+        DeadRows { keyspace: rows.keyspace_range(), ranges: [log, parts, KeyRange::of_prefix(&rows.legacy_fencing_token_key())] }
     }
 
     /// Leaves out nothing, for rows that only look like a keyspace, or whose mark is not known.
     pub fn none(rows: &RowKeys) -> DeadRows {
-        let empty = || KeyRange { start: rows.head().into(), end: rows.head().into() };
-        DeadRows { keyspace: rows.all(), ranges: [empty(), empty(), empty()] }
+        let empty = || KeyRange { start: rows.head_row_key().into(), end: rows.head_row_key().into() };
+        DeadRows { keyspace: rows.keyspace_range(), ranges: [empty(), empty(), empty()] }
     }
 
     /// Whether `key` is a row of this keyspace.
@@ -64,7 +64,7 @@ impl DeadRows {
 
 /// The rows of `page` that lie in the reserved range, each with its place and its key.
 pub(super) fn reserved_rows(page: &Page) -> Vec<(usize, Vec<u8>)> {
-    let start = escape(RESERVED);
+    let start = escape(RESERVED_RANGE_START);
     let lines = page.rows.split_terminator('\n').enumerate().filter(|(_, line)| line.starts_with(&start));
     lines.filter_map(|(place, line)| Some((place, unescape(line.split_once('\t')?.0)?))).collect()
 }
@@ -108,10 +108,10 @@ mod tests {
             dead.skip_after(&mut page);
             page.next.and_then(|next| unescape(&next.from))
         };
-        assert_eq!(next(&rows.log(3), b""), Some(rows.log(8).into()));
-        assert_eq!(next(&rows.log(3), &rows.log(9)), Some(rows.log(8).into()));
-        assert_eq!(next(&rows.log(3), &rows.log(8)), None);
-        assert_eq!(next(&rows.log(9), b""), Some(rows.log(9).into()));
+        assert_eq!(next(&rows.log_row_key(3), b""), Some(rows.log_row_key(8).into()));
+        assert_eq!(next(&rows.log_row_key(3), &rows.log_row_key(9)), Some(rows.log_row_key(8).into()));
+        assert_eq!(next(&rows.log_row_key(3), &rows.log_row_key(8)), None);
+        assert_eq!(next(&rows.log_row_key(9), b""), Some(rows.log_row_key(9).into()));
         assert_eq!(next(&rows.staged_part_key(6, 4, 1), b""), Some(rows.staged_part_key(7, 0, 0).into()));
     }
 

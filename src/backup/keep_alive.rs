@@ -15,7 +15,7 @@ pub(super) fn keep_alive(env: &Platform, nodes: &[String], cut: &str) -> SignalS
     let stop = SignalSender::new();
     let stopped = stop.signal();
     let client = Client::with_env(env.clone(), nodes);
-    let path = format!("{}&{}", export::path(FROM, None, 1), export::snapshot_parameter(cut));
+    let path = format!("{}&{}", export::page_request_path(FROM, None, 1), export::snapshot_parameter(cut));
     let clock = env.clone();
     env.spawn("keep-alive of a cut", async move {
         loop {

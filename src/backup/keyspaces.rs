@@ -19,7 +19,7 @@ use matrixkv_client::{
 };
 use matrixkv_etcd::{
     Message,
-    rows::{self, Head, RESERVATION_VALUE, RESERVED, RowKeys},
+    rows::{self, Head, RESERVATION_VALUE, RESERVED_RANGE_START, RowKeys},
 };
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
@@ -65,17 +65,17 @@ impl Keyspace {
 
     /// Whether no key was ever written, and no tool has closed it.
     pub fn is_unused(&self) -> bool {
-        self.head().is_some_and(|head| head.is_unused())
+        self.head().is_some_and(|head| head.is_open_and_never_written())
     }
 
     /// Whether replacing it loses nothing that clients can read.
     pub fn is_free(&self) -> bool {
-        self.head().is_some_and(|head| head.is_unused() || head.is_closed)
+        self.head().is_some_and(|head| head.is_open_and_never_written() || head.is_closed)
     }
 
     /// A transaction on the condition that the head is still the same.
     fn unchanged(&self) -> Txn {
-        let head = RowKeys::for_keyspace(&self.name).head();
+        let head = RowKeys::for_keyspace(&self.name).head_row_key();
         match &self.row {
             Some(row) => Txn::new().when_value(head, row),
             None => Txn::new().when(head, When::Absent),
@@ -110,7 +110,7 @@ impl<'a> Keyspaces<'a> {
     /// All keyspaces that have a row, ascending by name.
     pub async fn list(&self) -> Result<Vec<Keyspace>, Failure> {
         let mut found = Vec::new();
-        if self.get(RESERVED).await?.is_none_or(|value| value != RESERVATION_VALUE) {
+        if self.get(RESERVED_RANGE_START).await?.is_none_or(|value| value != RESERVATION_VALUE) {
             return Ok(found);
         }
         let mut start = Some(Bytes::from(rows::keyspaces_range().start));
@@ -119,7 +119,7 @@ impl<'a> Keyspaces<'a> {
             start = next;
             if let Some(name) = rows.first().and_then(|(key, _)| RowKeys::keyspace_of(key)) {
                 found.push(self.read(name).await?);
-                start = Some(RowKeys::for_keyspace(name).all().end.into());
+                start = Some(RowKeys::for_keyspace(name).keyspace_range().end.into());
             }
         }
         Ok(found)
@@ -127,7 +127,7 @@ impl<'a> Keyspaces<'a> {
 
     /// The keyspace `name`, which need not have a row.
     pub async fn read(&self, name: &str) -> Result<Keyspace, Failure> {
-        Ok(Keyspace { name: name.into(), row: self.get(&RowKeys::for_keyspace(name).head()).await? })
+        Ok(Keyspace { name: name.into(), row: self.get(&RowKeys::for_keyspace(name).head_row_key()).await? })
     }
 
     /// The user who has inherited the keyspace of the time without users.
@@ -196,7 +196,7 @@ impl<'a> Keyspaces<'a> {
     /// Fails if clients could not write `key`, since one of its rows would have too long a key.
     pub async fn check_length(&self, name: &str, key: &[u8]) -> Result<(), Failure> {
         let rows = RowKeys::for_keyspace(name);
-        self.get(&rows.attachment(0, key)).await.map(drop).map_err(|failure| match failure {
+        self.get(&rows.lease_attachment_key(0, key)).await.map(drop).map_err(|failure| match failure {
             Failure::Invalid(why) => Failure::Invalid(format!(
                 "the key {} needs a limits.key-bytes-max of {} ({why})",
                 abbreviate_key(key),
@@ -214,7 +214,7 @@ impl<'a> Keyspaces<'a> {
         let head = Head { is_closed: true, generation: self.generation(), former_revision, ..Head::empty() };
         let head = head.encode_to_vec();
         // Without its row, an applier that still runs can write nothing more.
-        if !self.commit(&txn.then(Step::set(rows.head(), &head)).then(Step::delete(rows.applier()))).await? {
+        if !self.commit(&txn.then(Step::set(rows.head_row_key(), &head)).then(Step::delete(rows.applier_id_key()))).await? {
             return Ok(None);
         }
         let keyspace = Keyspace { name: name.into(), row: Some(head.into()) };
@@ -225,12 +225,12 @@ impl<'a> Keyspaces<'a> {
     }
 
     fn generation(&self) -> u64 {
-        self.tool.env().rng().id()
+        self.tool.env().rng().nonzero_id()
     }
 
     async fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Failure> {
         let body = Txn::new().then(Step::get(key)).body();
-        let body = accepted(self.tool.read(transaction(&body)).await?)?;
+        let body = accepted(self.tool.send_read_with_retries(transaction(&body)).await?)?;
         let result = parse_txn_result(&body).and_then(|result| result.results?.pop());
         Ok(result.ok_or_else(not_understood)?.value)
     }
@@ -240,7 +240,7 @@ impl<'a> Keyspaces<'a> {
         let start = BASE64_STANDARD.encode(start);
         let start = utf8_percent_encode(&start, NON_ALPHANUMERIC);
         let path = format!("/scan?{options}&consistent=false&start-base64={start}");
-        let answer = self.tool.read(Request { headers: &[ETCD_ROWS_HEADER], ..Request::get(&path) }).await?;
+        let answer = self.tool.send_read_with_retries(Request { headers: &[ETCD_ROWS_HEADER], ..Request::get(&path) }).await?;
         parse_page(&accepted(answer)?).ok_or_else(not_understood)
     }
 
@@ -295,7 +295,7 @@ impl Closed<'_> {
     /// Writes rows that a keyspace of this name had elsewhere with `head`, except those of its sequencer and the dead
     /// ones, which older builds have copied.
     pub(super) async fn write_copied(&mut self, mut pairs: Pairs, head: &Head) -> Result<(), Failure> {
-        let left_out = [self.rows.head(), self.rows.applier()];
+        let left_out = [self.rows.head_row_key(), self.rows.applier_id_key()];
         let dead = DeadRows::of(&self.rows, head);
         pairs.retain(|key, _| !dead.contains(key));
         let changes = pairs.into_iter().map(|(key, entry)| (Bytes::from(key), Some(entry.value.into())));
@@ -306,20 +306,20 @@ impl Closed<'_> {
     pub(super) async fn open_raised(self, head: &Head) -> Result<i64, Failure> {
         let (head, log) = head.with_bumped_revision(self.former_revision);
         let revision = head.revision;
-        let log = Step::set(self.rows.log(head.revision), log.encode_to_vec());
+        let log = Step::set(self.rows.log_row_key(head.revision), log.encode_to_vec());
         self.open(head, vec![log]).await.map(|()| revision)
     }
 
     /// Lets the keyspace serve again, with `head` in a new generation. The `last` steps happen at the same moment.
     pub async fn open(self, head: Head, mut last: Vec<Step>) -> Result<(), Failure> {
         let head = Head { generation: self.keyspaces.generation(), former_revision: self.former_revision, ..head };
-        last.push(Step::set(self.rows.head(), head.encode_to_vec()));
+        last.push(Step::set(self.rows.head_row_key(), head.encode_to_vec()));
         self.commit(last).await
     }
 
     async fn wipe(&mut self) -> Result<(), Failure> {
-        let all = self.rows.all();
-        let head = self.rows.head();
+        let all = self.rows.keyspace_range();
+        let head = self.rows.head_row_key();
         let mut start = Bytes::from(all.start.clone());
         loop {
             // With values, since those end a page. A transaction reads the rows that it removes, and a thousand long

@@ -11,7 +11,7 @@ use futures_util::future::{BoxFuture, FutureExt, join};
 use matrixkv_base::{
     config::{ClusterSettings, Config},
     probe::probe,
-    types::is_etcd_head,
+    types::is_etcd_head_row_key,
 };
 use matrixkv_client::{
     api::{
@@ -20,7 +20,7 @@ use matrixkv_client::{
         operators::Operators,
         settings::Settings,
     },
-    tool::{Request, ToolClient, parse},
+    tool::{Request, ToolClient, parse_json_response},
 };
 use serde::de::DeserializeOwned;
 
@@ -95,7 +95,7 @@ impl Layout {
         for &(key, bytes) in pieces {
             if shard.replace(self.shard_of(key)) != shard {
                 filled = 0;
-            } else if filled > 0 && filled + bytes > bytes_max && !is_etcd_head(key) {
+            } else if filled > 0 && filled + bytes > bytes_max && !is_etcd_head_row_key(key) {
                 keys.push(key);
                 filled = 0;
             }
@@ -147,7 +147,7 @@ async fn settings(tool: &ToolClient) -> Option<ClusterSettings> {
 }
 
 async fn ask<T: DeserializeOwned>(tool: &ToolClient, path: &str) -> Option<T> {
-    parse(&tool.try_once(Request::get(path)).await.ok()?).ok()
+    parse_json_response(&tool.try_once(Request::get(path)).await.ok()?).ok()
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use std::{
 use matrixkv_base::{planted, probe::probe};
 use matrixkv_client::{
     Failure,
-    http::{Answer, reason},
+    http::{Answer, format_error_response},
     tool::{Request, ToolClient},
 };
 use matrixkv_env::Platform;
@@ -237,7 +237,7 @@ impl Sums {
         match outcome {
             Ok(Answer { status: 200, .. }) => self.done += 1,
             Ok(Answer { status: 412, .. }) => self.kept += 1,
-            Ok(answer) => self.refused.push(refusal(reason(answer.status, &answer.body))),
+            Ok(answer) => self.refused.push(refusal(format_error_response(answer.status, &answer.body))),
             Err(failure) => {
                 self.has_given_up = true;
                 self.unknown += u64::from(matches!(failure, Failure::Unknown(_)));

@@ -19,7 +19,7 @@ use matrixkv_client::{
     },
     http::{Answer, host_of},
     token_hash_hex,
-    tool::{Request, ToolClient, parse},
+    tool::{Request, ToolClient, parse_json_response},
 };
 use serde::{Serialize, de::DeserializeOwned};
 
@@ -60,15 +60,15 @@ impl Administrator {
     ) -> Result<Result<(), String>, Failure> {
         let body = serde_json::to_vec(&body).expect("a command is JSON");
         // A read finds a node that answers. A command that met a paused one could not be repeated.
-        self.tool.read(Request::get("/health")).await?;
+        self.tool.send_read_with_retries(Request::get("/health")).await?;
         let why = match self.tool.command(path, &body).await {
-            Ok(answer) => return Ok(parse::<Outcome>(&answer).map(drop).map_err(|error| error.to_string())),
+            Ok(answer) => return Ok(parse_json_response::<Outcome>(&answer).map(drop).map_err(|error| error.to_string())),
             Err(Failure::Unknown(why)) => why,
             Err(failure) => return Err(failure),
         };
         let env = self.tool.env();
         let began = env.now();
-        while !self.tool.read(Request::get(path)).await.is_ok_and(|answer| shows_effect(&answer)) {
+        while !self.tool.send_read_with_retries(Request::get(path)).await.is_ok_and(|answer| shows_effect(&answer)) {
             if env.now().since(began) >= self.timeout {
                 return Err(Failure::Unknown(format!("the outcome is unknown, and it may still take effect: {why}")));
             }
@@ -83,8 +83,8 @@ impl Administrator {
         let body = serde_json::to_vec(&BackupCommand::Restore { generation }).expect("a command is JSON");
         // A repeated or late copy changes nothing, so this command is retried like a read.
         let request = Request { method: "POST", body: &body, ..Request::get("/backups") };
-        let answer = self.tool.read(request).await.map_err(|failure| failed(failure.to_string()))?;
-        let Err(why) = parse::<Outcome>(&answer) else { return Ok(()) };
+        let answer = self.tool.send_read_with_retries(request).await.map_err(|failure| failed(failure.to_string()))?;
+        let Err(why) = parse_json_response::<Outcome>(&answer) else { return Ok(()) };
         let version = self.tool.cluster_version().await.map_err(|failure| failed(failure.to_string()))?;
         if version >= ClusterVersion::SAFE_DEFAULTS {
             return Err(failed(why.to_string()));
@@ -203,11 +203,11 @@ impl Administrator {
 
 /// Whether an answer to `GET /users` has this user; `None` for a refusal.
 fn lists_user(answer: &Answer, name: &str) -> Option<bool> {
-    Some(parse::<Users>(answer).ok()?.users.iter().any(|user| user.name == name))
+    Some(parse_json_response::<Users>(answer).ok()?.users.iter().any(|user| user.name == name))
 }
 
 /// Whether an answer to `GET /config` has this value.
 fn lists_setting(answer: &Answer, key: &str, value: &str) -> bool {
     let is_wanted = |setting: &Setting| setting.key == key && setting.value == value;
-    parse::<Settings>(answer).is_ok_and(|shown| shown.settings.iter().any(is_wanted))
+    parse_json_response::<Settings>(answer).is_ok_and(|shown| shown.settings.iter().any(is_wanted))
 }

@@ -115,7 +115,7 @@ impl PairReader {
 
     /// Whether this line, as the first one of a file, says that the rows have escapes.
     pub fn is_header(line: &str) -> bool {
-        line.starts_with(rows::FIRST_LINE)
+        line.starts_with(rows::FILE_HEADER_LINE)
     }
 
     /// The key and the value of a line as they are written; `None` for a comment or a blank line.

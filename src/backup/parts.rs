@@ -18,10 +18,10 @@ use std::{
 use matrixkv_base::wire::ConsistentSnapshotId;
 use matrixkv_client::{
     api::export::Metadata,
-    row_format::{FIRST_LINE, escape},
+    row_format::{FILE_HEADER_LINE, escape},
 };
 use matrixkv_env::Lock;
-use matrixkv_etcd::rows::{RESERVATION_VALUE, RESERVED};
+use matrixkv_etcd::rows::{RESERVATION_VALUE, RESERVED_RANGE_START};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -280,7 +280,7 @@ impl Backup {
 
     /// The end of those keys; empty for the end of all keys.
     pub(super) fn end_of_keys(&self) -> &'static [u8] {
-        if self.etcd_rows > 0 { RESERVED } else { &[] }
+        if self.etcd_rows > 0 { RESERVED_RANGE_START } else { &[] }
     }
 
     /// Whether it has keyspaces of the etcd layer that can be restored.
@@ -365,7 +365,7 @@ impl Backup {
     fn add(&mut self, file: Outline) -> Option<()> {
         let (rows, sum) = file.last.trim_end().strip_prefix(LAST_LINE)?.trim_start().split_once(' ')?;
         let of_increment = file.comments.strip_prefix(INCREMENT).and_then(|rest| rest.strip_prefix('\n'));
-        let range = format!("{FIRST_LINE}\t{}\t", self.end);
+        let range = format!("{FILE_HEADER_LINE}\t{}\t", self.end);
         let (end, comments) = of_increment.unwrap_or(&file.comments).strip_prefix(&range)?.split_once('\n')?;
         let after = |start: &str| comments.lines().find_map(|line| line.strip_prefix(start));
         let cluster = after(CLUSTER).and_then(|id| id.parse().ok());
@@ -442,7 +442,7 @@ impl Writer {
             end: end.into(),
         };
         let kind = if backup.since.is_some() { format!("{INCREMENT}\n") } else { String::new() };
-        writer.write(&format!("{kind}{FIRST_LINE}\t{}\t{end}\n{CLUSTER}{cluster}\n", backup.end))?;
+        writer.write(&format!("{kind}{FILE_HEADER_LINE}\t{}\t{end}\n{CLUSTER}{cluster}\n", backup.end))?;
         if let Some(link) = &backup.since {
             writer.write(&format!("{SINCE}{}\n", serde_json::to_string(link)?))?;
         }
@@ -475,7 +475,7 @@ impl Writer {
 
     /// Counts the rows of the etcd layer among the `lines` of an exported page.
     pub fn count_etcd_rows(&mut self, lines: &str) {
-        let first = format!("{}\t{}", escape(RESERVED), escape(RESERVATION_VALUE));
+        let first = format!("{}\t{}", escape(RESERVED_RANGE_START), escape(RESERVATION_VALUE));
         for line in lines.split_terminator('\n') {
             self.is_in_etcd_rows |= line == first;
             self.etcd_rows += usize::from(self.is_in_etcd_rows);

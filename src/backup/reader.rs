@@ -9,12 +9,12 @@ use matrixkv_client::{
         ErrorCode,
         export::{self, ETCD_ROWS_HEADER, Next, Page},
     },
-    http::{Answer, ErrorFields, RequestError, reason},
+    http::{Answer, ErrorFields, RequestError, format_error_response},
     row_format::{escape, unescape},
-    tool::{ResponseError, parse},
+    tool::{ResponseError, parse_json_response},
 };
 use matrixkv_env::Platform;
-use matrixkv_etcd::rows::{Head, RESERVATION_VALUE, RESERVED, RowKeys};
+use matrixkv_etcd::rows::{Head, RESERVATION_VALUE, RESERVED_RANGE_START, RowKeys};
 use serde::de::DeserializeOwned;
 
 use super::{
@@ -75,7 +75,7 @@ impl From<RequestError> for Trouble {
 pub(super) fn accepted<T: DeserializeOwned>(answer: &Answer) -> Result<T, Trouble> {
     let is_lost =
         || ErrorFields::parse(answer).and_then(|refused| refused.code).as_deref() == Some(ErrorCode::ValueLost.into());
-    parse(answer).map_err(|ResponseError(why)| match answer.status {
+    parse_json_response(answer).map_err(|ResponseError(why)| match answer.status {
         401 | 403 => Trouble::Denied(why),
         _ if is_lost() => Trouble::Lost(why),
         _ => Trouble::Nodes(why),
@@ -180,10 +180,10 @@ impl<'a> Reader<'a> {
     /// The head lies behind the log, so it is read out of turn.
     async fn dead_rows(&self, rows: &RowKeys) -> Result<DeadRows, Trouble> {
         // Without the reservation these are the keys of a client.
-        if self.value(RESERVED).await?.is_none_or(|value| value != RESERVATION_VALUE) {
+        if self.value(RESERVED_RANGE_START).await?.is_none_or(|value| value != RESERVATION_VALUE) {
             return Ok(DeadRows::none(rows));
         }
-        let head = Head::decode_row(self.value(&rows.head()).await?.map(Into::into).as_ref());
+        let head = Head::decode_row(self.value(&rows.head_row_key()).await?.map(Into::into).as_ref());
         Ok(head.map_or_else(|_| DeadRows::none(rows), |head| DeadRows::of(rows, &head)))
     }
 
@@ -200,7 +200,7 @@ impl<'a> Reader<'a> {
         let bytes_max = self.pace.page_bytes;
         // The rows of a keyspace fit together only if they are of one moment.
         let header = (!cut.is_empty()).then_some(ETCD_ROWS_HEADER);
-        let path = export::path(from, view, bytes_max) + cut;
+        let path = export::page_request_path(from, view, bytes_max) + cut;
         if path.len() > PATH_BYTES_MAX {
             let path = export::path_without_key(view, bytes_max) + cut;
             return self.client.request("POST", &path, header, &unescape(from).unwrap_or_default()).await;
@@ -214,7 +214,7 @@ impl<'a> Reader<'a> {
         let view = view.filter(|_| cut.is_empty());
         let answer = self.export(from, view, &cut).await?;
         if answer.status == 400 && !cut.is_empty() {
-            return Err(Trouble::CutIsOver(reason(answer.status, &answer.body)));
+            return Err(Trouble::CutIsOver(format_error_response(answer.status, &answer.body)));
         }
         let page: Page = accepted(&answer)?;
         let rest = self.meter.lock().expect("no holder panics").count(page.rows.len(), self.pace, self.env.now());

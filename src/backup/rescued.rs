@@ -9,7 +9,7 @@ use matrixkv_env::Platform;
 use matrixkv_etcd::{
     Message,
     proto::KeyValue,
-    rows::{self, Head, LogRow, RESERVATION_VALUE, RESERVED, RowKeys},
+    rows::{self, Head, LogRow, RESERVATION_VALUE, RESERVED_RANGE_START, RowKeys},
 };
 
 use super::{
@@ -32,13 +32,13 @@ impl Rescued {
     /// would reserve the range halfway through the load, or be shown to clients.
     pub fn take(pairs: &mut Pairs) -> Rescued {
         let first = pairs.range(rows::keyspaces_range().start..).next();
-        let is_reserved = pairs.get(RESERVED).is_some_and(|entry| entry.value == RESERVATION_VALUE)
+        let is_reserved = pairs.get(RESERVED_RANGE_START).is_some_and(|entry| entry.value == RESERVATION_VALUE)
             || first.is_some_and(|(key, entry)| rows::is_keyspace_row(key, &entry.value));
         if !is_reserved {
             return Rescued::default();
         }
         let (mut rescued, mut by_name) = (Rescued::default(), BTreeMap::<String, Pairs>::new());
-        for (key, entry) in pairs.split_off(RESERVED) {
+        for (key, entry) in pairs.split_off(RESERVED_RANGE_START) {
             if key == rows::default_keyspace_owner_key() {
                 rescued.default_owner = String::from_utf8(entry.value).ok().filter(|name| !name.contains('\0'));
             } else if let Some(name) = RowKeys::keyspace_of(&key) {
@@ -47,7 +47,7 @@ impl Rescued {
         }
         for (name, pairs) in by_name {
             let head = fit_head(&RowKeys::for_keyspace(&name), &pairs);
-            if !head.is_unused() {
+            if !head.is_open_and_never_written() {
                 rescued.keyspaces.push((name, head, pairs));
             }
         }
@@ -88,16 +88,16 @@ impl Rescued {
 /// may have left a gap, and then the current rows count as they are.
 fn fit_head(rows: &RowKeys, pairs: &Pairs) -> Head {
     let within = |range: KeyRange| pairs.range(range.start..range.end).map(|(_, entry)| &entry.value[..]);
-    let stored = pairs.get(&rows.head()[..]).and_then(|row| Head::decode_row(Some(&row.value.clone().into())).ok());
+    let stored = pairs.get(&rows.head_row_key()[..]).and_then(|row| Head::decode_row(Some(&row.value.clone().into())).ok());
     let stored = stored.unwrap_or_else(Head::empty);
     let current =
         within(KeyRange::of_prefix(&rows.current_value_key(&[]))).filter_map(|row| KeyValue::decode(row).ok());
-    let last_row = within(KeyRange { start: rows.log(0).into(), end: rows.head().into() }).next_back();
+    let last_row = within(KeyRange { start: rows.log_row_key(0).into(), end: rows.head_row_key().into() }).next_back();
     let logged = last_row.and_then(|row| LogRow::decode(row).ok()).map(|row| row.last);
     let revision = current.map(|kv| kv.mod_revision).chain(logged).fold(stored.revision, i64::max);
     let mut applied = revision;
     while applied > stored.applied
-        && let Some(row) = pairs.get(&rows.log(applied)[..]).and_then(|row| LogRow::decode(&row.value[..]).ok())
+        && let Some(row) = pairs.get(&rows.log_row_key(applied)[..]).and_then(|row| LogRow::decode(&row.value[..]).ok())
         && (1..applied).contains(&row.after)
         && (0..row.parts.len())
             .all(|number| pairs.contains_key(&rows.staged_part_key(row.after, row.commits, number)[..]))
@@ -116,8 +116,8 @@ mod tests {
     fn the_mark_stands_behind_a_gap_in_the_log_and_a_lost_head_is_made_anew() {
         let rows = RowKeys::for_keyspace("");
         let row = |key: bytes::Bytes, value: Vec<u8>| (key.to_vec(), Entry::permanent(value));
-        let log = |after, last| row(rows.log(last), LogRow { after, last, ..LogRow::default() }.encode_to_vec());
-        let head = |revision, applied| row(rows.head(), Head { revision, applied, ..Head::default() }.encode_to_vec());
+        let log = |after, last| row(rows.log_row_key(last), LogRow { after, last, ..LogRow::default() }.encode_to_vec());
+        let head = |revision, applied| row(rows.head_row_key(), Head { revision, applied, ..Head::default() }.encode_to_vec());
         let fitted = |pairs: Vec<(Vec<u8>, Entry)>| {
             let head = fit_head(&rows, &Pairs::from_iter(pairs));
             (head.applied, head.revision)

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use matrixkv_client::{Failure, tool::ToolClient};
 use matrixkv_env::Platform;
-use matrixkv_etcd::rows::{self, Head, RESERVED};
+use matrixkv_etcd::rows::{self, Head, RESERVED_RANGE_START};
 
 use super::{
     keyspaces::{Closed, InUse, Keyspace, Keyspaces},
@@ -32,18 +32,18 @@ impl Contents {
             return Ok(Contents::default());
         }
         let mut contents = Contents::default();
-        let mut rows = Rows::new(backup, RESERVED);
+        let mut rows = Rows::new(backup, RESERVED_RANGE_START);
         while let Some((key, entry)) = rows.next_if(|_| true)? {
             if key == rows::default_keyspace_owner_key() {
                 contents.default_owner = String::from_utf8(entry.value).ok().filter(|name| !name.contains('\0'));
             } else if let Some(name) =
-                rows::RowKeys::keyspace_of(&key).filter(|name| key == rows::RowKeys::for_keyspace(name).head())
+                rows::RowKeys::keyspace_of(&key).filter(|name| key == rows::RowKeys::for_keyspace(name).head_row_key())
             {
                 contents.heads.push((name.into(), Head::decode_row(Some(&entry.value.into())).ok()));
             }
         }
         // An unused keyspace must stay so, or it would hide the one that its user has inherited.
-        contents.heads.retain(|(_, head)| !head.as_ref().is_some_and(Head::is_unused));
+        contents.heads.retain(|(_, head)| !head.as_ref().is_some_and(Head::is_open_and_never_written));
         Ok(contents)
     }
 }
@@ -137,7 +137,7 @@ impl<'a> Restoring<'a> {
 
     /// Writes their rows, and opens them.
     pub async fn fill(mut self, backup: &Backup) -> Vec<Outcome> {
-        let mut source = Rows::new(backup, RESERVED);
+        let mut source = Rows::new(backup, RESERVED_RANGE_START);
         for (name, head, closed) in self.closed {
             self.outcomes.push(outcome(&name, fill_one(closed, &mut source, &head).await));
         }
@@ -172,7 +172,7 @@ fn ended_early(failure: Failure) -> String {
 
 /// Returns the new revision. `source` stands at the rows of this keyspace, or before them.
 async fn fill_one(mut closed: Closed<'_>, source: &mut Rows<'_>, head: &Head) -> Result<i64, String> {
-    let all = closed.rows.all();
+    let all = closed.rows.keyspace_range();
     while source.next_if(|key| *key < *all.start)?.is_some() {}
     loop {
         let pairs = source.batch(&all.end)?;

@@ -9,7 +9,7 @@
 use matrixkv_base::{planted, types::Instant};
 use matrixkv_client::{
     api::export::ClusterTime,
-    tool::{Request, ToolClient, parse},
+    tool::{Request, ToolClient, parse_json_response},
 };
 
 use super::pairs::{Entry, Pairs};
@@ -33,12 +33,12 @@ impl TargetClock {
             return Ok(TargetClock::NotNeeded);
         }
         let failed = |why| format!("the cluster does not tell its time, which is needed to shorten the TTLs: {why}");
-        let answer = tool.read(Request::get("/time")).await.map_err(|failure| failed(failure.to_string()))?;
+        let answer = tool.send_read_with_retries(Request::get("/time")).await.map_err(|failure| failed(failure.to_string()))?;
         // An older node demands the role `viewer` for a route that it does not know.
         if matches!(answer.status, 403 | 404) {
             return Ok(TargetClock::Unsupported);
         }
-        let ClusterTime { unix_ms, .. } = parse(&answer).map_err(|error| failed(error.to_string()))?;
+        let ClusterTime { unix_ms, .. } = parse_json_response(&answer).map_err(|error| failed(error.to_string()))?;
         Ok(TargetClock::Known { unix_millis: unix_ms, since: tool.env().now() })
     }
 

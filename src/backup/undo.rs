@@ -8,8 +8,8 @@ use futures_util::future::try_join_all;
 use matrixkv_base::types::{KeyRange, abbreviate_key};
 use matrixkv_client::{
     api::{cluster::Prophet, users::Users},
-    http::reason,
-    tool::{Request, ToolClient, parse},
+    http::format_error_response,
+    tool::{Request, ToolClient, parse_json_response},
 };
 use matrixkv_env::Platform;
 
@@ -143,14 +143,14 @@ impl Selection {
                 while let Some((key, entry)) = take() {
                     let failed = |why| format!("{} cannot be read: {why}", abbreviate_key(&key));
                     let answer =
-                        tool.read(Request { key: Some(&key), ..Request::get(&matrixkv_client::key_path(&key)) }).await;
+                        tool.send_read_with_retries(Request { key: Some(&key), ..Request::get(&matrixkv_client::key_path(&key)) }).await;
                     let answer = answer.map_err(|failure| failed(failure.to_string()))?;
                     let mut preview = preview.lock().expect("no holder panics");
                     match answer.status {
                         200 if answer.body == entry.value => preview.equal += 1,
                         200 => preview.different += 1,
                         404 => preview.missing += 1,
-                        status => return Err(failed(reason(status, &answer.body))),
+                        status => return Err(failed(format_error_response(status, &answer.body))),
                     }
                     on_key();
                 }
@@ -170,9 +170,9 @@ async fn demand_protection(tool: &ToolClient, backup: &Backup) -> Result<(), Str
     if !had_users {
         return Ok(());
     }
-    let users = tool.read(Request::get("/users")).await.map_err(|failure| failure.to_string())?;
+    let users = tool.send_read_with_retries(Request::get("/users")).await.map_err(|failure| failure.to_string())?;
     // Only a cluster with users refuses one of them, who may still write these keys.
-    if users.status == 403 || !parse::<Users>(&users).map_err(|error| error.to_string())?.users.is_empty() {
+    if users.status == 403 || !parse_json_response::<Users>(&users).map_err(|error| error.to_string())?.users.is_empty() {
         return Ok(());
     }
     if backup.cluster != Some(tool.get::<Prophet>("/prophet").await.map_err(|error| error.to_string())?.cluster_id) {

@@ -28,12 +28,12 @@ impl Backoff {
     /// Returns the delay to wait after a failed attempt, and doubles it for the next call. The first delay is `min`.
     pub fn next_delay(&mut self) -> Duration {
         let delay = self.delay;
-        self.grow_past(delay);
+        self.grow_delay_past_latency(delay);
         delay
     }
 
     /// Sets the delay to twice the larger of the current delay and `latency`, capped at `max`, and returns it.
-    pub fn grow_past(&mut self, latency: Duration) -> Duration {
+    pub fn grow_delay_past_latency(&mut self, latency: Duration) -> Duration {
         self.delay = self.delay.max(latency).saturating_mul(2).min(self.max);
         self.delay
     }
@@ -62,7 +62,7 @@ mod tests {
     #[test]
     fn delay_grows_with_latency_and_never_shrinks() {
         let mut backoff = Backoff::new(2 * MS, 500 * MS);
-        let delays = [0, 50, 1, 900, 0].map(|latency| backoff.grow_past(latency * MS).as_millis());
+        let delays = [0, 50, 1, 900, 0].map(|latency| backoff.grow_delay_past_latency(latency * MS).as_millis());
         assert_eq!(delays, [4, 100, 200, 500, 500]);
     }
 

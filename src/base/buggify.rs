@@ -17,7 +17,7 @@ use std::{
     },
 };
 
-use crate::probe::Area;
+use crate::probe::Subsystem;
 
 /// Declares a fault injection site. In a production server it costs one load of a flag.
 ///
@@ -71,9 +71,9 @@ pub struct Site {
     /// The name by which fault plans refer to the site. Sites are sorted by name.
     pub name: &'static str,
     /// The subsystem that the site belongs to.
-    pub area: Area,
+    pub area: Subsystem,
     /// The kind of fault that the site injects.
-    pub effect: Effect,
+    pub effect: FaultKind,
     /// The source file that declares the site. Only used in reports.
     pub file: &'static str,
     /// The source line that declares the site.
@@ -84,7 +84,7 @@ inventory::collect!(Site);
 
 /// The kind of fault that a site injects when it fires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Effect {
+pub enum FaultKind {
     /// The call fails immediately.
     Failure,
     /// A call, its response or a background task is delayed.
@@ -92,12 +92,12 @@ pub enum Effect {
 }
 
 /// A future that resolves when an injected delay has elapsed.
-pub type Pause = Pin<Box<dyn Future<Output = ()> + Send>>;
+pub type InjectedDelay = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// Decides which fault injection sites fire.
 pub trait Injector {
     /// Returns the delay to inject if `site` should fire now, and `None` otherwise.
-    fn try_inject(&self, site: &Site) -> Option<Pause>;
+    fn try_inject(&self, site: &Site) -> Option<InjectedDelay>;
 }
 
 /// Whether any thread of this process has ever installed an injector.
@@ -131,12 +131,12 @@ pub fn is_enabled() -> bool {
 
 /// Asks this thread's injectors whether `site` fires now. If so, returns the delay to inject.
 #[doc(hidden)]
-pub fn try_inject(site: &Site) -> Option<Pause> {
+pub fn try_inject(site: &Site) -> Option<InjectedDelay> {
     INJECTORS.with_borrow(|injectors| injectors.iter().find_map(|injector| injector.upgrade()?.try_inject(site)))
 }
 
 /// Returns a boxed future that yields `value` once `pause` has elapsed.
-pub fn yield_after<'a, T: Send + 'a>(pause: Pause, value: T) -> Pin<Box<dyn Future<Output = T> + Send + 'a>> {
+pub fn yield_after<'a, T: Send + 'a>(pause: InjectedDelay, value: T) -> Pin<Box<dyn Future<Output = T> + Send + 'a>> {
     Box::pin(async move {
         pause.await;
         value

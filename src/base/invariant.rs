@@ -27,15 +27,15 @@ macro_rules! assert_invariant {
 pub use assert_invariant as invariant;
 
 /// The invariant failures collected during one call of [`checked`], at most one for each source location.
-struct Failures {
+struct InvariantFailures {
     locations: BTreeSet<&'static Location<'static>>,
     messages: Vec<String>,
-    report: Box<dyn Fn(&str)>,
+    on_failure: Box<dyn Fn(&str)>,
 }
 
 thread_local! {
     static IS_CHECKED: Cell<bool> = const { Cell::new(false) };
-    static FAILURES: RefCell<Option<Failures>> = const { RefCell::new(None) };
+    static FAILURES: RefCell<Option<InvariantFailures>> = const { RefCell::new(None) };
 }
 
 /// Runs `work` with invariant checks enabled. Returns its result and the first failure of each invariant, with file and
@@ -44,7 +44,7 @@ thread_local! {
 /// `report` receives the same failures as they occur. It may be called from a destructor, and must not call code that
 /// checks invariants.
 pub fn run_with_invariant_checks<T>(report: impl Fn(&str) + 'static, work: impl FnOnce() -> T) -> (T, Vec<String>) {
-    FAILURES.set(Some(Failures { locations: BTreeSet::new(), messages: Vec::new(), report: Box::new(report) }));
+    FAILURES.set(Some(InvariantFailures { locations: BTreeSet::new(), messages: Vec::new(), on_failure: Box::new(report) }));
     IS_CHECKED.set(true);
     let result = work();
     IS_CHECKED.set(false);
@@ -53,7 +53,7 @@ pub fn run_with_invariant_checks<T>(report: impl Fn(&str) + 'static, work: impl 
 
 /// Returns whether this thread evaluates invariants. Use it to guard a check that needs several statements.
 #[inline]
-pub fn is_checked() -> bool {
+pub fn are_invariants_enabled() -> bool {
     IS_CHECKED.get()
 }
 
@@ -67,7 +67,7 @@ pub fn fail(message: fmt::Arguments) {
             && failures.locations.insert(location)
         {
             let message = format!("{message} ({}:{})", location.file(), location.line());
-            (failures.report)(&message);
+            (failures.on_failure)(&message);
             failures.messages.push(message);
         }
     });

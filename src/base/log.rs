@@ -15,7 +15,7 @@ const PUBLIC_CRATE: &[u8] = b"matrixkv::";
 macro_rules! log_event {
     ($level:ident, $($event:tt)+) => {{
         // `tracing` stores the target in a static, so the target must be a constant.
-        const BYTES: [u8; $crate::log::target_len(module_path!())] = $crate::log::target(module_path!());
+        const BYTES: [u8; $crate::log::log_target_len(module_path!())] = $crate::log::target(module_path!());
         $crate::log::tracing::$level!(target: $crate::log::as_str(&BYTES), $($event)+)
     }};
 }
@@ -55,12 +55,12 @@ const fn strip_crate_name(path: &[u8]) -> &[u8] {
 }
 
 #[doc(hidden)]
-pub const fn target_len(module: &str) -> usize {
+pub const fn log_target_len(module: &str) -> usize {
     PUBLIC_CRATE.len() + strip_crate_name(module.as_bytes()).len()
 }
 
 #[doc(hidden)]
-pub const fn target<const LEN: usize>(module: &str) -> [u8; LEN] {
+pub const fn log_target_bytes<const LEN: usize>(module: &str) -> [u8; LEN] {
     let mut target = [0; LEN];
     let (head, tail) = target.split_at_mut(PUBLIC_CRATE.len());
     head.copy_from_slice(PUBLIC_CRATE);
@@ -82,7 +82,7 @@ mod tests {
 
     macro_rules! target_of {
         ($module:literal) => {
-            as_str(&target::<{ target_len($module) }>($module))
+            as_str(&target::<{ log_target_len($module) }>($module))
         };
     }
 

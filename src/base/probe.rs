@@ -55,7 +55,7 @@ macro_rules! declare_probes {
             line: line!(),
         });
         if $crate::probe::is_listening() && $condition {
-            $crate::probe::record_hit($crate::probe::member_probe_name($title, &$member));
+            $crate::probe::record_hit($crate::probe::probe_name_in_group($title, &$member));
         }
     }};
 }
@@ -67,7 +67,7 @@ pub struct Probe {
     /// The description of the situation, which also serves as the probe's name. Probes are sorted by it.
     pub situation: &'static str,
     /// The subsystem that the probe belongs to.
-    pub area: Area,
+    pub area: Subsystem,
     /// The source file that declares the probe. Only used in reports.
     pub file: &'static str,
     /// The source line that declares the probe.
@@ -77,7 +77,7 @@ pub struct Probe {
 /// A subsystem that groups probes and fault injection sites. A simulator scenario lists areas, and injects its faults
 /// when a probe in one of them is hit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Area {
+pub enum Subsystem {
     /// Fencing, which decides which nodes and data directories a cluster accepts.
     Fencing,
     /// Backups, exports and restores.
@@ -117,7 +117,7 @@ pub enum Area {
     /// Recovery from the loss of a quorum.
     Recovery,
     /// Quarantining corrupt data files, and replicating the data back onto the emptied node.
-    Refills,
+    QuarantineRecovery,
     /// Client sessions, and the deduplication of retried writes.
     Retries,
     /// Routing a request to the shard's leader.
@@ -145,20 +145,20 @@ inventory::collect!(Probe);
 /// The group of probes that one [`probe_each`] declares.
 #[doc(hidden)]
 pub struct ProbeGroup {
-    pub file: &'static str,
+    pub source_file: &'static str,
     pub line: u32,
     pub title: &'static str,
-    pub members: fn() -> Vec<String>,
+    pub member_names: fn() -> Vec<String>,
 }
 
 inventory::collect!(ProbeGroup);
 
 impl ProbeGroup {
     fn probes(&self) -> impl Iterator<Item = Probe> {
-        let ProbeGroup { file, line, title, members } = *self;
-        let area = Area::Protocols;
+        let ProbeGroup { source_file: file, line, title, member_names: members } = *self;
+        let area = Subsystem::Protocols;
         members().into_iter().map(move |member| Probe {
-            situation: member_probe_name(title, &member),
+            situation: probe_name_in_group(title, &member),
             area,
             file,
             line,
@@ -169,10 +169,10 @@ impl ProbeGroup {
 /// Returns the probe name for one member of a probe group. Names are interned, and never freed.
 #[cold]
 #[doc(hidden)]
-pub fn member_probe_name(title: &str, member: &dyn Display) -> &'static str {
-    static NAMES: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
+pub fn probe_name_in_group(title: &str, member: &dyn Display) -> &'static str {
+    static INTERNED_NAMES: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
     let name = format!("{title} {member}");
-    let mut names = NAMES.lock().expect("lock poisoned");
+    let mut names = INTERNED_NAMES.lock().expect("lock poisoned");
     if let Some(known) = names.get(name.as_str()) {
         return known;
     }
@@ -186,7 +186,7 @@ pub type Counts = BTreeMap<&'static str, u64>;
 
 thread_local! {
     static IS_LISTENING: Cell<bool> = const { Cell::new(false) };
-    static LISTENER: Cell<fn(&'static str)> = const { Cell::new(|_| {}) };
+    static PROBE_HIT_LISTENER: Cell<fn(&'static str)> = const { Cell::new(|_| {}) };
     static COUNTS: RefCell<Counts> = const { RefCell::new(BTreeMap::new()) };
 }
 
@@ -212,7 +212,7 @@ pub fn start_counting_hits() {
 /// code that contains probes.
 #[doc(hidden)]
 pub fn set_listener(listener: fn(&'static str)) {
-    LISTENER.set(listener);
+    PROBE_HIT_LISTENER.set(listener);
 }
 
 /// Runs `work` without counting its probe hits. A checker that calls server code must not add to the seed's coverage.
@@ -239,7 +239,7 @@ pub fn is_listening() -> bool {
 #[doc(hidden)]
 pub fn record_hit(situation: &'static str) {
     COUNTS.with_borrow_mut(|counts| *counts.entry(situation).or_default() += 1);
-    LISTENER.get()(situation);
+    PROBE_HIT_LISTENER.get()(situation);
 }
 
 #[cfg(test)]

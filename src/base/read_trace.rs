@@ -56,24 +56,24 @@ pub enum ReadTrace {
 }
 
 thread_local! {
-    static LISTENER: Cell<Option<fn(ReadTrace)>> = const { Cell::new(None) };
+    static READ_TRACE_LISTENER: Cell<Option<fn(ReadTrace)>> = const { Cell::new(None) };
 }
 
 /// Sets the `listener` that receives all subsequent read traces of this thread.
-pub fn set_listener(listener: fn(ReadTrace)) {
-    LISTENER.set(Some(listener));
+pub fn set_trace_listener(listener: fn(ReadTrace)) {
+    READ_TRACE_LISTENER.set(Some(listener));
 }
 
 /// Returns whether this thread has a listener for read traces.
 #[inline]
 pub fn has_listener() -> bool {
-    LISTENER.get().is_some()
+    READ_TRACE_LISTENER.get().is_some()
 }
 
 /// Reports a read trace. `make` runs only if there is a listener, and must not read from disk.
 #[inline]
-pub fn report(make: impl FnOnce() -> ReadTrace) {
-    if let Some(listener) = LISTENER.get() {
+pub fn report_read_trace(make: impl FnOnce() -> ReadTrace) {
+    if let Some(listener) = READ_TRACE_LISTENER.get() {
         listener(make());
     }
 }

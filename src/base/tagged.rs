@@ -58,14 +58,14 @@ pub trait Tagged: Sized {
     fn blank() -> Self;
 
     /// Encodes the tagged fields that are set, and omits those that have their default.
-    fn tagged_fields(&self) -> Fields;
+    fn tagged_fields(&self) -> EncodedFields;
 
     /// Decodes `value` into the field with the given tag.
     fn set_field(&mut self, tag: u32, value: &[u8]) -> Result<(), BadField>;
 
     /// Returns this value with its tagged fields set from `fields`, the list that follows the value's original
     /// (released) encoding.
-    fn with_fields(mut self, Fields(fields): Fields) -> Result<Self, BadField> {
+    fn with_fields(mut self, EncodedFields(fields): EncodedFields) -> Result<Self, BadField> {
         if !fields.is_sorted_by(|(one, _), (next, _)| one < next) {
             return Err(BadField::TagOutOfOrder);
         }
@@ -78,16 +78,16 @@ pub trait Tagged: Sized {
 
 /// Encoded tagged fields: pairs of a tag and the field's postcard bytes, in ascending order of tags.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub struct Fields(Vec<(u32, Vec<u8>)>);
+pub struct EncodedFields(Vec<(u32, Vec<u8>)>);
 
-impl Fields {
+impl EncodedFields {
     /// Returns whether no tagged field is set.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
     /// Adds a field, unless its `value` equals `missing`, the value that an omitted field decodes to.
-    pub fn with<T: PartialEq + Serialize>(mut self, tag: u32, value: &T, missing: &T) -> Fields {
+    pub fn with_field<T: PartialEq + Serialize>(mut self, tag: u32, value: &T, missing: &T) -> EncodedFields {
         if value != missing {
             let index = self.0.partition_point(|(other, _)| *other < tag);
             self.0.insert(index, (tag, postcard::to_vec(value).expect("failed to encode a tagged field")));
@@ -111,7 +111,7 @@ pub enum BadField {
 }
 
 #[doc(hidden)]
-pub fn read<T: DeserializeOwned>(tag: u32, value: &[u8]) -> Result<T, BadField> {
+pub fn decode_field<T: DeserializeOwned>(tag: u32, value: &[u8]) -> Result<T, BadField> {
     match postcard::take_from_bytes(value) {
         Ok((value, [])) => Ok(value),
         _ => Err(BadField::Malformed(tag)),
@@ -119,7 +119,7 @@ pub fn read<T: DeserializeOwned>(tag: u32, value: &[u8]) -> Result<T, BadField> 
 }
 
 #[doc(hidden)]
-pub fn skip(unknown: u32) -> Result<(), BadField> {
+pub fn skip_unknown_field(unknown: u32) -> Result<(), BadField> {
     if unknown % 2 == 1 { Ok(()) } else { Err(BadField::Unknown(unknown)) }
 }
 
@@ -134,35 +134,35 @@ mod tests {
     tagged_fields!(Older { untagged: [], 4 => weight = 100 });
 
     #[derive(Debug, PartialEq)]
-    struct Newer {
+    struct NewerRecord {
         weight: u64,
         hint: String,
         limit: Option<u8>,
     }
-    tagged_fields!(Newer { untagged: [], 4 => weight = 100, 3 => hint, 6 => limit });
+    tagged_fields!(NewerRecord { untagged: [], 4 => weight = 100, 3 => hint, 6 => limit });
 
-    fn read_as<T: Tagged>(value: &Newer) -> Result<T, BadField> {
+    fn read_as<T: Tagged>(value: &NewerRecord) -> Result<T, BadField> {
         T::blank().with_fields(value.tagged_fields())
     }
 
     #[test]
     fn only_non_default_fields_are_encoded_and_round_trip() {
-        assert!(Newer::blank().tagged_fields().is_empty());
-        let newer = Newer { weight: 0, hint: "a".into(), limit: None };
+        assert!(NewerRecord::blank().tagged_fields().is_empty());
+        let newer = NewerRecord { weight: 0, hint: "a".into(), limit: None };
         assert_eq!(postcard::to_vec(&newer.tagged_fields()).unwrap(), b"\x02\x03\x02\x01a\x04\x01\x00");
         assert_eq!(read_as(&newer), Ok(newer));
     }
 
     #[test]
     fn an_older_build_skips_an_odd_tag_and_refuses_an_even_one() {
-        let newer = Newer { weight: 7, hint: "a".into(), limit: None };
+        let newer = NewerRecord { weight: 7, hint: "a".into(), limit: None };
         assert_eq!(read_as(&newer), Ok(Older { weight: 7 }));
-        assert_eq!(read_as::<Older>(&Newer { limit: Some(0), ..newer }), Err(BadField::Unknown(6)));
+        assert_eq!(read_as::<Older>(&NewerRecord { limit: Some(0), ..newer }), Err(BadField::Unknown(6)));
     }
 
     #[test]
     fn truncated_overlong_or_repeated_fields_are_rejected() {
-        let read = |fields| Older::blank().with_fields(Fields(fields));
+        let read = |fields| Older::blank().with_fields(EncodedFields(fields));
         assert_eq!(read(vec![(4, vec![0x80])]), Err(BadField::Malformed(4)));
         assert_eq!(read(vec![(4, vec![1, 1])]), Err(BadField::Malformed(4)));
         assert_eq!(read(vec![(4, vec![1]), (4, vec![2])]), Err(BadField::TagOutOfOrder));

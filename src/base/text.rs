@@ -34,21 +34,21 @@ pub fn open_limited(path: &Path, bytes_max: u64) -> io::Result<impl Read + use<>
     if path != Path::new("-") && expand_home(path).metadata()?.len() > bytes_max {
         return Err(too_large_error(bytes_max));
     }
-    Ok(LimitedReader { input: open(path)?, bytes: 0, bytes_max })
+    Ok(SizeLimitedReader { input: open(path)?, bytes_read: 0, bytes_max })
 }
 
 /// A reader that fails once more than `bytes_max` bytes have been read.
-struct LimitedReader {
+struct SizeLimitedReader {
     input: Box<dyn Read>,
-    bytes: u64,
+    bytes_read: u64,
     bytes_max: u64,
 }
 
-impl Read for LimitedReader {
+impl Read for SizeLimitedReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.input.read(buffer)?;
-        self.bytes += count as u64;
-        if self.bytes > self.bytes_max { Err(too_large_error(self.bytes_max)) } else { Ok(count) }
+        self.bytes_read += count as u64;
+        if self.bytes_read > self.bytes_max { Err(too_large_error(self.bytes_max)) } else { Ok(count) }
     }
 }
 

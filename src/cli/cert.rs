@@ -57,14 +57,14 @@ enum CertCommand {
 }
 
 /// Runs `matrixkv secret`.
-pub fn secret(path: &Path) -> ExitCode {
+pub fn run_secret_command(path: &Path) -> ExitCode {
     let path = expand_home(path);
     let next = "Copy it to each node, and start them with --secret. Whoever has it can read and write all data";
-    report(secret::create(&path).map(|()| format!("{} is written. {next}", path.display())))
+    print_outcome(secret::create_file(&path).map(|()| format!("{} is written. {next}", path.display())))
 }
 
 /// Runs `matrixkv cert`.
-pub fn cert(args: CertArgs) -> ExitCode {
+pub fn run_cert_command(args: CertArgs) -> ExitCode {
     let CertArgs { dir, days, command } = args;
     let made = match command {
         CertCommand::Ca => create_authority(&dir),
@@ -73,10 +73,10 @@ pub fn cert(args: CertArgs) -> ExitCode {
             issue_certificate(&dir, days, &Subject { name, hosts: Vec::new() }, secret.as_deref().map(expand_home))
         }
     };
-    report(made.map(|path| format!("{} and its key are written", path.display())))
+    print_outcome(made.map(|path| format!("{} and its key are written", path.display())))
 }
 
-fn report(outcome: Result<String>) -> ExitCode {
+fn print_outcome(outcome: Result<String>) -> ExitCode {
     match outcome {
         Ok(done) => {
             println!("{done}");
@@ -95,7 +95,7 @@ fn create_authority(dir: &Path) -> Result<PathBuf> {
     if let Some(path) = ["ca.key", "ca.crt"].map(|name| dir.join(name)).iter().find(|path| path.exists()) {
         bail!("{} exists: replacing the CA would invalidate all certificates that it has signed", path.display());
     }
-    write_cert_and_key(dir, "ca", &authority::create()?)
+    write_cert_and_key(dir, "ca", &authority::create_ca_certificate()?)
 }
 
 /// Issues a certificate for `subject`, signed by the CA in `secret` or else by `ca.key` in `dir`. Returns its path.

@@ -43,10 +43,10 @@ pub fn check(file: Option<PathBuf>, flags: &ConfigFlags, lists_all: bool) -> Exi
             return status;
         }
     }
-    warnings.iter().for_each(|it| eprintln!("{}: {it}", if it.is_mistake() { "error" } else { "warning" }));
+    warnings.iter().for_each(|it| eprintln!("{}: {it}", if it.is_likely_mistake() { "error" } else { "warning" }));
     report.warnings.iter().for_each(|warning| eprintln!("warning: {file}: {warning}"));
     report.errors.iter().for_each(|error| eprintln!("error: {file}: {error}"));
-    if !report.errors.is_empty() || warnings.iter().any(Warning::is_mistake) {
+    if !report.errors.is_empty() || warnings.iter().any(Warning::is_likely_mistake) {
         return ExitCode::FAILURE;
     }
     print(&format!("{file}: valid, {} warning(s)\n", warnings.len() + report.warnings.len()))

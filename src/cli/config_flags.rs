@@ -35,7 +35,7 @@ impl ConfigFlags {
     pub(super) fn load(&self, file: Option<PathBuf>) -> Result<LoadedConfig> {
         // Keep only the message. It already includes the error's source, which `{:#}` would print a second time.
         let mut loaded = self.sources(file).load().map_err(|error| anyhow!("{error}"))?;
-        let chosen = data_dir::choose(&loaded.config.dir_data, super::is_in_container_image())?;
+        let chosen = data_dir::resolve_data_dir(&loaded.config.dir_data, super::is_in_container_image())?;
         let given = std::mem::replace(&mut loaded.config.dir_data, chosen.clone());
         if given != chosen && !given.as_os_str().is_empty() {
             let reason = format!("{given:?} is on no volume; this node keeps its data in {chosen:?}");

@@ -9,15 +9,15 @@ use matrixkv_base::config::{IMAGE_DATA_DIR, has_data};
 use super::volatile::{Mounts, Volatility};
 
 /// The default data directory of releases up to 0.1.7, which the tutorial's configuration files also use.
-const OLD_DEFAULT: &str = "/tmp/matrixkv";
+const LEGACY_DEFAULT_DATA_DIR: &str = "/tmp/matrixkv";
 
 /// Returns the data directory to use. `given` is the configured `dir-data`, or empty if that is unset.
-pub fn choose(given: &Path, is_in_image: bool) -> Result<PathBuf> {
+pub fn resolve_data_dir(given: &Path, is_in_image: bool) -> Result<PathBuf> {
     let volume = Path::new(IMAGE_DATA_DIR);
     let directory = if given.as_os_str().is_empty() {
         ensure!(
-            !holds_data(OLD_DEFAULT.as_ref()),
-            "dir-data is not set, and its former default {OLD_DEFAULT} holds a node's data. Move them to a \
+            !holds_data(LEGACY_DEFAULT_DATA_DIR.as_ref()),
+            "dir-data is not set, and its former default {LEGACY_DEFAULT_DATA_DIR} holds a node's data. Move them to a \
                  directory that outlives a reboot, and name it with --data"
         );
         ensure!(is_in_image, "a node needs a data directory: name one with --data, or with the key dir-data");

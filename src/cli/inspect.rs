@@ -12,7 +12,7 @@ use clap::Args;
 use indicatif::BinaryBytes;
 use matrixkv_backup::TtlLines;
 use matrixkv_base::types::KeyRange;
-use matrixkv_client::row_format::FIRST_LINE;
+use matrixkv_client::row_format::FILE_HEADER_LINE;
 use matrixkv_core::{
     engine::{Engine, EngineError, Salvage, View},
     store::{self, Inspection, RescuedItem, RescuedTtl},
@@ -50,11 +50,11 @@ pub fn inspect(args: &InspectArgs) -> ExitCode {
         }
     };
     let Inspection {
-        replicas,
-        awaiting_snapshot,
-        tombstones,
-        rows,
-        bytes,
+        replicas_with_data: replicas,
+        replicas_awaiting_snapshot: awaiting_snapshot,
+        shard_tombstone_count: tombstones,
+        replica_row_count: rows,
+        key_value_bytes: bytes,
         garbage_ranges,
         garbage_rows,
         unowned_rows,
@@ -72,15 +72,15 @@ pub fn inspect(args: &InspectArgs) -> ExitCode {
         println!("kept      {orphaned_range_rows} rows of former replicas, which may be the last copy of their keys");
     }
     println!("to sweep  {garbage_rows} rows in {garbage_ranges} ranges of destroyed replicas");
-    inspection.faults.iter().for_each(|fault| println!("FAULT     {fault}"));
-    if inspection.faults_omitted > 0 {
-        println!("FAULT     and {} more", inspection.faults_omitted);
+    inspection.inconsistencies.iter().for_each(|fault| println!("FAULT     {fault}"));
+    if inspection.inconsistencies_omitted > 0 {
+        println!("FAULT     and {} more", inspection.inconsistencies_omitted);
     }
     if args.swept && garbage_ranges > 0 {
         println!("FAULT     some garbage is not swept");
         return ExitCode::FAILURE;
     }
-    if inspection.faults.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if inspection.inconsistencies.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 /// Checks the data directory or quarantined file at `given`. If `prints_rows` is set, dumps its rows and returns `None`
@@ -136,7 +136,7 @@ fn inspect_or_dump(given: &Path, prints_rows: bool) -> Result<Option<Inspection>
 /// Prints the rows that can be salvaged from files that are too corrupt for a node to open.
 fn print_salvage(dir: &Path, open: impl Fn() -> Result<Salvage, EngineError>) -> Result<()> {
     let mut salvage = open().with_context(|| format!("no row of {} can be read", dir.display()))?;
-    let outdated = salvage.stale_range.take();
+    let outdated = salvage.possibly_stale_range.take();
     print_rows(dir, outdated, || match salvage.view() {
         Some(view) => Ok(view),
         None => open().map(|new| salvage = new).map(|()| salvage.view().expect("a freshly opened salvage has a view")),
@@ -146,7 +146,7 @@ fn print_salvage(dir: &Path, open: impl Fn() -> Result<Salvage, EngineError>) ->
 /// Prints all readable rows in the format of `ctl load`. On an error, the rows read so far have already been printed.
 fn print_rows(dir: &Path, outdated: Option<KeyRange>, open: impl FnMut() -> Result<View, EngineError>) -> Result<()> {
     let mut out = BufWriter::new(stdout().lock());
-    let mut written = writeln!(out, "{FIRST_LINE} of {}", dir.display());
+    let mut written = writeln!(out, "{FILE_HEADER_LINE} of {}", dir.display());
     let mut unreadable = usize::from(outdated.is_some());
     if let Some(KeyRange { start, end }) = outdated {
         let start = escape(&start);

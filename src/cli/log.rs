@@ -21,7 +21,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long repeats of a line are suppressed before their count is written.
 const REPEAT_WINDOW: Duration = Duration::from_secs(10);
 /// The maximum number of distinct lines that are tracked for repeats at the same time.
-const RECENT_LINES_MAX: usize = 64;
+const DEDUPLICATED_LINES_MAX: usize = 64;
 
 /// The format of the lines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
@@ -33,7 +33,7 @@ pub enum Format {
     Json,
 }
 
-enum Message {
+enum LogWriterMessage {
     Line(Vec<u8>),
     Flush(SyncSender<()>),
 }
@@ -41,33 +41,33 @@ enum Message {
 /// A handle to the log. Clones are cheap, and all write to the same output.
 #[derive(Clone)]
 pub struct Log {
-    queue: Sender<Message>,
+    queue: Sender<LogWriterMessage>,
     /// The total size of the queued lines, in bytes.
     queued_bytes: Arc<AtomicUsize>,
     lost_lines: Arc<AtomicU64>,
-    node: Arc<OnceLock<String>>,
+    node_name: Arc<OnceLock<String>>,
 }
 
 impl Log {
     /// Creates a log, and spawns the thread that writes its lines to `out`.
     pub fn new(out: impl Write + Send + 'static, format: Format) -> Log {
         let (queue, lines) = mpsc::channel();
-        let log = Log { queue, queued_bytes: Arc::default(), lost_lines: Arc::default(), node: Arc::default() };
-        let Log { queued_bytes, lost_lines, node, .. } = log.clone();
-        let writer = Writer { out, format, queued_bytes, lost_lines, node, recent_lines: Vec::new() };
+        let log = Log { queue, queued_bytes: Arc::default(), lost_lines: Arc::default(), node_name: Arc::default() };
+        let Log { queued_bytes, lost_lines, node_name: node, .. } = log.clone();
+        let writer = LogLineWriter { out, format, queued_bytes, lost_lines, node_name: node, recent_lines: Vec::new() };
         std::thread::spawn(move || writer.run(&lines));
         log
     }
 
     /// Sets the node name that is added to all later JSON lines.
     pub fn set_node_name(&self, name: &str) {
-        let _ = self.node.set(serde_json::json!(name).to_string());
+        let _ = self.node_name.set(serde_json::json!(name).to_string());
     }
 
     /// Waits until all lines are written, for up to half a second.
     pub fn flush(&self) {
         let (done, flushed) = mpsc::sync_channel(1);
-        if self.queue.send(Message::Flush(done)).is_ok() {
+        if self.queue.send(LogWriterMessage::Flush(done)).is_ok() {
             let _ = flushed.recv_timeout(FLUSH_TIMEOUT);
         }
     }
@@ -76,7 +76,7 @@ impl Log {
 impl Write for Log {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let waiting = self.queued_bytes.fetch_add(line.len(), Ordering::Relaxed) + line.len();
-        if waiting > QUEUED_BYTES_MAX || self.queue.send(Message::Line(line.to_vec())).is_err() {
+        if waiting > QUEUED_BYTES_MAX || self.queue.send(LogWriterMessage::Line(line.to_vec())).is_err() {
             self.queued_bytes.fetch_sub(line.len(), Ordering::Relaxed);
             self.lost_lines.fetch_add(1, Ordering::Relaxed);
         }
@@ -95,30 +95,30 @@ struct RecentLine {
     repeats: u64,
 }
 
-struct Writer<W> {
+struct LogLineWriter<W> {
     out: W,
     format: Format,
     queued_bytes: Arc<AtomicUsize>,
     lost_lines: Arc<AtomicU64>,
-    node: Arc<OnceLock<String>>,
+    node_name: Arc<OnceLock<String>>,
     recent_lines: Vec<RecentLine>,
 }
 
-impl<W: Write> Writer<W> {
-    fn run(mut self, lines: &Receiver<Message>) {
+impl<W: Write> LogLineWriter<W> {
+    fn run(mut self, lines: &Receiver<LogWriterMessage>) {
         loop {
             let message = match self.recent_lines.iter().map(|recent| recent.suppress_repeats_until).min() {
                 Some(until) => lines.recv_timeout(until.saturating_duration_since(Instant::now())),
                 None => lines.recv().map_err(|_| RecvTimeoutError::Disconnected),
             };
             match message {
-                Ok(Message::Line(line)) => {
+                Ok(LogWriterMessage::Line(line)) => {
                     if !self.suppress_repeat(&line) {
                         self.write(&line);
                     }
                     self.queued_bytes.fetch_sub(line.len(), Ordering::Relaxed);
                 }
-                Ok(Message::Flush(done)) => {
+                Ok(LogWriterMessage::Flush(done)) => {
                     self.write_repeat_counts(None);
                     let _ = done.send(());
                 }
@@ -137,7 +137,7 @@ impl<W: Write> Writer<W> {
             recent.repeats += 1;
             return true;
         }
-        if self.recent_lines.len() < RECENT_LINES_MAX {
+        if self.recent_lines.len() < DEDUPLICATED_LINES_MAX {
             self.recent_lines.push(RecentLine {
                 text: text.to_vec(),
                 suppress_repeats_until: Instant::now() + REPEAT_WINDOW,
@@ -171,7 +171,7 @@ impl<W: Write> Writer<W> {
             Format::Text => writeln!(self.out, "{lost} lines of this log were lost"),
             Format::Json => writeln!(self.out, "{{\"lost\":{lost}}}"),
         };
-        let named = match self.node.get().filter(|_| self.format == Format::Json) {
+        let named = match self.node_name.get().filter(|_| self.format == Format::Json) {
             Some(node) => &[format!("{{\"node\":{node},").as_bytes(), &line[1..]].concat(),
             None => line,
         };

@@ -67,7 +67,7 @@ pub struct NodeArgs {
     pub keys: ConfigFlags,
     /// Size at which a shard splits, by default 64MB. It applies only when this node founds a cluster; change it later
     /// with `ctl config set shard-capacity`
-    #[arg(long, env = "MATRIXKV_SHARD_CAPACITY", value_name = "SIZE", value_parser = values::shard_capacity)]
+    #[arg(long, env = "MATRIXKV_SHARD_CAPACITY", value_name = "SIZE", value_parser = values::parse_shard_capacity)]
     pub shard_capacity: Option<u64>,
     /// Log text, or one JSON object a line
     #[arg(long, env = "MATRIXKV_LOG_FORMAT", value_enum, default_value_t)]
@@ -82,7 +82,7 @@ impl NodeArgs {
     fn load(&self) -> Result<(LoadedConfig, String)> {
         let loaded = self.keys.load(self.cfg.clone())?;
         let address = self.addr.clone().or_else(|| loaded.config.http_address.clone());
-        Ok((loaded, address.unwrap_or_else(|| format!("127.0.0.1:{}", values::PORT))))
+        Ok((loaded, address.unwrap_or_else(|| format!("127.0.0.1:{}", values::DEFAULT_HTTP_PORT))))
     }
 }
 

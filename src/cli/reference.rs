@@ -23,33 +23,33 @@ fn ctl_reference_page_is_up_to_date() {
     program.build();
     let ctl = program.find_subcommand("ctl").unwrap();
     let mut commands = Vec::new();
-    collect(ctl, "", &mut commands);
+    collect_subcommands(ctl, "", &mut commands);
     let mut page = format!("{PAGE_HEADER}\n{}\n\n| command | purpose |\n|---|---|\n", ctl.get_after_help().unwrap());
     for (name, command) in &commands {
-        let purpose = about(command).split_inclusive(". ").next().unwrap().trim().to_owned();
+        let purpose = command_description(command).split_inclusive(". ").next().unwrap().trim().to_owned();
         page += &format!("| [`{name}`](#{}) | {} |\n", name.replace(' ', "-"), cell(&purpose));
     }
-    page += &format!("\n## Options of all commands\n{}", table(ctl.get_arguments()));
+    page += &format!("\n## Options of all commands\n{}", arguments_table(ctl.get_arguments()));
     for (name, command) in &commands {
         let usage = (*command).clone().render_usage().to_string().replace("Usage: ", "");
         let own = command.get_arguments().filter(|argument| !argument.is_global_set());
-        page += &format!("\n## `{name}`\n\n{}\n\n```text\n{usage}\n```\n{}", about(command), table(own));
+        page += &format!("\n## `{name}`\n\n{}\n\n```text\n{usage}\n```\n{}", command_description(command), arguments_table(own));
     }
     keep_current("tests/snapshots/ctl.md", &page);
 }
 
 /// Recursively collects the runnable subcommands of `parent`, each with its full name.
-fn collect<'a>(parent: &'a Command, prefix: &str, found: &mut Vec<(String, &'a Command)>) {
+fn collect_subcommands<'a>(parent: &'a Command, prefix: &str, found: &mut Vec<(String, &'a Command)>) {
     for command in parent.get_subcommands().filter(|command| command.get_name() != "help" && !command.is_hide_set()) {
         let name = format!("{prefix}{}", command.get_name());
         if !command.is_subcommand_required_set() {
             found.push((name.clone(), command));
         }
-        collect(command, &format!("{name} "), found);
+        collect_subcommands(command, &format!("{name} "), found);
     }
 }
 
-fn about(command: &Command) -> String {
+fn command_description(command: &Command) -> String {
     sentence(command.get_long_about().or(command.get_about()).unwrap())
 }
 
@@ -57,13 +57,13 @@ fn sentence(text: impl ToString) -> String {
     format!("{}.", text.to_string().trim_end_matches('.'))
 }
 
-fn table<'a>(arguments: impl Iterator<Item = &'a Arg>) -> String {
+fn arguments_table<'a>(arguments: impl Iterator<Item = &'a Arg>) -> String {
     let visible = arguments.filter(|argument| argument.get_id() != "help" && !argument.is_hide_set());
-    let rows: String = visible.map(row).collect();
+    let rows: String = visible.map(argument_table_row).collect();
     if rows.is_empty() { rows } else { format!("\n| argument | meaning |\n|---|---|\n{rows}") }
 }
 
-fn row(argument: &Arg) -> String {
+fn argument_table_row(argument: &Arg) -> String {
     let short = argument.get_short().map_or_else(String::new, |letter| format!("`-{letter}`, "));
     let mut meaning = sentence(argument.get_long_help().or(argument.get_help()).unwrap());
     if argument.get_action().takes_values() {

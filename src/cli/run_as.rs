@@ -21,7 +21,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use matrixkv_env::real::RealEnv;
 use matrixkv_node::is_own_file;
 
-const VARIABLE: &str = "MATRIXKV_RUN_AS";
+const RUN_AS_ENV_VAR: &str = "MATRIXKV_RUN_AS";
 /// The sticky bit, which marks a directory that all users share, such as `/tmp`.
 const STICKY_BIT: u32 = 0o1000;
 
@@ -51,7 +51,7 @@ pub fn exec_as_user(dir_data: &Path) -> Result<Option<String>> {
     let program = env::current_exe().context("this program's own path")?;
     // Switch by `exec`, since changing the user in place would not affect threads that are already running.
     let error = Command::new(program).args(env::args_os().skip(1)).uid(user).gid(group).exec();
-    let cause = format!("{VARIABLE}: cannot become the user {user}: {error}");
+    let cause = format!("{RUN_AS_ENV_VAR}: cannot become the user {user}: {error}");
     let remedy = format!("Start the container with --user {user}:{group}");
     ensure!(error.kind() == io::ErrorKind::PermissionDenied, "{cause}. {remedy}");
     let owner = |path: PathBuf| fs::metadata(path).map(|found| found.uid());
@@ -74,10 +74,10 @@ fn may_gain_privileges() -> bool {
 
 /// Parses the UID and GID from `MATRIXKV_RUN_AS`, or returns `None` if the variable is unset or empty.
 pub fn requested_ids() -> Result<Option<(u32, u32)>> {
-    let Some(text) = env::var_os(VARIABLE).filter(|text| !text.is_empty()) else { return Ok(None) };
+    let Some(text) = env::var_os(RUN_AS_ENV_VAR).filter(|text| !text.is_empty()) else { return Ok(None) };
     let parts = text.to_str().and_then(|text| text.split_once(':'));
     let ids = parts.and_then(|(user, group)| user.parse().ok().zip(group.parse().ok()));
-    ids.map(Some).with_context(|| format!("{VARIABLE} = {text:?}: expected UID:GID, as in 10001:10001"))
+    ids.map(Some).with_context(|| format!("{RUN_AS_ENV_VAR} = {text:?}: expected UID:GID, as in 10001:10001"))
 }
 
 /// Changes the owner of the data directory and of the node's own files in it. Other files are left alone.

@@ -70,7 +70,7 @@ pub fn serve(args: NodeArgs, log: &Log) -> ExitCode {
         tracing::warn!("security.token-auth = false: this node checks no tokens, and every client has all rights");
     }
     raise_fd_limit(&mut config);
-    config.limits.memory_max = config.limits.memory_max.or_else(memory::default_limit);
+    config.limits.memory_max = config.limits.memory_max.or_else(memory::default_memory_limit);
     if let Some(bytes) = config.limits.memory_max {
         memory::configure_allocator(bytes);
     }

@@ -26,7 +26,7 @@ pub struct TakeBackArgs {
 }
 
 /// Runs `matrixkv take-back`, and prints the result or the reason why it was refused.
-pub fn take_back(args: TakeBackArgs) -> ExitCode {
+pub fn take_back_quarantined_files(args: TakeBackArgs) -> ExitCode {
     match run(args) {
         Ok(RestoredQuarantinedFiles { store, displaced_files_pattern: displaced }) => {
             println!("the files of {store} are in use again, and those that were in the way are kept as {displaced}");
@@ -44,7 +44,7 @@ fn run(args: TakeBackArgs) -> Result<RestoredQuarantinedFiles> {
     let config = args.config_flags.load(args.cfg)?.config;
     let runtime = super::runtime();
     let outcome = runtime.block_on(async {
-        let env = RealEnv::connected(None, security::read_tls(&mut config.clone())?).into_platform();
+        let env = RealEnv::connected(None, security::load_tls_config(&mut config.clone())?).into_platform();
         Ok(matrixkv_node::restore_quarantined_files(&env, &ReadOnlyDisk::default(), &config, &args.stopped).await?)
     });
     // Do not wait for the runtime's threads: one may still be blocked in a DNS lookup.

@@ -26,7 +26,7 @@ use super::{
     request::{KEY_PATH, Request},
     route_hint::{RouteHint, WANT_ROUTE_HINT},
 };
-use crate::api::batch::{PartResponse, Text, append_field};
+use crate::api::batch::{PartResponse, BorrowedJsonString, append_field};
 
 /// Maximum number of requests in a batch. Batches are kept small, because a node starts executing a batch only after it
 /// has received all of it.
@@ -39,7 +39,7 @@ const PART_BYTES_MAX: usize = 16 << 10;
 
 /// A key request, encoded as one JSON line of a batch.
 pub(super) struct BatchPart {
-    line: Vec<u8>,
+    json_line: Vec<u8>,
     wants_hint: bool,
 }
 
@@ -74,7 +74,7 @@ impl BatchPart {
             }
         }
         line.extend_from_slice(b"}\n");
-        BatchPart { line, wants_hint }
+        BatchPart { json_line: line, wants_hint }
     }
 }
 
@@ -103,11 +103,11 @@ pub(super) struct BatchQueue(Mutex<BatchQueueState>);
 #[derive(Default)]
 struct BatchQueueState {
     /// The queued requests, keyed by arrival order.
-    parts: BTreeMap<u64, QueuedPart>,
+    queued_parts: BTreeMap<u64, QueuedPart>,
     /// Number of requests queued so far, which is also the latest request's key in `parts`.
     enqueued_count: u64,
     /// Whether a task has been spawned that will send the queued requests.
-    has_sender: bool,
+    has_send_task: bool,
 }
 
 /// A caller's handle to its request in a [`BatchQueue`]. Dropping the handle removes the request from the queue if it
@@ -128,10 +128,10 @@ impl BatchQueue {
         let mut state = self.state();
         state.enqueued_count += 1;
         let number = state.enqueued_count;
-        state.parts.insert(number, QueuedPart { part, timeout, caller });
+        state.queued_parts.insert(number, QueuedPart { part, timeout, caller });
         (
             QueuedPartHandle { queue: self, arrival_number: Some(number), outcome },
-            !std::mem::replace(&mut state.has_sender, true),
+            !std::mem::replace(&mut state.has_send_task, true),
         )
     }
 
@@ -141,26 +141,26 @@ impl BatchQueue {
         let mut batch = OutgoingBatch::default();
         let mut state = self.state();
         let queued_bytes: usize =
-            state.parts.values().take(BATCH_PARTS_MAX.get()).map(|queued| queued.part.line.len()).sum();
+            state.queued_parts.values().take(BATCH_PARTS_MAX.get()).map(|queued| queued.part.json_line.len()).sum();
         batch.body.reserve(queued_bytes.min(2 * BATCH_BYTES_MAX));
         while batch.callers.len() < BATCH_PARTS_MAX.get()
             && batch.body.len() < BATCH_BYTES_MAX
-            && let Some((_, QueuedPart { part, timeout, caller })) = state.parts.pop_first()
+            && let Some((_, QueuedPart { part, timeout, caller })) = state.queued_parts.pop_first()
         {
-            batch.body.extend_from_slice(&part.line);
+            batch.body.extend_from_slice(&part.json_line);
             batch.callers.push(Some(caller));
             batch.wants_hints |= part.wants_hint;
             batch.timeout = batch.timeout.max(timeout);
         }
-        state.has_sender = !state.parts.is_empty();
-        (batch, state.has_sender)
+        state.has_send_task = !state.queued_parts.is_empty();
+        (batch, state.has_send_task)
     }
 
     /// Fails all queued requests with `error`. Called when no connection to the node could be opened.
     pub fn fail_all(&self, error: &RequestError) {
         let mut state = self.state();
-        state.has_sender = false;
-        for QueuedPart { caller, .. } in std::mem::take(&mut state.parts).into_values() {
+        state.has_send_task = false;
+        for QueuedPart { caller, .. } in std::mem::take(&mut state.queued_parts).into_values() {
             let _ = caller.send(PartOutcome::Failed(error.clone()));
         }
     }
@@ -182,7 +182,7 @@ impl QueuedPartHandle<'_> {
 
     /// Removes the request from the batch queue. Returns `false` if it was no longer queued, and so may have been sent.
     pub fn withdraw(&mut self) -> bool {
-        self.arrival_number.take().is_some_and(|number| self.queue.state().parts.remove(&number).is_some())
+        self.arrival_number.take().is_some_and(|number| self.queue.state().queued_parts.remove(&number).is_some())
     }
 }
 
@@ -224,26 +224,26 @@ impl OutgoingBatch {
             }
             partial_line.extend_from_slice(rest);
             if partial_line.len() > RESPONSE_BYTES_MAX {
-                return Err(malformed());
+                return Err(malformed_response_error());
             }
         }
-        if self.callers.iter().any(Option::is_some) { Err(malformed()) } else { Ok(()) }
+        if self.callers.iter().any(Option::is_some) { Err(malformed_response_error()) } else { Ok(()) }
     }
 
     fn deliver_lines(&mut self, lines: &[u8], own_hint: Option<&RouteHint>) -> Result<(), RequestError> {
-        for line in str::from_utf8(lines).map_err(|_| malformed())?.lines() {
+        for line in str::from_utf8(lines).map_err(|_| malformed_response_error())?.lines() {
             let PartResponse { part, status, version, value, value_base64, route_hint } =
-                serde_json::from_str(line).map_err(|_| malformed())?;
+                serde_json::from_str(line).map_err(|_| malformed_response_error())?;
             // Rebuild the body that `/kv/KEY` would have returned: the value, or JSON with an `error` field.
             let body = match (value, value_base64) {
-                (Some(Text(text)), _) => text.into_owned().into(),
-                (None, Some(Text(base64))) => BASE64_STANDARD.decode(&*base64).map_err(|_| malformed())?.into(),
+                (Some(BorrowedJsonString(text)), _) => text.into_owned().into(),
+                (None, Some(BorrowedJsonString(base64))) => BASE64_STANDARD.decode(&*base64).map_err(|_| malformed_response_error())?.into(),
                 (None, None) if status == 200 => Bytes::new(),
                 (None, None) => Bytes::copy_from_slice(line.as_bytes()),
             };
-            let response = Answer { status, tag: version.map(|Text(version)| format!("\"{version}\"")), body };
-            let hint = route_hint.and_then(|Text(hint)| RouteHint::parse(&hint)).or_else(|| own_hint.cloned());
-            let caller = self.callers.get_mut(part).and_then(Option::take).ok_or_else(malformed)?;
+            let response = Answer { status, tag: version.map(|BorrowedJsonString(version)| format!("\"{version}\"")), body };
+            let hint = route_hint.and_then(|BorrowedJsonString(hint)| RouteHint::parse(&hint)).or_else(|| own_hint.cloned());
+            let caller = self.callers.get_mut(part).and_then(Option::take).ok_or_else(malformed_response_error)?;
             let _ = caller.send(PartOutcome::Responded(response, hint));
         }
         Ok(())
@@ -257,6 +257,6 @@ impl OutgoingBatch {
     }
 }
 
-fn malformed() -> RequestError {
+fn malformed_response_error() -> RequestError {
     RequestError::Lost("the batch response is incomplete or malformed".into())
 }

@@ -12,9 +12,9 @@ use super::{Client, Event, Failure, Keys, Lock, Start, Watch};
 pub struct Leaders {
     watch: Watch,
     /// The current value of the election key, according to the watch events so far.
-    holder: Option<Bytes>,
+    current_leader: Option<Bytes>,
     /// The value last reported to the caller. The outer `None` means that nothing has been reported yet.
-    reported: Option<Option<Bytes>>,
+    last_reported_leader: Option<Option<Bytes>>,
 }
 
 impl<E: Env> Client<E> {
@@ -55,7 +55,7 @@ impl<E: Env> Client<E> {
 
     /// Starts following the leader changes of the election in `key`. Fails in the same cases as [`Self::watch`].
     pub async fn observe(&self, key: impl AsRef<[u8]>) -> Result<Leaders, Failure> {
-        Ok(Leaders { watch: self.watch(Keys::one(key), Start::List).await?, holder: None, reported: None })
+        Ok(Leaders { watch: self.watch(Keys::one(key), Start::List).await?, current_leader: None, last_reported_leader: None })
     }
 }
 
@@ -66,20 +66,20 @@ impl Leaders {
     pub async fn changed(&mut self) -> Result<Option<Bytes>, Failure> {
         loop {
             match self.watch.event().await? {
-                Event::Put { value, .. } => self.holder = Some(value),
-                Event::Delete(_) | Event::Expire(_) | Event::DeleteRange(_) => self.holder = None,
+                Event::Put { value, .. } => self.current_leader = Some(value),
+                Event::Delete(_) | Event::Expire(_) | Event::DeleteRange(_) => self.current_leader = None,
                 Event::Listed => {}
                 // The watch has missed changes, and will send the election key again. Report nothing until then, since
                 // the leader may turn out to be unchanged.
                 Event::ReadAgain(_) => {
-                    self.holder = None;
+                    self.current_leader = None;
                     continue;
                 }
                 Event::Position | Event::Interrupted(_) => continue,
             }
-            if self.reported.as_ref() != Some(&self.holder) {
-                self.reported = Some(self.holder.clone());
-                return Ok(self.holder.as_ref().map(published_value));
+            if self.last_reported_leader.as_ref() != Some(&self.current_leader) {
+                self.last_reported_leader = Some(self.current_leader.clone());
+                return Ok(self.current_leader.as_ref().map(published_value));
             }
         }
     }

@@ -1,7 +1,7 @@
 //! The faults that the simulator injects into client requests at [buggify sites](matrixkv_base::buggify). Production
 //! clients contain none of this code.
 
-use matrixkv_base::buggify::Pause;
+use matrixkv_base::buggify::InjectedDelay;
 use matrixkv_env::{Platform, within};
 
 use super::{
@@ -19,7 +19,7 @@ pub(super) fn injected_lost_response() -> RequestError {
 
 /// Sends `request` in the background after `pause`, as a slow proxy might. Returns the error that the caller sees
 /// immediately.
-pub(super) fn postpone(env: &Platform, pause: Pause, mut connection: Connection, request: Request) -> RequestError {
+pub(super) fn send_request_late(env: &Platform, pause: InjectedDelay, mut connection: Connection, request: Request) -> RequestError {
     let method = request.method.to_owned();
     let path = request.path.to_owned();
     let headers = Vec::from_iter(request.headers.iter().map(|(name, value)| (name.to_string(), value.to_string())));

@@ -228,7 +228,7 @@ pub fn host_of(address: &str) -> &str {
 
 /// Formats the `error` field and the status of an error response as a message. Control characters are escaped, because
 /// the error may quote a key.
-pub fn reason(status: u16, body: &[u8]) -> String {
+pub fn format_error_response(status: u16, body: &[u8]) -> String {
     let parsed: Option<Outcome> = serde_json::from_slice(body).ok();
     let error = parsed.as_ref().map(|outcome| outcome.error.as_str()).filter(|error| !error.is_empty());
     format!("{} (status {status})", printable(error.unwrap_or("no reason was given")))
@@ -236,7 +236,7 @@ pub fn reason(status: u16, body: &[u8]) -> String {
 
 /// Sends one request to `node`, with the default timeout. Reuses `connection` or opens a new one, and stores it back
 /// for reuse if a response arrives.
-pub async fn ask_one(
+pub async fn send_to_node(
     env: &Platform,
     connection: &mut Option<Connection>,
     node: &str,

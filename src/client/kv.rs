@@ -35,7 +35,7 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::{
     Failure,
-    http::{Answer, RequestError, reason},
+    http::{Answer, RequestError, format_error_response},
     keys::Keys,
     nodes::NodePool,
     request::{Request, key_path},
@@ -111,7 +111,7 @@ impl<E: Env> Client<E> {
     /// there.
     #[must_use]
     pub fn without_hints(mut self) -> Self {
-        self.nodes.follows_hints = false;
+        self.nodes.follows_route_hints = false;
         self
     }
 
@@ -304,7 +304,7 @@ fn write_result(response: Result<Answer, RequestError>) -> Result<bool, Failure>
 
 /// Converts an error response into a [`Failure`], based on its status code.
 pub fn failure_from_response(response: &Answer) -> Failure {
-    let message = reason(response.status, &response.body);
+    let message = format_error_response(response.status, &response.body);
     match response.status {
         401 => Failure::Unauthenticated(message),
         403 => Failure::Denied(message),

@@ -7,22 +7,22 @@ use std::{collections::BTreeMap, ops::Bound};
 
 use matrixkv_base::{invariant::invariant, types::KeyRange};
 
-use super::route_hint::{NodeName, RouteHint};
+use super::route_hint::{NodeIdHash, RouteHint};
 
 /// Maximum number of cached ranges.
-const RANGES_MAX: usize = 65_536;
+const CACHED_RANGES_MAX: usize = 65_536;
 
 /// A cache of key ranges and their leader nodes, keyed by each range's start.
 #[derive(Default)]
-pub(super) struct LeaderCache(BTreeMap<Vec<u8>, (KeyRange, NodeName)>);
+pub(super) struct LeaderCache(BTreeMap<Vec<u8>, (KeyRange, NodeIdHash)>);
 
 impl LeaderCache {
     /// Returns the last known leader of `key`.
-    pub fn leader_of(&self, key: &[u8]) -> Option<NodeName> {
-        self.entry(key).map(|(_, leader)| *leader)
+    pub fn leader_of(&self, key: &[u8]) -> Option<NodeIdHash> {
+        self.entry_containing(key).map(|(_, leader)| *leader)
     }
 
-    fn entry(&self, key: &[u8]) -> Option<&(KeyRange, NodeName)> {
+    fn entry_containing(&self, key: &[u8]) -> Option<&(KeyRange, NodeIdHash)> {
         let (_, entry) = self.0.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back()?;
         entry.0.contains(key).then_some(entry)
     }
@@ -33,14 +33,14 @@ impl LeaderCache {
             return self.insert(range, leader);
         }
         // The responding node leads the key itself, or knows no leader. Drop any entry that points to another node.
-        if let Some((range, _)) = self.entry(key).filter(|(_, leader)| *leader != hint.node) {
+        if let Some((range, _)) = self.entry_containing(key).filter(|(_, leader)| *leader != hint.node) {
             let start = range.start.clone();
             self.0.remove(&start);
         }
     }
 
     /// Caches `leader` for `range`, and evicts all entries that overlap it.
-    fn insert(&mut self, range: KeyRange, leader: NodeName) {
+    fn insert(&mut self, range: KeyRange, leader: NodeIdHash) {
         let end = if range.end.is_empty() { Bound::Unbounded } else { Bound::Excluded(&range.end[..]) };
         let before_end = self.0.range::<[u8], _>((Bound::Unbounded, end)).rev();
         let outdated: Vec<_> =
@@ -49,7 +49,7 @@ impl LeaderCache {
             self.0.remove(&start);
         }
         invariant!(self.0.values().all(|(known, _)| !known.overlaps(&range)), "cached leader ranges overlap");
-        if self.0.len() == RANGES_MAX {
+        if self.0.len() == CACHED_RANGES_MAX {
             self.0.pop_first();
         }
         self.0.insert(range.start.clone(), (range, leader));
@@ -64,7 +64,7 @@ mod tests {
 
     #[test]
     fn a_hint_evicts_all_overlapping_entries() {
-        let name = |store| NodeName::new(ClusterId(1), StoreId(store));
+        let name = |store| NodeIdHash::new(ClusterId(1), StoreId(store));
         let mut leaders = LeaderCache::default();
         for (start, end, store) in [("", "c", 1), ("c", "f", 2), ("f", "m", 3), ("m", "", 4), ("d", "g", 5)] {
             leaders.insert(KeyRange { start: start.into(), end: end.into() }, name(store));

@@ -23,18 +23,18 @@ use tokio::sync::oneshot;
 use super::{Client, Event, Failure, Keys, Start, Step, Txn, When, retries::random_name};
 
 /// A lock is renewed after its TTL divided by this number.
-const RENEWAL_TTL_DIVISOR: u32 = 3;
+const RENEWALS_PER_TTL: u32 = 3;
 /// The holder of a lock considers it lost some time before its TTL ends, because a node's clock may run faster than the
 /// holder's. That safety margin is the TTL divided by this number.
 const SAFETY_MARGIN_TTL_DIVISOR: u32 = 10;
 /// The per-node timeout of lock requests is the TTL divided by this number, which leaves time to fail over to another
 /// node.
 const REQUEST_TIMEOUT_TTL_DIVISOR: u32 = 5;
-const TIMEOUT_MIN: Duration = Duration::from_secs(1);
+const REQUEST_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 /// Retry period for lock requests, if the client has no retries configured.
 const DEFAULT_RETRY_PERIOD: Duration = Duration::from_secs(30);
 /// Delay before the next attempt, when a waiter could not open a watch or a renewal returned an error.
-const RETRY_DELAY: Duration = Duration::from_millis(500);
+const LOCK_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// A distributed lock that this program holds. It is renewed automatically until it is lost, unlocked or dropped.
 /// Dropping it releases it in the background. If the program exits first, the lock expires with its TTL.
@@ -130,12 +130,12 @@ impl<E: Env> Client<E> {
     /// Tries to acquire the lock like [`Self::lock`], but returns `None` instead of waiting if another program holds
     /// it.
     pub async fn try_lock(&self, key: impl AsRef<[u8]>, ttl: Duration) -> Result<Option<Lock>, Failure> {
-        self.lock_client(ttl).attempt_lock(key.as_ref(), None, ttl).await
+        self.client_for_lock_ttl(ttl).attempt_lock(key.as_ref(), None, ttl).await
     }
 
     /// Waits until the lock is acquired. A `label` is stored in the key's value, after the holder's name and a space.
     pub(super) async fn wait_for_lock(&self, key: &[u8], label: Option<&[u8]>, ttl: Duration) -> Result<Lock, Failure> {
-        let client = self.lock_client(ttl);
+        let client = self.client_for_lock_ttl(ttl);
         let mut watch = None;
         loop {
             if let Some(lock) = client.attempt_lock(key, label, ttl).await? {
@@ -146,7 +146,7 @@ impl<E: Env> Client<E> {
                 // missed.
                 watch = Client { retries: None, ..self.clone() }.watch(Keys::one(key), Start::Now).await.ok();
                 if watch.is_none() {
-                    self.nodes.env.sleep(RETRY_DELAY).await;
+                    self.nodes.env.sleep(LOCK_RETRY_DELAY).await;
                 }
                 continue;
             };
@@ -156,9 +156,9 @@ impl<E: Env> Client<E> {
     }
 
     /// Returns a clone of this client with the timeout and retries that suit a lock with this `ttl`.
-    fn lock_client(&self, ttl: Duration) -> Client<E> {
+    fn client_for_lock_ttl(&self, ttl: Duration) -> Client<E> {
         let client =
-            self.clone().with_timeout(self.nodes.timeout.min(TIMEOUT_MIN.max(ttl / REQUEST_TIMEOUT_TTL_DIVISOR)));
+            self.clone().with_timeout(self.nodes.timeout.min(REQUEST_TIMEOUT_MIN.max(ttl / REQUEST_TIMEOUT_TTL_DIVISOR)));
         if self.retries.is_some() { client } else { client.with_retries(DEFAULT_RETRY_PERIOD) }
     }
 
@@ -173,7 +173,7 @@ impl<E: Env> Client<E> {
         let task = LockTask {
             client: self.clone(),
             key: Bytes::copy_from_slice(key),
-            holder: holder.into(),
+            holder_value: holder.into(),
             ttl,
             valid_until,
         };
@@ -196,7 +196,7 @@ fn runtime_shut_down_error() -> Failure {
 struct LockTask<E: Env> {
     client: Client<E>,
     key: Bytes,
-    holder: Bytes,
+    holder_value: Bytes,
     ttl: Duration,
     /// The time until which the lock is certain not to expire. Another client can still overwrite or delete the key.
     valid_until: Arc<Mutex<Instant>>,
@@ -213,7 +213,7 @@ impl<E: Env> LockTask<E> {
         let until = self.valid_until.clone();
         let is_before_deadline = Box::new(move || env.now() < *until.lock().expect("lock poisoned"));
         let key = self.key.clone();
-        let holder = self.holder.clone();
+        let holder = self.holder_value.clone();
         // If the caller has stopped waiting, the send fails and drops the `Lock`, which makes this task release it.
         drop(grant.send(Ok(Some(Lock { key, holder, token, lost: lost.signal(), is_before_deadline, release }))));
         let released = match select(&mut is_released, pin!(self.keep_alive())).await {
@@ -235,7 +235,7 @@ impl<E: Env> LockTask<E> {
     /// Acquires the lock if it is free, and returns the fencing token.
     async fn acquire(&self) -> Result<Option<u64>, Failure> {
         let sent = self.now();
-        let set = Step::set(&self.key, &self.holder).with_lifetime(self.ttl);
+        let set = Step::set(&self.key, &self.holder_value).with_lifetime(self.ttl);
         let take = Txn::new().when(&self.key, When::Absent).then(set).otherwise(Step::get(&self.key));
         let taken = self.client.txn(&take).await?;
         let token = match (taken.is_then, taken.results.as_deref()) {
@@ -244,15 +244,15 @@ impl<E: Env> LockTask<E> {
             // lock's key instead. The fencing token is the version with which the key was created, and no renewal has
             // changed that version yet.
             (true, _) => {
-                self.client.get(&self.key).await?.filter(|own| own.value == self.holder).map(|own| own.version)
+                self.client.get(&self.key).await?.filter(|own| own.value == self.holder_value).map(|own| own.version)
             }
             (false, Some([other])) if other.lifetime.is_none() => {
                 return Err(Failure::Invalid("the key has a value without a TTL, so it is no lock".into()));
             }
             (false, _) => None,
         };
-        self.extend_deadline(sent);
-        if token.is_some() && self.now().since(sent) > self.ttl / RENEWAL_TTL_DIVISOR {
+        self.extend_lock_validity(sent);
+        if token.is_some() && self.now().since(sent) > self.ttl / RENEWALS_PER_TTL {
             probe!(Client, "a lock is granted so late that it is renewed first");
             return Ok(if self.renew().await? { token } else { None });
         }
@@ -262,7 +262,7 @@ impl<E: Env> LockTask<E> {
     /// Renews the lock until it is lost.
     async fn keep_alive(&self) {
         let env = &self.client.nodes.env;
-        let left_at_renewal = self.ttl - self.ttl / SAFETY_MARGIN_TTL_DIVISOR - self.ttl / RENEWAL_TTL_DIVISOR;
+        let left_at_renewal = self.ttl - self.ttl / SAFETY_MARGIN_TTL_DIVISOR - self.ttl / RENEWALS_PER_TTL;
         loop {
             env.sleep(self.time_left().saturating_sub(left_at_renewal)).await;
             let left = self.time_left();
@@ -270,7 +270,7 @@ impl<E: Env> LockTask<E> {
             match renewed {
                 Some(Ok(true)) => {}
                 Some(Ok(false)) | None => return,
-                Some(Err(_)) => env.sleep(RETRY_DELAY.min(self.time_left())).await,
+                Some(Err(_)) => env.sleep(LOCK_RETRY_DELAY.min(self.time_left())).await,
             }
         }
     }
@@ -285,14 +285,14 @@ impl<E: Env> LockTask<E> {
             .await?
             .is_then;
         if is_held {
-            self.extend_deadline(sent);
+            self.extend_lock_validity(sent);
         }
         Ok(is_held)
     }
 
     /// Sets the time until which this program considers the lock held: the time at which the request was `sent`, plus
     /// the TTL, minus a safety margin.
-    fn extend_deadline(&self, sent: Instant) {
+    fn extend_lock_validity(&self, sent: Instant) {
         planted!(LockTtlFromResponse, let sent = self.now());
         let until = sent + (self.ttl - self.ttl / SAFETY_MARGIN_TTL_DIVISOR);
         planted!(HoldLockPastTtl, let until = until + self.ttl);
@@ -304,7 +304,7 @@ impl<E: Env> LockTask<E> {
     }
 
     fn txn_conditional_on_lock(&self) -> Txn {
-        Txn::new().when_value(&self.key, &self.holder)
+        Txn::new().when_value(&self.key, &self.holder_value)
     }
 
     fn now(&self) -> Instant {

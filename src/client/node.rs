@@ -20,10 +20,10 @@ use matrixkv_env::{Platform, within};
 
 use super::{
     batch::{BatchPart, BatchQueue, OutgoingBatch, PartOutcome},
-    faults::{injected_lost_response, injected_not_sent, postpone},
+    faults::{injected_lost_response, injected_not_sent, send_request_late},
     http::{Answer, Connection, RequestError, host_of, read_full_response},
     request::Request,
-    route_hint::{NodeName, ROUTE_HINT, RouteHint, WANT_ROUTE_HINT},
+    route_hint::{NodeIdHash, ROUTE_HINT, RouteHint, WANT_ROUTE_HINT},
 };
 use crate::api::batch::{MEDIA_TYPE, PATH};
 
@@ -74,14 +74,14 @@ struct NodeClientState {
     /// The earliest time for the next readiness check.
     next_readiness_check: Instant,
     /// The time before which no batches are sent to the node.
-    unbatched_until: Instant,
+    batching_disabled_until: Instant,
     /// The name that the node reported in its latest route hint, and the time of that response.
-    reported_name: Option<(NodeName, Instant)>,
+    reported_name: Option<(NodeIdHash, Instant)>,
 }
 
 /// A node's priority for new requests. Nodes with a lower rank are tried first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum NodeRank {
+pub(super) enum NodePriority {
     Serving,
     /// The node reported at this time that it is unavailable. The oldest report sorts first, so such nodes are tried in
     /// rotation.
@@ -102,7 +102,7 @@ impl NodeClient {
     }
 
     /// Returns the name that the node reported in its latest route hint, and the time of that response.
-    pub fn reported_name(&self) -> Option<(NodeName, Instant)> {
+    pub fn reported_name(&self) -> Option<(NodeIdHash, Instant)> {
         self.state().reported_name
     }
 
@@ -116,11 +116,11 @@ impl NodeClient {
         is_due
     }
 
-    pub fn rank(&self, now: Instant) -> NodeRank {
+    pub fn rank(&self, now: Instant) -> NodePriority {
         let state = self.state();
         match state.unresponsive_from {
-            Some(from) if from <= now => NodeRank::Unresponsive(Reverse(from)),
-            _ => state.unavailable_at.map_or(NodeRank::Serving, NodeRank::Unavailable),
+            Some(from) if from <= now => NodePriority::Unresponsive(Reverse(from)),
+            _ => state.unavailable_at.map_or(NodePriority::Serving, NodePriority::Unavailable),
         }
     }
 
@@ -140,7 +140,7 @@ impl NodeClient {
                 None => Connection::open(env, &self.address).await?,
             };
             is_connected = true;
-            buggify!(Client, "client-request-postponed", |pause| return Err(postpone(env, pause, connection, request)));
+            buggify!(Client, "client-request-postponed", |pause| return Err(send_request_late(env, pause, connection, request)));
             let response = connection.exchange(request.method, request.path, request.headers, request.body).await?;
             buggify!(Client, "client-answer-lost", return Err(injected_lost_response()));
             buggify!(Client, "client-answer-late", response);
@@ -208,7 +208,7 @@ impl NodeClient {
     ) -> PartOutcome {
         {
             let mut state = self.state();
-            if now < state.unbatched_until {
+            if now < state.batching_disabled_until {
                 return PartOutcome::SendUnbatched;
             }
             state.unresponsive_from.get_or_insert(now + UNRESPONSIVE_AFTER);
@@ -274,7 +274,7 @@ impl NodeClient {
             // A proxy may block `/batch`, or a body of this size. None of the batched requests was executed, so each
             // can be resent on its own.
             status @ 300..500 if !matches!(status, 401 | 408 | 429) => {
-                self.state().unbatched_until = env.now() + BATCH_RETRY_DELAY;
+                self.state().batching_disabled_until = env.now() + BATCH_RETRY_DELAY;
                 batch.complete_remaining(&PartOutcome::SendUnbatched);
                 read_full_response(response).await?;
             }

@@ -20,7 +20,7 @@ use super::{
     batch::BatchPart,
     http::{Answer, DEFAULT_TIMEOUT, RequestError},
     leaders::LeaderCache,
-    node::{NodeClient, NodeRank, UNRESPONSIVE_AFTER},
+    node::{NodeClient, NodePriority, UNRESPONSIVE_AFTER},
     request::Request,
     route_hint::WANT_ROUTE_HINT,
 };
@@ -32,7 +32,7 @@ pub(super) struct NodePool {
     /// Timeout for connecting to one node and receiving its response.
     pub timeout: Duration,
     /// Whether the client requests route hints and follows them.
-    pub follows_hints: bool,
+    pub follows_route_hints: bool,
     /// Whether concurrent key requests are combined into batches.
     pub is_batching_enabled: bool,
     /// Counts key requests in order to rotate through the serving nodes. `None` unless round-robin is enabled.
@@ -47,7 +47,7 @@ impl NodePool {
         NodePool {
             env,
             timeout: DEFAULT_TIMEOUT,
-            follows_hints: all.len() > 1,
+            follows_route_hints: all.len() > 1,
             is_batching_enabled: true,
             round_robin_counter: None,
             all,
@@ -57,7 +57,7 @@ impl NodePool {
 
     /// Distributes key requests round-robin over the serving nodes, instead of following route hints.
     pub fn round_robin(self) -> Self {
-        NodePool { follows_hints: false, round_robin_counter: Some(Arc::default()), ..self }
+        NodePool { follows_route_hints: false, round_robin_counter: Some(Arc::default()), ..self }
     }
 
     /// Sends `request` to one node after another until one responds, trying each at most once. A request other than a
@@ -67,10 +67,10 @@ impl NodePool {
         let mut nodes = self.by_rank();
         if let (Some(counter), Some(_)) = (&self.round_robin_counter, request.key) {
             let now = self.env.now();
-            let serving = nodes.iter().take_while(|node| node.rank(now) == NodeRank::Serving).count();
+            let serving = nodes.iter().take_while(|node| node.rank(now) == NodePriority::Serving).count();
             nodes[..serving].rotate_left(counter.fetch_add(1, Relaxed) % serving.max(1));
         }
-        let key = request.key.filter(|_| self.follows_hints);
+        let key = request.key.filter(|_| self.follows_route_hints);
         let headers = key.map(|_| [request.headers, &[(WANT_ROUTE_HINT, "1")]].concat());
         let request = Request { headers: headers.as_deref().unwrap_or(request.headers), ..request };
         if let Some(index) = key.and_then(|key| self.leader_index(key, &nodes)) {
@@ -112,7 +112,7 @@ impl NodePool {
         // an unknown outcome, although any other node could serve it.
         let is_fresh =
             |node: &NodeClient| last_response_as_leader(node).is_some_and(|at| now.since(at) < UNRESPONSIVE_AFTER);
-        let index = nodes.iter().position(|node| is_fresh(node) && node.rank(now) == NodeRank::Serving);
+        let index = nodes.iter().position(|node| is_fresh(node) && node.rank(now) == NodePriority::Serving);
         if index.is_none() {
             // Route hints identify the leader by an opaque name, which changes when a node gets a new data directory.
             // If no node has reported that name yet, any of them may be the leader, so check them all.
@@ -135,7 +135,7 @@ impl NodePool {
         let now = self.env.now();
         let mut ranked: Vec<_> = self.all.iter().map(|node| (node.rank(now), node)).collect();
         ranked.sort_by_key(|(rank, _)| *rank);
-        for (_, node) in ranked.iter().skip(1).filter(|(rank, _)| *rank != NodeRank::Serving) {
+        for (_, node) in ranked.iter().skip(1).filter(|(rank, _)| *rank != NodePriority::Serving) {
             self.check_readiness(node, now);
         }
         ranked.into_iter().map(|(_, node)| node).collect()
@@ -152,7 +152,7 @@ impl NodePool {
         let node = node.clone();
         self.env.spawn("check a node", async move {
             let request = Request { headers: &[(WANT_ROUTE_HINT, "1")], ..Request::get("/ready") };
-            let was_serving = node.rank(env.now()) == NodeRank::Serving;
+            let was_serving = node.rank(env.now()) == NodePriority::Serving;
             let is_ready = node.send(&env, timeout, request).await.is_ok_and(|(response, _)| response.status == 200);
             probe!(Client, is_ready && !was_serving, "the Rust client finds a node ready again");
         });

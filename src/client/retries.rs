@@ -39,12 +39,12 @@ pub(super) const BACKOFF_MIN: Duration = Duration::from_millis(20);
 pub(super) const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// How many times a write with a stale sequence number is resent immediately with a new number, before it backs off.
-const RENUMBERINGS_MAX: u32 = 2;
+const STALE_SEQUENCE_RETRIES_MAX: u32 = 2;
 
 /// A client's retry policy, with its sessions and retry counters.
 pub(super) struct Retries {
     /// How long after the first attempt a retry may still start.
-    pub period: Duration,
+    pub retry_period: Duration,
     /// The minimum and maximum backoff between attempts.
     pub backoff_range: RangeInclusive<Duration>,
     pub sessions: SessionPool,
@@ -74,7 +74,7 @@ impl InFlightWrite<'_> {
         // Send an idempotency key as well as the session, in case a proxy drops the unfamiliar `Client-Session` header.
         headers.push(("idempotency-key", key));
         if let Some(lease) = &self.lease {
-            headers.push(("client-session", &lease.header));
+            headers.push(("client-session", &lease.session_header_value));
         }
         nodes.send(Request { headers: &headers, ..request }).await
     }
@@ -84,7 +84,7 @@ impl Retries {
     pub fn new(period: Duration, mut rng: Rng) -> Retries {
         let sessions = SessionPool::new(random_name(&mut rng));
         Retries {
-            period: period.min(RETRY_PERIOD_MAX),
+            retry_period: period.min(RETRY_PERIOD_MAX),
             backoff_range: BACKOFF_MIN..=BACKOFF_MAX,
             rng: Mutex::new(rng),
             sessions,
@@ -116,9 +116,9 @@ impl Retries {
             let mut response = in_flight.send(nodes, request, &key).await;
             let mut renumbered = 0;
             while let Some(stale) =
-                response.as_ref().ok().and_then(stale_number).filter(|_| !in_flight.attempts.may_have_happened())
+                response.as_ref().ok().and_then(parse_stale_sequence_number).filter(|_| !in_flight.attempts.may_have_happened())
             {
-                if renumbered == RENUMBERINGS_MAX {
+                if renumbered == STALE_SEQUENCE_RETRIES_MAX {
                     return Err(Failure::NotNow(stale.to_string()));
                 }
                 renumbered += 1;
@@ -161,15 +161,15 @@ impl Retries {
             let Err(failure) = result else { return result };
             let is_unknown = matches!(failure, Failure::Unknown(_));
             let is_retryable = is_unknown || matches!(failure, Failure::NotNow(_));
-            let failure = if attempts.may_have_happened() { into_unknown(failure) } else { failure };
+            let failure = if attempts.may_have_happened() { into_unknown_outcome(failure) } else { failure };
             attempts.record(is_unknown);
             if !is_retryable {
                 return Err(failure);
             }
             let jittered = self.rng().jitter(backoff.next_delay());
-            env.sleep(jittered.min(self.period.saturating_sub(elapsed()))).await;
+            env.sleep(jittered.min(self.retry_period.saturating_sub(elapsed()))).await;
             let spent = elapsed();
-            if spent >= self.period {
+            if spent >= self.retry_period {
                 return Err(failure);
             }
             if is_unknown {
@@ -181,7 +181,7 @@ impl Retries {
             // connection until the shard has forgotten the first attempt.
             result = match attempts.may_have_happened() {
                 true => {
-                    within(env, RETRY_PERIOD_MAX.max(self.period) - spent, try_once()).await.unwrap_or(Err(failure))
+                    within(env, RETRY_PERIOD_MAX.max(self.retry_period) - spent, try_once()).await.unwrap_or(Err(failure))
                 }
                 false => try_once().await,
             };
@@ -199,10 +199,10 @@ impl Retries {
 
 /// Returns a random name of 32 hex digits that is unique in practice, to identify a write, client or lock holder.
 pub(super) fn random_name(rng: &mut Rng) -> String {
-    format!("{:016x}{:016x}", rng.id(), rng.id())
+    format!("{:016x}{:016x}", rng.nonzero_id(), rng.nonzero_id())
 }
 
-fn stale_number(response: &Answer) -> Option<StaleSequenceNumber> {
+fn parse_stale_sequence_number(response: &Answer) -> Option<StaleSequenceNumber> {
     if response.status != 409 {
         return None;
     }
@@ -210,7 +210,7 @@ fn stale_number(response: &Answer) -> Option<StaleSequenceNumber> {
 }
 
 /// Converts `failure` to [`Failure::Unknown`]. A rejected retry does not prove that the earlier attempts had no effect.
-fn into_unknown(failure: Failure) -> Failure {
+fn into_unknown_outcome(failure: Failure) -> Failure {
     match failure {
         Failure::Unknown(_) => failure,
         refusal => {
@@ -225,6 +225,6 @@ mod tests {
 
     #[test]
     fn the_retry_period_is_capped_well_below_the_deduplication_window() {
-        assert_eq!(Retries::new(Duration::MAX, Rng::new(1)).period, Duration::from_secs(300));
+        assert_eq!(Retries::new(Duration::MAX, Rng::new(1)).retry_period, Duration::from_secs(300));
     }
 }

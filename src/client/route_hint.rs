@@ -14,17 +14,17 @@ pub const WANT_ROUTE_HINT: &str = "want-route-hint";
 pub const ROUTE_HINT: &str = "route-hint";
 
 /// Maximum length of a range boundary in a hint, in bytes. nginx returns 502 if the response headers exceed 4 KB.
-pub const BOUNDARY_BYTES_MAX: usize = 256;
+pub const BOUNDARY_KEY_BYTES_MAX: usize = 256;
 
 /// The opaque name of a node in route hints: a hash of its cluster id and store id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct NodeName(u64);
+pub struct NodeIdHash(u64);
 
-impl NodeName {
+impl NodeIdHash {
     /// Derives a node's name. The cluster id is included because a client's list may contain nodes of two clusters with
     /// the same store ids.
-    pub fn new(cluster: ClusterId, store: StoreId) -> NodeName {
-        NodeName(xxh3_64([cluster.0, store.0].map(u64::to_be_bytes).as_flattened()))
+    pub fn new(cluster: ClusterId, store: StoreId) -> NodeIdHash {
+        NodeIdHash(xxh3_64([cluster.0, store.0].map(u64::to_be_bytes).as_flattened()))
     }
 }
 
@@ -32,9 +32,9 @@ impl NodeName {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RouteHint {
     /// The node that sent the response.
-    pub node: NodeName,
+    pub node: NodeIdHash,
     /// A range that contains the request's key, and its leader. `None` unless another node is known to lead it.
-    pub remote_leader: Option<(KeyRange, NodeName)>,
+    pub remote_leader: Option<(KeyRange, NodeIdHash)>,
 }
 
 impl RouteHint {
@@ -42,8 +42,8 @@ impl RouteHint {
     /// releases can add some.
     pub fn parse(value: &str) -> Option<RouteHint> {
         let field = |name: &str| value.split(';').find_map(|field| field.trim().strip_prefix(name)?.strip_prefix('='));
-        let node = |name| Some(NodeName(u64::from_str_radix(field(name)?, 16).ok()?));
-        let key = |name| BASE64.decode(field(name)?).ok().filter(|key| key.len() <= BOUNDARY_BYTES_MAX);
+        let node = |name| Some(NodeIdHash(u64::from_str_radix(field(name)?, 16).ok()?));
+        let key = |name| BASE64.decode(field(name)?).ok().filter(|key| key.len() <= BOUNDARY_KEY_BYTES_MAX);
         let remote_leader = match field("leader") {
             Some(_) => Some((KeyRange { start: key("start")?, end: key("end")? }, node("leader")?)),
             None => None,
@@ -66,7 +66,7 @@ mod tests {
 
     #[test]
     fn a_hint_round_trips_through_its_header_format() {
-        let [node, leader] = [1, 2].map(|cluster| NodeName::new(ClusterId(cluster), StoreId(7)));
+        let [node, leader] = [1, 2].map(|cluster| NodeIdHash::new(ClusterId(cluster), StoreId(7)));
         assert_ne!(node, leader);
         for remote_leader in
             [None, Some((KeyRange::all(), leader)), Some((KeyRange::of_prefix(b"a;\xff=\r\n"), leader))]

@@ -2,7 +2,7 @@
 //! comments. Exports and `inspect --rows` write this format, and `ctl load` and `ctl verify` read it.
 
 /// The header line of a file of exported rows.
-pub const FIRST_LINE: &str = "# matrixkv rows";
+pub const FILE_HEADER_LINE: &str = "# matrixkv rows";
 
 /// Escapes `bytes` into text without tabs or line breaks. Bytes that are not valid UTF-8 are written as `\xNN`.
 pub fn escape(bytes: &[u8]) -> String {

@@ -16,7 +16,7 @@ use matrixkv_env::Env;
 use super::{Client, Failure, Keys};
 
 /// Number of rows requested per page.
-const PAGE_ROWS: Threshold<usize> = threshold!("client-page-rows", 1000);
+const SCAN_PAGE_ROWS: Threshold<usize> = threshold!("client-page-rows", 1000);
 /// Number of rows in the first page of a reverse scan, whose caller usually wants only the newest few. Each later page
 /// is four times as large, up to [`PAGE_ROWS`].
 const REVERSE_FIRST_PAGE_ROWS: usize = 16;
@@ -44,7 +44,7 @@ impl<E: Env> Client<E> {
     pub fn rows(&self, keys: Keys) -> Rows {
         let pages = stream::try_unfold((self.clone(), Some(keys)), |(client, rest)| async move {
             let Some(rest) = rest.filter(|rest| rest.contains(&rest.start)) else { return Ok(None) };
-            let page = client.scan_page(&rest.start, &rest.end, PAGE_ROWS.get()).await?;
+            let page = client.scan_page(&rest.start, &rest.end, SCAN_PAGE_ROWS.get()).await?;
             let rest = page.next.map(|start| Keys { start, ..rest });
             Ok::<_, Failure>(Some((stream::iter(page.rows.into_iter().map(Ok)), (client, rest))))
         });
@@ -56,7 +56,7 @@ impl<E: Env> Client<E> {
         let first = (self.clone(), Some(keys), REVERSE_FIRST_PAGE_ROWS);
         let pages = stream::try_unfold(first, |(client, rest, rows_max)| async move {
             let Some(rest) = rest.filter(|rest| rest.contains(&rest.start)) else { return Ok(None) };
-            let rows_max = rows_max.min(PAGE_ROWS.get());
+            let rows_max = rows_max.min(SCAN_PAGE_ROWS.get());
             let page = client.scan_reverse(rest.clone(), rows_max).await?;
             let rest = page.next.map(|end| Keys { end, ..rest });
             Ok::<_, Failure>(Some((stream::iter(page.rows.into_iter().map(Ok)), (client, rest, 4 * rows_max))))

@@ -10,7 +10,7 @@ use matrixkv_base::{invariant::invariant, types::ClusterVersion};
 
 use super::{
     Failure,
-    http::{Answer, reason},
+    http::{Answer, format_error_response},
     nodes::NodePool,
     request::Request,
     tool::ResponseError,
@@ -27,13 +27,13 @@ pub(super) struct SessionPool {
 struct SessionPoolState {
     /// The cluster version, cached once a node has reported one that this build supports. Caching is safe because a
     /// cluster's version never decreases.
-    version: Option<ClusterVersion>,
+    cluster_version: Option<ClusterVersion>,
     /// Number of sessions created so far.
     session_count: usize,
     /// The slot numbers of the idle sessions. They are reused in LIFO order, so that surplus sessions stay unused and
     /// expire when concurrency drops.
-    free_slots: Vec<usize>,
-    last_number: u64,
+    idle_session_slots: Vec<usize>,
+    last_sequence_number: u64,
     /// Microseconds added to this machine's clock to derive sequence numbers. Raised when a shard rejects a number as
     /// stale.
     clock_offset_micros: u64,
@@ -45,7 +45,7 @@ pub(super) struct SessionLease<'a> {
     sessions: &'a SessionPool,
     slot: usize,
     /// The value of the write's `Client-Session` header.
-    pub header: String,
+    pub session_header_value: String,
 }
 
 impl SessionPool {
@@ -56,7 +56,7 @@ impl SessionPool {
     /// Returns the cluster version, fetched on the first call and then cached. Fails if the cluster is too old for this
     /// build, because it might ignore the session header and apply every retry.
     pub async fn cluster_version(&self, nodes: &NodePool) -> Result<ClusterVersion, Failure> {
-        if let Some(version) = self.state().version {
+        if let Some(version) = self.state().cluster_version {
             return Ok(version);
         }
         let mut last_error = "no node address was given".to_owned();
@@ -65,7 +65,7 @@ impl SessionPool {
             match response.map_err(ResponseError::new).and_then(|(response, _)| parse_cluster_version(&response)) {
                 Ok(version) => {
                     version.ensure_supported().map_err(|old| Failure::Invalid(old.to_string()))?;
-                    self.state().version = Some(version);
+                    self.state().cluster_version = Some(version);
                     return Ok(version);
                 }
                 Err(error) => last_error = error.to_string(),
@@ -82,10 +82,10 @@ impl SessionPool {
         // is behind, one write is rejected, and the rejection tells the client how much to add.
         let micros = unix_time.as_micros() as u64;
         state.clock_offset_micros = state.clock_offset_micros.max(at_least.saturating_sub(micros));
-        state.last_number = micros.saturating_add(state.clock_offset_micros).max(state.last_number.saturating_add(1));
-        let slot = state.free_slots.pop().unwrap_or(state.session_count);
+        state.last_sequence_number = micros.saturating_add(state.clock_offset_micros).max(state.last_sequence_number.saturating_add(1));
+        let slot = state.idle_session_slots.pop().unwrap_or(state.session_count);
         state.session_count = state.session_count.max(slot + 1);
-        SessionLease { sessions: self, slot, header: format!("{}-{slot} {}", self.client_name, state.last_number) }
+        SessionLease { sessions: self, slot, session_header_value: format!("{}-{slot} {}", self.client_name, state.last_sequence_number) }
     }
 
     fn state(&self) -> MutexGuard<'_, SessionPoolState> {
@@ -98,7 +98,7 @@ impl SessionPool {
 pub fn parse_cluster_version(response: &Answer) -> Result<ClusterVersion, ResponseError> {
     let build: serde_json::Value = serde_json::from_slice(&response.body).unwrap_or_default();
     match (response.status, build["cluster-version"].as_u64()) {
-        (408 | 429 | 500.., _) => Err(ResponseError(reason(response.status, &response.body))),
+        (408 | 429 | 500.., _) => Err(ResponseError(format_error_response(response.status, &response.body))),
         (_, Some(0)) => Err(ResponseError::new("the node is not registered with Prophet yet")),
         (_, Some(version)) => Ok(ClusterVersion(version.try_into().unwrap_or(u16::MAX))),
         // The earliest releases report their wire version, but no cluster version.
@@ -110,8 +110,8 @@ pub fn parse_cluster_version(response: &Answer) -> Result<ClusterVersion, Respon
 
 impl Drop for SessionLease<'_> {
     fn drop(&mut self) {
-        invariant!(!self.sessions.state().free_slots.contains(&self.slot), "two in-flight writes shared a session");
-        self.sessions.state().free_slots.push(self.slot);
+        invariant!(!self.sessions.state().idle_session_slots.contains(&self.slot), "two in-flight writes shared a session");
+        self.sessions.state().idle_session_slots.push(self.slot);
     }
 }
 
@@ -124,9 +124,9 @@ mod tests {
         let sessions = SessionPool::new("c".into());
         let lease = |micros, at_least| sessions.lease(Duration::from_micros(micros), at_least);
         let open = lease(50, 0);
-        assert_eq!(open.header, "c-0 50");
-        assert_eq!(lease(10, 0).header, "c-1 51");
-        assert_eq!(lease(10, 900).header, "c-1 900");
-        assert_eq!(lease(30, 0).header, "c-1 920");
+        assert_eq!(open.session_header_value, "c-0 50");
+        assert_eq!(lease(10, 0).session_header_value, "c-1 51");
+        assert_eq!(lease(10, 900).session_header_value, "c-1 900");
+        assert_eq!(lease(30, 0).session_header_value, "c-1 920");
     }
 }

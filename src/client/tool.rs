@@ -20,7 +20,7 @@ use serde::de::DeserializeOwned;
 
 use super::{
     Client, Failure,
-    http::{Answer, RequestError, reason},
+    http::{Answer, RequestError, format_error_response},
     kv::failure_from_response,
     nodes::NodePool,
     retries::Retries,
@@ -56,7 +56,7 @@ impl ToolClient {
         let mut retries = Retries::new(timeout, env.rng());
         // Bypass the usual cap on the retry period. The cap keeps retries within the time for which a shard remembers
         // an `Idempotency-Key`, but writes in a client session are deduplicated without such a limit.
-        retries.period = timeout;
+        retries.retry_period = timeout;
         // Use round-robin instead of route hints. A bulk load has sorted keys, so hints would send all its requests to
         // one leader at a time.
         ToolClient { nodes: Client::with_env(env.clone(), addresses).nodes.round_robin(), retries }
@@ -80,7 +80,7 @@ impl ToolClient {
     }
 
     /// Sends a read-only request, and retries it until it succeeds or fails permanently.
-    pub async fn read(&self, request: Request<'_>) -> Result<Answer, Failure> {
+    pub async fn send_read_with_retries(&self, request: Request<'_>) -> Result<Answer, Failure> {
         buggify!(Backups, "tool-read-late");
         let try_once = || async {
             final_response(self.nodes.send(request).await).map_err(|failure| Failure::NotNow(failure.to_string()))
@@ -100,7 +100,7 @@ impl ToolClient {
 
     /// Sends a `GET` with retries, and parses the JSON response. Any status other than 200 is an error.
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, ResponseError> {
-        parse(&self.read(Request::get(path)).await.map_err(ResponseError::new)?)
+        parse_json_response(&self.send_read_with_retries(Request::get(path)).await.map_err(ResponseError::new)?)
     }
 
     /// Sends a single-key write in a session, and retries it until it succeeds or fails permanently. The response
@@ -129,7 +129,7 @@ impl ToolClient {
     /// Sends a `POST` that cannot use a session. It is retried only after attempts that certainly had no effect.
     pub async fn command(&self, path: &str, body: &[u8]) -> Result<Answer, Failure> {
         let request = Request { method: "POST", body, ..Request::get(path) };
-        planted!(RestoreWithoutSession, return self.read(request).await);
+        planted!(RestoreWithoutSession, return self.send_read_with_retries(request).await);
         let try_once = || async {
             match final_response(self.nodes.send(request).await) {
                 Err(refusal @ Failure::NotNow(_)) => Err(refusal),
@@ -157,9 +157,9 @@ fn final_response(response: Result<Answer, RequestError>) -> Result<Answer, Fail
 }
 
 /// Parses the JSON body of a 200 response. For any other status, returns the node's error message.
-pub fn parse<T: DeserializeOwned>(Answer { status, body, .. }: &Answer) -> Result<T, ResponseError> {
+pub fn parse_json_response<T: DeserializeOwned>(Answer { status, body, .. }: &Answer) -> Result<T, ResponseError> {
     if *status != 200 {
-        return Err(ResponseError(reason(*status, body)));
+        return Err(ResponseError(format_error_response(*status, body)));
     }
     serde_json::from_slice(body).map_err(|error| ResponseError(format!("invalid response: {error}")))
 }

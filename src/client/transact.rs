@@ -149,7 +149,7 @@ impl<E: Env> Client<E> {
             }
             // Back off for longer than the commit took. Commits on the same keys queue behind each other, so after a
             // shorter delay the same transactions would conflict again.
-            let pause = backoff.grow_past(env.now().since(sent));
+            let pause = backoff.grow_delay_past_latency(env.now().since(sent));
             env.sleep(rng.duration(Duration::ZERO, pause)).await;
         }
     }

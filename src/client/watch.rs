@@ -26,7 +26,7 @@ use matrixkv_env::{Backoff, Env, Platform, within};
 
 use super::{
     Failure,
-    http::{Answer, RequestError, read_full_response, reason},
+    http::{Answer, RequestError, read_full_response, format_error_response},
     keys::Keys,
     kv::{Client, failure_from_response},
     node::NodeClient,
@@ -178,7 +178,7 @@ impl Watch {
     /// Returns the token like [`Self::token`], but only if it is short enough to encode after every event.
     #[doc(hidden)]
     pub fn short_token(&self) -> Option<String> {
-        lock(&self.position).content().filter(|token| token.is_short()).map(api::Token::encode)
+        lock(&self.position).decoded_token().filter(|token| token.fits_in_event_id()).map(api::Token::encode)
     }
 }
 
@@ -343,7 +343,7 @@ impl NodeEventStream {
 /// is never unknown, and another node may have capacity.
 fn watch_failure(response: &Answer) -> Failure {
     match response.status {
-        429 | 500.. => Failure::NotNow(reason(response.status, &response.body)),
+        429 | 500.. => Failure::NotNow(format_error_response(response.status, &response.body)),
         _ => failure_from_response(response),
     }
 }

@@ -39,7 +39,7 @@ pub struct CtlArgs {
     pub token: Option<String>,
     /// Print text, or one JSON object for each line
     #[arg(short, long, global = true, help_heading = GLOBAL_HEADING, value_enum, default_value_t)]
-    pub output: Output,
+    pub output: OutputFormat,
     /// The command.
     #[command(subcommand)]
     pub command: CtlCommand,
@@ -47,7 +47,7 @@ pub struct CtlArgs {
 
 /// The format of a command's output.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-pub enum Output {
+pub enum OutputFormat {
     /// Tables and sentences.
     #[default]
     Text,
@@ -195,10 +195,10 @@ pub enum CtlCommand {
         #[arg(long, default_value_t = 20.0)]
         even: f64,
         /// Seconds during which nothing may move
-        #[arg(long, default_value_t = 10, value_parser = values::seconds)]
+        #[arg(long, default_value_t = 10, value_parser = values::parse_seconds)]
         calm: u64,
         /// Seconds to wait for the start of that quiet period
-        #[arg(long, default_value_t = 600, value_parser = values::seconds)]
+        #[arg(long, default_value_t = 600, value_parser = values::parse_seconds)]
         wait: u64,
     },
     /// Write and read random keys, and say how long that takes, also while shards are split. Leaves its keys behind.
@@ -213,10 +213,10 @@ pub enum CtlCommand {
         #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..))]
         keys: u64,
         /// Size of each value, in bytes
-        #[arg(long, default_value_t = 1000, value_parser = values::size)]
+        #[arg(long, default_value_t = 1000, value_parser = values::parse_byte_size)]
         value_bytes: u64,
         /// Duration of the benchmark, in seconds
-        #[arg(long, default_value_t = 30, value_parser = values::seconds)]
+        #[arg(long, default_value_t = 30, value_parser = values::parse_seconds)]
         seconds: u64,
         /// Total requests per second. Without it, the clients send as fast as they can
         #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
@@ -330,6 +330,6 @@ pub enum ProphetChange {
 #[derive(Clone, Copy, Debug, Args)]
 pub struct WaitArgs {
     /// Seconds to wait for the change to take effect
-    #[arg(long = "wait", default_value_t = 300, value_parser = values::seconds)]
+    #[arg(long = "wait", default_value_t = 300, value_parser = values::parse_seconds)]
     pub seconds: u64,
 }

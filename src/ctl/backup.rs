@@ -14,7 +14,7 @@ use matrixkv_base::text::printable;
 use matrixkv_client::{
     api::export::{BYTES_MAX, BackupCommand, ExportedMetadata},
     http::Answer,
-    tool::parse,
+    tool::parse_json_response,
 };
 use matrixkv_env::Platform;
 use serde_json::json;
@@ -23,7 +23,7 @@ use super::{
     CommandStatus, daily,
     dated::{RestoreTime, ensure_not_series, parse_restore_time},
     markers::MarkingStorage,
-    progress, reason, send_request,
+    progress, format_error_response, send_request,
     show::json,
     sidecars::write_header,
     storage::{Formats, MUST_WRITE_AGAIN, Storages, place},
@@ -207,7 +207,7 @@ pub(super) async fn backup(env: &Platform, nodes: &[String], mut args: BackupArg
 pub(super) async fn note_completion(env: &Platform, nodes: &[String]) {
     let why = match send_request(env, nodes, "POST", "/backups", json(BackupCommand::Done {}).as_bytes()).await {
         Ok(Answer { status: 200, .. }) => return,
-        Ok(Answer { status, body, .. }) => reason(status, &body),
+        Ok(Answer { status, body, .. }) => format_error_response(status, &body),
         Err(error) => error.to_string(),
     };
     eprintln!("matrixkv: warning: the backup is complete, but the cluster may not have noted its time: {why}");
@@ -221,7 +221,7 @@ pub(super) fn report_soundness(backup: &Backup) -> Result<(), String> {
     folders.dedup();
     let message = format!("the backup is sound, and has {} keys in {}", backup.keys(), folders.join(" + "));
     let consistent = backup.is_of_one_moment();
-    out::result(
+    out::print_result(
         &message,
         json!({ "sound": true, "keys": backup.keys(), "consistent": consistent, "folders": folders }),
     );
@@ -232,7 +232,7 @@ pub(super) fn report_soundness(backup: &Backup) -> Result<(), String> {
 /// `None` if no node tells it. The backup then reports the reason.
 pub(super) async fn cluster_of(env: &Platform, nodes: &[String]) -> Option<u64> {
     let answer = send_request(env, nodes, "GET", "/export/metadata", &[]).await.ok()?;
-    Some(parse::<ExportedMetadata>(&answer).ok()?.metadata.cluster_id)
+    Some(parse_json_response::<ExportedMetadata>(&answer).ok()?.metadata.cluster_id)
 }
 
 /// Refuses to mix encrypted files with plain ones in `folder`, and gives a new encrypted backup its plain header.
@@ -321,7 +321,7 @@ pub(super) async fn copy(
         "folder": folder, "keys": rows, "shards": shards, "bytes": backup.bytes, "seconds": took.as_secs_f64(),
         "consistent": backup.is_of_one_moment(),
     });
-    out::result(&message, fields);
+    out::print_result(&message, fields);
     print_keyspaces(&backup);
     Ok(())
 }

@@ -19,7 +19,7 @@ use matrixkv_base::types::{Instant, Rng};
 use matrixkv_client::{
     Failure,
     api::cluster::Shards,
-    http::{Answer, reason},
+    http::{Answer, format_error_response},
     key_path,
     tool::{self, ToolClient},
 };
@@ -35,7 +35,7 @@ const SPLIT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a split may take to show up in `/shards`.
 const SPLIT_DETECTION_DELAY: Duration = Duration::from_secs(1);
 /// How long a request is retried before the benchmark fails.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(5 * 60);
+const REQUEST_RETRY_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
 /// The options of a benchmark run.
 #[derive(Clone, Copy, Debug)]
@@ -52,7 +52,7 @@ pub(super) struct BenchOptions {
 
 impl BenchOptions {
     /// Returns the time between two requests of one client, or zero if the rate is unlimited.
-    fn interval(&self) -> Duration {
+    fn request_interval(&self) -> Duration {
         self.rate.map_or(Duration::ZERO, |rate| Duration::from_secs_f64(self.clients as f64 / rate as f64))
     }
 }
@@ -82,14 +82,14 @@ pub(super) async fn bench(env: &Platform, nodes: &[String], options: BenchOption
             return CommandStatus::Failed;
         }
     };
-    let tool = Arc::new(ToolClient::for_bench(env, nodes, RETRY_TIMEOUT));
+    let tool = Arc::new(ToolClient::for_bench(env, nodes, REQUEST_RETRY_TIMEOUT));
     let results = Arc::new(BenchResults::default());
     let began = env.now();
     let (done, mut finished) = tokio::sync::mpsc::channel::<()>(1);
     for client in 0..options.clients {
         let results = results.clone();
         let done = done.clone();
-        let writer = BenchClient { env: env.clone(), tool: tool.clone(), index: client, rng: env.rng() };
+        let writer = BenchClient { env: env.clone(), cluster_client: tool.clone(), index: client, rng: env.rng() };
         env.spawn("bench", async move {
             writer.run(options, began + options.duration, &results).await;
             drop(done);
@@ -99,7 +99,7 @@ pub(super) async fn bench(env: &Platform, nodes: &[String], options: BenchOption
     let (splits, after) = poll_splits(env, nodes, before, began + options.duration, &mut finished).await;
     let retried = tool.take_retry_counts();
     let retries = retried.after_refusal + retried.after_unknown_outcome;
-    report(&results, options, retries, &splits, [before, after], env.now().since(began))
+    print_bench_report(&results, options, retries, &splits, [before, after], env.now().since(began))
 }
 
 /// Polls for splits until `deadline`, then waits for all clients to finish. Returns the time and number of the splits that
@@ -137,7 +137,7 @@ async fn count_shards(env: &Platform, nodes: &[String]) -> Result<usize> {
 /// One benchmark client, with one request in flight at a time.
 struct BenchClient {
     env: Platform,
-    tool: Arc<ToolClient>,
+    cluster_client: Arc<ToolClient>,
     /// The index of this client, from 0.
     index: usize,
     rng: Rng,
@@ -149,9 +149,9 @@ impl BenchClient {
         let mut writes = Vec::new();
         let mut reads = Vec::new();
         // Stagger the clients, so that their requests are spread evenly over the interval.
-        let mut scheduled_at = self.env.now() + options.interval().mul_f64(self.index as f64 / options.clients as f64);
+        let mut scheduled_at = self.env.now() + options.request_interval().mul_f64(self.index as f64 / options.clients as f64);
         while self.env.now() < deadline && !results.is_aborted.load(Ordering::Relaxed) {
-            scheduled_at = if options.rate.is_some() { scheduled_at + options.interval() } else { self.env.now() };
+            scheduled_at = if options.rate.is_some() { scheduled_at + options.request_interval() } else { self.env.now() };
             // Avoid a zero-length sleep, which would still last until the timer's next millisecond tick.
             if scheduled_at > self.env.now() {
                 self.env.sleep(scheduled_at.since(self.env.now())).await;
@@ -177,15 +177,15 @@ impl BenchClient {
         let path = key_path(key.as_bytes());
         let get = tool::Request { key: Some(key.as_bytes()), ..tool::Request::get(&path) };
         let response = match value {
-            Some(value) => self.tool.write(tool::Request { method: "PUT", body: value.as_bytes(), ..get }).await?,
-            None => self.tool.read(get).await?,
+            Some(value) => self.cluster_client.write(tool::Request { method: "PUT", body: value.as_bytes(), ..get }).await?,
+            None => self.cluster_client.send_read_with_retries(get).await?,
         };
         let is_done = response.status == 200 || response.status == 404 && value.is_none();
-        if is_done { Ok(()) } else { Err(Failure::Invalid(reason(response.status, &response.body))) }
+        if is_done { Ok(()) } else { Err(Failure::Invalid(format_error_response(response.status, &response.body))) }
     }
 }
 
-fn report(
+fn print_bench_report(
     results: &BenchResults,
     options: BenchOptions,
     retries: u64,

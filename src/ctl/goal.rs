@@ -83,7 +83,7 @@ impl Goal {
 }
 
 /// Returns whether the shards fail to cover the whole key space.
-fn has_gap(known: &Shards) -> bool {
+fn has_key_space_gap(known: &Shards) -> bool {
     // Without a gap, each shard's end is another shard's start. The empty key is both the first start and the last end.
     let ranges = known.all().iter().map(|shard| (shard.range.start_key(), shard.range.end_key()));
     let (mut starts, mut ends): (Vec<_>, Vec<_>) = ranges.unzip();
@@ -120,7 +120,7 @@ impl AdminClient<'_> {
             }
             Goal::MergedAt { key } => {
                 let known: Shards = self.get("/shards").await?;
-                let is_merged = !has_gap(&known) && !known.all().iter().any(|shard| shard.range.begins_at(key));
+                let is_merged = !has_key_space_gap(&known) && !known.all().iter().any(|shard| shard.range.begins_at(key));
                 Ok((!is_merged).then(|| format!("a shard still begins at {key:?}")))
             }
             Goal::IsLeader { shard, store } => {
@@ -146,7 +146,7 @@ impl AdminClient<'_> {
                     .then(|| format!("{name} is still a member of Prophet")))
             }
             Goal::AllShardsAvailable => {
-                if has_gap(&self.get("/shards").await?) {
+                if has_key_space_gap(&self.get("/shards").await?) {
                     return Ok(Some("some keys are in no shard yet".into()));
                 }
                 let Status { shards_unavailable: unavailable, shards_leaderless: leaderless, .. } =
@@ -180,7 +180,7 @@ impl AdminClient<'_> {
     /// Returns whether `shard` is absent while other shards cover all keys. If the shard ever existed, it has been
     /// merged.
     pub async fn is_merged_away(&self, shard: u64) -> bool {
-        self.get::<Shards>("/shards").await.is_ok_and(|known| known.find(shard).is_none() && !has_gap(&known))
+        self.get::<Shards>("/shards").await.is_ok_and(|known| known.find(shard).is_none() && !has_key_space_gap(&known))
     }
 
     /// Returns the first shard that has no leader.
@@ -224,7 +224,7 @@ mod tests {
         let exact = Vec::from_iter(keys.windows(2).map(|pair| Range::new(pair[0], pair[1])));
         let leave_out_keys = |ranges: Vec<Range>| {
             let shards = ranges.into_iter().map(|range| Shard { range, ..Shard::default() });
-            has_gap(&Shards { store_id: 1, shards: Some(shards.collect()) })
+            has_key_space_gap(&Shards { store_id: 1, shards: Some(shards.collect()) })
         };
         assert!(!leave_out_keys(exact.clone()));
         for missing in 0..exact.len() {

@@ -3,7 +3,7 @@
 use clap::{Command, builder::Styles};
 
 /// The commands, grouped by task. A command that is missing here is listed under [`OTHERS_HEADING`].
-const GROUPS: [(&str, &[&str]); 6] = [
+const COMMAND_GROUPS: [(&str, &[&str]); 6] = [
     ("Keys", &["get", "set", "delete", "scan", "txn", "watch", "lock"]),
     ("Data sets", &["load", "verify", "backup", "backups", "restore", "etcd"]),
     ("State of the cluster", &["status", "timeline", "top", "health", "settled", "stores", "operators"]),
@@ -21,11 +21,11 @@ pub(super) fn template(ctl: &Command) -> String {
     let literal = styles.get_literal();
     let visible: Vec<_> = ctl.get_subcommands().filter(|command| !command.is_hide_set()).collect();
     let width = visible.iter().map(|command| command.get_name().len()).max().unwrap_or_default();
-    let is_grouped = |name: &&str| GROUPS.iter().any(|(_, names)| names.contains(name));
+    let is_grouped = |name: &&str| COMMAND_GROUPS.iter().any(|(_, names)| names.contains(name));
     let others: Vec<_> = visible.iter().map(|command| command.get_name()).filter(|name| !is_grouped(name)).collect();
     let mut page = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
     for (title, names) in
-        GROUPS.into_iter().chain([(OTHERS_HEADING, &others[..])]).filter(|(_, names)| !names.is_empty())
+        COMMAND_GROUPS.into_iter().chain([(OTHERS_HEADING, &others[..])]).filter(|(_, names)| !names.is_empty())
     {
         page += &format!("\n{header}{title}:{header:#}\n");
         for command in names.iter().filter_map(|name| ctl.find_subcommand(name)) {

@@ -23,7 +23,7 @@ pub(super) fn fail_if_interrupted() -> io::Result<()> {
 
 /// Runs `work`. If a signal arrives, cancels the work and then terminates the process with that signal.
 pub(super) async fn until_signal(env: &Platform, work: impl Future<Output = CommandStatus>) -> CommandStatus {
-    let stopped = catch(env, GRACE_PERIOD);
+    let stopped = catch_stop_signals(env, GRACE_PERIOD);
     let exit_status = tokio::select! {
         () = stopped.raised() => CommandStatus::Failed,
         exit_status = work => exit_status,
@@ -34,7 +34,7 @@ pub(super) async fn until_signal(env: &Platform, work: impl Future<Output = Comm
 
 /// Installs a handler for SIGINT and SIGTERM, and returns a flag that is raised at the first one. The process is
 /// terminated `grace` later.
-pub(super) fn catch(env: &Platform, grace: Duration) -> env::Signal {
+pub(super) fn catch_stop_signals(env: &Platform, grace: Duration) -> env::Signal {
     let stop = SignalSender::new();
     let stopped = stop.signal();
     let signal = stop_signal();

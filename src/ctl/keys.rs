@@ -20,10 +20,10 @@ use matrixkv_env::Platform;
 use serde_json::json;
 
 use super::{
-    CommandStatus, decode, get_path, load,
+    CommandStatus, decode, get_request_path, load,
     lock::{self, LockArgs},
     operate::report_error,
-    print_done,
+    print_if_successful,
     ranges::{self, KeysToDelete},
     require_ok, retry_options,
     rows::RowsFile,
@@ -36,7 +36,7 @@ use super::{
 use crate::{out, values};
 
 /// The maximum size of a value read from standard input. No node can be configured to accept more.
-const VALUE_BYTES_MAX: u64 = 1 << 30;
+const STDIN_VALUE_BYTES_MAX: u64 = 1 << 30;
 
 /// The commands for keys.
 #[derive(Debug, Subcommand)]
@@ -50,11 +50,11 @@ pub enum KeyCommand {
         #[arg(allow_negative_numbers = true)]
         value: Option<String>,
         /// The key is deleted after this time, such as 30s or 1h30m; a plain number is seconds
-        #[arg(long, value_name = "DURATION", value_parser = values::duration)]
+        #[arg(long, value_name = "DURATION", value_parser = values::parse_duration)]
         ttl: Option<Duration>,
         /// The condition.
         #[command(flatten)]
-        condition: Condition,
+        condition: WriteCondition,
     },
     /// Read a key; exit code 4 if it is missing. A pipe or a file gets the exact bytes, a terminal gets escapes
     Get {
@@ -105,7 +105,7 @@ pub struct VerifyArgs {
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u64).range(1..=4096), requires = "file")]
     pub(super) in_flight: u64,
     /// With FILE: seconds for which the read of a key is retried
-    #[arg(long, default_value_t = 60, value_parser = values::seconds, requires = "file")]
+    #[arg(long, default_value_t = 60, value_parser = values::parse_seconds, requires = "file")]
     pub(super) give_up: u64,
     /// Delete the keys whose values are damaged on all their replicas. A shard that has stopped at such a key resumes
     #[arg(long, conflicts_with = "file")]
@@ -125,14 +125,14 @@ pub struct LoadArgs {
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u64).range(1..=4096))]
     pub(super) in_flight: u64,
     /// Seconds for which the write of a key is retried
-    #[arg(long, default_value_t = 60, value_parser = values::seconds)]
+    #[arg(long, default_value_t = 60, value_parser = values::parse_seconds)]
     pub(super) give_up: u64,
 }
 
 /// The condition of a write.
 #[derive(Clone, Copy, Debug, Default, Args)]
 #[group(multiple = false)]
-pub struct Condition {
+pub struct WriteCondition {
     /// Only if the key is missing
     #[arg(long)]
     if_absent: bool,
@@ -144,7 +144,7 @@ pub struct Condition {
     if_version: Option<u64>,
 }
 
-impl Condition {
+impl WriteCondition {
     fn header(self) -> Option<(&'static str, String)> {
         match self.if_version {
             Some(version) => Some(("if-match", format!("\"{version}\""))),
@@ -158,17 +158,17 @@ pub(super) async fn run(env: &Platform, nodes: &[String], command: KeyCommand) -
     let client = Client::with_env(env.clone(), nodes);
     match command {
         KeyCommand::Set { key, value, ttl, condition } => match read_value(value) {
-            Ok(value) => report(set(&client, &key, &value, ttl, condition).await, &key, "written"),
+            Ok(value) => print_key_write_result(set(&client, &key, &value, ttl, condition).await, &key, "written"),
             Err(exit_status) => exit_status,
         },
         KeyCommand::Get { key, print_version } => {
-            match require_ok(client.request("GET", &get_path(&key), None, &[]).await) {
+            match require_ok(client.request("GET", &get_request_path(&key), None, &[]).await) {
                 Ok(response) => print_value(&key, &response, print_version),
                 Err(exit_status) => exit_status,
             }
         }
         KeyCommand::Delete { key: Some(key), prefix: None, end: None, if_version } => {
-            report(delete(&client, &key, Condition { if_version, ..Condition::default() }).await, &key, "deleted")
+            print_key_write_result(delete(&client, &key, WriteCondition { if_version, ..WriteCondition::default() }).await, &key, "deleted")
         }
         KeyCommand::Delete { key: Some(prefix), prefix: Some(None), .. }
         | KeyCommand::Delete { key: None, prefix: Some(Some(prefix)), .. } => {
@@ -213,8 +213,8 @@ fn read_value(argument: Option<String>) -> Result<Vec<u8>, CommandStatus> {
         return Err(usage_error("give a VALUE, or a pipe or a file as standard input"));
     }
     let mut value = Vec::new();
-    match stdin().take(VALUE_BYTES_MAX + 1).read_to_end(&mut value) {
-        Ok(bytes) if bytes as u64 > VALUE_BYTES_MAX => {
+    match stdin().take(STDIN_VALUE_BYTES_MAX + 1).read_to_end(&mut value) {
+        Ok(bytes) if bytes as u64 > STDIN_VALUE_BYTES_MAX => {
             Err(report_error("standard input is longer than any value may be"))
         }
         Ok(_) => Ok(value),
@@ -227,7 +227,7 @@ async fn set(
     key: &str,
     value: &[u8],
     ttl: Option<Duration>,
-    condition: Condition,
+    condition: WriteCondition,
 ) -> Result<Answer, RequestError> {
     let header = condition.header();
     // Use `/set` only for short text. JSON escapes could push a long value over the size limit of a request body.
@@ -241,15 +241,15 @@ async fn set(
     client.request("PUT", &format!("{}{ttl}", key_path(key.as_bytes())), header, value).await
 }
 
-async fn delete(client: &Client<Platform>, key: &str, condition: Condition) -> Result<Answer, RequestError> {
+async fn delete(client: &Client<Platform>, key: &str, condition: WriteCondition) -> Result<Answer, RequestError> {
     match condition.header() {
         Some((name, tag)) => client.request("DELETE", &key_path(key.as_bytes()), Some((name, &tag)), &[]).await,
         None => client.request("POST", "/delete", None, show::json(Key { key }).as_bytes()).await,
     }
 }
 
-fn report(response: Result<Answer, RequestError>, key: &str, done: &str) -> CommandStatus {
-    print_done(response, format!("{} is {done}", printable(key)))
+fn print_key_write_result(response: Result<Answer, RequestError>, key: &str, done: &str) -> CommandStatus {
+    print_if_successful(response, format!("{} is {done}", printable(key)))
 }
 
 /// Prints the value or version from a `/get` response.
@@ -273,7 +273,7 @@ fn print_value(key: &str, response: &Answer, prints_version: bool) -> CommandSta
         _ if stdout().is_terminal() => {
             out::print(out::as_plain_text(value).map_or_else(|| out::escape(value), String::from))
         }
-        _ => out::bytes(value),
+        _ => out::print_bytes(value),
     }
     CommandStatus::Done
 }

@@ -98,7 +98,7 @@ use matrixkv_client::{
         cluster::{Shards, StoreState},
         operators::Admin,
     },
-    http::{Answer, Connection, RequestError, host_of, reason},
+    http::{Answer, Connection, RequestError, host_of, format_error_response},
     parse_cluster_version,
 };
 use matrixkv_env::{
@@ -111,9 +111,9 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
 
 pub use self::{
-    args::{ConfigCommand, CtlArgs, CtlCommand, Output, ProphetChange, WaitArgs},
+    args::{ConfigCommand, CtlArgs, CtlCommand, OutputFormat, ProphetChange, WaitArgs},
     backup::BackupArgs,
-    keys::{Condition, KeyCommand, LoadArgs},
+    keys::{WriteCondition, KeyCommand, LoadArgs},
     lock::LockArgs,
     restore::RestoreArgs,
     rows::RowsFile,
@@ -126,7 +126,7 @@ use self::{
     goal::{AdminClient, Goal, StoreRef},
     security::{authority::Subject, secret::Secret},
     show::{NodeNames, RenderedOutput},
-    values::PORT,
+    values::DEFAULT_HTTP_PORT,
 };
 
 /// How long `ctl` waits for any node to report its cluster version. The full timeout elapses only if all nodes hang.
@@ -151,7 +151,7 @@ pub(crate) enum CommandStatus {
 
 /// Runs a `ctl` command, and returns its exit code.
 pub fn ctl(args: CtlArgs) -> ExitCode {
-    if args.output == Output::Json {
+    if args.output == OutputFormat::Json {
         out::use_json();
     }
     let exit_status = connect_and_run(args).unwrap_or_else(|error| usage_error(&error));
@@ -197,7 +197,7 @@ fn connect_and_run(args: CtlArgs) -> Result<CommandStatus> {
     // Allow a trailing comma in `--node`, but reject an empty value. Otherwise `--node "$UNSET"` would silently select
     // the node on this machine.
     let given = args.node.iter().enumerate().filter(|(index, node)| *index == 0 || !node.trim().is_empty());
-    let given = given.map(|(_, node)| values::node(node, tls.is_some())).collect::<Result<Vec<_>, _>>()?;
+    let given = given.map(|(_, node)| values::normalize_node_address(node, tls.is_some())).collect::<Result<Vec<_>, _>>()?;
     if let CtlCommand::User { command } = &args.command
         && let Err(error) = command.save_ca(tls_files.as_ref())
     {
@@ -261,7 +261,7 @@ fn tls_files(args: &CtlArgs) -> Result<Option<TlsFiles>> {
 /// rotated.
 fn token(args: &CtlArgs) -> Result<Option<String>> {
     if let Some(given) = &args.token {
-        return values::token(given).map(Some);
+        return values::parse_token(given).map(Some);
     }
     let is_health_check = matches!(args.command, CtlCommand::Health { .. });
     match &args.secret {
@@ -297,9 +297,9 @@ async fn check_version(env: &Platform, nodes: &[String]) -> Result<()> {
 /// Finds the address of the node on this machine. In a container the node may listen only on the container's host name,
 /// so that is tried after loopback.
 async fn local_node_address(env: &Platform) -> String {
-    let local = format!("127.0.0.1:{PORT}");
+    let local = format!("127.0.0.1:{DEFAULT_HTTP_PORT}");
     let names = ["MATRIXKV_HOST", "HOSTNAME"].into_iter().filter_map(|variable| std::env::var(variable).ok());
-    for address in std::iter::once(local.clone()).chain(names.map(|name| format!("{name}:{PORT}"))) {
+    for address in std::iter::once(local.clone()).chain(names.map(|name| format!("{name}:{DEFAULT_HTTP_PORT}"))) {
         if Connection::open(env, &address).await.is_ok() {
             return address;
         }
@@ -311,29 +311,29 @@ async fn run(env: &Platform, nodes: &[String], command: CtlCommand) -> CommandSt
     let get = async |path: &str| send_request(env, nodes, "GET", path, &[]).await;
     match command {
         CtlCommand::Status { can_stop: None } => {
-            print_response(get("/status").await, |status| show::status(status, env.unix_time()))
+            print_response(get("/status").await, |status| show::render_status(status, env.unix_time()))
         }
         CtlCommand::Status { can_stop: Some(node) } => {
             let response = get(&format!("/status?can-stop={}", utf8_percent_encode(&node, NON_ALPHANUMERIC))).await;
             let is_missing = matches!(response, Ok(Answer { status: 404, .. }));
-            let exit_status = print_response(response, |status| show::can_stop(status, &node));
+            let exit_status = print_response(response, |status| show::render_can_stop(status, &node));
             if is_missing { CommandStatus::NotFound } else { exit_status }
         }
         CtlCommand::Keys(command) => keys::run(env, nodes, command).await,
         CtlCommand::Shards { local } => {
             let path = if local { "/shards?local=true" } else { "/shards" };
             let names = fetch_node_names(env, nodes).await;
-            print_response(get(path).await, |shards| show::shards(shards, &names))
+            print_response(get(path).await, |shards| show::render_shards(shards, &names))
         }
         CtlCommand::Where { key } => {
             let names = fetch_node_names(env, nodes).await;
-            print_response(get("/shards").await, |shards| show::shard_for_key(shards, &key, &names))
+            print_response(get("/shards").await, |shards| show::render_shard_for_key(shards, &key, &names))
         }
         CtlCommand::Shard { id, explain } => {
             let names = fetch_node_names(env, nodes).await;
-            match print_response(get("/shards").await, |shards| show::shard(shards, id, &names)) {
+            match print_response(get("/shards").await, |shards| show::render_shard_by_id(shards, id, &names)) {
                 CommandStatus::Done if explain => {
-                    print_response(get(&format!("/explain?shard={id}")).await, |lines| show::explanation(lines, &names))
+                    print_response(get(&format!("/explain?shard={id}")).await, |lines| show::render_explanation(lines, &names))
                 }
                 exit_status => exit_status,
             }
@@ -379,7 +379,7 @@ async fn run(env: &Platform, nodes: &[String], command: CtlCommand) -> CommandSt
         }
         CtlCommand::Recover { stores, yes, wait } => wait.admin_client(env, nodes).recover(&stores, yes).await,
         CtlCommand::Restored { without, accept_loss, wait } => {
-            wait.admin_client(env, nodes).restored(without, accept_loss).await
+            wait.admin_client(env, nodes).wait_until_restored(without, accept_loss).await
         }
         CtlCommand::Bench { clients, keys, value_bytes, seconds, rate, reads: read_percent } => {
             let clients = clients as usize;
@@ -392,42 +392,42 @@ async fn run(env: &Platform, nodes: &[String], command: CtlCommand) -> CommandSt
             let quiet_period = Duration::from_secs(calm);
             let timeout = Duration::from_secs(wait);
             let options = settled::SettleOptions {
-                replicas: (replicas > 0).then_some(replicas as usize),
-                stores,
+                replicas_per_shard: (replicas > 0).then_some(replicas as usize),
+                required_up_stores: stores,
                 tolerance_percent,
                 quiet_period,
                 timeout,
             };
-            settled::settled(env, nodes, options).await
+            settled::wait_until_settled(env, nodes, options).await
         }
-        CtlCommand::Config { command: ConfigCommand::Show } => print_response(get("/config").await, show::settings),
+        CtlCommand::Config { command: ConfigCommand::Show } => print_response(get("/config").await, show::render_settings),
         CtlCommand::Config { command: ConfigCommand::Set { key, value, wait } } => {
             wait.admin_client(env, nodes).set_setting(&key, &value).await
         }
         CtlCommand::Operators => {
             let names = fetch_node_names(env, nodes).await;
-            print_response(get("/operators").await, |operators| show::operators(operators, &names))
+            print_response(get("/operators").await, |operators| show::render_operators(operators, &names))
         }
         CtlCommand::Timeline => {
             let names = fetch_node_names(env, nodes).await;
-            print_response(get("/timeline").await, |timeline| timeline::show(timeline, &names))
+            print_response(get("/timeline").await, |timeline| timeline::render_timeline(timeline, &names))
         }
         CtlCommand::User { command } => user::run(env, nodes, command).await,
         CtlCommand::Etcd { command } => etcd::run(env, nodes, command).await,
         CtlCommand::Top { once } => top::top(env, nodes, once).await,
-        CtlCommand::Upgrade { finish: false, .. } => upgrade::show(env, nodes).await,
-        CtlCommand::Upgrade { wait, .. } => upgrade::finish(env, nodes, Duration::from_secs(wait.seconds)).await,
-        CtlCommand::Stores => print_response(get("/stores").await, show::stores),
+        CtlCommand::Upgrade { finish: false, .. } => upgrade::show_upgrade_status(env, nodes).await,
+        CtlCommand::Upgrade { wait, .. } => upgrade::finish_upgrade(env, nodes, Duration::from_secs(wait.seconds)).await,
+        CtlCommand::Stores => print_response(get("/stores").await, show::render_stores),
         CtlCommand::Prophet { change: Some(ProphetChange::Remove { member, wait }) } => {
             wait.admin_client(env, nodes).remove_member(&member).await
         }
-        CtlCommand::Prophet { change: None } => print_response(get("/prophet").await, show::prophet),
+        CtlCommand::Prophet { change: None } => print_response(get("/prophet").await, show::render_prophet_members),
         CtlCommand::Health { strict: true, .. } => {
-            print_done(get("/ready?strict=true").await, "the node is ready".to_owned())
+            print_if_successful(get("/ready?strict=true").await, "the node is ready".to_owned())
         }
         CtlCommand::Health { ready, .. } => {
             let (path, output) = if ready { ("/ready", "ready") } else { ("/health", "alive") };
-            print_done(get(path).await, format!("the node is {output}"))
+            print_if_successful(get(path).await, format!("the node is {output}"))
         }
         CtlCommand::Backup(args @ BackupArgs { follow: true, .. }) => series::follow(env, nodes, &args).await,
         CtlCommand::Backup(args @ BackupArgs { at: Some(At::Moment(moment)), .. }) => {
@@ -491,7 +491,7 @@ fn print_response<T: DeserializeOwned>(
 
 /// Prints `lines` if the request succeeded, and otherwise the error. For responses whose status code is all that
 /// matters.
-fn print_done(response: Result<Answer, RequestError>, lines: impl Into<RenderedOutput>) -> CommandStatus {
+fn print_if_successful(response: Result<Answer, RequestError>, lines: impl Into<RenderedOutput>) -> CommandStatus {
     print_response(response, |_: IgnoredAny| lines.into())
 }
 
@@ -507,11 +507,11 @@ const TOKEN_HINT: &str = "give a token with --token or MATRIXKV_TOKEN";
 fn require_ok(response: Result<Answer, RequestError>) -> Result<Answer, CommandStatus> {
     let (message, exit_status) = match response {
         Ok(response @ Answer { status: 200, .. }) => return Ok(response),
-        Ok(Answer { status: 504, body, .. }) => (reason(504, &body), CommandStatus::Unknown),
+        Ok(Answer { status: 504, body, .. }) => (format_error_response(504, &body), CommandStatus::Unknown),
         Ok(Answer { status: 401, body, .. }) => {
-            (format!("{}; {TOKEN_HINT}", reason(401, &body)), CommandStatus::Failed)
+            (format!("{}; {TOKEN_HINT}", format_error_response(401, &body)), CommandStatus::Failed)
         }
-        Ok(Answer { status, body, .. }) => (reason(status, &body), CommandStatus::Failed),
+        Ok(Answer { status, body, .. }) => (format_error_response(status, &body), CommandStatus::Failed),
         Err(error @ RequestError::NotSent(_)) => (error.to_string(), CommandStatus::Unreachable),
         Err(error @ RequestError::Lost(_)) => {
             (format!("{error}; if it was a write, it may or may not have happened"), CommandStatus::Unknown)
@@ -554,7 +554,7 @@ async fn send_request(
 }
 
 /// Returns the path `/get?key=...`, with `key` percent-encoded.
-pub fn get_path(key: &str) -> String {
+pub fn get_request_path(key: &str) -> String {
     format!("/get?key={}", utf8_percent_encode(key, NON_ALPHANUMERIC))
 }
 
@@ -565,5 +565,5 @@ pub fn runtime() -> tokio::runtime::Runtime {
 
 /// Returns whether this process runs in the MatrixKV container image.
 pub fn is_in_container_image() -> bool {
-    std::env::var(matrixkv_base::config::IN_IMAGE).is_ok_and(|value| value == "true")
+    std::env::var(matrixkv_base::config::CONTAINER_IMAGE_VARIABLE).is_ok_and(|value| value == "true")
 }

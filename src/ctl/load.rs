@@ -29,11 +29,11 @@ pub(super) async fn load(
     let keyspaces = backup::Rescued::take(&mut pairs);
     let total = pairs.len();
     let plain = async {
-        let bar = progress::bar(total, "loading");
+        let bar = progress::new_progress_bar(total, "loading");
         let began = env.now();
         let stats = backup::load(env, nodes, pairs, tries, Sums::default(), progress::progress_callback(&bar)).await;
         bar.finish_and_clear();
-        report(&stats, total, env.now().since(began))
+        print_load_summary(&stats, total, env.now().since(began))
     };
     let (exit_status, outcomes) = keyspaces.load_after(env, nodes, tries, plain).await;
     if outcomes.iter().any(Result::is_ok) {
@@ -48,7 +48,7 @@ pub(super) async fn load(
 }
 
 /// Prints a summary of a load of `total` keys. The command succeeds only if every unexpired key was written.
-pub(super) fn report(stats: &Sums, total: usize, elapsed: Duration) -> CommandStatus {
+pub(super) fn print_load_summary(stats: &Sums, total: usize, elapsed: Duration) -> CommandStatus {
     if stats.ended > 0 {
         print_line!("{} of {total} keys are skipped, since their TTL has ended; {KEEP_TTLS_HINT}", stats.ended);
     }

@@ -40,11 +40,11 @@ pub struct LockArgs {
     /// The key of the lock
     name: String,
     /// Time after which the lock is released if its holder dies; a plain number is seconds
-    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = ttl)]
+    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_ttl)]
     ttl: Duration,
     /// Exit with 1 if another program holds the lock, or the cluster is out of service, for this long; 0 does not wait.
     /// The cluster has at least 5s for its first answer. Without it there is no limit
-    #[arg(long, value_name = "DURATION", value_parser = values::duration)]
+    #[arg(long, value_name = "DURATION", value_parser = values::parse_duration)]
     wait: Option<Duration>,
     /// The command and its arguments. It gets the fencing token in MATRIXKV_LOCK_TOKEN, and the value of the key in
     /// MATRIXKV_LOCK_HOLDER
@@ -52,8 +52,8 @@ pub struct LockArgs {
     command: Vec<OsString>,
 }
 
-fn ttl(text: &str) -> Result<Duration> {
-    let ttl = values::duration(text)?;
+fn parse_ttl(text: &str) -> Result<Duration> {
+    let ttl = values::parse_duration(text)?;
     ensure!(ttl >= Duration::from_secs(1), "the TTL must be at least 1s");
     Ok(ttl)
 }
@@ -83,11 +83,11 @@ pub(super) async fn lock(env: &Platform, client: &Client<Platform>, options: Loc
     // deleted it, possibly while the command was running.
     let was_taken_away = released == Some(Ok(false)) && env.now().since(ended) < grace;
     if !was_held || was_taken_away {
-        report(format!("the lock {} was lost while the command ran", printable(&options.name)));
+        print_to_stderr(format!("the lock {} was lost while the command ran", printable(&options.name)));
         return CommandStatus::LockLost;
     }
     if !matches!(released, Some(Ok(_))) {
-        report("warning: the lock could not be released, so it stays until its TTL is over".into());
+        print_to_stderr("warning: the lock could not be released, so it stays until its TTL is over".into());
     }
     exit_status
 }
@@ -102,34 +102,34 @@ async fn acquire(
     let remaining = |least: Duration| wait.map(|wait| wait.max(least).saturating_sub(env.now().since(began)));
     // Check connectivity with a short timeout first, since retries would hide a wrong address for a long time.
     let quick_client = client.clone().with_timeout(CONNECT_CHECK_TIMEOUT);
-    match within_limit(env, remaining(FIRST_ATTEMPT_TIMEOUT), quick_client.request("GET", "/health", None, &[])).await {
+    match with_optional_timeout(env, remaining(FIRST_ATTEMPT_TIMEOUT), quick_client.request("GET", "/health", None, &[])).await {
         Some(reached @ Err(RequestError::NotSent(_))) => {
             return Err(require_ok(reached).err().unwrap_or(CommandStatus::Unreachable));
         }
         Some(_) => {}
         None => {
-            report("no node has answered in time, so the command did not run".into());
+            print_to_stderr("no node has answered in time, so the command did not run".into());
             return Err(CommandStatus::Unreachable);
         }
     }
     let first = retry_during_outage(env, client, name, || client.try_lock(name, *ttl));
-    let Some(first) = within_limit(env, remaining(FIRST_ATTEMPT_TIMEOUT), first).await else {
+    let Some(first) = with_optional_timeout(env, remaining(FIRST_ATTEMPT_TIMEOUT), first).await else {
         let reason = "the cluster has not answered in time, so the command did not run";
-        report(format!("{reason}; a late request may still take the lock {} for one TTL", printable(name)));
+        print_to_stderr(format!("{reason}; a late request may still take the lock {} for one TTL", printable(name)));
         return Err(CommandStatus::Failed);
     };
     if let Some(lock) = first? {
         return Ok(lock);
     }
     let waiting = retry_during_outage(env, client, name, || client.lock(name, *ttl));
-    within_limit(env, remaining(Duration::ZERO), waiting).await.unwrap_or_else(|| {
-        report(format!("another program holds the lock {}, so the command did not run", printable(name)));
+    with_optional_timeout(env, remaining(Duration::ZERO), waiting).await.unwrap_or_else(|| {
+        print_to_stderr(format!("another program holds the lock {}, so the command did not run", printable(name)));
         Err(CommandStatus::Failed)
     })
 }
 
 /// Runs `task` with an optional timeout, like [`within`]. With a zero timeout the task is not started.
-async fn within_limit<T>(env: &Platform, limit: Option<Duration>, task: impl Future<Output = T>) -> Option<T> {
+async fn with_optional_timeout<T>(env: &Platform, limit: Option<Duration>, task: impl Future<Output = T>) -> Option<T> {
     match limit {
         None => Some(task.await),
         Some(Duration::ZERO) => None,
@@ -159,7 +159,7 @@ async fn retry_during_outage<T, F: Future<Output = Result<T, Failure>>>(
         match result {
             Err(Failure::NotNow(reason) | Failure::Unknown(reason)) => {
                 if !std::mem::replace(&mut is_reported, true) {
-                    report(format!("{}; trying again", printable(&reason)));
+                    print_to_stderr(format!("{}; trying again", printable(&reason)));
                 }
                 timeout = READ_TIMEOUT_MAX.min(2 * timeout);
                 env.sleep(OUTAGE_RETRY_DELAY).await;
@@ -182,7 +182,7 @@ async fn run_command(
     let tree = match ProcessTree::start(&options.command, variables) {
         Ok(tree) => tree,
         Err(error) => {
-            report(format!("{}: {error}", printable(&options.command[0].to_string_lossy())));
+            print_to_stderr(format!("{}: {error}", printable(&options.command[0].to_string_lossy())));
             // Use a shell's exit codes: 127 if the command is not found, and 126 if it cannot be executed.
             return CommandStatus::ChildExit(if error.kind() == ErrorKind::NotFound { 127 } else { 126 });
         }
@@ -207,13 +207,13 @@ async fn run_command(
         () = is_over => {}
     }
     if within(env, options.ttl, tree.terminate(env, Signal::KILL)).await.is_none() {
-        report("warning: a process of the command cannot be killed".into());
+        print_to_stderr("warning: a process of the command cannot be killed".into());
     }
     exit_status
 }
 
 /// Prints to standard error, ignoring failures. A full or closed stream must not crash this process while it supervises
 /// the command.
-fn report(message: String) {
+fn print_to_stderr(message: String) {
     let _ = writeln!(stderr(), "matrixkv: {message}");
 }

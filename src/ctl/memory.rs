@@ -9,7 +9,7 @@ use matrixkv_env::real::os::resident_bytes;
 use rustix::process::{Resource, getrlimit};
 
 /// The cap on the default memory limit, since other processes need memory too. `limits.memory-max` can be set higher.
-const DEFAULT_LIMIT_MAX: u64 = 4 << 30;
+const DEFAULT_MEMORY_LIMIT_MAX: u64 = 4 << 30;
 
 /// A node whose memory limit is below this many bytes returns freed memory immediately, at the cost of more page
 /// faults.
@@ -28,7 +28,7 @@ pub fn configure_allocator(memory_max: u64) {
     let delay = if memory_max < SMALL_NODE_MEMORY_BYTES { 0 } else { PURGE_DELAY_MS };
     mimalloc::option_set(mimalloc::sys::mi_option_purge_delay, delay);
     if delay > 0
-        && let Err(error) = thread::Builder::new().name("memory".into()).spawn(move || purge_near_limit(memory_max))
+        && let Err(error) = thread::Builder::new().name("memory".into()).spawn(move || purge_allocator_near_limit(memory_max))
     {
         tracing::warn!(%error, "failed to start the thread that monitors the RSS, so freed memory may exceed limits.memory-max");
     }
@@ -36,7 +36,7 @@ pub fn configure_allocator(memory_max: u64) {
 
 /// Purges the allocator's retained memory whenever the RSS nears `memory_max`. Retained memory counts toward the RSS,
 /// and reaches a third of `memory_max` under large writes.
-fn purge_near_limit(memory_max: u64) {
+fn purge_allocator_near_limit(memory_max: u64) {
     loop {
         thread::sleep(RSS_CHECK_INTERVAL);
         // Leave a quarter of the limit as headroom for growth until the next check.
@@ -47,12 +47,12 @@ fn purge_near_limit(memory_max: u64) {
 }
 
 /// Returns the default for `limits.memory-max` in bytes, or `None` if the system does not report its memory.
-pub fn default_limit() -> Option<u64> {
-    physical_memory().map(|bytes| (bytes / 2).min(DEFAULT_LIMIT_MAX))
+pub fn default_memory_limit() -> Option<u64> {
+    physical_memory().map(|bytes| (bytes / 2).min(DEFAULT_MEMORY_LIMIT_MAX))
 }
 
 /// Returns how many bytes of memory this process may use, taking `ulimit -v` and `ulimit -d` into account.
-pub fn usable_bytes() -> Option<u64> {
+pub fn usable_memory_bytes() -> Option<u64> {
     let limits = [Resource::As, Resource::Data].into_iter().filter_map(|resource| getrlimit(resource).current);
     limits.chain(physical_memory()).min()
 }
@@ -119,6 +119,6 @@ mod tests {
     #[test]
     fn total_memory_is_read_from_meminfo() {
         assert_eq!(super::parse_mem_total("MemTotal:       24576000 kB\nMemFree: 1 kB\n"), Some(24_576_000 << 10));
-        assert_eq!(super::default_limit().is_some_and(|bytes| bytes > 1 << 20), fs::exists("/proc/meminfo").unwrap());
+        assert_eq!(super::default_memory_limit().is_some_and(|bytes| bytes > 1 << 20), fs::exists("/proc/meminfo").unwrap());
     }
 }

@@ -18,16 +18,16 @@ use matrixkv_client::{
 use super::{
     CommandStatus,
     goal::{AdminClient, Goal, StoreRef},
-    print_done, reason, send_request,
+    print_if_successful, format_error_response, send_request,
     show::json,
     waiting::{FetchError, ProgressReporter},
 };
 use crate::out::print_line;
 
 /// The interval at which the cluster's state is polled.
-pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
+pub(super) const CLUSTER_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The number of consecutive failed polls after which a command gives up.
-const FAILURES_MAX: u32 = 25;
+const CONSECUTIVE_POLL_FAILURES_MAX: u32 = 25;
 
 /// How long to wait for Prophet to start an operator (its unit of scheduling work on a shard) for a command. After
 /// that, the command is assumed to be lost or forgotten.
@@ -35,12 +35,12 @@ const OPERATOR_START_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Whether Prophet has received a command, judging by the response.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Delivery {
+enum CommandDelivery {
     Accepted,
     NotSent,
     /// The request may be stuck in a paused node, and may still arrive at any time. It must not be resent: `ctl` would
     /// succeed through the second copy, and the delayed first copy could then undo a later command.
-    Unknown,
+    MayStillArrive,
 }
 
 /// The state of the operator that Prophet runs for a command.
@@ -128,34 +128,34 @@ impl AdminClient<'_> {
             let began = self.env.now();
             let response = send_request(self.env, self.nodes, "POST", "/operators", body.as_bytes()).await;
             let delivery = match response {
-                Ok(Answer { status: 200, .. }) => Delivery::Accepted,
+                Ok(Answer { status: 200, .. }) => CommandDelivery::Accepted,
                 // Prophet has no leader, or its new leader has not received enough heartbeats yet.
                 Ok(Answer { status: 503, body, .. }) if began < deadline => {
-                    progress.report(self.env.now(), &reason(503, &body));
-                    self.env.sleep(POLL_INTERVAL).await;
+                    progress.report(self.env.now(), &format_error_response(503, &body));
+                    self.env.sleep(CLUSTER_POLL_INTERVAL).await;
                     continue;
                 }
                 // The outcome is unknown, and the cluster was already in the desired state before the request. Polling
                 // for that state cannot show whether the command is still in flight, so report the unknown outcome.
                 Ok(Answer { status: 504, .. }) | Err(RequestError::Lost(_)) if was_reached => {
-                    return print_done(response, Vec::new());
+                    return print_if_successful(response, Vec::new());
                 }
                 // The outcome is unknown. Polling for the effect will show whether Prophet accepted the command.
                 Ok(Answer { status: 504, body, .. }) => {
-                    eprintln!("matrixkv: {}; checking whether the command took effect", reason(504, &body));
-                    Delivery::Unknown
+                    eprintln!("matrixkv: {}; checking whether the command took effect", format_error_response(504, &body));
+                    CommandDelivery::MayStillArrive
                 }
-                Ok(Answer { status, body, .. }) => return report_error(&reason(status, &body)),
+                Ok(Answer { status, body, .. }) => return report_error(&format_error_response(status, &body)),
                 Err(error) => {
                     eprintln!("matrixkv: {error}; checking whether the command took effect");
-                    if matches!(error, RequestError::NotSent(_)) { Delivery::NotSent } else { Delivery::Unknown }
+                    if matches!(error, RequestError::NotSent(_)) { CommandDelivery::NotSent } else { CommandDelivery::MayStillArrive }
                 }
             };
-            planted!(RestoreWithoutSession, let delivery = Delivery::NotSent);
+            planted!(RestoreWithoutSession, let delivery = CommandDelivery::NotSent);
             match self.poll_goal(&goal, began, deadline, delivery).await {
                 GoalWaitResult::Finished(exit_status) => return exit_status,
                 // The command was based on a stale state of the shard, so send it again.
-                GoalWaitResult::ShardChanged if self.env.now() < deadline => self.env.sleep(POLL_INTERVAL).await,
+                GoalWaitResult::ShardChanged if self.env.now() < deadline => self.env.sleep(CLUSTER_POLL_INTERVAL).await,
                 GoalWaitResult::ShardChanged => return report_error("not done: the shard keeps changing"),
             }
         }
@@ -168,7 +168,7 @@ impl AdminClient<'_> {
     /// Waits until `goal` is reached, without sending a command.
     pub async fn wait_for(&self, goal: Goal) -> CommandStatus {
         let began = self.env.now();
-        match self.poll_goal(&goal, began, began + self.timeout, Delivery::Accepted).await {
+        match self.poll_goal(&goal, began, began + self.timeout, CommandDelivery::Accepted).await {
             GoalWaitResult::Finished(exit_status) => exit_status,
             GoalWaitResult::ShardChanged => unreachable!("only a goal with a Prophet operator can be superseded"),
         }
@@ -182,10 +182,10 @@ impl AdminClient<'_> {
         loop {
             match send_request(self.env, self.nodes, "POST", "/config", body.as_bytes()).await {
                 Ok(Answer { status: 503, body, .. }) if self.env.now() < deadline => {
-                    progress.report(self.env.now(), &reason(503, &body));
-                    self.env.sleep(POLL_INTERVAL).await;
+                    progress.report(self.env.now(), &format_error_response(503, &body));
+                    self.env.sleep(CLUSTER_POLL_INTERVAL).await;
                 }
-                response => return print_done(response, format!("{key} is {value}")),
+                response => return print_if_successful(response, format!("{key} is {value}")),
             }
         }
     }
@@ -211,7 +211,7 @@ impl AdminClient<'_> {
         let body = json(Key { key });
         let response = send_request(self.env, self.nodes, "POST", "/split", body.as_bytes()).await;
         if !matches!(response, Ok(Answer { status: 200, .. })) {
-            return print_done(response, Vec::new());
+            return print_if_successful(response, Vec::new());
         }
         self.wait_for(Goal::SplitAt { key: key.to_owned() }).await
     }
@@ -228,29 +228,29 @@ impl AdminClient<'_> {
             match send_request(self.env, self.nodes, "POST", "/merge", body.as_bytes()).await {
                 Ok(Answer { status: 200, .. }) => return self.wait_for(goal).await,
                 Ok(Answer { status: 503, body, .. }) if self.env.now() < deadline => {
-                    let message = reason(503, &body);
+                    let message = format_error_response(503, &body);
                     if std::mem::replace(&mut last_reason, message.clone()) != message {
                         eprintln!("matrixkv: {message}; trying again");
                     }
-                    self.env.sleep(POLL_INTERVAL).await;
+                    self.env.sleep(CLUSTER_POLL_INTERVAL).await;
                 }
                 // Do not retry: a merge that has started completes by itself, and a second request could undo a later
                 // split.
                 Ok(Answer { status: 504, body, .. }) if !was_reached => {
-                    eprintln!("matrixkv: {}; checking whether the command took effect", reason(504, &body));
+                    eprintln!("matrixkv: {}; checking whether the command took effect", format_error_response(504, &body));
                     return if self.wait_for(goal).await == CommandStatus::Done {
                         CommandStatus::Done
                     } else {
                         CommandStatus::Unknown
                     };
                 }
-                response => return print_done(response, Vec::new()),
+                response => return print_if_successful(response, Vec::new()),
             }
         }
     }
 
     /// Polls until `goal` is reached, the command turns out to have failed or been superseded, or `deadline` passes.
-    async fn poll_goal(&self, goal: &Goal, began: Instant, deadline: Instant, delivery: Delivery) -> GoalWaitResult {
+    async fn poll_goal(&self, goal: &Goal, began: Instant, deadline: Instant, delivery: CommandDelivery) -> GoalWaitResult {
         let mut failures = 0;
         let mut progress = ProgressReporter::new(began);
         let mut denials = DenialTracker::default();
@@ -267,7 +267,7 @@ impl AdminClient<'_> {
                     failures = 0;
                     match self.find_operator(goal, began).await {
                         OperatorLookup::Absent
-                            if delivery == Delivery::Unknown
+                            if delivery == CommandDelivery::MayStillArrive
                                 && self.env.now().since(began) > OPERATOR_START_TIMEOUT =>
                         {
                             eprintln!("matrixkv: {pending_reason}; the command may still take effect");
@@ -283,7 +283,7 @@ impl AdminClient<'_> {
                         // nothing shows whether Prophet accepted it. Report an unknown outcome instead of resending the
                         // command, which could undo a later command from another administrator.
                         OperatorLookup::Pending
-                            if delivery != Delivery::Accepted
+                            if delivery != CommandDelivery::Accepted
                                 && self.env.now().since(began) > OPERATOR_START_TIMEOUT
                                 && !self.is_in_progress(goal).await =>
                         {
@@ -324,13 +324,13 @@ impl AdminClient<'_> {
                     message
                 }
             };
-            if self.env.now() >= deadline || failures > FAILURES_MAX {
+            if self.env.now() >= deadline || failures > CONSECUTIVE_POLL_FAILURES_MAX {
                 eprintln!("matrixkv: not done after {}s: {pending_reason}", self.env.now().since(began).as_secs());
-                self.print_reason(goal).await;
+                self.explain_unmet_goal(goal).await;
                 return GoalWaitResult::Finished(CommandStatus::Failed);
             }
             progress.report(self.env.now(), &pending_reason);
-            self.env.sleep(POLL_INTERVAL).await;
+            self.env.sleep(CLUSTER_POLL_INTERVAL).await;
         }
     }
 
@@ -376,7 +376,7 @@ impl AdminClient<'_> {
 
     /// Prints Prophet's explanation of why the goal is not reached. For a store that is being drained, the first
     /// remaining shard stands in for all.
-    async fn print_reason(&self, goal: &Goal) {
+    async fn explain_unmet_goal(&self, goal: &Goal) {
         let shard = match goal {
             Goal::StoreEmpty { store } => self.shards_on(store).await.ok().and_then(|shards| shards.first().copied()),
             Goal::AllShardsAvailable => self.first_leaderless_shard().await.ok().flatten(),

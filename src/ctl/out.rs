@@ -24,7 +24,7 @@ pub fn is_json() -> bool {
 }
 
 /// Prints a message. In JSON mode, prints an object with a `message` field.
-pub fn line(message: Arguments) {
+pub fn print_message(message: Arguments) {
     if is_json() {
         print(serde_json::json!({ "message": message.to_string() }));
     } else {
@@ -33,7 +33,7 @@ pub fn line(message: Arguments) {
 }
 
 /// Prints the result of a command. In JSON mode, the object has `fields` in addition to the message.
-pub fn result(message: &str, mut fields: serde_json::Value) {
+pub fn print_result(message: &str, mut fields: serde_json::Value) {
     if is_json() {
         fields["message"] = message.into();
         print(fields);
@@ -60,7 +60,7 @@ pub fn try_print(line: impl Display) -> io::Result<()> {
 }
 
 /// Prints raw bytes. If the pipe is closed, as in `matrixkv ctl operators | head`, the process exits silently.
-pub fn bytes(bytes: &[u8]) {
+pub fn print_bytes(bytes: &[u8]) {
     try_print_bytes(bytes).unwrap_or_else(|error| exit(&error));
 }
 

@@ -20,7 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The index of the parent PID in `/proc/PID/stat`. This index and the next two count from the field after the program
 /// name.
 const STAT_PARENT_PID: usize = 1;
-const STAT_GROUP: usize = 2;
+const STAT_PROCESS_GROUP: usize = 2;
 const STAT_FOREGROUND_GROUP: usize = 5;
 
 /// A running command and its descendants.
@@ -28,7 +28,7 @@ pub(super) struct ProcessTree {
     root: Pid,
     /// The PIDs of the descendants that this process already had before it started the command. A shell that starts
     /// this program with `exec` leaves its own children behind, for example.
-    preexisting: BTreeSet<i32>,
+    preexisting_descendant_pids: BTreeSet<i32>,
 }
 
 /// Catches the common terminating signals and returns them as a stream. A signal that is ignored stays ignored, so that
@@ -52,7 +52,7 @@ impl ProcessTree {
         let preexisting = descendants(&BTreeSet::new()).into_iter().map(Pid::as_raw_pid).collect();
         let mut root = Command::new(&command[0]);
         tie_to_this_process(root.args(&command[1..]).envs(variables))?;
-        Ok(ProcessTree { root: Pid::from_child(&root.spawn()?), preexisting })
+        Ok(ProcessTree { root: Pid::from_child(&root.spawn()?), preexisting_descendant_pids: preexisting })
     }
 
     /// Forwards a signal to the command. Must not be called after [`Self::exit_code`] has returned.
@@ -61,7 +61,7 @@ impl ProcessTree {
         // programs treat a second Ctrl-C as a forced exit.
         let own = Some(getpgrp().as_raw_pid());
         let both_in_foreground =
-            stat_field(getpid(), STAT_FOREGROUND_GROUP) == own && stat_field(self.root, STAT_GROUP) == own;
+            stat_field(getpid(), STAT_FOREGROUND_GROUP) == own && stat_field(self.root, STAT_PROCESS_GROUP) == own;
         if !(both_in_foreground && matches!(signal, Signal::INT | Signal::QUIT)) {
             let _ = kill_process(self.root, signal);
         }
@@ -86,7 +86,7 @@ impl ProcessTree {
         let mut signalled = BTreeSet::new();
         loop {
             while let Ok(Some(_)) = wait(WaitOptions::NOHANG) {}
-            let running = descendants(&self.preexisting);
+            let running = descendants(&self.preexisting_descendant_pids);
             if running.is_empty() {
                 return;
             }

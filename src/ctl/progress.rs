@@ -7,7 +7,7 @@ pub(super) fn progress_callback(bar: &indicatif::ProgressBar) -> impl Fn() + Clo
 }
 
 /// Creates a progress bar, which is only drawn on a terminal.
-pub(super) fn bar(length: usize, what: &'static str) -> indicatif::ProgressBar {
+pub(super) fn new_progress_bar(length: usize, what: &'static str) -> indicatif::ProgressBar {
     let style = indicatif::ProgressStyle::with_template("{msg} {wide_bar} {pos}/{len} ({per_sec}, {eta} left)");
     let bar = indicatif::ProgressBar::new(length as u64).with_style(style.expect("the progress bar template is valid"));
     bar.set_message(what);

@@ -37,7 +37,7 @@ impl KeysToDelete {
         }
     }
 
-    fn pages(&self) -> ScanPager {
+    fn scan_pager(&self) -> ScanPager {
         match self {
             KeysToDelete::Prefix(prefix) => ScanPager::for_prefix(prefix, ""),
             KeysToDelete::Between(start, end) => ScanPager::between(start, end),
@@ -81,7 +81,7 @@ pub(super) async fn delete(client: &Client<Platform>, range: KeysToDelete) -> Co
         Err(error) => return usage_error(&error),
     };
     let deleting = async {
-        let count = count(client, range.pages()).await?;
+        let count = count_keys(client, range.scan_pager()).await?;
         let response = client.request("POST", "/delete-range", None, &keys.delete_range_body()).await;
         require_ok(response).map(|_| count).inspect_err(|exit_status| {
             if *exit_status == CommandStatus::Unknown {
@@ -94,7 +94,7 @@ pub(super) async fn delete(client: &Client<Platform>, range: KeysToDelete) -> Co
 
 /// Counts the keys in a range with a bounded scan. The deletion returns no count, but an administrator should notice
 /// when a prefix matched nothing.
-async fn count(client: &Client<Platform>, mut pages: ScanPager) -> Result<KeyCount, CommandStatus> {
+async fn count_keys(client: &Client<Platform>, mut pages: ScanPager) -> Result<KeyCount, CommandStatus> {
     let mut keys = 0;
     let mut bytes = 0;
     while !pages.is_done() && keys < COUNTED_KEYS_MAX && bytes < KEY_COUNT_SCAN_BYTES_MAX {

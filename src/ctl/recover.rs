@@ -14,14 +14,14 @@ use matrixkv_client::{
     },
     http::Answer,
 };
-use matrixkv_etcd::rows::RESERVED;
+use matrixkv_etcd::rows::RESERVED_RANGE_START;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::{
     CommandStatus, decode,
     goal::{AdminClient, Goal, StoreRef},
-    operate::{POLL_INTERVAL, report_error},
-    reason, send_request,
+    operate::{CLUSTER_POLL_INTERVAL, report_error},
+    format_error_response, send_request,
     show::json,
 };
 use crate::out::print_line;
@@ -95,7 +95,7 @@ impl RecoveryImpact {
 
     /// Returns whether a recovered shard overlaps the key range that is reserved for the etcd layer.
     fn overlaps_etcd_range(&self) -> bool {
-        self.recovered_ranges.iter().any(|keys| keys.end.is_empty() || *keys.end > *RESERVED)
+        self.recovered_ranges.iter().any(|keys| keys.end.is_empty() || *keys.end > *RESERVED_RANGE_START)
     }
 }
 
@@ -104,7 +104,7 @@ impl AdminClient<'_> {
     /// available.
     pub async fn recover(&self, wanted: &[String], is_confirmed: bool) -> CommandStatus {
         // Fetch the preview first. The node queries all other nodes for it, so its `/stores` is complete afterwards.
-        let preview = match self.preview(wanted).await {
+        let preview = match self.fetch_recovery_preview(wanted).await {
             Ok(preview) => preview,
             Err(error) => return report_error(&error),
         };
@@ -145,7 +145,7 @@ impl AdminClient<'_> {
                        never run again with their present data";
             return report_error(message);
         }
-        if let Err(error) = self.give_up(&lost, lost_nodes).await {
+        if let Err(error) = self.declare_stores_lost(&lost, lost_nodes).await {
             return report_error(&error);
         }
         let exit_status = self.wait_for(Goal::AllShardsAvailable).await;
@@ -155,7 +155,7 @@ impl AdminClient<'_> {
     }
 
     /// Fetches the preview of giving up `wanted`, which the node computes from all remaining nodes.
-    async fn preview(&self, wanted: &[String]) -> Result<Recovery> {
+    async fn fetch_recovery_preview(&self, wanted: &[String]) -> Result<Recovery> {
         let lost = wanted.iter().map(|name| format!("lost={}", utf8_percent_encode(name, NON_ALPHANUMERIC)));
         let path = format!("/recovery?{}", lost.collect::<Vec<_>>().join("&"));
         let deadline = self.env.now() + self.timeout;
@@ -167,22 +167,22 @@ impl AdminClient<'_> {
                 200 => {
                     let preview = decode(&body)?;
                     let now = self.env.now();
-                    if provisional_shards(&preview).next().is_none()
+                    if shards_with_provisional_outcome(&preview).next().is_none()
                         || now >= *first_at.get_or_insert(now) + CATCH_UP_TIMEOUT
                     {
                         return Ok(preview);
                     }
                 }
-                503 if self.env.now() < deadline => print_retry_reason_if_new(reason(status, &body), &mut reported),
-                _ => bail!(reason(status, &body)),
+                503 if self.env.now() < deadline => print_retry_reason_if_new(format_error_response(status, &body), &mut reported),
+                _ => bail!(format_error_response(status, &body)),
             }
-            self.env.sleep(POLL_INTERVAL).await;
+            self.env.sleep(CLUSTER_POLL_INTERVAL).await;
         }
     }
 
     /// Tells Prophet to give up the `lost` stores, and retries until it has accepted. First reports `lost_nodes`: if
     /// Prophet lost its own quorum with them, that makes a surviving member continue alone.
-    async fn give_up(&self, lost: &[StoreRef], lost_nodes: Lost) -> Result<()> {
+    async fn declare_stores_lost(&self, lost: &[StoreRef], lost_nodes: Lost) -> Result<()> {
         let mut commands = vec![("/prophet", json(lost_nodes), None)];
         commands.extend(lost.iter().map(|store| ("/operators", json(Admin::GiveUp { store: store.id }), Some(store))));
         let deadline = self.env.now() + self.timeout;
@@ -194,17 +194,17 @@ impl AdminClient<'_> {
                     next += 1;
                     continue;
                 }
-                Ok(Answer { status: status @ (503 | 504), body, .. }) => reason(status, &body),
+                Ok(Answer { status: status @ (503 | 504), body, .. }) => format_error_response(status, &body),
                 // Retry, because Prophet detects a dead store a few heartbeats later than `ctl status` does.
-                Ok(Answer { status: 400, body, .. }) if self.is_unresponsive(*store).await => reason(400, &body),
-                Ok(Answer { status, body, .. }) => bail!(reason(status, &body)),
+                Ok(Answer { status: 400, body, .. }) if self.is_unresponsive(*store).await => format_error_response(400, &body),
+                Ok(Answer { status, body, .. }) => bail!(format_error_response(status, &body)),
                 Err(error) => error.to_string(),
             };
             if self.env.now() >= deadline {
                 bail!(message);
             }
             print_retry_reason_if_new(message, &mut reported);
-            self.env.sleep(POLL_INTERVAL).await;
+            self.env.sleep(CLUSTER_POLL_INTERVAL).await;
             // Start over, since Prophet's leader may have lost its quorum in the meantime. The commands are idempotent.
             next = 0;
         }
@@ -247,7 +247,7 @@ fn print_unresponsive(name: &str) {
 }
 
 /// Returns the shards whose outcome may still improve as a replica catches up.
-fn provisional_shards(preview: &Recovery) -> impl Iterator<Item = &Outlook> {
+fn shards_with_provisional_outcome(preview: &Recovery) -> impl Iterator<Item = &Outlook> {
     preview.shards.iter().filter(|shard| !shard.is_final)
 }
 
@@ -259,7 +259,7 @@ fn print_preview(preview: &Recovery) {
     impact.print();
     print_locked_keys(preview, "may lose");
     print_quarantined_files(preview, &impact);
-    for shard in provisional_shards(preview) {
+    for shard in shards_with_provisional_outcome(preview) {
         print_line!(
             "the keys {} fare better if a replica catches up first",
             describe_range(&to_key_range(&shard.range))

@@ -76,7 +76,7 @@ pub struct RestoreArgs {
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u64).range(1..=4096))]
     pub(super) in_flight: u64,
     /// Seconds for which the write of a key is retried
-    #[arg(long, default_value_t = 60, value_parser = values::seconds)]
+    #[arg(long, default_value_t = 60, value_parser = values::parse_seconds)]
     pub(super) give_up: u64,
 }
 
@@ -201,7 +201,7 @@ impl Restore<'_> {
     async fn all(&self) -> Result<CommandStatus, String> {
         let Restore { env, nodes, backup, keys, args } = self;
         let token = new_token().ok_or("the system gives no random numbers")?;
-        let bar = progress::bar(*keys, "restoring");
+        let bar = progress::new_progress_bar(*keys, "restoring");
         let began = env.now();
         let options =
             RestoreOptions { overwrite: args.overwrite, tries: retry_options(args.in_flight, args.give_up), token };
@@ -209,13 +209,13 @@ impl Restore<'_> {
         bar.finish_and_clear();
         let Restored { sums, notes, refused } = restored?;
         notes.iter().chain(&refused).for_each(|note| eprintln!("matrixkv: {note}"));
-        let end = load::report(&sums, *keys, env.now().since(began));
+        let end = load::print_load_summary(&sums, *keys, env.now().since(began));
         Ok(if refused.is_empty() { end } else { CommandStatus::Failed })
     }
 
     async fn some(&self, selection: &Selection) -> Result<CommandStatus, String> {
         let Restore { env, nodes, backup, keys, args } = self;
-        let bar = progress::bar(*keys, "restoring");
+        let bar = progress::new_progress_bar(*keys, "restoring");
         let began = env.now();
         let tries = retry_options(args.in_flight, args.give_up);
         let sums =
@@ -228,7 +228,7 @@ impl Restore<'_> {
                 sums.kept
             );
         }
-        Ok(load::report(&sums, keys - sums.kept as usize, env.now().since(began)))
+        Ok(load::print_load_summary(&sums, keys - sums.kept as usize, env.now().since(began)))
     }
 
     async fn preview(&self, selection: Option<Selection>) -> Result<CommandStatus, String> {
@@ -238,7 +238,7 @@ impl Restore<'_> {
         if !is_whole {
             Selection::check_cluster(env, nodes, backup, tries).await?;
         }
-        let bar = progress::bar(*keys, "comparing");
+        let bar = progress::new_progress_bar(*keys, "comparing");
         let preview =
             selection.unwrap_or_default().preview(env, nodes, backup, tries, progress::progress_callback(&bar)).await;
         bar.finish_and_clear();

@@ -13,8 +13,8 @@ use matrixkv_client::{
 use super::{
     CommandStatus, decode,
     goal::{AdminClient, Goal},
-    operate::{POLL_INTERVAL, report_error},
-    reason,
+    operate::{CLUSTER_POLL_INTERVAL, report_error},
+    format_error_response,
     recover::{describe_range, to_key_range},
     send_request,
     show::json,
@@ -22,21 +22,21 @@ use super::{
 use crate::out::print_line;
 
 /// How long to wait for a node that has just been started to open its port.
-const START_TIMEOUT: Duration = Duration::from_secs(10);
+const NODE_STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl AdminClient<'_> {
     /// Waits until the nodes have decided how to restore the cluster from its volume snapshots, and then until every
     /// shard is available.
-    pub async fn restored(&self, without: Vec<String>, accept_loss: bool) -> CommandStatus {
-        let started_by = self.env.now() + START_TIMEOUT.min(self.timeout);
+    pub async fn wait_until_restored(&self, without: Vec<String>, accept_loss: bool) -> CommandStatus {
+        let started_by = self.env.now() + NODE_STARTUP_TIMEOUT.min(self.timeout);
         while let Err(error) = send_request(self.env, self.nodes, "GET", "/restored", &[]).await {
             if self.env.now() >= started_by {
                 eprintln!("matrixkv: {error}");
                 return CommandStatus::Unreachable;
             }
-            self.env.sleep(POLL_INTERVAL).await;
+            self.env.sleep(CLUSTER_POLL_INTERVAL).await;
         }
-        match self.await_decision(without, accept_loss).await {
+        match self.await_restore_plan(without, accept_loss).await {
             Ok(restore) => {
                 print_losses(&restore);
                 print_line!("the restore {} is decided: each shard continues from its latest log", json(&restore.name));
@@ -47,7 +47,7 @@ impl AdminClient<'_> {
         }
     }
 
-    async fn await_decision(&self, without: Vec<String>, accept_loss: bool) -> Result<Restored> {
+    async fn await_restore_plan(&self, without: Vec<String>, accept_loss: bool) -> Result<Restored> {
         let deadline = self.env.now() + self.timeout;
         let mut restore: Restored = self.get("/restored").await?;
         // Do not send the confirmation again if the restore is already decided, so that a script can safely rerun the
@@ -60,7 +60,7 @@ impl AdminClient<'_> {
             let command = json(ConfirmRestore { name: restore.name, without, accept_loss });
             let Answer { status, body, .. } =
                 send_request(self.env, self.nodes, "POST", "/restored", command.as_bytes()).await?;
-            ensure!(status == 200, reason(status, &body));
+            ensure!(status == 200, format_error_response(status, &body));
             restore = decode(&body)?;
         }
         let mut reported = String::new();
@@ -76,7 +76,7 @@ impl AdminClient<'_> {
                 eprintln!("matrixkv: {}", printable(&restore.why));
                 reported = restore.why;
             }
-            self.env.sleep(POLL_INTERVAL).await;
+            self.env.sleep(CLUSTER_POLL_INTERVAL).await;
             restore = self.get("/restored").await?;
         }
         ensure!(

@@ -18,14 +18,14 @@ use anyhow::{Context as _, Error, Result, anyhow, bail, ensure};
 use clap::{Args, ValueEnum};
 use matrixkv_backup::{END_OF_ESCAPES, INCREMENT, PairReader, Pairs};
 use matrixkv_base::text::{self, BYTE_ORDER_MARK};
-use matrixkv_client::row_format::FIRST_LINE;
+use matrixkv_client::row_format::FILE_HEADER_LINE;
 
 use super::csv::{self, CsvRecord};
 use crate::memory;
 
 /// Common names for the key column in a header row.
-const KEY_NAMES: [&str; 4] = ["key", "keys", "id", "name"];
-const VALUE_NAMES: [&str; 4] = ["value", "values", "val", "data"];
+const KEY_COLUMN_NAMES: [&str; 4] = ["key", "keys", "id", "name"];
+const VALUE_COLUMN_NAMES: [&str; 4] = ["value", "values", "val", "data"];
 
 /// The approximate memory overhead of one row, in bytes, on top of its key and value.
 const ROW_OVERHEAD_BYTES: u64 = 200;
@@ -51,7 +51,7 @@ const PADDED_SEPARATOR_ERROR: &str =
     "a space stands beside the separator; remove it, or give --format csv to make it part of the key or the value";
 
 const HEADER_SKIPPED_WARNING: &str = "the header row is skipped; --no-header makes a key of it";
-const UNCLOSED_WARNING: &str =
+const MISSING_CLOSING_LINE_WARNING: &str =
     "the escaped rows that begin here have no closing line, so the file may have been cut off";
 
 const FILE_TOO_LARGE_HINT: &str =
@@ -68,9 +68,9 @@ pub struct RowsFile {
     file: PathBuf,
     /// Without it, a file whose first row has a TAB is tsv, and any other one csv
     #[arg(long, value_enum)]
-    format: Option<Format>,
+    format: Option<RowFileFormat>,
     /// Read CSV with this character between key and value; `tab` is a TAB
-    #[arg(long, value_name = "CHARACTER", value_parser = separator)]
+    #[arg(long, value_name = "CHARACTER", value_parser = parse_separator)]
     separator: Option<char>,
     /// Skip the first row, which names the columns
     #[arg(long)]
@@ -81,26 +81,26 @@ pub struct RowsFile {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Format {
+enum RowFileFormat {
     /// KEY TAB VALUE, each as it stands
     Tsv,
     /// As spreadsheets write it: with quotes, and a comma, a semicolon or a TAB
     Csv,
 }
 
-fn separator(text: &str) -> Result<char> {
+fn parse_separator(text: &str) -> Result<char> {
     let letter = if matches!(text, "tab" | "\\t") { Some('\t') } else { text.parse().ok() };
     letter.filter(|letter| !"\"\r\n".contains(*letter)).context("expected one character, or `tab`")
 }
 
 /// Each warning, mapped to the number of the first line that caused it.
-type Warnings = BTreeMap<&'static str, usize>;
+type FirstLineByWarning = BTreeMap<&'static str, usize>;
 
 impl RowsFile {
     /// Reads all key-value pairs from the file, and prints any warnings. An error includes the line number.
     pub(super) fn read(&self) -> Result<Pairs> {
         let input =
-            text::open_limited(&self.file, memory_max()).map_err(|error| anyhow!(self.describe_io_error(&error)))?;
+            text::open_limited(&self.file, input_file_bytes_max()).map_err(|error| anyhow!(self.describe_io_error(&error)))?;
         let (pairs, warnings) = self.parse(input)?;
         for (warning, line) in warnings {
             eprintln!("matrixkv: warning: {}:{line}: {warning}", self.name());
@@ -118,14 +118,14 @@ impl RowsFile {
         format!("{}: {error}{advice}", self.name())
     }
 
-    pub(super) fn parse(&self, input: impl Read) -> Result<(Pairs, Warnings)> {
-        if self.format == Some(Format::Tsv) && self.separator.is_some() {
+    pub(super) fn parse(&self, input: impl Read) -> Result<(Pairs, FirstLineByWarning)> {
+        if self.format == Some(RowFileFormat::Tsv) && self.separator.is_some() {
             bail!("--separator is for CSV, and --format tsv has TABs");
         }
         let unreadable = |error| self.describe_io_error(&error);
         let mut rows = RowParser::new(self);
         let mut bytes = 0;
-        let memory_max = memory_max();
+        let memory_max = input_file_bytes_max();
         for (index, chunk) in text::lines(input).enumerate() {
             // Invalid UTF-8 may mean that the file was truncated in the middle of a character.
             let chunk =
@@ -139,8 +139,8 @@ impl RowsFile {
             ensure!(memory <= memory_max, "{}:{}: too many rows: {FILE_TOO_LARGE_HINT}", self.name(), rows.row_line);
         }
         ensure!(!rows.record.has_open_quote(), "{}:{}: a quote is never closed", self.name(), rows.row_line);
-        if let Some(line) = rows.unclosed_header {
-            rows.warnings.insert(UNCLOSED_WARNING, line);
+        if let Some(line) = rows.open_escape_block_line {
+            rows.warnings.insert(MISSING_CLOSING_LINE_WARNING, line);
         }
         Ok((rows.reader.pairs, rows.warnings))
     }
@@ -148,13 +148,13 @@ impl RowsFile {
 
 /// Returns the limit, in bytes, for both the file's size and the memory of its rows. The limit is a third of the usable
 /// memory, because all rows are held at the same time and a load needs more on top.
-fn memory_max() -> u64 {
-    static MEMORY_MAX: LazyLock<u64> = LazyLock::new(|| memory::usable_bytes().map_or(u64::MAX, |bytes| bytes / 3));
+fn input_file_bytes_max() -> u64 {
+    static MEMORY_MAX: LazyLock<u64> = LazyLock::new(|| memory::usable_memory_bytes().map_or(u64::MAX, |bytes| bytes / 3));
     *MEMORY_MAX
 }
 
 #[derive(Clone, Copy)]
-enum Layout {
+enum DelimitedFormat {
     Tsv,
     Csv(char),
 }
@@ -163,10 +163,10 @@ enum Layout {
 struct RowParser<'a> {
     options: &'a RowsFile,
     /// The file's layout, detected from the first non-blank line.
-    layout: Option<Layout>,
+    layout: Option<DelimitedFormat>,
     reader: PairReader,
     record: CsvRecord,
-    warnings: Warnings,
+    warnings: FirstLineByWarning,
     /// The number of lines parsed so far.
     line: usize,
     /// The number of the line on which the current row starts.
@@ -180,7 +180,7 @@ struct RowParser<'a> {
     has_escaped_rows: bool,
     /// The line number of the header with which `ctl scan` opened a block of escaped rows, until the line that closes
     /// the block is seen.
-    unclosed_header: Option<usize>,
+    open_escape_block_line: Option<usize>,
 }
 
 impl<'a> RowParser<'a> {
@@ -197,7 +197,7 @@ impl<'a> RowParser<'a> {
             has_rows: false,
             possible_title_line: None,
             has_escaped_rows: false,
-            unclosed_header: None,
+            open_escape_block_line: None,
         }
     }
 
@@ -213,7 +213,7 @@ impl<'a> RowParser<'a> {
             }
             // In a file with a single row, a CR may be part of the value.
             let is_one_row = rest.len() == chunk.len() && !rest[first_line.len()..].contains(['\t', '\r']);
-            let is_data = matches!(self.layout, Some(Layout::Tsv)) && (!has_cr_ends || is_one_row);
+            let is_data = matches!(self.layout, Some(DelimitedFormat::Tsv)) && (!has_cr_ends || is_one_row);
             let (line, others) = rest.split_at(if is_data { rest.len() } else { first_line.len() });
             self.line(line)?;
             rest = others;
@@ -222,7 +222,7 @@ impl<'a> RowParser<'a> {
     }
 
     /// Detects the file's layout from `line`, which is the first line of `chunk`.
-    fn detect_layout(&mut self, line: &str, chunk: &str) -> Result<Layout> {
+    fn detect_layout(&mut self, line: &str, chunk: &str) -> Result<DelimitedFormat> {
         self.row_line = self.line + 1;
         let RowsFile { format, separator, .. } = *self.options;
         let has_tab = if chunk.ends_with('\n') { chunk } else { line }.contains('\t');
@@ -230,15 +230,15 @@ impl<'a> RowParser<'a> {
             line.trim_end() != INCREMENT,
             "this file has only the changes of an incremental backup; `ctl restore` takes its folder"
         );
-        if PairReader::is_header(line) || format == Some(Format::Tsv) {
-            return Ok(Layout::Tsv);
+        if PairReader::is_header(line) || format == Some(RowFileFormat::Tsv) {
+            return Ok(DelimitedFormat::Tsv);
         }
         if let Some(separator) = separator.or_else(|| announced_separator(line)) {
-            return Ok(Layout::Csv(separator));
+            return Ok(DelimitedFormat::Csv(separator));
         }
         match (format, &csv::unquoted_separators(line, &['\t', ',', ';'])[..]) {
-            (None, _) if has_tab => Ok(Layout::Tsv),
-            (_, [separator] | [separator @ '\t', ..]) => Ok(Layout::Csv(*separator)),
+            (None, _) if has_tab => Ok(DelimitedFormat::Tsv),
+            (_, [separator] | [separator @ '\t', ..]) => Ok(DelimitedFormat::Csv(*separator)),
             (_, []) => bail!("no TAB between key and value, and no comma or semicolon either"),
             _ => bail!("a comma or a semicolon may be between key and value; give --separator"),
         }
@@ -252,7 +252,7 @@ impl<'a> RowParser<'a> {
         self.row_line = self.line;
         // Strip byte order marks on any line, since `cat` keeps those of the files that it joins.
         let line = if self.reader.is_escaped { line } else { line.trim_start_matches(BYTE_ORDER_MARK) };
-        if matches!(self.layout, Some(Layout::Csv(_))) { self.csv_line(line) } else { self.tsv_line(line) }
+        if matches!(self.layout, Some(DelimitedFormat::Csv(_))) { self.csv_line(line) } else { self.tsv_line(line) }
     }
 
     fn tsv_line(&mut self, line: &str) -> Result<()> {
@@ -263,10 +263,10 @@ impl<'a> RowParser<'a> {
         self.has_escaped_rows |= self.reader.is_escaped;
         // Only `ctl scan` writes this exact header, and it ends the block of rows with a closing line. Other tools
         // write a longer header and no such line.
-        if line == FIRST_LINE {
-            self.unclosed_header.get_or_insert(self.row_line);
+        if line == FILE_HEADER_LINE {
+            self.open_escape_block_line.get_or_insert(self.row_line);
         } else if !self.reader.is_escaped {
-            self.unclosed_header = None;
+            self.open_escape_block_line = None;
         }
         // If the file is truncated, report that instead of the last line's parse error, which the truncation may have
         // caused. The `END_OF_ESCAPES` line may lack its newline: a shell's `$(...)` strips the final newline, and all
@@ -285,13 +285,13 @@ impl<'a> RowParser<'a> {
             reject_if(is_quoted(key) || is_quoted(value), QUOTED_FIELD_ERROR)?;
             reject_if(line.contains(['\r', '\0']), CONTROL_CHAR_ERROR)?;
             reject_if(value.contains('\t'), EXTRA_COLUMN_ERROR)?;
-            reject_if(is_padded(key), PADDED_KEY_ERROR)?;
+            reject_if(has_surrounding_spaces(key), PADDED_KEY_ERROR)?;
         }
         self.reader.insert(key, value).map_err(Error::msg)
     }
 
     fn csv_line(&mut self, line: &str) -> Result<()> {
-        let Some(Layout::Csv(separator)) = self.layout else { unreachable!("only CSV has records") };
+        let Some(DelimitedFormat::Csv(separator)) = self.layout else { unreachable!("only CSV has records") };
         let is_announcement = !self.has_rows && announced_separator(line).is_some();
         let Some(fields) = self.record.push(line, separator)? else { return Ok(()) };
         match &fields[..] {
@@ -326,7 +326,7 @@ impl<'a> RowParser<'a> {
         }
         let names = [key, value].map(column_name);
         reject_if(
-            is_first && VALUE_NAMES.contains(&&*names[0]) && KEY_NAMES.contains(&&*names[1]),
+            is_first && VALUE_COLUMN_NAMES.contains(&&*names[0]) && KEY_COLUMN_NAMES.contains(&&*names[1]),
             SWAPPED_COLUMNS_ERROR,
         )?;
         let is_header = is_header(key, value);
@@ -358,7 +358,7 @@ fn reject_if(is_ambiguous: bool, message: &'static str) -> Result<()> {
     Ok(())
 }
 
-fn is_padded(key: &str) -> bool {
+fn has_surrounding_spaces(key: &str) -> bool {
     key.starts_with(' ') || key.ends_with(' ')
 }
 
@@ -367,13 +367,13 @@ fn column_name(field: &str) -> String {
 }
 
 fn is_header(key: &str, value: &str) -> bool {
-    let is_name = |name: String| KEY_NAMES.contains(&&*name) || VALUE_NAMES.contains(&&*name);
+    let is_name = |name: String| KEY_COLUMN_NAMES.contains(&&*name) || VALUE_COLUMN_NAMES.contains(&&*name);
     is_name(column_name(key)) && is_name(column_name(value))
 }
 
 /// Returns whether `load` might reject this row as ambiguous if it were written without escapes.
-pub(super) fn is_ambiguous(key: &str, value: &str) -> bool {
-    is_quoted(key) || is_quoted(value) || is_padded(key) || is_header(key, value)
+pub(super) fn is_ambiguous_row(key: &str, value: &str) -> bool {
+    is_quoted(key) || is_quoted(value) || has_surrounding_spaces(key) || is_header(key, value)
 }
 
 /// Returns the length in bytes of the first line, including its terminator: LF, CR or CRLF.
@@ -492,7 +492,7 @@ mod tests {
         for text in [scan, backup, "# matrixkv rows of data\na\t25\n"] {
             let read = |length: usize| RowsFile::default().parse(&text.as_bytes()[..length]).map(|(pairs, _)| pairs);
             let whole = read(text.len()).unwrap();
-            for length in FIRST_LINE.len()..text.len() {
+            for length in FILE_HEADER_LINE.len()..text.len() {
                 let kept = &text.as_bytes()[..length];
                 if kept.ends_with(b"\n") || kept.ends_with(END_OF_ESCAPES.as_bytes()) {
                     assert!(read(length).unwrap().iter().all(|(key, entry)| whole[key] == *entry));
@@ -502,7 +502,7 @@ mod tests {
                 }
             }
         }
-        assert_eq!(parse("", "# matrixkv rows\na\t1\n").unwrap(), ("a=1".into(), vec![UNCLOSED_WARNING]));
+        assert_eq!(parse("", "# matrixkv rows\na\t1\n").unwrap(), ("a=1".into(), vec![MISSING_CLOSING_LINE_WARNING]));
         assert_eq!(parse("", "# matrixkv rows of data\na\t1\n").unwrap(), ("a=1".into(), vec![]));
         assert_eq!(parse("", "# matrixkv rows\ra\t1\r# end of escaped rows").unwrap(), ("a=1".into(), vec![]));
     }

@@ -19,20 +19,20 @@ use matrixkv_client::{
         keys::{Scanned, WANT_TTLS_HEADER},
     },
     parse_page,
-    row_format::FIRST_LINE,
+    row_format::FILE_HEADER_LINE,
 };
 use matrixkv_env::Platform;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use serde::{Deserialize, de::IgnoredAny};
 
-use super::{CommandStatus, decode, operate::report_error, require_ok, rows::is_ambiguous, usage_error};
+use super::{CommandStatus, decode, operate::report_error, require_ok, rows::is_ambiguous_row, usage_error};
 use crate::out;
 
 /// The maximum number of rows that a node returns for one request.
 pub(super) const PAGE_ROWS_MAX: u64 = 10_000;
 
 /// The row limit for a terminal or for JSON output, unless `--limit` or `--all` is given.
-const DEFAULT_ROWS: u64 = 100;
+const DEFAULT_ROW_LIMIT: u64 = 100;
 
 /// The interval of keep-alive reads of the consistent snapshot while the output is blocked. Stores release a snapshot
 /// after ten seconds without a read.
@@ -75,12 +75,12 @@ pub struct ScanArgs {
 #[derive(Clone)]
 pub(super) struct ScanPager {
     /// The start of the next page, or its end in a reverse scan. `None` after the last page.
-    next: Option<Bytes>,
+    next_page_key: Option<Bytes>,
     end: Bytes,
     /// The start of the range in a reverse scan, and `None` in a forward scan.
     reverse_scan_lower_bound: Option<Bytes>,
     /// The `consistent` query parameter of the first page.
-    consistent: Option<bool>,
+    wants_consistent_scan: Option<bool>,
     is_keys_only: bool,
     wants_ttls: bool,
     /// The ID of the consistent snapshot from which the remaining pages are read.
@@ -90,10 +90,10 @@ pub(super) struct ScanPager {
 impl ScanPager {
     fn new(next: Option<Bytes>, end: Bytes) -> ScanPager {
         ScanPager {
-            next,
+            next_page_key: next,
             end,
             reverse_scan_lower_bound: None,
-            consistent: Some(false),
+            wants_consistent_scan: Some(false),
             is_keys_only: false,
             wants_ttls: false,
             snapshot_id: None,
@@ -114,25 +114,25 @@ impl ScanPager {
 
     /// Switches to reverse order. Must be called before the first page is read.
     fn reverse(&mut self) {
-        self.reverse_scan_lower_bound = self.next.take();
-        self.next = self.reverse_scan_lower_bound.is_some().then(|| self.end.clone());
+        self.reverse_scan_lower_bound = self.next_page_key.take();
+        self.next_page_key = self.reverse_scan_lower_bound.is_some().then(|| self.end.clone());
     }
 
     /// Returns whether all pages have been read.
     pub fn is_done(&self) -> bool {
-        self.next.is_none()
+        self.next_page_key.is_none()
     }
 
     /// Returns the request path for the next page, with the additional query `parameters`.
     fn path(&self, parameters: &str) -> String {
-        let next = self.next.clone().unwrap_or_default();
+        let next = self.next_page_key.clone().unwrap_or_default();
         let range = match &self.reverse_scan_lower_bound {
             Some(start) => {
                 format!("reverse=true&{}&{}", bound_parameter("start", start), bound_parameter("end", &next))
             }
             None => format!("{}&{}", bound_parameter("start", &next), bound_parameter("end", &self.end)),
         };
-        let consistency = match (&self.snapshot_id, self.consistent) {
+        let consistency = match (&self.snapshot_id, self.wants_consistent_scan) {
             (Some(snapshot_id), _) => format!("&{}", snapshot_parameter(snapshot_id)),
             (None, Some(consistent)) => format!("&consistent={consistent}"),
             (None, None) => String::new(),
@@ -143,9 +143,9 @@ impl ScanPager {
     /// Requests the next page with the additional query `parameters`, and returns the response body. Prints any error.
     async fn request_page(&mut self, client: &Client<Platform>, parameters: &str) -> Result<Bytes, CommandStatus> {
         let path = self.path(parameters);
-        self.next = None;
+        self.next_page_key = None;
         let response = client.request("GET", &path, self.wants_ttls.then_some(WANT_TTLS_HEADER), &[]).await;
-        let is_consistent = self.consistent == Some(true);
+        let is_consistent = self.wants_consistent_scan == Some(true);
         let lacks_snapshot = response.as_ref().is_ok_and(|response| match response.status {
             503 => is_consistent,
             400 => self.snapshot_id.is_some(),
@@ -168,23 +168,23 @@ impl ScanPager {
         let keys_only = if self.is_keys_only { "&keys-only=true" } else { "" };
         let body = self.request_page(client, &format!("limit={limit}{keys_only}")).await?;
         let page = require_page(&body)?;
-        self.next.clone_from(&page.next);
+        self.next_page_key.clone_from(&page.next);
         Ok((page, body))
     }
 
     /// Reads the next page of an output of up to `rows_max` rows. A single response is consistent by itself, so this
     /// first tries without a consistent snapshot, since a store keeps only a few of those. If the output needs more
     /// than one page, the scan restarts in a snapshot.
-    async fn read_output(&mut self, client: &Client<Platform>, rows_max: u64) -> Result<(Page, Bytes), CommandStatus> {
+    async fn read_next_output_page(&mut self, client: &Client<Platform>, rows_max: u64) -> Result<(Page, Bytes), CommandStatus> {
         let limit = rows_max.min(PAGE_ROWS_MAX);
-        if self.consistent.is_none() {
+        if self.wants_consistent_scan.is_none() {
             let mut plain = self.clone();
             let (page, body) = plain.read(client, limit).await?;
             if plain.is_done() || page.rows.len() as u64 == rows_max {
                 *self = plain;
                 return Ok((page, body));
             }
-            self.consistent = Some(true);
+            self.wants_consistent_scan = Some(true);
         }
         self.read(client, limit).await
     }
@@ -216,7 +216,7 @@ impl ScanPager {
             let body = self.request_page(client, "count-only=true").await?;
             let counted = decode::<Scanned>(&body).map_err(|error| report_error(&error))?.count;
             keys += counted.ok_or_else(|| report_error("the response has no count"))?;
-            self.next = require_page(&body)?.next;
+            self.next_page_key = require_page(&body)?.next;
         }
         Ok(keys)
     }
@@ -251,7 +251,7 @@ pub(super) async fn scan(client: &Client<Platform>, scan: ScanArgs) -> CommandSt
     if reverse {
         pages.reverse();
     }
-    pages.consistent = if count_only { consistent.or(Some(false)) } else { consistent };
+    pages.wants_consistent_scan = if count_only { consistent.or(Some(false)) } else { consistent };
     pages.is_keys_only = keys_only;
     pages.wants_ttls = !out::is_json();
     if count_only {
@@ -267,12 +267,12 @@ pub(super) async fn scan(client: &Client<Platform>, scan: ScanArgs) -> CommandSt
     // Do not limit output to a file or a pipe, where missing rows would go unnoticed. A JSON page is safe to limit,
     // since it includes the next key.
     let is_limited = !all && (out::is_json() || stdout().is_terminal());
-    let mut rows_left = limit.unwrap_or(if is_limited { DEFAULT_ROWS } else { u64::MAX });
+    let mut rows_left = limit.unwrap_or(if is_limited { DEFAULT_ROW_LIMIT } else { u64::MAX });
     // A program expects a single JSON object, which includes the start of the next page.
     let is_one_page = out::is_json() && !all;
     while rows_left > 0 && !pages.is_done() {
         let read =
-            if is_one_page { pages.read(client, rows_left).await } else { pages.read_output(client, rows_left).await };
+            if is_one_page { pages.read(client, rows_left).await } else { pages.read_next_output_page(client, rows_left).await };
         let (page, body) = match read {
             Ok(read) => read,
             Err(exit_status) => {
@@ -303,7 +303,7 @@ pub(super) async fn scan(client: &Client<Platform>, scan: ScanArgs) -> CommandSt
     if pages.is_done() || !out::is_json() {
         pages.release(client).await;
     }
-    if let Some(next) = pages.next {
+    if let Some(next) = pages.next_page_key {
         let next = String::from_utf8_lossy(&next);
         let position = if reverse { format!("before {next:?}") } else { format!("from {next:?} on") };
         eprintln!("matrixkv: there may be more, {position}; --all prints all");
@@ -341,7 +341,7 @@ fn rows_text(rows: &[(Bytes, Bytes)], ttls: &[RowTtl]) -> String {
     if let Some(plain) = plain.filter(|_| !has_title && ttls.iter().all(Option::is_none)) {
         return plain;
     }
-    let mut text = format!("{FIRST_LINE}\n");
+    let mut text = format!("{FILE_HEADER_LINE}\n");
     let mut ttl_lines = TtlLines::default();
     for (index, (key, value)) in rows.iter().enumerate() {
         if let Some(&Some((millis, stamp))) = ttls.get(index) {
@@ -361,7 +361,7 @@ fn keys_text(rows: &[(Bytes, Bytes)]) -> String {
 fn plain_row(key: &[u8], value: &[u8]) -> Option<String> {
     let (key, value) = out::as_plain_text(key).zip(out::as_plain_text(value))?;
     let is_plain = key.len() <= KEY_BYTES_MAX && !key.starts_with(BYTE_ORDER_MARK) && !PairReader::is_header(key);
-    (is_plain && !is_ambiguous(key, value)).then(|| format!("{key}\t{value}\n"))
+    (is_plain && !is_ambiguous_row(key, value)).then(|| format!("{key}\t{value}\n"))
 }
 
 #[cfg(test)]
@@ -378,9 +378,9 @@ mod tests {
     use crate::rows::RowsFile;
 
     /// Generates arbitrary bytes, or a sequence of fragments that are special to the row parser.
-    fn field(pieces_min: usize) -> impl Strategy<Value = Vec<u8>> {
+    fn any_row_field(pieces_min: usize) -> impl Strategy<Value = Vec<u8>> {
         let plain = vec!["a", "é", " ", "\\", "\\n", "#", "\"", ",", ";", "key", "value", "sep=", END_OF_ESCAPES];
-        let odd = [&plain[..], &["\t", "\n", "\r", "\0", "\x1b", "\u{85}", "\u{feff}", FIRST_LINE]].concat();
+        let odd = [&plain[..], &["\t", "\n", "\r", "\0", "\x1b", "\u{85}", "\u{feff}", FILE_HEADER_LINE]].concat();
         let of = |pieces: Vec<&'static str>| {
             vec(prop::sample::select(pieces), pieces_min..4).prop_map(|all: Vec<&str>| all.concat().into_bytes())
         };
@@ -391,7 +391,7 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), cases: 2000, ..ProptestConfig::default() })]
 
         #[test]
-        fn load_reads_back_what_scans_print(pages in vec(btree_map(field(1), field(0), 0..3), 1..4)) {
+        fn load_reads_back_what_scans_print(pages in vec(btree_map(any_row_field(1), any_row_field(0), 0..3), 1..4)) {
             let rows = |page: &BTreeMap<Vec<u8>, Vec<u8>>| -> Vec<(Bytes, Bytes)> {
                 page.clone().into_iter().map(|(key, value)| (key.into(), value.into())).collect()
             };
@@ -416,7 +416,7 @@ mod tests {
     #[test]
     fn ordinary_rows_have_no_escapes() {
         assert_eq!(rows_text(&[("#a".into(), "C:\\new \"é\"".into())], &[]), "#a\tC:\\new \"é\"\n");
-        assert!(rows_text(&[(vec![b'k'; KEY_BYTES_MAX + 1].into(), "v".into())], &[]).starts_with(FIRST_LINE));
+        assert!(rows_text(&[(vec![b'k'; KEY_BYTES_MAX + 1].into(), "v".into())], &[]).starts_with(FILE_HEADER_LINE));
     }
 
     #[test]

@@ -15,15 +15,15 @@ use matrixkv_env::Platform;
 use super::{CommandStatus, decode, operate::report_error, require_ok};
 use crate::out::{self, print_line};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(300);
+const VERIFICATION_POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// How long to keep waiting for repairs that make no progress.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to keep retrying the comparison of a lagging replica.
-const LAG_TIMEOUT: Duration = Duration::from_secs(15);
+const LAGGING_REPLICA_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub(super) async fn verify(env: &Platform, client: &Client<Platform>, delete_lost: bool) -> CommandStatus {
     let verified = async { retry_skipped_comparisons(env, client, run(env, client, delete_lost).await?).await };
-    match verified.await.map(|verified| report(&verified)) {
+    match verified.await.map(|verified| print_verification_report(&verified)) {
         Ok(CommandStatus::Done) => check_replication(client).await.unwrap_or_else(|exit_status| exit_status),
         Ok(exit_status) | Err(exit_status) => exit_status,
     }
@@ -47,7 +47,7 @@ async fn run(env: &Platform, client: &Client<Platform>, delete_lost: bool) -> Re
     // Stop waiting for a store once all its remaining corruption is in keys that cannot be repaired. Its report lists
     // only a limited number of such keys, so if there are more, the wait ends by timeout.
     let is_settled = |store: &VerifiedStore| store.damaged == store.lost_keys.len() as u64;
-    let verified = wait(env, client, is_settled).await?;
+    let verified = wait_for_verification(env, client, is_settled).await?;
     if !delete_lost || verified.stores.iter().all(|store| store.lost_keys.is_empty()) {
         return Ok(verified);
     }
@@ -55,7 +55,7 @@ async fn run(env: &Platform, client: &Client<Platform>, delete_lost: bool) -> Re
         lost_keys(&verified).into_iter().for_each(|key| print_line!("deleting {key}"));
     }
     request_verify(client, Some(Verify { delete_lost })).await?;
-    wait(env, client, |store| store.damaged == 0).await
+    wait_for_verification(env, client, |store| store.damaged == 0).await
 }
 
 /// Repeats the comparison of each shard's replicas until every shard has been compared in at least one response. In a
@@ -65,12 +65,12 @@ async fn retry_skipped_comparisons(
     client: &Client<Platform>,
     mut verified: Verified,
 ) -> Result<Verified, CommandStatus> {
-    let until = env.now() + LAG_TIMEOUT;
+    let until = env.now() + LAGGING_REPLICA_TIMEOUT;
     while let Some(earlier) = verified.replicas.as_ref().filter(|found| !found.undecided.is_empty()) {
         if env.now() >= until || !all_stores_done(&verified) {
             break;
         }
-        env.sleep(POLL_INTERVAL).await;
+        env.sleep(VERIFICATION_POLL_INTERVAL).await;
         let mut again = request_verify(client, None).await?;
         let has_all = all_stores_done(&again);
         if let Some(later) = again.replicas.as_mut().filter(|_| has_all) {
@@ -107,7 +107,7 @@ async fn request_verify(client: &Client<Platform>, request: Option<Verify>) -> R
 }
 
 /// Polls until no store is scrubbing, and either all stores satisfy `is_settled` or repairs stop making progress.
-async fn wait(
+async fn wait_for_verification(
     env: &Platform,
     client: &Client<Platform>,
     is_settled: fn(&VerifiedStore) -> bool,
@@ -128,7 +128,7 @@ async fn wait(
             bar.finish_and_clear();
             return Ok(verified);
         }
-        env.sleep(POLL_INTERVAL).await;
+        env.sleep(VERIFICATION_POLL_INTERVAL).await;
     }
 }
 
@@ -136,7 +136,7 @@ fn lost_keys(verified: &Verified) -> std::collections::BTreeSet<&String> {
     verified.stores.iter().flat_map(|store| &store.lost_keys).collect()
 }
 
-fn report(verified: &Verified) -> CommandStatus {
+fn print_verification_report(verified: &Verified) -> CommandStatus {
     let Compared { equal, different, undecided } =
         verified.replicas.as_ref().expect("replicas are compared once all stores have finished scrubbing");
     let is_healthy =

@@ -37,9 +37,9 @@ const CAPACITY_TOLERANCE_DIVISOR: u64 = 50;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SettleOptions {
     /// The required number of voters per shard, or `None` to use the cluster's setting.
-    pub replicas: Option<usize>,
+    pub replicas_per_shard: Option<usize>,
     /// The required number of stores that are up, if any.
-    pub stores: Option<u64>,
+    pub required_up_stores: Option<u64>,
     /// How far a store's replica or leader count may deviate from the average, in percent.
     pub tolerance_percent: f64,
     /// The length of the quiet period, during which nothing may move.
@@ -65,7 +65,7 @@ struct QuietPeriod {
     shard_count: usize,
 }
 
-pub(super) async fn settled(env: &Platform, nodes: &[String], options: SettleOptions) -> CommandStatus {
+pub(super) async fn wait_until_settled(env: &Platform, nodes: &[String], options: SettleOptions) -> CommandStatus {
     let began = env.now();
     let mut progress = ProgressReporter::new(began);
     let mut quiet = None;
@@ -87,7 +87,7 @@ pub(super) async fn settled(env: &Platform, nodes: &[String], options: SettleOpt
                 if sample.operators_started != quiet.operators_started || sample.shards < quiet.shard_count {
                     Some("something moved".into())
                 } else if now.since(quiet.since) >= options.quiet_period {
-                    report(&sample, quiet.since.since(began), now.since(quiet.since));
+                    print_settled_summary(&sample, quiet.since.since(began), now.since(quiet.since));
                     return CommandStatus::Done;
                 } else {
                     progress.report(now, &format!("all is well, and nothing may move for {:?}", options.quiet_period));
@@ -106,7 +106,7 @@ pub(super) async fn settled(env: &Platform, nodes: &[String], options: SettleOpt
     }
 }
 
-fn report(ClusterSample { shards, stores, operators_started, .. }: &ClusterSample, elapsed: Duration, quiet: Duration) {
+fn print_settled_summary(ClusterSample { shards, stores, operators_started, .. }: &ClusterSample, elapsed: Duration, quiet: Duration) {
     let count = |count: &usize, noun: &str| format!("{count} {noun}{}", if *count == 1 { "" } else { "s" });
     let quiet = if quiet.is_zero() { String::new() } else { format!("; then nothing moved for {quiet:.0?}") };
     let message = format!(
@@ -115,7 +115,7 @@ fn report(ClusterSample { shards, stores, operators_started, .. }: &ClusterSampl
         count(stores, "store"),
         elapsed.as_secs_f64()
     );
-    out::result(
+    out::print_result(
         &message,
         json!({ "shards": shards, "stores": stores, "operators": operators_started, "seconds": elapsed.as_secs_f64() }),
     );
@@ -129,11 +129,11 @@ async fn sample_cluster(env: &Platform, nodes: &[String], options: SettleOptions
     let up: BTreeSet<u64> =
         stores.stores.iter().filter(|store| store.state == StoreState::Up).map(|store| store.store_id).collect();
     let health: Status = get(env, nodes, "/status").await?;
-    let replicas = options.replicas.unwrap_or_else(|| attainable_replicas(health.replicas, up.len()));
+    let replicas = options.replicas_per_shard.unwrap_or_else(|| attainable_replicas(health.replicas, up.len()));
     let replicated = check_shards(&shards, &up, replicas);
     let running = operators.running.len();
     let busy = (running > 0).then(|| format!("{running} operators are under way"));
-    let wrong_store_count = options.stores.filter(|wanted| *wanted != up.len() as u64);
+    let wrong_store_count = options.required_up_stores.filter(|wanted| *wanted != up.len() as u64);
     let wrong_store_count = wrong_store_count.map(|wanted| format!("{} stores are in use, not {wanted}", up.len()));
     // Report health problems first, since they explain most of the other unmet conditions.
     let problem = wrong_store_count.or_else(|| check_health(health, replicas)).or(replicated).or(busy);
@@ -188,16 +188,16 @@ struct PlacementSettings {
 
 impl PlacementSettings {
     fn from_settings(settings: &Settings) -> PlacementSettings {
-        fn value<T: DeserializeOwned>(settings: &Settings, name: &str) -> Option<T> {
+        fn parse_setting<T: DeserializeOwned>(settings: &Settings, name: &str) -> Option<T> {
             serde_json::from_str(&settings.settings.iter().find(|setting| setting.key.ends_with(name))?.value).ok()
         }
         PlacementSettings {
-            location_labels: value(settings, "location-labels").unwrap_or_default(),
-            avoid_leaders: value(settings, "avoid-leaders").unwrap_or_default(),
-            prefer_leaders: value(settings, "prefer-leaders").unwrap_or_default(),
+            location_labels: parse_setting(settings, "location-labels").unwrap_or_default(),
+            avoid_leaders: parse_setting(settings, "avoid-leaders").unwrap_or_default(),
+            prefer_leaders: parse_setting(settings, "prefer-leaders").unwrap_or_default(),
             space_ratios: ["high-space-ratio", "low-space-ratio"]
                 .iter()
-                .filter_map(|name| value(settings, name))
+                .filter_map(|name| parse_setting(settings, name))
                 .collect(),
         }
     }

@@ -74,17 +74,17 @@ impl NodeNames {
 }
 
 /// Renders `/status`: a summary, and a paragraph for each problem.
-pub(super) fn status(status: Status, now: Duration) -> RenderedOutput {
+pub(super) fn render_status(status: Status, now: Duration) -> RenderedOutput {
     let Status { healthy, stores, shards, replicas, problems, last_backup, last_point, .. } = status;
     let state = if healthy { "healthy" } else { "NOT healthy" };
     let replicas = if replicas == 0 { "unknown".into() } else { replicas.to_string() };
     let mut lines = vec![format!(
         "The cluster is {state} (stores in use: {stores}, shards: {shards}, replicas wanted: {replicas})"
     )];
-    lines.extend(last_backup.map(|time| format!("The last backup was completed at {}", date(time))));
+    lines.extend(last_backup.map(|time| format!("The last backup was completed at {}", format_utc_timestamp(time))));
     if let Some(time) = last_point {
         let age = humantime::format_duration(Duration::from_secs(now.as_secs().saturating_sub(time)));
-        lines.push(format!("The newest point of the continuous backup is of {}, {age} ago", date(time)));
+        lines.push(format!("The newest point of the continuous backup is of {}, {age} ago", format_utc_timestamp(time)));
     }
     for problem in problems {
         let since = problem.since_ms.map(|ms| Duration::from_secs(ms / 1000));
@@ -104,7 +104,7 @@ pub(super) fn status(status: Status, now: Duration) -> RenderedOutput {
 }
 
 /// Renders `/status?can-stop=NODE`.
-pub(super) fn can_stop(status: Status, node: &str) -> RenderedOutput {
+pub(super) fn render_can_stop(status: Status, node: &str) -> RenderedOutput {
     let can_stop = &status.can_stop;
     let (verdict, exit_status) = match can_stop {
         Some(CanStop { yes: true, .. }) => (format!("{node} can stop now"), CommandStatus::Done),
@@ -126,12 +126,12 @@ pub(super) fn zone_notices(status: &Status) -> impl Iterator<Item = String> {
 }
 
 /// Renders `/shards` as a table.
-pub(super) fn shards(shards: Shards, names: &NodeNames) -> RenderedOutput {
-    shard_table(shards.all(), names).into()
+pub(super) fn render_shards(shards: Shards, names: &NodeNames) -> RenderedOutput {
+    render_shard_table(shards.all(), names).into()
 }
 
-fn shard_table(shards: &[Shard], names: &NodeNames) -> String {
-    let mut table = table(&["shard", "range", "epoch", "replicas (* leads, + learns, ! is quarantined)"]);
+fn render_shard_table(shards: &[Shard], names: &NodeNames) -> String {
+    let mut table = table_with_header(&["shard", "range", "epoch", "replicas (* leads, + learns, ! is quarantined)"]);
     for Shard { shard_id, replicas, range, epoch, unserved, .. } in shards {
         let replicas = replicas.iter().map(|replica| {
             let leads = if replica.role == ReplicaRole::Leader { "*" } else { "" };
@@ -154,13 +154,13 @@ fn shard_table(shards: &[Shard], names: &NodeNames) -> String {
 }
 
 /// Renders the shard `id` from `/shards`.
-pub(super) fn shard(shards: Shards, id: u64, names: &NodeNames) -> RenderedOutput {
+pub(super) fn render_shard_by_id(shards: Shards, id: u64, names: &NodeNames) -> RenderedOutput {
     let found = first_shard(&shards, names, |shard| shard.shard_id == id);
     found.unwrap_or_else(|| RenderedOutput::not_found(format!("there is no shard {id}")))
 }
 
 /// Renders the shard from `/shards` that contains `key`.
-pub(super) fn shard_for_key(shards: Shards, key: &str, names: &NodeNames) -> RenderedOutput {
+pub(super) fn render_shard_for_key(shards: Shards, key: &str, names: &NodeNames) -> RenderedOutput {
     let holds = |Shard { range, .. }: &Shard| {
         KeyRange { start: range.start_key(), end: range.end_key() }.contains(key.as_bytes())
     };
@@ -172,18 +172,18 @@ fn first_shard(shards: &Shards, names: &NodeNames, is_wanted: impl Fn(&Shard) ->
     let index = shards.all().iter().position(is_wanted)?;
     Some(RenderedOutput {
         selected_shard_index: Some(index),
-        ..shard_table(&shards.all()[index..=index], names).into()
+        ..render_shard_table(&shards.all()[index..=index], names).into()
     })
 }
 
 /// Renders `/explain`, with node names added to the stores.
-pub(super) fn explanation(Explained { explanation, .. }: Explained, names: &NodeNames) -> RenderedOutput {
+pub(super) fn render_explanation(Explained { explanation, .. }: Explained, names: &NodeNames) -> RenderedOutput {
     explanation.iter().map(|line| names.annotate(line)).collect::<Vec<_>>().into()
 }
 
 /// Renders `/operators`: a table of operators, followed by the recent decisions.
-pub(super) fn operators(Operators { running, recent, decisions, .. }: Operators, names: &NodeNames) -> RenderedOutput {
-    let mut table = table(&["shard", "kind", "steps", "why", "outcome", "age"]);
+pub(super) fn render_operators(Operators { running, recent, decisions, .. }: Operators, names: &NodeNames) -> RenderedOutput {
+    let mut table = table_with_header(&["shard", "kind", "steps", "why", "outcome", "age"]);
     for operator in running.iter().chain(&recent) {
         let steps = (0..).zip(&operator.steps).map(|(step, what)| {
             let mark = if step < operator.done { "x" } else { " " };
@@ -204,8 +204,8 @@ pub(super) fn operators(Operators { running, recent, decisions, .. }: Operators,
 }
 
 /// Renders `/config` as a table.
-pub(super) fn settings(Settings { settings, .. }: Settings) -> RenderedOutput {
-    let mut table = table(&["key", "value", "meaning"]);
+pub(super) fn render_settings(Settings { settings, .. }: Settings) -> RenderedOutput {
+    let mut table = table_with_header(&["key", "value", "meaning"]);
     for setting in settings {
         table.add_row([setting.key, setting.value, setting.meaning].map(|text| printable(&text)));
     }
@@ -213,9 +213,9 @@ pub(super) fn settings(Settings { settings, .. }: Settings) -> RenderedOutput {
 }
 
 /// Renders `/stores` as a table.
-pub(super) fn stores(Stores { fresh, stores }: Stores) -> RenderedOutput {
+pub(super) fn render_stores(Stores { fresh, stores }: Stores) -> RenderedOutput {
     let mut table =
-        table(&["store", "name", "state", "raft", "internal RPC", "shards", "leaders", "free", "last heartbeat"]);
+        table_with_header(&["store", "name", "state", "raft", "internal RPC", "shards", "leaders", "free", "last heartbeat"]);
     for store in stores {
         table.add_row(vec![
             store.store_id.to_string(),
@@ -236,8 +236,8 @@ pub(super) fn stores(Stores { fresh, stores }: Stores) -> RenderedOutput {
 }
 
 /// Renders `/prophet` as a table of members.
-pub(super) fn prophet(Prophet { fresh, cluster_id, leader, members }: Prophet) -> RenderedOutput {
-    let mut table = table(&["member", "name", "peer", "client URL", "RPC", "role"]);
+pub(super) fn render_prophet_members(Prophet { fresh, cluster_id, leader, members }: Prophet) -> RenderedOutput {
+    let mut table = table_with_header(&["member", "name", "peer", "client URL", "RPC", "role"]);
     for member in members {
         let role = match (member.id == leader, member.voter) {
             (true, _) => "leader",
@@ -257,7 +257,7 @@ pub(super) fn prophet(Prophet { fresh, cluster_id, leader, members }: Prophet) -
 }
 
 /// Renders `/users` as a table.
-pub(super) fn users(Users { users, .. }: Users) -> RenderedOutput {
+pub(super) fn render_users(Users { users, .. }: Users) -> RenderedOutput {
     let has_keyspaces = users.iter().any(|user| user.keyspace.is_some());
     let has_old_tokens = users.iter().any(|user| user.old_tokens_end.is_some());
     let mut header = vec!["user", "role", "reads", "writes"];
@@ -267,7 +267,7 @@ pub(super) fn users(Users { users, .. }: Users) -> RenderedOutput {
     if has_old_tokens {
         header.push("end of old token");
     }
-    let mut table = table(&header);
+    let mut table = table_with_header(&header);
     let list = |prefixes: &[String]| prefixes.iter().map(json).collect::<Vec<_>>().join(", ");
     for user in users {
         let role = variant_name(user.role) + if user.backup { ", backup" } else { "" };
@@ -276,14 +276,14 @@ pub(super) fn users(Users { users, .. }: Users) -> RenderedOutput {
             let keys = if user.prefixes_apply { "prefixes only" } else { "whole" };
             row.push(format!("{} ({keys})", printable(user.keyspace.as_ref().unwrap_or(&user.name))));
         }
-        row.extend(user.old_tokens_end.map(date));
+        row.extend(user.old_tokens_end.map(format_utc_timestamp));
         table.add_row(row);
     }
     table.to_string().into()
 }
 
 /// Formats a Unix time in seconds as a UTC timestamp.
-fn date(seconds: u64) -> String {
+fn format_utc_timestamp(seconds: u64) -> String {
     // The end of the year 9999. `humantime` cannot format a later time.
     const SECONDS_MAX: u64 = 253_402_300_799;
     humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(seconds.min(SECONDS_MAX))).to_string()
@@ -307,7 +307,7 @@ fn format_seconds(millis: u64) -> String {
     format!("{:.1} s", millis as f64 / 1000.0)
 }
 
-pub(super) fn table(header: &[&str]) -> Table {
+pub(super) fn table_with_header(header: &[&str]) -> Table {
     let mut table = Table::new();
     table.set_header(header.to_vec());
     table

@@ -8,12 +8,12 @@ use matrixkv_client::api::timeline::Timeline;
 use super::show::{NodeNames, RenderedOutput};
 
 /// The Unix time of the end of the year 9999. A later time cannot be formatted.
-const SECONDS_MAX: u64 = 253_402_300_799;
+const UNIX_SECONDS_MAX: u64 = 253_402_300_799;
 
-pub(super) fn show(Timeline { events, missing_nodes, .. }: Timeline, names: &NodeNames) -> RenderedOutput {
+pub(super) fn render_timeline(Timeline { events, missing_nodes, .. }: Timeline, names: &NodeNames) -> RenderedOutput {
     let mut lines = Vec::new();
     for event in events {
-        let time = UNIX_EPOCH + Duration::from_secs((event.at_ms / 1000).min(SECONDS_MAX));
+        let time = UNIX_EPOCH + Duration::from_secs((event.at_ms / 1000).min(UNIX_SECONDS_MAX));
         let time = humantime::format_rfc3339_seconds(time);
         let kind = printable(&event.kind);
         let mut line = format!("{time}  {kind:<8}  {}", names.annotate(&event.what));

@@ -11,7 +11,7 @@ use matrixkv_base::text::printable;
 use matrixkv_client::api::top::{Busy, SlowRequest, Top};
 use matrixkv_env::Platform;
 
-use super::{CommandStatus, print_response, send_request, show::table};
+use super::{CommandStatus, print_response, send_request, show::table_with_header};
 use crate::out;
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
@@ -37,12 +37,12 @@ pub(super) async fn top(env: &Platform, nodes: &[String], once: bool) -> Command
 fn render(top: &Top) -> String {
     let lists = [("user", &top.users), ("address", &top.addresses), ("key", &top.keys)];
     let mut parts: Vec<_> =
-        lists.iter().filter(|(_, all)| !all.is_empty()).map(|(title, all)| busiest_table(title, all)).collect();
+        lists.iter().filter(|(_, all)| !all.is_empty()).map(|(title, all)| render_busiest_table(title, all)).collect();
     if parts.is_empty() {
         parts.push("no client has sent a request in the last 10 seconds".into());
     }
     if !top.slow_requests.is_empty() {
-        parts.push(slow_request_table(&top.slow_requests));
+        parts.push(render_slow_request_table(&top.slow_requests));
     }
     if !top.missing_nodes.is_empty() {
         parts.push(format!("the requests to {} are not counted", printable(&top.missing_nodes.join(", "))));
@@ -50,8 +50,8 @@ fn render(top: &Top) -> String {
     parts.join("\n")
 }
 
-fn busiest_table(title: &str, all: &[Busy]) -> String {
-    let mut table = table(&[title, "requests/s", "bytes/s"]);
+fn render_busiest_table(title: &str, all: &[Busy]) -> String {
+    let mut table = table_with_header(&[title, "requests/s", "bytes/s"]);
     for Busy { name, requests_per_second, bytes_per_second } in all {
         let bytes = BinaryBytes(*bytes_per_second as u64);
         table.add_row([printable(name).to_string(), format!("{requests_per_second:.1}"), bytes.to_string()]);
@@ -59,8 +59,8 @@ fn busiest_table(title: &str, all: &[Busy]) -> String {
     table.to_string()
 }
 
-fn slow_request_table(all: &[SlowRequest]) -> String {
-    let mut table = table(&["slow request", "from", "node", "took", "where the time went"]);
+fn render_slow_request_table(all: &[SlowRequest]) -> String {
+    let mut table = table_with_header(&["slow request", "from", "node", "took", "where the time went"]);
     for SlowRequest { node, took_ms, kind, outcome, user, address, key, spent, .. } in
         all.iter().take(SLOW_REQUESTS_SHOWN_MAX)
     {

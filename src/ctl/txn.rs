@@ -42,7 +42,7 @@ pub(super) async fn txn(client: &Client<Platform>, TxnArgs { file, idempotency_k
     if file.is_none() && stdin().is_terminal() {
         return usage_error("give a FILE, or a pipe or a file as standard input");
     }
-    let transaction = match read(file.as_deref().unwrap_or(Path::new("-"))) {
+    let transaction = match read_transaction_file(file.as_deref().unwrap_or(Path::new("-"))) {
         Ok(transaction) => transaction,
         Err(error) => return report_error(&error),
     };
@@ -63,7 +63,7 @@ pub(super) async fn txn(client: &Client<Platform>, TxnArgs { file, idempotency_k
     if result.is_then { CommandStatus::Done } else { CommandStatus::Failed }
 }
 
-fn read(file: &Path) -> Result<Transaction> {
+fn read_transaction_file(file: &Path) -> Result<Transaction> {
     let name = if file == Path::new("-") { "standard input".into() } else { file.display().to_string() };
     let json = text::read_limited(file, FILE_BYTES_MAX).with_context(|| name.clone())?;
     Transaction::parse(json.as_bytes()).with_context(|| format!("{name} is not a transaction"))

@@ -5,7 +5,7 @@ use std::time::Duration;
 use matrixkv_base::text::printable;
 use matrixkv_client::{
     api::upgrade::{Upgrade, UpgradeCommand, UpgradedNode},
-    http::{Answer, RequestError, reason},
+    http::{Answer, RequestError, format_error_response},
 };
 use matrixkv_env::Platform;
 
@@ -16,18 +16,18 @@ use super::{
     show::{self, RenderedOutput},
 };
 
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const UPGRADE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval at which the nodes that still block the upgrade are printed. A running node acknowledges the command
 /// within a few heartbeats.
-const REPORT_INTERVAL: Duration = Duration::from_secs(30);
+const PENDING_NODES_REPORT_INTERVAL: Duration = Duration::from_secs(30);
 
-pub(super) async fn show(env: &Platform, nodes: &[String]) -> CommandStatus {
-    report(send_request(env, nodes, "GET", "/upgrade", &[]).await)
+pub(super) async fn show_upgrade_status(env: &Platform, nodes: &[String]) -> CommandStatus {
+    print_upgrade_status(send_request(env, nodes, "GET", "/upgrade", &[]).await)
 }
 
 /// Finalizes the upgrade and waits for it to complete. The request is resent on every poll, because the receiving node
 /// keeps it only in memory.
-pub(super) async fn finish(env: &Platform, nodes: &[String], timeout: Duration) -> CommandStatus {
+pub(super) async fn finish_upgrade(env: &Platform, nodes: &[String], timeout: Duration) -> CommandStatus {
     let body = show::json(UpgradeCommand::Finish {});
     let deadline = env.now() + timeout;
     let mut has_begun = false;
@@ -40,14 +40,14 @@ pub(super) async fn finish(env: &Platform, nodes: &[String], timeout: Duration) 
                 let open = decode(body).ok().filter(|upgrade: &Upgrade| upgrade.finishing);
                 if let Some(upgrade) = open.as_ref().filter(|_| env.now() >= report_at) {
                     print_pending_nodes(upgrade);
-                    report_at = env.now() + REPORT_INTERVAL;
+                    report_at = env.now() + PENDING_NODES_REPORT_INTERVAL;
                 }
                 open.is_some()
             }
             Ok(Answer { status: 503, body, .. }) => {
                 if env.now() >= report_at {
-                    eprintln!("matrixkv: waiting: {}", reason(503, body));
-                    report_at = env.now() + REPORT_INTERVAL;
+                    eprintln!("matrixkv: waiting: {}", format_error_response(503, body));
+                    report_at = env.now() + PENDING_NODES_REPORT_INTERVAL;
                 }
                 true
             }
@@ -55,17 +55,17 @@ pub(super) async fn finish(env: &Platform, nodes: &[String], timeout: Duration) 
             Err(_) => has_begun,
         };
         if !keeps_polling {
-            return report(response);
+            return print_upgrade_status(response);
         }
         if env.now() >= deadline {
-            let exit_status = report(response);
+            let exit_status = print_upgrade_status(response);
             if !has_begun {
                 return exit_status;
             }
             report_error(&format!("not finished after {timeout:?}; the upgrade ends by itself once all nodes are up"));
             return CommandStatus::Unknown;
         }
-        env.sleep(POLL_INTERVAL).await;
+        env.sleep(UPGRADE_POLL_INTERVAL).await;
     }
 }
 
@@ -80,7 +80,7 @@ fn print_pending_nodes(upgrade: &Upgrade) {
     }
 }
 
-fn report(response: Result<Answer, RequestError>) -> CommandStatus {
+fn print_upgrade_status(response: Result<Answer, RequestError>) -> CommandStatus {
     print_response(response, render_versions)
 }
 
@@ -96,7 +96,7 @@ fn render_versions(Upgrade { cluster_version, newest_version, finishing, nodes, 
     } else {
         format!("the upgrade to version {newest_version} is final as soon as all nodes run that build")
     };
-    let mut table = show::table(&["node", "store", "build knows", "folder needs", "holds"]);
+    let mut table = show::table_with_header(&["node", "store", "build knows", "folder needs", "holds"]);
     for UpgradedNode { store_id, name, build, folder, holds } in nodes {
         let holds = if holds { "yes" } else { "no" }.into();
         table.add_row([printable(&name), store_id.to_string(), build.to_string(), folder.to_string(), holds]);

@@ -23,7 +23,7 @@ use serde_json::json;
 use super::{
     CommandStatus, decode,
     operate::report_error,
-    print_done, print_response, send_request, show, usage_error,
+    print_if_successful, print_response, send_request, show, usage_error,
     waiting::{ProgressReporter, fetch_json, tls_handshake_error},
 };
 use crate::{out, values};
@@ -67,7 +67,7 @@ pub enum UserCommand {
         /// Its name.
         name: String,
         /// All earlier tokens of the user end after this time at the latest; 0 ends them at once
-        #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = values::duration)]
+        #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = values::parse_duration)]
         keep_old: Duration,
     },
     /// Give a user more rights. It keeps its token
@@ -175,10 +175,10 @@ impl From<RoleArg> for Role {
 
 pub(super) async fn run(env: &Platform, nodes: &[String], command: UserCommand) -> CommandStatus {
     match command {
-        UserCommand::List => print_response(send_request(env, nodes, "GET", "/users", &[]).await, show::users),
+        UserCommand::List => print_response(send_request(env, nodes, "GET", "/users", &[]).await, show::render_users),
         UserCommand::Remove { name } => {
             let done = format!("{name} is removed");
-            print_done(send(env, nodes, Change::Remove { name }).await, done)
+            print_if_successful(send_user_change(env, nodes, Change::Remove { name }).await, done)
         }
         // Reject the name that `ctl restore` uses for its temporary administrator. Prophet skips its safety checks for
         // a first user of that name, and the next restore would remove the user.
@@ -200,14 +200,14 @@ pub(super) async fn run(env: &Platform, nodes: &[String], command: UserCommand) 
             issue_token(env, nodes, &name, rotate).await
         }
         UserCommand::Grant(args) => {
-            let response = send(env, nodes, Change::Grant { name: args.name.clone(), rights: args.rights() }).await;
-            print_rights(response, find(env, nodes, &args.name).await)
+            let response = send_user_change(env, nodes, Change::Grant { name: args.name.clone(), rights: args.rights() }).await;
+            print_rights(response, find_user(env, nodes, &args.name).await)
         }
         UserCommand::Revoke(args) => {
-            let response = send(env, nodes, Change::Revoke { name: args.name.clone(), rights: args.rights() }).await;
-            let user = find(env, nodes, &args.name).await;
+            let response = send_user_change(env, nodes, Change::Revoke { name: args.name.clone(), rights: args.rights() }).await;
+            let user = find_user(env, nodes, &args.name).await;
             if let (Ok(Answer { status: 200, .. }), Some(user)) = (&response, &user) {
-                for (right, _) in rights_held(&args.rights(), user).into_iter().filter(|(_, is_held)| *is_held) {
+                for (right, _) in describe_rights_held(&args.rights(), user).into_iter().filter(|(_, is_held)| *is_held) {
                     eprintln!("matrixkv: warning: the other rights of {} still include {right}", user.name);
                 }
             }
@@ -222,7 +222,7 @@ async fn add(env: &Platform, nodes: &[String], user: User) -> CommandStatus {
     if is_lone_reader || keyspace.is_some() {
         warn_of_empty_keyspace(env, nodes, &name, keyspace.as_deref()).await;
     }
-    let before = find(env, nodes, &name).await;
+    let before = find_user(env, nodes, &name).await;
     // Send `prefixes_apply` although it is the default. A node of an older build then rejects the unknown field,
     // instead of granting the whole etcd keyspace.
     let prefixes_apply = user.prefixes_apply.then_some(true);
@@ -235,7 +235,7 @@ async fn add(env: &Platform, nodes: &[String], user: User) -> CommandStatus {
             eprintln!("matrixkv: warning: {name} had its whole keyspace, and now has only the keys with its prefixes");
         }
         let had = Rights { role: Some(role), read, write, backup };
-        for (right, _) in rights_held(&had, &user).into_iter().filter(|(_, is_held)| !is_held) {
+        for (right, _) in describe_rights_held(&had, &user).into_iter().filter(|(_, is_held)| !is_held) {
             eprintln!(
                 "matrixkv: warning: {name} loses {right}; `user rotate` would keep it, and `user grant` gives it back"
             );
@@ -245,7 +245,7 @@ async fn add(env: &Platform, nodes: &[String], user: User) -> CommandStatus {
 }
 
 /// Formats each of `rights` as its command-line option, paired with whether the rights of `user` imply it.
-fn rights_held(rights: &Rights, user: &User) -> Vec<(String, bool)> {
+fn describe_rights_held(rights: &Rights, user: &User) -> Vec<(String, bool)> {
     let is_admin = user.role == Role::Admin;
     let covers = |prefixes: &[String], prefix: &str| prefixes.iter().any(|outer| prefix.starts_with(outer));
     let may_write = |prefix: &str| is_admin || covers(&user.write, prefix);
@@ -265,13 +265,13 @@ fn rights_held(rights: &Rights, user: &User) -> Vec<(String, bool)> {
 }
 
 /// Returns the user `name`, or `None` if it does not exist or the users cannot be listed.
-async fn find(env: &Platform, nodes: &[String], name: &str) -> Option<User> {
+async fn find_user(env: &Platform, nodes: &[String], name: &str) -> Option<User> {
     let Users { users, .. } = fetch_json(env, nodes, "/users").await.ok()?;
     users.into_iter().find(|user| user.name == name)
 }
 
 /// Sends a change to `POST /users`, and warns about nodes that have not received it yet.
-async fn send(env: &Platform, nodes: &[String], change: Change) -> Result<Answer, RequestError> {
+async fn send_user_change(env: &Platform, nodes: &[String], change: Change) -> Result<Answer, RequestError> {
     let response = send_request(env, nodes, "POST", "/users", show::json(change).as_bytes()).await;
     if let Ok(Answer { status: 200, body, .. }) = &response
         && let Ok(UserChanged { nodes, .. }) = decode(body)
@@ -294,13 +294,13 @@ async fn issue_token(
     change: impl FnOnce(String) -> Change,
 ) -> CommandStatus {
     let Some(token) = new_token() else { return report_error("the system's random number generator failed") };
-    let response = send(env, nodes, change(token_hash_hex(token.as_bytes()))).await;
+    let response = send_user_change(env, nodes, change(token_hash_hex(token.as_bytes()))).await;
     if out::is_json() && matches!(response, Ok(Answer { status: 200, .. })) {
         out::print(json!({ "name": name, "token": token }));
         return CommandStatus::Done;
     }
     let exit_status =
-        print_done(response, vec![format!("The token of {name}, which is shown this once:"), token.clone()]);
+        print_if_successful(response, vec![format!("The token of {name}, which is shown this once:"), token.clone()]);
     if exit_status == CommandStatus::Unknown {
         eprintln!("matrixkv: if the command has taken effect for {name}, its token is {token}");
     }
@@ -310,8 +310,8 @@ async fn issue_token(
 /// Prints the result of a grant or revocation, with the current rights of `user` if they are known.
 fn print_rights(response: Result<Answer, RequestError>, user: Option<User>) -> CommandStatus {
     match user {
-        Some(user) => print_done(response, show::users(Users { users: vec![user], error: String::new() })),
-        None => print_done(response, "the rights are changed".to_owned()),
+        Some(user) => print_if_successful(response, show::render_users(Users { users: vec![user], error: String::new() })),
+        None => print_if_successful(response, "the rights are changed".to_owned()),
     }
 }
 

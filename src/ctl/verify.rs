@@ -9,12 +9,12 @@ use anyhow::{Result, bail, ensure};
 use matrixkv_backup::{Pairs, Rescued, TargetClock, Tries};
 use matrixkv_client::{
     api::keys::Read,
-    http::{Answer, ask_one, host_of, reason},
+    http::{Answer, send_to_node, host_of, format_error_response},
     tool::ToolClient,
 };
 use matrixkv_env::Platform;
 
-use super::{CommandStatus, get_path, progress};
+use super::{CommandStatus, get_request_path, progress};
 use crate::out::print_line;
 
 /// The delay before a failed read is retried.
@@ -65,7 +65,7 @@ async fn verify_on_node(
     in_flight: usize,
     give_up: Duration,
 ) -> Vec<String> {
-    let bar = progress::bar(pairs.len(), "verifying");
+    let bar = progress::new_progress_bar(pairs.len(), "verifying");
     let work = Arc::new(Mutex::new(pairs.into_iter()));
     let differences = Arc::new(Mutex::new(Vec::new()));
     let (done, mut finished) = tokio::sync::mpsc::channel::<()>(1);
@@ -110,20 +110,20 @@ async fn read_back(
     let name = String::from_utf8_lossy(key);
     let text = str::from_utf8(key).ok().zip(str::from_utf8(value).ok());
     // Use `/kv` if the key or value is not UTF-8, since the JSON of `/get` only carries text.
-    let path = text.map_or_else(|| matrixkv_client::key_path(key), |(key, _)| get_path(key));
+    let path = text.map_or_else(|| matrixkv_client::key_path(key), |(key, _)| get_request_path(key));
     loop {
-        let message = match ask_one(env, connection, node, "GET", &path, None, &[]).await {
+        let message = match send_to_node(env, connection, node, "GET", &path, None, &[]).await {
             Ok(Answer { status: 200, body, .. }) => {
                 return match text {
-                    Some((key, value)) => compare(key, value, &body),
+                    Some((key, value)) => verify_stored_value(key, value, &body),
                     None if body == value => Ok(()),
                     None => bail!("{name:?}: differs from the value in the file"),
                 };
             }
             Ok(Answer { status, body, .. }) if status != 503 => {
-                bail!("{name:?}: {}", reason(status, &body));
+                bail!("{name:?}: {}", format_error_response(status, &body));
             }
-            Ok(Answer { status, body, .. }) => reason(status, &body),
+            Ok(Answer { status, body, .. }) => format_error_response(status, &body),
             Err(error) => error.to_string(),
         };
         ensure!(env.now() < deadline, "{name:?}: {message}");
@@ -131,7 +131,7 @@ async fn read_back(
     }
 }
 
-fn compare(key: &str, value: &str, body: &[u8]) -> Result<()> {
+fn verify_stored_value(key: &str, value: &str, body: &[u8]) -> Result<()> {
     match serde_json::from_slice::<Read>(body) {
         Ok(read) if read.value_base64.is_some() => bail!("{key:?}: is not UTF-8, and {value:?} in the file"),
         Ok(read) if read.found && read.value == value => Ok(()),

@@ -8,11 +8,11 @@ use matrixkv_env::{Platform, within};
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::{TOKEN_HINT, decode, reason, send_request};
+use super::{TOKEN_HINT, decode, format_error_response, send_request};
 
 /// The delay before the first progress report, so that a quick command prints none.
 const FIRST_REPORT_AFTER: Duration = Duration::from_secs(2);
-const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+const PROGRESS_REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// The timeout for the TLS handshake and the first byte of a response.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -42,9 +42,9 @@ pub(super) async fn fetch_json<T: DeserializeOwned>(
             decode(&body).map_err(|error| FetchError::transient(format!("{error:#}")))
         }
         Ok(Answer { status: 401, body, .. }) => {
-            Err(FetchError { message: format!("{}; {TOKEN_HINT}", reason(401, &body)), is_denied: true })
+            Err(FetchError { message: format!("{}; {TOKEN_HINT}", format_error_response(401, &body)), is_denied: true })
         }
-        Ok(Answer { status, body, .. }) => Err(FetchError { message: reason(status, &body), is_denied: status == 403 }),
+        Ok(Answer { status, body, .. }) => Err(FetchError { message: format_error_response(status, &body), is_denied: status == 403 }),
         Err(error) => Err(FetchError::transient(error.to_string())),
     }
 }
@@ -84,7 +84,7 @@ impl ProgressReporter {
 
     pub fn report(&mut self, now: Instant, state: &str) {
         if now >= self.next_report_at {
-            self.next_report_at = now + REPORT_INTERVAL;
+            self.next_report_at = now + PROGRESS_REPORT_INTERVAL;
             eprintln!("matrixkv: waiting for {}s: {}", now.since(self.began).as_secs(), printable(state));
         }
     }

@@ -16,7 +16,7 @@ use super::{CommandStatus, report_failure, usage_error};
 use crate::{out, values};
 
 /// How long the command has to print its resume token after a signal, before it is terminated.
-const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
+const SIGNAL_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 /// The options of `watch`.
 #[derive(Debug, Args)]
@@ -57,7 +57,7 @@ impl WatchArgs {
 }
 
 pub(super) async fn watch(env: &Platform, client: &Client<Platform>, options: WatchArgs) -> CommandStatus {
-    let begin = match (options.resume.as_deref().map(values::token), options.keys()) {
+    let begin = match (options.resume.as_deref().map(values::parse_token), options.keys()) {
         (Some(Ok(token)), _) => Either::Left(async move { client.resume_watch(&token).await }),
         (Some(Err(reason)), _) => return usage_error(&reason),
         (None, Ok(keys)) => Either::Right(client.watch(keys, if options.list { Start::List } else { Start::Now })),
@@ -104,7 +104,7 @@ async fn print_events(env: &Platform, watch: &mut Watch, mut count: Option<u64>)
             }
             _ if out::is_json() => print_json(&event, watch),
             Event::Position => {}
-            _ => out::print(line(&event)),
+            _ => out::print(format_event_line(&event)),
         }
         count = count.map(|remaining| remaining - u64::from(is_change(&event)));
     }
@@ -120,7 +120,7 @@ fn on_signal(env: &Platform) -> impl Future<Output = ()> {
         signal.await;
         let _ = caught.send(());
         // Force an exit after the timeout, since the command may be blocked writing to a full pipe.
-        sleeper.sleep(EXIT_TIMEOUT).await;
+        sleeper.sleep(SIGNAL_GRACE_PERIOD).await;
         process::exit(1);
     });
     received.map(drop)
@@ -147,7 +147,7 @@ fn is_change(event: &Event) -> bool {
 
 /// Formats an event as TAB-separated fields. The fields are always escaped, since this format has no header that could
 /// announce escapes.
-fn line(event: &Event) -> String {
+fn format_event_line(event: &Event) -> String {
     let (name, fields) = event.name_and_fields();
     fields.iter().fold(name.to_owned(), |line, (_, bytes)| format!("{line}\t{}", out::escape(bytes)))
 }

@@ -29,10 +29,10 @@ pub struct FailureTable(BTreeMap<(Channel, String), FailureRecord>);
 #[derive(Debug)]
 struct FailureRecord {
     reason: String,
-    first_attempt: Instant,
-    last_attempt: Instant,
+    first_attempt_at: Instant,
+    last_attempt_at: Instant,
     /// The unexpected node that was found at the address. Reconnecting to the same node does not clear the failure.
-    wrong_node: Option<NodeToken>,
+    unexpected_node: Option<NodeToken>,
     /// Whether the unexpected node that was found at the address (`wrong_node`) has a new data directory and has not
     /// registered as a store yet.
     has_new_data_dir: bool,
@@ -57,7 +57,7 @@ impl FailureTable {
 
     /// Records a successful connection to `node`. This clears the failure, unless `node` is known to be the wrong peer.
     pub fn record_connected(&mut self, channel: Channel, address: &str, node: NodeToken) {
-        self.clear_if(channel, address, |failure| failure.wrong_node != Some(node));
+        self.clear_if(channel, address, |failure| failure.unexpected_node != Some(node));
     }
 
     /// Records whether `node` is the expected peer at `address`. Returns true if the connection must be closed.
@@ -71,12 +71,12 @@ impl FailureTable {
     ) -> bool {
         let must_close = verdict != PeerVerdict::Expected;
         match verdict {
-            PeerVerdict::Wrong { reason, has_new_data_dir } => {
+            PeerVerdict::UnexpectedNode { reason, has_new_data_dir } => {
                 let failure = self.record(now, channel, address, reason);
-                failure.wrong_node = Some(node);
+                failure.unexpected_node = Some(node);
                 failure.has_new_data_dir = has_new_data_dir;
             }
-            _ => self.clear_if(channel, address, |failure| failure.wrong_node == Some(node)),
+            _ => self.clear_if(channel, address, |failure| failure.unexpected_node == Some(node)),
         }
         must_close
     }
@@ -84,12 +84,12 @@ impl FailureTable {
     /// Returns the recent failures, ordered by channel and address.
     pub fn list(&mut self, now: Instant) -> Vec<LinkFailure> {
         self.evict_old(now);
-        let recent = self.0.iter().filter(|(_, failure)| now.since(failure.last_attempt) < UNREACHABLE_REPORT_WINDOW);
+        let recent = self.0.iter().filter(|(_, failure)| now.since(failure.last_attempt_at) < UNREACHABLE_REPORT_WINDOW);
         let listed = recent.map(|((channel, address), failure)| LinkFailure {
             channel: *channel,
             address: address.clone(),
             reason: failure.reason.clone(),
-            duration: now.since(failure.first_attempt),
+            failing_for: now.since(failure.first_attempt_at),
             has_new_data_dir: failure.has_new_data_dir,
         });
         listed.collect()
@@ -106,7 +106,7 @@ impl FailureTable {
         let is_covered = self.0.iter().any(|((on, at), other)| {
             *on != channel
                 && host(at) == host(address)
-                && now.since(other.last_attempt) < UNREACHABLE_REPORT_WINDOW
+                && now.since(other.last_attempt_at) < UNREACHABLE_REPORT_WINDOW
                 && has_logged_cause(other)
         });
         let was_logged = before.is_some_and(has_logged_cause);
@@ -115,14 +115,14 @@ impl FailureTable {
         }
         // Restart the duration after a long gap between two attempts, since the link may have worked in between.
         let first_attempt = before
-            .filter(|before| now.since(before.last_attempt) < UNREACHABLE_REPORT_WINDOW)
-            .map_or(now, |before| before.first_attempt);
+            .filter(|before| now.since(before.last_attempt_at) < UNREACHABLE_REPORT_WINDOW)
+            .map_or(now, |before| before.first_attempt_at);
         let is_logged = was_logged || !is_covered;
         let failure = FailureRecord {
             reason,
-            first_attempt,
-            last_attempt: now,
-            wrong_node: None,
+            first_attempt_at: first_attempt,
+            last_attempt_at: now,
+            unexpected_node: None,
             has_new_data_dir: false,
             is_logged,
         };
@@ -137,7 +137,7 @@ impl FailureTable {
     }
 
     fn evict_old(&mut self, now: Instant) {
-        let old = self.0.extract_if(.., |_, failure| now.since(failure.last_attempt) > FAILURE_RETENTION);
+        let old = self.0.extract_if(.., |_, failure| now.since(failure.last_attempt_at) > FAILURE_RETENTION);
         for ((channel, address), _) in old.filter(|(_, failure)| failure.is_logged) {
             log::info!(?channel, address, "stopped dialling unreachable peer: nothing to send");
         }
@@ -168,11 +168,11 @@ mod tests {
         let duration = Duration::from_secs(7);
         assert_eq!(
             failures.list(at(8)),
-            [LinkFailure { channel: Channel::Raft, address, reason, duration, has_new_data_dir: false }]
+            [LinkFailure { channel: Channel::Raft, address, reason, failing_for: duration, has_new_data_dir: false }]
         );
         assert_eq!(failures.list(at(9)), []);
         failures.record_failure(at(20), Channel::Raft, "a:1", TIMED_OUT.into());
-        assert_eq!(failures.list(at(20))[0].duration, Duration::ZERO);
+        assert_eq!(failures.list(at(20))[0].failing_for, Duration::ZERO);
         failures.record_connected(Channel::Raft, "a:1", NodeToken(1));
         assert_eq!(failures.list(at(20)), []);
     }
@@ -185,7 +185,7 @@ mod tests {
             Channel::Raft,
             "a:1",
             NodeToken(2),
-            PeerVerdict::Wrong { reason: "b".into(), has_new_data_dir: false }
+            PeerVerdict::UnexpectedNode { reason: "b".into(), has_new_data_dir: false }
         ));
         failures.record_connected(Channel::Raft, "a:1", NodeToken(2));
         assert_eq!(failures.list(at(2)).len(), 1);

@@ -63,11 +63,11 @@ pub struct Identity {
 pub struct SharedIdentity {
     identity: Arc<Mutex<Identity>>,
     /// The number of the last durable write batch, for each engine file in the data directory.
-    durable: Vec<Arc<AtomicU64>>,
+    durable_batch_counters: Vec<Arc<AtomicU64>>,
     /// The range of recent write batches that this node leaves out of the count of durable batches which it announces
     /// in each outgoing envelope, see [`Self::hide_last_batch_from_peers`]. As long as the real count equals the range's `end`,
     /// envelopes announce its `start` instead.
-    unannounced_batches: Arc<Mutex<std::ops::Range<u64>>>,
+    unannounced_write_batches: Arc<Mutex<std::ops::Range<u64>>>,
     /// Whether this node sends a hello that builds below [`matrixkv_base::types::ClusterVersion::OLDEST`] reject.
     locks_out_old_builds: Arc<AtomicBool>,
 }
@@ -75,13 +75,13 @@ pub struct SharedIdentity {
 impl SharedIdentity {
     /// Creates a shared identity that tracks no durable batches.
     pub fn new(identity: Identity) -> Self {
-        Self::with_durable_batches(identity, Vec::new())
+        Self::with_durable_batch_counters(identity, Vec::new())
     }
 
     /// Creates a shared identity. `durable` holds the number of the last durable batch for each engine file in the data
     /// directory.
-    pub fn with_durable_batches(identity: Identity, durable: Vec<Arc<AtomicU64>>) -> Self {
-        Self { identity: Arc::new(Mutex::new(identity)), durable, ..Self::default() }
+    pub fn with_durable_batch_counters(identity: Identity, durable: Vec<Arc<AtomicU64>>) -> Self {
+        Self { identity: Arc::new(Mutex::new(identity)), durable_batch_counters: durable, ..Self::default() }
     }
 
     /// Returns the current identity.
@@ -91,7 +91,7 @@ impl SharedIdentity {
 
     /// Returns the total number of durable write batches in the data directory.
     pub fn durable_batch_count(&self) -> u64 {
-        self.durable.iter().map(|durable| durable.load(Ordering::Acquire)).sum()
+        self.durable_batch_counters.iter().map(|durable| durable.load(Ordering::Acquire)).sum()
     }
 
     /// Returns the count of write batches that this node announces in its outgoing messages. Peers remember the count,
@@ -99,7 +99,7 @@ impl SharedIdentity {
     /// latest ones if they were hidden with [`Self::hide_last_batch_from_peers`].
     pub fn announced_batch_count(&self) -> u64 {
         let batches = self.durable_batch_count();
-        let hidden = self.unannounced_batches.lock().expect("lock poisoned");
+        let hidden = self.unannounced_write_batches.lock().expect("lock poisoned");
         if batches == hidden.end { hidden.start } else { batches }
     }
 
@@ -109,8 +109,8 @@ impl SharedIdentity {
     ///
     /// `before` is the count before the caller's commit. No peer may depend on the omitted batch being durable. As soon
     /// as any other batch is committed, all batches are announced.
-    pub fn hide_last_batch_from_peers(&self, before: u64) {
-        let mut hidden = self.unannounced_batches.lock().expect("lock poisoned");
+    pub fn withhold_last_batch_from_peers(&self, before: u64) {
+        let mut hidden = self.unannounced_write_batches.lock().expect("lock poisoned");
         let start = if before == hidden.end { hidden.start } else { before };
         *hidden = start..before + 1;
     }
@@ -167,7 +167,7 @@ pub struct NetworkLimits {
     /// The maximum frame size in bytes. Receiving a larger frame closes the connection.
     pub frame_bytes_max: u64,
     /// The maximum number of network events queued for the node.
-    pub events_max: usize,
+    pub queued_events_max: usize,
     /// The maximum number of inbound connections, across all listen addresses.
     pub connections_max: usize,
 }
@@ -176,9 +176,9 @@ impl From<&Limits> for NetworkLimits {
     fn from(limits: &Limits) -> Self {
         NetworkLimits {
             queue_messages_max: limits.peer_queue_messages_max,
-            queue_bytes_max: limits.queue_bytes_max(),
+            queue_bytes_max: limits.send_queue_bytes_max(),
             frame_bytes_max: limits.frame_bytes_max,
-            events_max: limits.inbox_messages_max,
+            queued_events_max: limits.inbox_messages_max,
             connections_max: limits.connections_max,
         }
     }
@@ -204,7 +204,7 @@ pub struct EnvelopeSender {
     pub seq: u64,
     /// The number of durable write batches in the sender's data directory, from which a stale copy of that directory is
     /// detected.
-    pub durable_batch: u64,
+    pub durable_batch_count: u64,
 }
 
 /// The connection on which an envelope arrived, and on which the reply is sent.
@@ -230,7 +230,7 @@ pub enum PeerVerdict {
     /// No known node is registered at the address.
     Unknown,
     /// The address is registered to a different node than the connected one. This counts as a [`LinkFailure`].
-    Wrong {
+    UnexpectedNode {
         /// A human-readable description of the mismatch.
         reason: String,
         /// Whether the connected node has a new data directory and has not registered as a store yet.
@@ -248,7 +248,7 @@ pub struct LinkFailure {
     /// The cause of the last failed attempt, as a message for administrators.
     pub reason: String,
     /// The time since the first of the consecutive failed attempts.
-    pub duration: Duration,
+    pub failing_for: Duration,
     /// Whether the node at this address has a new data directory and has not registered as a store yet.
     pub has_new_data_dir: bool,
 }
@@ -265,7 +265,7 @@ impl LinkFailure {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SentWrites {
     /// The call ids of the most recent writes.
-    pub recent: BTreeSet<CallId>,
+    pub recent_call_ids: BTreeSet<CallId>,
     /// The highest call id among the writes that have been evicted from `recent`. Any call up to this id may have been
     /// sent.
     pub highest_evicted_call: CallId,
@@ -274,7 +274,7 @@ pub struct SentWrites {
 impl SentWrites {
     /// Returns whether the write `call` may have been sent on the connection.
     pub fn may_contain(&self, call: CallId) -> bool {
-        call <= self.highest_evicted_call || self.recent.contains(&call)
+        call <= self.highest_evicted_call || self.recent_call_ids.contains(&call)
     }
 }
 

@@ -140,8 +140,8 @@ impl Platform {
     }
 
     /// Returns the number of tasks that can run in parallel.
-    pub fn workers(&self) -> usize {
-        self.0.executor.workers()
+    pub fn parallelism(&self) -> usize {
+        self.0.executor.parallelism()
     }
 
     /// Returns the bytes of this process that are in RAM, or zero if that is not known.

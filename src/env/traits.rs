@@ -76,7 +76,7 @@ pub trait Executor: Send + Sync {
     fn rng(&self) -> Rng;
 
     /// Returns the number of tasks that can run in parallel.
-    fn workers(&self) -> usize {
+    fn parallelism(&self) -> usize {
         usize::MAX
     }
 
@@ -120,7 +120,7 @@ pub trait ByteStream: AsyncRead + AsyncWrite + Unpin + Send {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CpuWork {
     /// The number of requests and messages processed.
-    pub inputs: u64,
+    pub input_count: u64,
     /// The total size in bytes of the inputs and of the rows written.
     pub bytes: u64,
     /// The number of rows read by scans.

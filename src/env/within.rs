@@ -14,13 +14,13 @@ pub fn within<E: Env, T>(
     duration: Duration,
     task: impl Future<Output = T>,
 ) -> impl Future<Output = Option<T>> {
-    Within { task: Some(task), start_timer: move || env.sleep(duration), sleep: None }
+    TimeoutFuture { task: Some(task), start_timer: move || env.sleep(duration), sleep: None }
 }
 
 pin_project_lite::pin_project! {
     /// The future returned by [`within`]. It is written by hand because an `async fn` would reserve space for the task
     /// twice, and would start a timer even for a task that is immediately ready.
-    struct Within<F, B, S> {
+    struct TimeoutFuture<F, B, S> {
         #[pin]
         task: Option<F>,
         start_timer: B,
@@ -29,7 +29,7 @@ pin_project_lite::pin_project! {
     }
 }
 
-impl<F: Future, B: Fn() -> S, S: Future> Future for Within<F, B, S> {
+impl<F: Future, B: Fn() -> S, S: Future> Future for TimeoutFuture<F, B, S> {
     type Output = Option<F::Output>;
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {

@@ -6,8 +6,8 @@ use std::{sync::Arc, time::Duration};
 use super::{StopSignal, context::Context};
 
 /// The time after which a node accepts clients even though it is not ready, so that they get an error with the reason.
-const WAIT_MAX: Duration = Duration::from_secs(5);
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const READINESS_WAIT_MAX: Duration = Duration::from_secs(5);
+const READINESS_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Resolves when the node should start accepting connections. That is immediately, except on a standalone node with a
 /// `founding-wait` of zero, which first waits a limited time to become ready.
@@ -16,8 +16,8 @@ pub(super) async fn wait_until_accepting(context: Arc<Context>, stop: StopSignal
     if !config.is_standalone() || !config.prophet.founding_wait.is_zero() {
         return;
     }
-    let until = env.now() + WAIT_MAX;
+    let until = env.now() + READINESS_WAIT_MAX;
     while !router.is_ready() && env.now() < until && !stop.is_raised() {
-        env.sleep(POLL_INTERVAL).await;
+        env.sleep(READINESS_POLL_INTERVAL).await;
     }
 }

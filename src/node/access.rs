@@ -25,8 +25,8 @@ use crate::{
     status::NodeStatus,
 };
 
-const STARTUP_ADVICE: &str = "If this lasts, ask another node, and read the log of this one";
-const NO_FIRST_ADMIN: &str = "it waits until Prophet has added the first administrator";
+const STARTUP_ERROR_HINT: &str = "If this lasts, ask another node, and read the log of this one";
+const AWAITING_FIRST_ADMIN_MESSAGE: &str = "it waits until Prophet has added the first administrator";
 
 /// A node's cache of the cluster's users, which authenticates its clients.
 pub struct AccessControl {
@@ -44,14 +44,14 @@ pub struct AccessControl {
     /// Returns the time since the Unix epoch, against which rotated tokens expire.
     clock: Box<dyn Fn() -> Duration + Send + Sync>,
     /// Notified when the cached user list may be out of date.
-    pub users_stale: Notify,
+    pub user_refresh_needed: Notify,
 }
 
 /// The cluster's users, indexed by name and by token.
 struct UserIndex {
     by_name: BTreeMap<String, Arc<User>>,
     /// Users by token hash. The entry of a rotated token also holds its expiry time.
-    by_token: BTreeMap<[u8; 32], (Arc<User>, Option<Duration>)>,
+    by_token_hash: BTreeMap<[u8; 32], (Arc<User>, Option<Duration>)>,
 }
 
 /// The sender of a request, as the result of authentication.
@@ -109,7 +109,7 @@ impl AccessControl {
             known_users: RwLock::new(users.map(|users| Arc::new(UserIndex::new(users)))),
             status: Arc::default(),
             clock: Box::new(|| Duration::MAX),
-            users_stale: Notify::new(),
+            user_refresh_needed: Notify::new(),
         }
     }
 
@@ -131,7 +131,7 @@ impl AccessControl {
     /// exist yet.
     pub(crate) fn missing_admin_reason(&self) -> Option<&'static str> {
         let is_empty = || self.known_users().as_ref().is_some_and(|users| users.by_name.is_empty());
-        (self.awaits_first_admin && is_empty()).then_some(NO_FIRST_ADMIN)
+        (self.awaits_first_admin && is_empty()).then_some(AWAITING_FIRST_ADMIN_MESSAGE)
     }
 
     /// Returns whether this node knows of at least one user.
@@ -163,7 +163,7 @@ impl AccessControl {
         let known = self.known_users();
         let Some(users) = &*known else { return Caller::NotReady(self.status.why_not_joined()) };
         if users.by_name.is_empty() && self.awaits_first_admin {
-            return Caller::NotReady(NO_FIRST_ADMIN.into());
+            return Caller::NotReady(AWAITING_FIRST_ADMIN_MESSAGE.into());
         }
         if users.by_name.is_empty() && self.is_open_without_users {
             return Caller::Anonymous;
@@ -171,7 +171,7 @@ impl AccessControl {
         let Some(token) = token else { return Caller::Unauthenticated("a user's token is needed") };
         let found = match &token.hash {
             Some(hash) => users
-                .by_token
+                .by_token_hash
                 .get(hash)
                 .filter(|(user, _)| token.matches_user(user))
                 .map(|(user, expiry)| (user, *expiry)),
@@ -193,10 +193,10 @@ impl AccessControl {
 
 impl UserIndex {
     fn new(all: Vec<User>) -> UserIndex {
-        let mut users = UserIndex { by_name: BTreeMap::new(), by_token: BTreeMap::new() };
+        let mut users = UserIndex { by_name: BTreeMap::new(), by_token_hash: BTreeMap::new() };
         for user in all.into_iter().map(Arc::new) {
-            users.by_token.extend(user.old_tokens.iter().map(|old| (old.hash, (user.clone(), Some(old.expires_at)))));
-            users.by_token.insert(user.token_hash, (user.clone(), None));
+            users.by_token_hash.extend(user.old_tokens.iter().map(|old| (old.hash, (user.clone(), Some(old.expires_at)))));
+            users.by_token_hash.insert(user.token_hash, (user.clone(), None));
             users.by_name.insert(user.name.clone(), user);
         }
         users
@@ -283,7 +283,7 @@ impl Caller {
         match self {
             Caller::Anonymous => Ok(None),
             Caller::NotReady(reason) => {
-                Err(Error::new(Cause::Starting, format!("this node is starting: {reason}. {STARTUP_ADVICE}")))
+                Err(Error::new(Cause::Starting, format!("this node is starting: {reason}. {STARTUP_ERROR_HINT}")))
             }
             Caller::Unauthenticated(reason) => Err(Error::new(Cause::Unauthenticated, *reason)),
             Caller::User(user) => Ok(Some(user)),

@@ -18,35 +18,35 @@ const SHORT_REQUEST_POOL_DIVISOR: usize = 16;
 /// Maximum number of open web consoles. Each one queries the whole cluster every second.
 const CONSOLES_MAX: usize = 64;
 /// A node's resource pools for client requests. Watches have separate pools.
-pub struct Budget {
+pub struct ClientResourcePools {
     /// Bytes of request bodies, held until the requests are in the raft log.
-    pub requests: Pool,
+    pub request_body_bytes: Pool,
     /// Extra bytes for short requests, used when large ones have exhausted `requests`.
-    pub short_requests: Pool,
+    pub short_request_reserve_bytes: Pool,
     /// Bytes of responses, held until their clients have read them.
-    pub responses: Pool,
+    pub response_bytes: Pool,
     /// Bytes that are queued until the client has read earlier responses: Redis pipelines and etcd watch events.
-    pub pipelines: Pool,
+    pub queued_response_bytes: Pool,
     /// Bytes of monitoring responses, such as `/status`. A separate pool, so that slow readers of values cannot starve
     /// monitoring.
-    pub status_responses: Pool,
+    pub status_response_bytes: Pool,
     /// One permit for each scan or export page whose rows are being read.
-    pub pages: Pool,
+    pub page_read_permits: Pool,
     /// One permit for each open event stream of the web console.
-    pub console_streams: Pool,
+    pub console_stream_permits: Pool,
 }
 
-impl Budget {
-    pub(crate) fn new(limits: &Limits) -> Budget {
-        let bodies = limits.bodies_bytes_max();
-        Budget {
-            requests: Pool::new("bytes of requests", bodies),
-            short_requests: Pool::new("bytes of short requests", bodies / SHORT_REQUEST_POOL_DIVISOR),
-            responses: Pool::new("bytes of answers", bodies),
-            pipelines: Pool::new("bytes of pipelines", limits.pipelines_bytes_max()),
-            status_responses: Pool::new("bytes of views", bodies / 2),
-            pages: Pool::new("pages of scans", (bodies / PAGE_BYTES_MAX as usize).max(1)),
-            console_streams: Pool::new("consoles", CONSOLES_MAX),
+impl ClientResourcePools {
+    pub(crate) fn new(limits: &Limits) -> ClientResourcePools {
+        let bodies = limits.request_bodies_bytes_max();
+        ClientResourcePools {
+            request_body_bytes: Pool::new("bytes of requests", bodies),
+            short_request_reserve_bytes: Pool::new("bytes of short requests", bodies / SHORT_REQUEST_POOL_DIVISOR),
+            response_bytes: Pool::new("bytes of answers", bodies),
+            queued_response_bytes: Pool::new("bytes of pipelines", limits.pipelines_bytes_max()),
+            status_response_bytes: Pool::new("bytes of views", bodies / 2),
+            page_read_permits: Pool::new("pages of scans", (bodies / PAGE_BYTES_MAX as usize).max(1)),
+            console_stream_permits: Pool::new("consoles", CONSOLES_MAX),
         }
     }
 }
@@ -54,8 +54,8 @@ impl Budget {
 /// A fixed number of bytes or permits. Clones share the same pool.
 #[derive(Clone)]
 pub struct Pool {
-    free: Arc<Semaphore>,
-    size: usize,
+    free_permits: Arc<Semaphore>,
+    capacity: usize,
 }
 
 /// Bytes or permits reserved from a [`Pool`]. Dropping the reservation releases them.
@@ -85,34 +85,34 @@ impl Pool {
     pub fn new(name: &'static str, size: usize) -> Pool {
         // tokio counts the permits of one acquisition in 32 bits.
         let size = size.min(u32::MAX as usize);
-        Pool { free: semaphore(name, size), size }
+        Pool { free_permits: semaphore(name, size), capacity: size }
     }
 
     /// Returns the number of units that the pool has in total.
     pub fn size(&self) -> usize {
-        self.size
+        self.capacity
     }
 
     /// Returns whether all units are reserved.
     pub fn is_exhausted(&self) -> bool {
-        self.free.available_permits() == 0
+        self.free_permits.available_permits() == 0
     }
 
     /// Returns whether half of the pool would stay free after taking `count`. Callers that want memory only as an
     /// optimization check this first, to leave room for those that need it.
     pub fn leaves_half_free(&self, count: usize) -> bool {
-        self.free.available_permits() >= count + self.size / 2
+        self.free_permits.available_permits() >= count + self.capacity / 2
     }
 
     /// Returns whether a quarter of the pool would stay free after taking `count`, or the pool is entirely unused.
     pub fn leaves_quarter_free(&self, count: usize) -> bool {
-        self.free.available_permits() >= self.size.min(count + self.size / 4)
+        self.free_permits.available_permits() >= self.capacity.min(count + self.capacity / 4)
     }
 
     /// Reserves `count` units without waiting.
     pub fn try_reserve(&self, count: usize) -> Result<Reservation, PoolExhausted> {
         let count = u32::try_from(count).map_err(|_| PoolExhausted)?;
-        self.free
+        self.free_permits
             .clone()
             .try_acquire_many_owned(count)
             .map(|permit| Reservation(Some(permit)))
@@ -122,12 +122,12 @@ impl Pool {
     /// Reserves `count` units without waiting, capped at the pool's size. An oversized request thus succeeds if the
     /// pool is unused.
     pub fn try_reserve_capped(&self, count: usize) -> Result<Reservation, PoolExhausted> {
-        self.try_reserve(count.min(self.size))
+        self.try_reserve(count.min(self.capacity))
     }
 
     /// Waits until `count` units are free and reserves them. `count` is capped at the pool's size.
     pub async fn reserve(&self, count: usize) -> Reservation {
-        let permit = self.free.clone().acquire_many_owned(count.min(self.size) as u32);
+        let permit = self.free_permits.clone().acquire_many_owned(count.min(self.capacity) as u32);
         Reservation(Some(permit.await.expect("the semaphore is never closed")))
     }
 
@@ -135,7 +135,7 @@ impl Pool {
     /// unchanged.
     pub fn resize(&self, reservation: &mut Reservation, count: usize) -> Result<(), PoolExhausted> {
         let before = reservation.size();
-        let after = count.min(self.size);
+        let after = count.min(self.capacity);
         if after > before {
             match (&mut reservation.0, self.try_reserve(after - before)?.0) {
                 (Some(permit), Some(more)) => permit.merge(more),

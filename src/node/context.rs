@@ -28,7 +28,7 @@ pub(super) struct Context {
     /// The client protocols that this node serves.
     pub protocols: &'static [&'static dyn crate::Protocol],
     /// The newest cluster version that this build supports.
-    pub build: ClusterVersion,
+    pub newest_supported_version: ClusterVersion,
     pub identity: SharedIdentity,
     /// The store's engine, which also holds the node's own metadata rows.
     pub engine: Engine,
@@ -38,7 +38,7 @@ pub(super) struct Context {
     pub router: Router,
     pub metrics: Arc<Metrics>,
     /// The channel for fatal errors. Sending an error makes the node exit.
-    pub fatal: mpsc::Sender<NodeError>,
+    pub fatal_error_sender: mpsc::Sender<NodeError>,
 }
 
 impl Context {
@@ -76,7 +76,7 @@ impl Context {
         // that this node announces. Otherwise each peer would persist the new count, which raises its own, and idle
         // nodes would keep each other writing.
         if address_book == (AddressBook { versions, ..saved }) {
-            self.identity.hide_last_batch_from_peers(before);
+            self.identity.withhold_last_batch_from_peers(before);
         }
         Ok(())
     }
@@ -95,7 +95,7 @@ impl Context {
 
     /// Wraps `task` so that the node exits with its error if it fails.
     fn exit_on_error<F: Future<Output = Result<(), NodeError>>>(&self, task: F) -> impl Future<Output = ()> + use<F> {
-        let fatal = self.fatal.clone();
+        let fatal = self.fatal_error_sender.clone();
         async move {
             if let Err(error) = task.await {
                 // A full queue means that the node is already exiting.

@@ -32,11 +32,11 @@ impl DiscoveryHandler {
         match path {
             "/members" if is_read => {
                 probe!(Protocols, "Prophet's URL serves GET /members");
-                json(StatusCode::OK, &(self.members)())
+                json_response(StatusCode::OK, &(self.members)())
             }
             "/founding" if is_read => {
                 probe!(Protocols, "Prophet's URL serves GET /founding");
-                json(StatusCode::OK, &(self.bootstrap_status)())
+                json_response(StatusCode::OK, &(self.bootstrap_status)())
             }
             "/health" if is_read => self.health(),
             "/members" | "/founding" | "/health" => {
@@ -53,10 +53,10 @@ impl DiscoveryHandler {
     fn health(&self) -> Response {
         if (self.members)().leader.is_none() {
             let alive = Alive { status: "unhealthy", error: "no leader of Prophet is known" };
-            return json(StatusCode::SERVICE_UNAVAILABLE, &alive);
+            return json_response(StatusCode::SERVICE_UNAVAILABLE, &alive);
         }
         probe!(Protocols, "Prophet's URL serves GET /health");
-        json(StatusCode::OK, &Alive { status: "healthy", error: "" })
+        json_response(StatusCode::OK, &Alive { status: "healthy", error: "" })
     }
 }
 
@@ -76,10 +76,10 @@ impl DynHandler for DiscoveryHandler {
 }
 
 fn refuse(status: StatusCode, code: ErrorCode, reason: &str) -> Response {
-    json(status, &Written { key: "", error: reason, code: Some(code), next_number: None })
+    json_response(status, &Written { key: "", error: reason, code: Some(code), next_number: None })
 }
 
-fn json(status: StatusCode, body: &impl Serialize) -> Response {
+fn json_response(status: StatusCode, body: &impl Serialize) -> Response {
     let mut response = Response::new(Body::from(serde_json::to_vec(body).expect("our responses are JSON")));
     *response.status_mut() = status;
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));

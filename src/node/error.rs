@@ -40,7 +40,7 @@ pub enum Cause {
     /// This node is shutting down.
     Stopping,
     /// Some nodes run a build that does not support the request.
-    NeedsVersion {
+    ClusterVersionTooOld {
         /// The cluster version that the request requires.
         needed: ClusterVersion,
     },
@@ -100,7 +100,7 @@ impl Error {
     }
 
     /// Creates an error for a request that may have taken effect. `text` must say so, since no prefix is added.
-    pub fn unknown(cause: Cause, text: impl Into<Box<str>>) -> Error {
+    pub fn unknown_outcome(cause: Cause, text: impl Into<Box<str>>) -> Error {
         Error { outcome: Outcome::Unknown, cause, text: text.into(), is_outcome_in_message: true }
     }
 
@@ -117,7 +117,7 @@ impl Error {
         let cause = match refusal.cause {
             // The client is at fault, so the message does not mention the store.
             Refused::Invalid => return Error::invalid(refusal.text.as_str()),
-            Refused::StaleNumber(StaleSequenceNumber { next }) => {
+            Refused::OutdatedSequenceNumber(StaleSequenceNumber { next }) => {
                 return Error::new(Cause::StaleSequenceNumber { next }, refusal.text.as_str());
             }
             Refused::IdempotencyKeyReused => return Error::new(Cause::IdempotencyKeyReused, refusal.to_string()),
@@ -138,7 +138,7 @@ impl Error {
 
     /// Marks the outcome as unknown, and keeps the cause.
     #[must_use]
-    pub fn may_have_happened(self) -> Error {
+    pub fn with_unknown_outcome(self) -> Error {
         Error { outcome: Outcome::Unknown, ..self }
     }
 
@@ -146,14 +146,14 @@ impl Error {
     /// taken effect.
     #[must_use]
     pub fn with_earlier_attempts(self, earlier: Attempts) -> Error {
-        if earlier.may_have_happened() { self.may_have_happened() } else { self }
+        if earlier.may_have_happened() { self.with_unknown_outcome() } else { self }
     }
 
     /// Marks the outcome as unknown because the request was, or may have been, partly applied. `part` describes that
     /// part, and is prepended to the message.
     #[must_use]
     pub fn partially_applied(self, part: impl fmt::Display) -> Error {
-        Error::unknown(self.cause, format!("{part}: {self}"))
+        Error::unknown_outcome(self.cause, format!("{part}: {self}"))
     }
 
     /// Marks the request as not done. Use this for a step that changes no value even if it was applied, such as taking
@@ -181,7 +181,7 @@ impl Error {
     }
 
     /// Returns whether the outcome is unknown.
-    pub fn is_unknown(&self) -> bool {
+    pub fn is_outcome_unknown(&self) -> bool {
         self.outcome == Outcome::Unknown
     }
 
@@ -205,7 +205,7 @@ impl Error {
             | Cause::Denied => true,
             Cause::Starting
             | Cause::Stopping
-            | Cause::NeedsVersion { .. }
+            | Cause::ClusterVersionTooOld { .. }
             | Cause::NoMajority
             | Cause::Unavailable
             | Cause::ProphetUnavailable
@@ -222,7 +222,7 @@ impl Error {
 
 impl fmt::Display for Error {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.is_unknown() && !self.is_outcome_in_message {
+        if self.is_outcome_unknown() && !self.is_outcome_in_message {
             out.write_str("the outcome is unknown: ")?;
         }
         out.write_str(&self.text)

@@ -18,7 +18,7 @@ pub trait Keyspaces: Send + Sync {
 
     /// Waits until the keyspaces are repaired after a restore. An admin tool must not write before then, or the repair
     /// would mistake its rows for restored ones.
-    fn wait_for_repair(&self) -> BoxFuture<'_, Result<(), Error>>;
+    fn wait_for_post_restore_repair(&self) -> BoxFuture<'_, Result<(), Error>>;
 
     /// Returns whether `key` and `value` are a valid row of a keyspace, which proves that the range is reserved.
     fn is_keyspace_row(&self, key: &[u8], value: &[u8]) -> bool;

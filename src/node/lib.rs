@@ -102,7 +102,7 @@ pub struct NodeOptions {
 pub enum NodeError {
     /// The node cannot start with this configuration. The message includes the remedy.
     #[error("{0}")]
-    Start(String),
+    StartupFailed(String),
     /// The disk failed.
     #[error("disk: {0}")]
     Disk(String),
@@ -117,7 +117,7 @@ pub enum NodeError {
     DiskStalled(std::time::Duration),
     /// The node must not participate with this data directory, for example because it is a stale copy.
     #[error("{0}")]
-    Identity(String),
+    DataDirRejected(String),
     /// The store in this data directory was permanently removed from its cluster.
     #[error("{0}")]
     StoreRemoved(String),
@@ -143,11 +143,11 @@ impl NodeError {
         if cause == Some(ProphetRefusal::StoreRemoved) {
             NodeError::StoreRemoved(text)
         } else {
-            NodeError::Identity(text)
+            NodeError::DataDirRejected(text)
         }
     }
 
-    fn disk(error: std::io::Error) -> NodeError {
+    fn from_disk_error(error: std::io::Error) -> NodeError {
         NodeError::Disk(error.to_string())
     }
 }
@@ -155,7 +155,7 @@ impl NodeError {
 impl From<EngineError> for NodeError {
     fn from(error: EngineError) -> Self {
         match error {
-            EngineError::UnsupportedFormat { .. } => NodeError::Start(error.to_string()),
+            EngineError::UnsupportedFormat { .. } => NodeError::StartupFailed(error.to_string()),
             EngineError::CorruptFile(fault, reason) => NodeError::BadFile(fault, reason),
             // A value is also reported as corrupt if the disk merely failed to read it. So classify the fault as
             // unreadable: this error does not prove that the stored bytes are wrong.
@@ -172,7 +172,7 @@ impl From<EngineError> for NodeError {
 
 impl From<UnsupportedVersion> for NodeError {
     fn from(old: UnsupportedVersion) -> Self {
-        NodeError::Start(old.to_string())
+        NodeError::StartupFailed(old.to_string())
     }
 }
 

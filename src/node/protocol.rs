@@ -22,7 +22,7 @@ pub trait Protocol: Send + Sync {
     fn port(&self, config: &Config) -> Option<(PortType, String)>;
 
     /// Adds what other nodes must know about this protocol to the store's heartbeat.
-    fn announce(&self, _config: &Config, _info: &mut StoreInfo) {}
+    fn annotate_store_info(&self, _config: &Config, _info: &mut StoreInfo) {}
 
     /// Creates the protocol's state on a starting node. This is also called if the protocol has no port on this node,
     /// because other nodes may still send it requests.
@@ -48,7 +48,7 @@ pub trait Service: Send + Sync {
 
     /// Passes the duties that this node has for the protocol, such as assigning an etcd keyspace's revisions, to other
     /// nodes. A stopping node calls this after it has transferred its leaderships.
-    fn hand_over(&self) -> BoxFuture<'_, ()> {
+    fn hand_over_duties(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {})
     }
 }
@@ -73,7 +73,7 @@ pub struct NodeHandles<'a> {
 impl NodeHandles<'_> {
     /// Returns the router, which bypasses all checks of the [`Gateway`]. Only the etcd layer may use it, since it needs
     /// leaderships, local reads and calls between nodes. `tests/tidy` enforces that.
-    pub fn unchecked_router(&self) -> &Router {
+    pub fn router_bypassing_gateway(&self) -> &Router {
         self.router
     }
 }

@@ -54,7 +54,7 @@ use crate::{
     gateway::{ClientServices, Gateway},
     metrics::Metrics,
     port::{self, Port, PortContext, PortType},
-    router::{DiscoveredMembers, ProphetClient, Router, Rpc},
+    router::{DiscoveredMembers, ProphetClient, Router, RpcClient},
     watch::TokenIssuer,
 };
 
@@ -143,7 +143,7 @@ async fn run_until_exit(
                 delayed.raise();
             }
             node.shut_down().await;
-            stale_copy::save_last_versions(&context).await;
+            stale_copy::save_peer_data_dir_versions(&context).await;
             Ok(())
         }
     }
@@ -158,7 +158,7 @@ struct Node {
     /// Receives a message once the client APIs have responded to their last request.
     clients_drained: mpsc::Receiver<()>,
     /// Prophet's members and leader, if this node is a member.
-    discovered: watch::Receiver<DiscoveredMembers>,
+    discovered_members: watch::Receiver<DiscoveredMembers>,
     services: Vec<Arc<dyn Service>>,
 }
 
@@ -175,7 +175,7 @@ impl Node {
         let NodeOptions { mut config, http_address, newest_supported_version: build } = options;
         // A member stays a member until it is explicitly removed. Otherwise shortening `peers` could cost Prophet its
         // quorum.
-        config.prophet.prophet_node |= matches!(data_dir.record.membership, Membership::Member(_));
+        config.prophet.prophet_node |= matches!(data_dir.node_record.membership, Membership::Member(_));
         stale_copy::skip_disowned_incarnations(&env, &config, &mut data_dir).await?;
         let identity = data_dir.identity();
         log::info!(name = config.prophet.name, identity = ?identity.get(), "starting");
@@ -183,9 +183,9 @@ impl Node {
         let ports = open_ports(&env, &config, protocols).await?;
         let (network, events) = Transport::start(env.clone(), network_setup(&config, &identity))
             .await
-            .map_err(|e| NodeError::Start(e.to_string()))?;
+            .map_err(|e| NodeError::StartupFailed(e.to_string()))?;
         let (local, local_calls) = mpsc::channel(LOCAL_CALL_QUEUE_LEN);
-        let rpc = Rpc::new(env.clone(), network.clone(), config.addr_advertise_client.clone(), local);
+        let rpc = RpcClient::new(env.clone(), network.clone(), config.addr_advertise_client.clone(), local);
         let address_book = Arc::new(Mutex::new(data_dir.address_book.clone()));
         let prophet = ProphetClient::new(
             env.clone(),
@@ -195,15 +195,15 @@ impl Node {
             discovery_urls(&config),
         );
         let router = Router::new(env.clone(), rpc.clone(), prophet.clone(), address_book.clone(), &config);
-        router.node_status().upgrade.begin(build, config.hold_upgrade);
-        let is_forming = data_dir.is_forming;
+        router.node_status().upgrade_hold.initialize(build, config.hold_upgrade);
+        let is_forming = data_dir.is_cluster_forming;
         if is_forming {
             if config.waits_for_replicas {
                 router.node_status().extend_write_refusal_to_reads(env.now());
             }
             router.node_status().refuse_writes(forming::NOT_JOINED_REASON);
         }
-        let own_versions = data_dir.record.versions.clone();
+        let own_versions = data_dir.node_record.versions.clone();
         let may_start_sender = SignalSender::new();
         let clock = env.clone();
         let access = AccessControl::new(&config.security, data_dir.known_users());
@@ -212,9 +212,9 @@ impl Node {
         let browsers = port::BrowserGuard::new(&config, Some(access.clone()));
         let services =
             ClientServices::new(router.clone(), &config.limits, access.clone(), metrics.clone(), stop.clone());
-        let issuers = services.watches.issuers.clone();
+        let issuers = services.watches.resume_token_issuers.clone();
         issuers
-            .set_own(own_versions.iter().map(|own| TokenIssuer::new(data_dir.record.node, own.incarnation)).collect());
+            .set_own_incarnations(own_versions.iter().map(|own| TokenIssuer::new(data_dir.node_record.node, own.incarnation)).collect());
         let disk_state = Arc::new(DiskState::new(data_dir.prophet.clone()));
         let fencing = Mutex::new(data_dir.new_fencing(&config));
         let saved_address_book = SavedAddressBook::new(data_dir.address_book.clone());
@@ -227,7 +227,7 @@ impl Node {
             env,
             config,
             protocols,
-            build,
+            newest_supported_version: build,
             identity,
             engine,
             saved_address_book,
@@ -235,30 +235,30 @@ impl Node {
             network,
             router,
             metrics,
-            fatal,
+            fatal_error_sender: fatal,
         });
         // Publish the disk report before any task runs, so that no scrub reads a page that the corruption marker file
         // lists as corrupt.
-        keeper.publish(&context, &disk_state);
+        keeper.update_disk_report(&context, &disk_state);
         if let Some(users) = access.users() {
             context.env.observe(&TraceEvent::UsersApplied { hash: User::hash_all(&users) });
         }
         let users = PolicySync::new(context.clone(), access.clone(), policy);
-        let moved = address_change::restrict_if_moved(&context, &data_dir).await?;
+        let moved = address_change::restrict_dialling_if_moved(&context, &data_dir).await?;
         sampler::start(&context);
         let (cluster_contact, contacted) = watch::channel(None);
         let client = HeartbeatClient {
             context: context.clone(),
-            store: store.clone(),
+            store_mailbox: store.clone(),
             data_dir: data_dir.clone(),
-            users: users.clone(),
+            policy_sync: users.clone(),
         };
         let (discovery, discovered) = {
             let data_dir = data_dir.lock().await;
-            watch::channel(restore::begin(
+            watch::channel(restore::begin_pending_restore(
                 &context,
                 &data_dir,
-                client.initial_store_info(data_dir.record.store, data_dir.record.version),
+                client.initial_store_info(data_dir.node_record.store, data_dir.node_record.version),
             )?)
         };
         let seal = PeerAdmission {
@@ -266,10 +266,10 @@ impl Node {
             own_node_token: context.identity.get().node,
             access,
             address_book: address_book.clone(),
-            discovered: discovered.clone(),
+            discovered_members: discovered.clone(),
         };
         let rpc_seal = seal.clone();
-        rpc.call_prophet_locally_while(move || rpc_seal.rejects_other_nodes());
+        rpc.call_prophet_locally_while(move || rpc_seal.is_closed_to_other_nodes());
         let env = context.env.clone();
         let limits = context.config.limits.clone();
         let transactions = services.transactions.clone();
@@ -286,25 +286,25 @@ impl Node {
             HealthReporter { context: context.clone(), store: store.clone(), prophet: prophet.clone() };
         let dispatcher = Dispatcher {
             context: context.clone(),
-            store: store.clone(),
+            store_mailbox: store.clone(),
             prophet: prophet.clone(),
-            peers: peers.clone(),
+            dialled_peers: peers.clone(),
             disk_requests: disk_requests.clone(),
             health_reporter: health_reporter.clone(),
-            users,
+            policy_sync: users,
             transactions: transactions.clone(),
             watches,
             consistent_snapshots,
             last_contacting_peer: cluster_contact,
             fencing_gate: FencingGate::new(context.clone(), issuers),
-            seal,
+            peer_admission: seal,
             dedup: Dedup::default(),
             forwarder: Forwarder::new(context.clone()),
             services: services.clone(),
-            discovered: discovered.clone(),
+            discovered_members: discovered.clone(),
         };
         context.env.spawn("dispatch", dispatcher.run(events, local_calls));
-        let watch = peers.clone().watch(context.env.clone(), context.network.clone(), address_book);
+        let watch = peers.clone().verify_peers_periodically(context.env.clone(), context.network.clone(), address_book);
         context.env.spawn("judge peers", watch);
         let startup_checks =
             run_startup_checks(context.clone(), data_dir.clone(), peers, moved, discovered.clone(), may_start_sender);
@@ -324,13 +324,13 @@ impl Node {
             context.spawn("prophet", task.run(inbox));
         }
         let task = StoreTask {
-            client,
+            heartbeat_client: client,
             disk_requests,
             health_reporter,
             transactions,
             disk_state: disk_state.clone(),
-            corruption_marker: keeper.marker().cloned(),
-            may_start: may_start.clone(),
+            corruption_marker: keeper.corruption_marker().cloned(),
+            startup_checks_passed: may_start.clone(),
         };
         context.spawn("store", run_store(task));
         if is_forming {
@@ -342,20 +342,20 @@ impl Node {
                 .env
                 .spawn("watch the peers", setup_checks::watch_peers(context.clone(), prophet.clone(), may_start));
         }
-        context.env.spawn("rejoin", rejoin::watch(context.clone()));
-        context.env.spawn("isolation", isolation::watch(context.router.clone()));
+        context.env.spawn("rejoin", rejoin::monitor_until_rejoined(context.clone()));
+        context.env.spawn("isolation", isolation::monitor_isolation(context.router.clone()));
         let port_context = PortContext {
             limits,
             status: context.status().clone(),
             metrics: context.metrics.clone(),
-            browsers,
+            browser_guard: browsers,
             stop: stop.clone(),
         };
         let clients_drained = serve_ports(&context, &services, ports, &port_context);
         let scheme = if context.config.security.has_tls() { "https" } else { "http" };
         let console = format!("{scheme}://{}/ui/", context.config.console_address().unwrap_or(http_address));
         context.env.spawn("first ready", log_when_ready(context.env.clone(), context.router.clone(), console));
-        Ok(Node { context, store, prophet, disk_state, clients_drained, discovered, services })
+        Ok(Node { context, store, prophet, disk_state, clients_drained, discovered_members: discovered, services })
     }
 
     /// Transfers leaderships and finishes in-flight requests. No flush is needed, because every acknowledged write is
@@ -378,7 +378,7 @@ impl Node {
         within(&self.context.env, LEADER_TRANSFER_TIMEOUT, handed_over).await;
         // A protocol's duties, such as assigning the revisions of an etcd keyspace, belong to the leader of a shard. So
         // hand them over only after the leaderships have moved.
-        let roles_moved = join_all(self.services.iter().map(|service| service.hand_over()));
+        let roles_moved = join_all(self.services.iter().map(|service| service.hand_over_duties()));
         within(&self.context.env, DRAIN_TIMEOUT, join(self.clients_drained.recv(), roles_moved)).await;
         planted!(CloseConnectionsWithWritesInFlight, return);
         // Close the connections gracefully, because other nodes may not know yet that the leaderships have moved, and
@@ -388,7 +388,7 @@ impl Node {
 
     /// Returns whether this node leads Prophet and another voter could take over.
     fn can_transfer_prophet_leader(&self) -> bool {
-        let known = self.discovered.borrow();
+        let known = self.discovered_members.borrow();
         let has_successor = known.members.iter().any(|member| member.voter && member.id != known.leader);
         has_successor && known.is_led_by(self.context.identity.get().node)
     }
@@ -439,13 +439,13 @@ async fn serve_discovery(
     let address = context.config.client_url_bind_address();
     let port = Port::open(&context.env, PortType::Tool, &address)
         .await
-        .map_err(|error| NodeError::Start(error.to_string()))?;
+        .map_err(|error| NodeError::StartupFailed(error.to_string()))?;
     // Discovery is not client traffic, so the port shares neither the status nor the metrics of the client ports.
     let port_context = PortContext {
         limits: context.config.limits.clone(),
         status: Arc::default(),
         metrics: Arc::default(),
-        browsers: port::BrowserGuard::new(&context.config, None),
+        browser_guard: port::BrowserGuard::new(&context.config, None),
         stop,
     };
     context.env.spawn("discovery", async move { port.serve_routes(&port_context, Arc::new(handler)).await });
@@ -470,7 +470,7 @@ async fn open_ports(env: &Platform, config: &Config, protocols: Protocols) -> Re
             Some((port_type, address)) => Some(Port::open(env, port_type, &address).await),
             None => None,
         };
-        ports.push(port.transpose().map_err(|error| NodeError::Start(error.to_string()))?);
+        ports.push(port.transpose().map_err(|error| NodeError::StartupFailed(error.to_string()))?);
     }
     Ok(ports)
 }

@@ -31,7 +31,7 @@ pub use {
 
 /// The protocols of a server, in the order in which their ports are bound.
 const PROTOCOLS: &[&dyn Protocol] =
-    &[&matrixkv_http::HttpApi, &matrixkv_redis::Redis, &etcd::Etcd, &matrixkv_http::Monitoring];
+    &[&matrixkv_http::HttpApi, &matrixkv_redis::Redis, &etcd::Etcd, &matrixkv_http::MonitoringProtocol];
 
 /// Runs a server until `stop` is raised or a fatal error occurs.
 pub fn run(env: Platform, options: NodeOptions, stop: StopSignal) -> BoxFuture<'static, Result<(), NodeError>> {

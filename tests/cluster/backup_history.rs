@@ -9,7 +9,7 @@ use matrixkv_client::row_format::unescape;
 use matrixkv_etcd::{
     Message,
     proto::{Event, KeyValue},
-    rows::{Head, LogRow, PartBounds, RESERVED, RowKeys, current_value},
+    rows::{Head, LogRow, PartBounds, RESERVED_RANGE_START, RowKeys, encode_key_row_value},
 };
 use serde_json::{Value, json};
 
@@ -31,8 +31,8 @@ fn set_row(node: &Node, key: &[u8], value: &[u8]) {
 
 /// The rows of the log, the parts and the steps among `keys`.
 fn history(rows: &RowKeys, keys: impl Iterator<Item = Vec<u8>>) -> Vec<Bytes> {
-    let kind = rows.head().len() - 1;
-    keys.filter(|key| rows.all().contains(key) && b"lpq".contains(&key[kind])).map(Bytes::from).collect()
+    let kind = rows.head_row_key().len() - 1;
+    keys.filter(|key| rows.keyspace_range().contains(key) && b"lpq".contains(&key[kind])).map(Bytes::from).collect()
 }
 
 fn history_in_backup(folder: &Path, rows: &RowKeys) -> Vec<Bytes> {
@@ -67,7 +67,7 @@ fn a_backup_of_keys_with_ten_updates_each_is_little_larger_than_they_are() {
     // The first two shards end in the log, and each of the three has several pages of it.
     for revision in [150, 300] {
         let boundary =
-            json!({ "key-base64": BASE64_STANDARD.encode(RowKeys::for_keyspace("").log(revision)) }).to_string();
+            json!({ "key-base64": BASE64_STANDARD.encode(RowKeys::for_keyspace("").log_row_key(revision)) }).to_string();
         within("the shard is split", || old.request("POST", "/presplit", boundary.as_bytes()).status == 200);
     }
     within("the mark has reached the last revision", || listed(&old, &[])[0]["lag"] == 0);
@@ -94,7 +94,7 @@ fn log_revision(node: &Node, rows: &RowKeys, revision: i64, [in_part, in_row]: [
     let part = LogRow { after, last: revision, events: events(in_part), ..LogRow::default() };
     set_row(node, &rows.staged_part_key(after, commits, 0), &part.encode_to_vec());
     let row = LogRow { after, last: revision, events: events(in_row), parts: vec![PartBounds::default()], commits };
-    set_row(node, &rows.log(revision), &row.encode_to_vec());
+    set_row(node, &rows.log_row_key(revision), &row.encode_to_vec());
 }
 
 #[test]
@@ -107,15 +107,15 @@ fn a_backup_keeps_the_log_behind_the_mark_of_its_own_snapshot() {
     let rows = RowKeys::for_keyspace("");
     let apply_until = |applied, keys: [&'static str; 2]| {
         for key in keys {
-            set_row(&old, &rows.current_value_key(key.as_bytes()), &current_value(&created(key, applied)));
+            set_row(&old, &rows.current_value_key(key.as_bytes()), &encode_key_row_value(&created(key, applied)));
         }
-        set_row(&old, &rows.head(), &Head { revision: 3, applied, commits: 3, ..Head::default() }.encode_to_vec());
+        set_row(&old, &rows.head_row_key(), &Head { revision: 3, applied, commits: 3, ..Head::default() }.encode_to_vec());
     };
     log_revision(&old, &rows, 2, ["a", "b"]);
     log_revision(&old, &rows, 3, ["c", "d"]);
     apply_until(2, ["a", "b"]);
-    set_row(&old, &rows.legacy_fence(), &[0; 8]);
-    set_row(&old, &[&rows.legacy_fence()[..], b"1"].concat(), &[0; 8]);
+    set_row(&old, &rows.legacy_fencing_token_key(), &[0; 8]);
+    set_row(&old, &[&rows.legacy_fencing_token_key()[..], b"1"].concat(), &[0; 8]);
     // At its rate the backup needs seconds for these keys, which lie before the keyspace.
     for number in 0..30 {
         assert_eq!(old.request("PUT", &format!("/kv/{number}"), &[b'v'; 100_000]).status, 200);
@@ -125,7 +125,7 @@ fn a_backup_keeps_the_log_behind_the_mark_of_its_own_snapshot() {
         within("the backup has its snapshot", || backup.join("unfinished").exists() || copying.is_finished());
         apply_until(3, ["c", "d"]);
     });
-    assert_eq!(history_in_backup(&backup, &rows), [rows.log(3), rows.staged_part_key(2, 2, 0)]);
+    assert_eq!(history_in_backup(&backup, &rows), [rows.log_row_key(3), rows.staged_part_key(2, 2, 0)]);
 
     let new = single(&folder, "");
     done(&new, &["restore", path]);
@@ -144,9 +144,9 @@ fn keys_that_only_look_like_history_are_copied() {
     let node = single(&folder, "");
     let rows = RowKeys::for_keyspace("");
     let head = Head { revision: 3, applied: 3, ..Head::default() }.encode_to_vec();
-    for key in [RESERVED.into(), rows.log(2), rows.head(), rows.legacy_fence()] {
+    for key in [RESERVED_RANGE_START.into(), rows.log_row_key(2), rows.head_row_key(), rows.legacy_fencing_token_key()] {
         assert_eq!(node.request("PUT", &key_path(&key), &head).status, 200);
     }
     done(&node, &["backup", backup.to_str().unwrap()]);
-    assert_eq!(history_in_backup(&backup, &rows), [rows.log(2), rows.legacy_fence()]);
+    assert_eq!(history_in_backup(&backup, &rows), [rows.log_row_key(2), rows.legacy_fencing_token_key()]);
 }

@@ -156,11 +156,11 @@ impl Torn<'_> {
 
     /// A head whose mark is at its revision.
     fn head(&self, revision: i64, compacted: i64) -> &Self {
-        self.set(self.rows.head(), &Head { revision, applied: revision, compacted, ..Head::default() }.encode_to_vec())
+        self.set(self.rows.head_row_key(), &Head { revision, applied: revision, compacted, ..Head::default() }.encode_to_vec())
     }
 
     fn current(&self, revision: i64, key: &str) -> &Self {
-        self.set(self.rows.current_value_key(key.as_bytes()), &rows::current_value(&event(revision, key).kv.unwrap()))
+        self.set(self.rows.current_value_key(key.as_bytes()), &rows::encode_key_row_value(&event(revision, key).kv.unwrap()))
     }
 
     fn log(&self, revision: i64, key: &str) -> &Self {
@@ -170,7 +170,7 @@ impl Torn<'_> {
     fn log_with_parts(&self, last: i64, key: &str, parts: usize) -> &Self {
         let parts = vec![PartBounds::default(); parts];
         let row = LogRow { after: last - 1, last, events: vec![event(last, key)], parts, commits: 0 };
-        self.set(self.rows.log(last), &row.encode_to_vec())
+        self.set(self.rows.log_row_key(last), &row.encode_to_vec())
     }
 
     fn part(&self, revision: i64, key: &str) -> &Self {
@@ -179,7 +179,7 @@ impl Torn<'_> {
     }
 
     fn split_log(&self, revision: i64) -> &Self {
-        split(self.node, &self.rows.log(revision));
+        split(self.node, &self.rows.log_row_key(revision));
         self
     }
 }
@@ -200,7 +200,7 @@ fn each_key_of_a_torn_keyspace_gets_its_latest_contents() {
     torn("trimmed-after-head").log(2, "a").split_log(3).log(4, "b").head(4, 0);
     torn("trimmed-parts").log(2, "a").log_with_parts(3, "-c", 1).log(4, "b").head(4, 4);
     torn("unused").head(1, 0);
-    torn("malformed").set(RowKeys::for_keyspace("malformed").head(), b"?");
+    torn("malformed").set(RowKeys::for_keyspace("malformed").head_row_key(), b"?");
     snapshot(&nodes);
 
     let [mut node] = restore(nodes, "first");
@@ -282,12 +282,12 @@ fn a_keyspace_on_five_nodes_comes_back_from_snapshots_of_two_moments() {
     let (old, new) = (&nodes[..3], &nodes[1..4]);
     let rows = RowKeys::for_keyspace("");
     // No shard begins at the head itself, so its shard begins behind the last row that the log can have.
-    let head = rows.log(i64::MAX);
+    let head = rows.log_row_key(i64::MAX);
     let shards = [
-        (rows.attachment(0, b""), old),
+        (rows.lease_attachment_key(0, b""), old),
         (rows.current_value_key(b"m"), new),
         (head, old),
-        (rows.applier(), &nodes[2..]),
+        (rows.applier_id_key(), &nodes[2..]),
     ];
     shards.iter().for_each(|(start, _)| split(&nodes[0], start));
     shards.iter().for_each(|(start, nodes)| place(start, nodes));

@@ -75,7 +75,7 @@ fn assert_replicas_are_equal(nodes: Vec<Node>) {
     });
     for (shard, rows) in groups.unwrap() {
         for row in &rows {
-            assert_eq!((row.rolling_hash, &row.machine), (rows[0].rolling_hash, &rows[0].machine), "{shard}");
+            assert_eq!((row.rolling_hash, &row.machine_metadata), (rows[0].rolling_hash, &rows[0].machine_metadata), "{shard}");
         }
     }
     for node in nodes {
@@ -83,7 +83,7 @@ fn assert_replicas_are_equal(nodes: Vec<Node>) {
         assert!(log.contains("migrated the data folder") && !log.contains("quarantine"), "{log}");
         let engine = open(&node.kill().data().join("store.redb")).unwrap();
         let found = store::inspect(&engine.view()).unwrap();
-        assert_eq!(found.faults, Vec::<String>::new());
+        assert_eq!(found.inconsistencies, Vec::<String>::new());
     }
 }
 

@@ -4,7 +4,7 @@ use std::{fs, thread};
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use matrixkv::client::key_path;
-use matrixkv_etcd::rows::{RESERVED, RowKeys};
+use matrixkv_etcd::rows::{RESERVED_RANGE_START, RowKeys};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 
@@ -104,13 +104,13 @@ fn no_client_sees_or_writes_it() {
 
     assert!(node.writes("a", "1"));
     exports(&format!("cut={}", begin_cut(&node)), &node);
-    assert_eq!(asked(&node, &format!("/scan?start-base64={}", query(RESERVED)))["rows"], json!([]));
+    assert_eq!(asked(&node, &format!("/scan?start-base64={}", query(RESERVED_RANGE_START)))["rows"], json!([]));
     let part = json!({ "op": "get", "key-base64": BASE64_STANDARD.encode(secret_key()) });
     for answer in [
         node.request("GET", &path, b""),
         node.request("DELETE", &path, b""),
         send(&node, &format!("GET {path}"), OPT_IN, "").answer(),
-        node.request("GET", &format!("/watch?prefix-base64={}", query(RESERVED)), b""),
+        node.request("GET", &format!("/watch?prefix-base64={}", query(RESERVED_RANGE_START)), b""),
         transact(&node, "", json!({ "op": "get" })),
         transact(&node, "", json!({ "op": "delete" })),
     ] {
@@ -259,7 +259,7 @@ fn the_rows_of_a_keyspace_stay_hidden_and_listed_without_the_reservation() {
     call(&etcd_address(&node), "kv/put", json!({ "key": "YQ==" })).unwrap();
     // So does a recovery in which the shard of that row starts empty.
     let lose_reservation = |node: &Node| {
-        let body = json!({ "then": [{ "op": "delete", "key-base64": BASE64_STANDARD.encode(RESERVED) }] });
+        let body = json!({ "then": [{ "op": "delete", "key-base64": BASE64_STANDARD.encode(RESERVED_RANGE_START) }] });
         let answer = send(node, "POST /txn", OPT_IN, &body.to_string()).answer();
         assert_eq!(answer.status, 200, "{}", answer.body);
     };

@@ -113,7 +113,7 @@ fn a_stranger_ends_neither_store_nor_prophet() {
     let (range, epoch) = (KeyRange::all(), Epoch { conf_ver: u64::MAX, version: u64::MAX });
     let route =
         ShardRoute { shard: Shard { id: shard, range, epoch, peers: vec![peer] }, leader: Some(peer), term: u64::MAX };
-    let heartbeat = ShardHeartbeat { route, caught_up: vec![], down: vec![], size: u64::MAX };
+    let heartbeat = ShardHeartbeat { route, caught_up_replicas: vec![], down_replicas: vec![], size_bytes: u64::MAX };
     let heartbeats = ProphetRequest::ShardHeartbeats { store: StoreId(1), heartbeats: vec![heartbeat] };
     let mut store = Stranger::knock(&node.plan.address_at(10001), Channel::Prophet, ClusterId::NONE);
     let answer = store.ask(1, Request::Prophet(heartbeats));

@@ -56,7 +56,7 @@ fn limits() -> NetworkLimits {
         queue_messages_max: 1000,
         queue_bytes_max: 4 << 20,
         frame_bytes_max: FRAME_BYTES_MAX,
-        events_max: 1000,
+        queued_events_max: 1000,
         connections_max: 100,
     }
 }
@@ -309,7 +309,7 @@ async fn a_big_body_does_not_hold_up_small_ones() {
 
 #[tokio::test]
 async fn a_full_queue_gives_back_and_a_slow_node_slows_its_peer() {
-    let limits = NetworkLimits { queue_messages_max: 10, events_max: 10, ..limits() };
+    let limits = NetworkLimits { queue_messages_max: 10, queued_events_max: 10, ..limits() };
     let mut a = Node::start_at(identity(1, 9, 1), free_address(), limits).await;
     let mut b = Node::start_at(identity(2, 9, 1), free_address(), limits).await;
     // One thread: nothing is written before this task waits.
@@ -359,7 +359,7 @@ async fn strangers_and_cut_frames_do_no_harm() {
     let ours = identity(1, 9, 1);
     let mut frames = hello(Hello::new(ours, Channel::Client));
     let start = frames.len();
-    link::put_envelope(&mut frames, &link::EnvelopeStamper::default().envelope(&ours, 0, Incarnation(1), question(1)));
+    link::put_envelope(&mut frames, &link::EnvelopeStamper::default().wrap_in_envelope(&ours, 0, Incarnation(1), question(1)));
     for cut in [0, 1, start - 1, start + 1, frames.len() - 1] {
         talk(&b.address, frames[..cut].to_vec()).await;
     }
@@ -378,7 +378,7 @@ async fn strangers_and_cut_frames_do_no_harm() {
 #[tokio::test]
 async fn another_protocol_version_is_refused_with_the_reason() {
     let mut b = Node::start(identity(2, 9, 1)).await;
-    let other = Hello { protocol: link::PROTOCOL + 1, ..Hello::new(identity(1, 9, 1), Channel::Client) };
+    let other = Hello { protocol: link::DEFAULT_PROTOCOL_NUMBER + 1, ..Hello::new(identity(1, 9, 1), Channel::Client) };
     let received = talk(&b.address, hello(other)).await;
     assert!(String::from_utf8_lossy(&received).contains("different releases"));
     assert!(b.refused().await.1.contains("different releases"));

@@ -168,7 +168,7 @@ fn a_watch_over_many_shards_goes_through_splits_and_merges() {
     }
     let mut late = Stream::open(&node, "prefix=k");
     let long = late.token();
-    assert!(!Token::decode(&long).unwrap().is_short());
+    assert!(!Token::decode(&long).unwrap().fits_in_event_id());
     assert!(node.writes("k15", "2") && node.writes("k15", "3"));
     assert_eq!(late.next(), ["k15=2"]);
     assert_eq!(Stream::resume(&node, &late.token()).next(), ["k15=3"]);

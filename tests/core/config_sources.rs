@@ -160,5 +160,5 @@ fn a_variable_in_a_file_is_named() {
     let parse = |line: &str| Config::parse(&format!("{line}\nprophet.prophet-node = true"), "cube.toml");
     let error = parse("addr-raft = '${HOSTNAME}:8081'").unwrap_err().to_string();
     assert!(error.contains("expands no variables") && error.contains("MATRIXKV_ADDR_RAFT"), "{error}");
-    assert!(parse("prophet.name = '${HOSTNAME}'").unwrap().1[0].is_mistake());
+    assert!(parse("prophet.name = '${HOSTNAME}'").unwrap().1[0].is_likely_mistake());
 }

@@ -95,7 +95,7 @@ impl Node {
         self.verified = if let Event::StoresVerified(Ok(stores)) = &event { Some(stores.clone()) } else { None };
         let local = DataDirStatus {
             is_abandoned: self.is_given_up,
-            has_peers: true,
+            has_peers_file: true,
             has_quarantined_files: self.has_files_aside,
             has_failed_engine: self.has_failed,
             // With space to spare, a node removes files in fewer situations.
@@ -103,14 +103,14 @@ impl Node {
         };
         self.next = match self.life.step(self.now, event, &local) {
             // No other node can tell that this one waits for its store.
-            Action::AwaitStore => return Node { is_started: true, ..self }.after(Event::Done),
+            Action::AwaitStore => return Node { is_started: true, ..self }.after(Event::ActionCompleted),
             Action::Exit(_) => return self.crashed(),
-            Action::Open => Next::Open,
+            Action::OpenEngines => Next::Open,
             Action::Idle => Next::Idle,
             Action::WaitPollInterval | Action::Sleep(_) => Next::Wait,
             Action::Recheck { .. } => Next::Recheck,
             Action::SurveyCluster => Next::Survey,
-            Action::Verify => Next::Verify,
+            Action::VerifyAllStores => Next::Verify,
             Action::SaveMarker(mark) => Next::SaveMark(mark),
             Action::ClearMarker(_) => Next::Unmark,
             Action::AbandonFiles(_) => Next::GiveUp,
@@ -158,7 +158,7 @@ impl Node {
 }
 
 fn line(fault: ReadFault) -> FileFault {
-    FileFault { message: String::new(), fault, is_zeroed: false, shard: None }
+    FileFault { message: String::new(), kind: fault, is_zeroed: false, shard: None }
 }
 
 #[derive(Clone, Debug)]
@@ -197,7 +197,7 @@ impl Cluster {
         let serving = self.nodes.iter().filter(|node| node.serves()).count();
         ClusterSurvey {
             quorum_loss_reason: self.others(own).any(|(_, node)| !node.serves()).then(String::new),
-            other_disks: self.others(own).filter(|(_, node)| node.is_started).map(report).collect(),
+            peer_disk_reports: self.others(own).filter(|(_, node)| node.is_started).map(report).collect(),
             is_healthy: serving == 3 && self.nodes.iter().all(|node| node.life.marker().is_none()),
             serves_all_keys: serving >= 2,
             was_recovered: self.was_recovered,
@@ -244,7 +244,7 @@ impl Cluster {
                 counts.removed += 1;
             }
         }
-        vec![node.after(Event::Done)]
+        vec![node.after(Event::ActionCompleted)]
     }
 
     fn open(node: Node) -> Vec<Node> {
@@ -258,7 +258,7 @@ impl Cluster {
             while matches!(node.life.state(), DataDirState::Opening { .. }) {
                 let is_waiting = node.next == Next::Wait;
                 node = node.after(if is_waiting {
-                    Event::Done
+                    Event::ActionCompleted
                 } else {
                     Event::OpenFailed { fault, message: String::new() }
                 });
@@ -290,7 +290,7 @@ impl Cluster {
         let mut successors = Vec::new();
         for own in 0..3 {
             for node in self.changes_of(own, counts) {
-                counts.kept += usize::from(node.life.state() == DataDirState::KeepingQuarantined);
+                counts.kept += usize::from(node.life.state() == DataDirState::KeepingQuarantinedFiles);
                 let mut next = self.clone();
                 next.nodes[own] = Rc::new(node);
                 successors.push(next);
@@ -346,7 +346,7 @@ fn the_last_good_copy_is_never_given_up() {
 #[test]
 fn a_node_without_peers_keeps_files_that_do_not_open() {
     let (mut life, now, alone) = (DataDirLifecycle::default(), Instant::default(), DataDirStatus::default());
-    assert_matches!(life.step(now, Event::Done, &alone), Action::Open);
+    assert_matches!(life.step(now, Event::ActionCompleted, &alone), Action::OpenEngines);
     let action = life.step(now, Event::OpenFailed { fault: ReadFault::WrongBytes, message: String::new() }, &alone);
     assert_matches!(action, Action::Exit(_));
 }
@@ -355,21 +355,21 @@ fn a_node_without_peers_keeps_files_that_do_not_open() {
 fn files_are_taken_back_only_on_evidence() {
     crate::planted::fails_only_with(Bug::ReuseQuarantinedFilesUnchecked, || {
         let mut life = DataDirLifecycle::default();
-        life.step(Instant::default(), Event::Done, &DataDirStatus::default());
-        let version = |run, batch| DataDirVersion { incarnation: Incarnation(run), batch };
+        life.step(Instant::default(), Event::ActionCompleted, &DataDirStatus::default());
+        let version = |run, batch| DataDirVersion { incarnation: Incarnation(run), batch_count: batch };
         let with = |testimony| UnquarantineEvidence {
             versions: vec![version(1, 0), version(2, 10)],
             peer_responses: vec![("node2".into(), PeerResponse::LastVersion(None)), ("node3".into(), testimony)],
             ..UnquarantineEvidence::default()
         };
         for testimony in [PeerResponse::Stopped, PeerResponse::LastVersion(Some(version(1, 10)))] {
-            assert_eq!(life.authorize_unquarantine(7, &with(testimony)).unwrap().number, 7);
+            assert_eq!(life.authorize_unquarantine(7, &with(testimony)).unwrap().file_set_number, 7);
         }
         for (inquiry, why) in [
             (UnquarantineEvidence::default(), "none can be asked"),
             (UnquarantineEvidence { is_store_lost_or_removed: true, ..with(PeerResponse::Stopped) }, "was given up"),
             (
-                UnquarantineEvidence { successor: Some("store-9".into()), ..with(PeerResponse::Stopped) },
+                UnquarantineEvidence { replacement_description: Some("store-9".into()), ..with(PeerResponse::Stopped) },
                 "store-9 has taken the place",
             ),
             (with(PeerResponse::Unreachable), "--stopped node3"),

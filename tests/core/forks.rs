@@ -90,7 +90,7 @@ impl Cluster {
             let mut batch = Batch::new(self.disks[at].view());
             let ready = self.groups[at].ready(&mut batch).unwrap();
             self.disks[at].commit(batch).unwrap();
-            self.answered_reads += ready.reads.len();
+            self.answered_reads += ready.ready_reads.len();
             for sent in [ready.send_before_commit, ready.send_after_commit, self.groups[at].advance()].concat() {
                 self.deliver(sent.message);
             }

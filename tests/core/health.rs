@@ -25,10 +25,10 @@ fn answer(leaderless: Vec<Shard>) -> (StoreInfo, PollResponse) {
     let own = StoreHealthReport {
         id: info.id,
         led_shards: vec![],
-        leaderless,
+        leaderless_shards: leaderless,
         quarantined: vec![],
         neighbour_reachability: vec![],
-        available: None,
+        available_disk_bytes: None,
     };
     let checkup = HealthReport {
         name: info.name.clone(),
@@ -45,16 +45,16 @@ fn answer(leaderless: Vec<Shard>) -> (StoreInfo, PollResponse) {
 /// Only store 1 answers, and it sends no report on its disk.
 fn roll_call(leaderless: Vec<Shard>) -> HealthPoll {
     HealthPoll {
-        leader: ProphetLeaderStatus::Active { repairs: 0, blocked: None },
+        prophet_leader: ProphetLeaderStatus::Active { repairs: 0, blocked: None },
         prophet_error: None,
         settings: None,
         stores: [(StoreId(1), answer(leaderless))].into(),
-        members: Vec::new(),
+        prophet_members: Vec::new(),
         routes: Vec::new(),
-        unreachable: Vec::new(),
-        disks: BTreeMap::new(),
+        unreachable_addresses: Vec::new(),
+        disk_reports: BTreeMap::new(),
         slow_stores: Vec::new(),
-        new_data_dirs: vec![],
+        addresses_with_new_data_dir: vec![],
     }
 }
 
@@ -69,13 +69,13 @@ fn files_stay_aside_while_a_store_does_not_report_on_its_disk() {
         };
         let (mut life, local) =
             (DataDirLifecycle::default(), DataDirStatus { has_quarantined_files: true, ..DataDirStatus::default() });
-        for event in [Event::Done, Event::EnginesOpened(None), Event::Done, Event::Done] {
+        for event in [Event::ActionCompleted, Event::EnginesOpened(None), Event::ActionCompleted, Event::ActionCompleted] {
             life.step(Instant::default(), event, &local);
         }
         life.step(Instant::default(), Event::Surveyed(survey), &local)
     };
     let disks = [(StoreId(1), DiskReport { store: StoreId(1), ..DiskReport::default() })].into();
-    assert_matches!(next_action(HealthPoll { disks, ..roll_call(Vec::new()) }), Action::Verify);
+    assert_matches!(next_action(HealthPoll { disk_reports: disks, ..roll_call(Vec::new()) }), Action::VerifyAllStores);
     assert_matches!(next_action(roll_call(Vec::new())), Action::WaitPollInterval);
 }
 

@@ -78,7 +78,7 @@ impl Cluster {
                 stores: vec![],
                 members: vec![],
                 shards_to_create: create,
-                recover: vec![],
+                recoveries_to_run: vec![],
                 lost_quorum_shards: vec![],
                 version: ClusterVersion::BUILD,
                 target_data_dir_version: ClusterVersion::BUILD,
@@ -127,11 +127,11 @@ fn operation(client: u8, rng: &mut Rng, rows: &mut BTreeMap<Bytes, Bytes>) -> (O
         0..=9 => {
             let value = Bytes::from(vec![rng.below(256) as u8; rng.between(64, 1024) as usize]);
             rows.insert(key.clone(), value.clone());
-            (Op::set(key, value), OpResult::Written(Written::DONE))
+            (Op::set(key, value), OpResult::Written(Written::APPLIED))
         }
         10..=11 => {
             rows.remove(&key);
-            (Op::delete(key), OpResult::Written(Written::DONE))
+            (Op::delete(key), OpResult::Written(Written::APPLIED))
         }
         12..=14 => {
             let found = rows.get(&key).map(|value| FoundValue { value: value.clone(), version: 0, millis_left: None });

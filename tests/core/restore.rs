@@ -44,7 +44,7 @@ fn node(id: u64, incarnation: u64, replicas: Vec<Shard>) -> NodeRestoreState {
         ..ClusterKnowledge::default()
     };
     let report =
-        RestoreReport { store: own, replicas, member: Some((member, (6, id))), knowledge, ..RestoreReport::default() };
+        RestoreReport { store: own, replicas, prophet_member: Some((member, (6, id))), cluster_knowledge: knowledge, ..RestoreReport::default() };
     NodeRestoreState {
         wait: Some(RestoreWait::new("monday".into(), report, vec![Incarnation(incarnation)])),
         ..NodeRestoreState::default()
@@ -62,24 +62,24 @@ fn wait(node: &mut NodeRestoreState) -> &mut RestoreWait {
 /// The nodes ask each other for some rounds. Gives the plan that all of them have then, if they have one.
 fn agree(nodes: &mut [NodeRestoreState]) -> Option<RestorePlan> {
     for at in (0..nodes.len()).cycle().take(4 * nodes.len()) {
-        let Some(question) = nodes[at].wait.as_ref().map(RestoreWait::request) else { continue };
+        let Some(question) = nodes[at].wait.as_ref().map(RestoreWait::restore_query) else { continue };
         let answers = (1..).zip(&mut *nodes).map(|(id, node)| node.respond(StoreId(id), question.clone())).collect();
         if let Some(RestoreWaitOutcome::Participate(plan)) = wait(&mut nodes[at]).step(answers) {
-            nodes[at].record.plan = Some(*plan);
+            nodes[at].persisted_record.plan = Some(*plan);
             nodes[at].wait = None;
         }
     }
-    assert!(nodes.iter().all(|node| node.record == nodes[0].record));
-    nodes[0].record.plan.clone()
+    assert!(nodes.iter().all(|node| node.persisted_record == nodes[0].persisted_record));
+    nodes[0].persisted_record.plan.clone()
 }
 
 #[test]
 fn a_split_between_the_snapshots_is_no_loss() {
     let halves = vec![shard(1, range("", "m"), 2, &[1, 2, 3]), shard(2, range("m", ""), 2, &[1, 2, 3])];
     let plan = agree(&mut nodes([whole(), halves.clone(), whole()])).unwrap();
-    assert_eq!((plan.survivor.node, plan.knowledge.shards, plan.losses), (NodeToken(3), halves, vec![]));
+    assert_eq!((plan.survivor.node, plan.cluster_knowledge.shards, plan.losses), (NodeToken(3), halves, vec![]));
     let is_present = |store: &StoreInfo| store.incarnation == Incarnation(2);
-    assert!(plan.knowledge.stores.iter().all(is_present), "Prophet must forget the later incarnations");
+    assert!(plan.cluster_knowledge.stores.iter().all(is_present), "Prophet must forget the later incarnations");
 }
 
 #[test]
@@ -90,7 +90,7 @@ fn keys_that_moved_between_the_snapshots_wait_for_an_administrator() {
         RestoreLoss { range: range("", "m"), is_entirely_lost: false },
         RestoreLoss { range: range("m", ""), is_entirely_lost: true },
     ];
-    assert_eq!(wait(&mut nodes[0]).losses(), losses);
+    assert_eq!(wait(&mut nodes[0]).possible_data_losses(), losses);
     wait(&mut nodes[0]).confirm(&[], true).unwrap();
     assert_eq!(agree(&mut nodes).unwrap().losses, losses);
 }
@@ -111,7 +111,7 @@ fn only_a_missing_store_can_be_given_up() {
     let rival = agree(&mut self::nodes([whole(), whole(), whole()])).unwrap();
     assert_eq!(wait(&mut nodes[0]).step(vec![RestoreQueryReply::PlanDecided(StoreId(3), Box::new(rival))]), None);
     let plan = agree(&mut nodes).unwrap();
-    assert_eq!((plan.survivor.node, plan.knowledge.stores[2].state), (NodeToken(2), StoreState::Lost));
+    assert_eq!((plan.survivor.node, plan.cluster_knowledge.stores[2].state), (NodeToken(2), StoreState::Lost));
 }
 
 #[test]
@@ -134,9 +134,9 @@ fn a_snapshot_that_is_put_back_again_has_missed_the_restore() {
 #[test]
 fn a_node_with_outdated_users_gives_no_store_up() {
     let users = vec![User::new("root".into(), [1; 32], Role::Admin, Vec::new())];
-    let policy = Some(ClusterPolicy { stamp: 9, users, settings: Config::default().cluster, draining: Vec::new() });
+    let policy = Some(ClusterPolicy { version: 9, users, settings: Config::default().cluster, draining_stores: Vec::new() });
     let knowledge = ClusterKnowledge { policy, ..ClusterKnowledge::default() };
-    let newer = RestoreReport { store: store(2, Incarnation(2)), knowledge, ..RestoreReport::default() };
+    let newer = RestoreReport { store: store(2, Incarnation(2)), cluster_knowledge: knowledge, ..RestoreReport::default() };
     let mut older = node(1, 2, whole());
     wait(&mut older).step(vec![RestoreQueryReply::Waiting(Box::new(newer))]);
     assert!(wait(&mut older).confirm(&["node3".into()], false).unwrap_err().0.contains("node2 has newer users"));

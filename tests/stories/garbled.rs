@@ -154,7 +154,7 @@ fn create(cluster: &mut Cluster, shards: &[(u64, KeyRange)]) {
         stores,
         members,
         shards_to_create: create,
-        recover,
+        recoveries_to_run: recover,
         lost_quorum_shards,
         version,
         target_data_dir_version: data_dir_version,

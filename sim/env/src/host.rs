@@ -72,7 +72,7 @@ impl HostSetup {
     pub fn start_server(self, cpu: Cpu, witness: Arc<dyn Witness>) -> Platform {
         let host = Arc::new(Host::start(self, cpu, Some(witness)));
         SERVERS.with_borrow_mut(|servers| servers.insert(madsim::plugin::node(), Arc::downgrade(&host)));
-        read_trace::set_listener(|read| {
+        read_trace::set_trace_listener(|read| {
             let machine = Handle::try_current().ok().map(|_| madsim::plugin::node());
             let server = SERVERS.with_borrow(|servers| servers.get(&machine?)?.upgrade());
             server.as_deref().and_then(Host::witness).inspect(|witness| witness.claim(&read));

@@ -177,7 +177,7 @@ fn limits() -> NetworkLimits {
         queue_messages_max: 100,
         queue_bytes_max: 1 << 20,
         frame_bytes_max: 1 << 20,
-        events_max: 1000,
+        queued_events_max: 1000,
         connections_max: 100,
     }
 }

@@ -239,7 +239,7 @@ impl Caller for User {
         Ok(Box::new(()))
     }
 
-    fn measure<'a>(
+    fn run_with_metrics<'a>(
         &'a self,
         _: &'static str,
         _: Bytes,

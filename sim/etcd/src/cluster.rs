@@ -79,7 +79,7 @@ impl Cluster {
 
     /// The head of the keyspace without users.
     pub fn head(&self) -> Head {
-        Head::decode_row(self.rows(|stored| stored.get(&rows::RowKeys::for_keyspace("").head())).as_ref())
+        Head::decode_row(self.rows(|stored| stored.get(&rows::RowKeys::for_keyspace("").head_row_key())).as_ref())
             .expect("it is sound")
     }
 

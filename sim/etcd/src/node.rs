@@ -10,7 +10,7 @@ use matrixkv_base::{
     wire::{Edit, Program, ProgramResult, ScanDetail},
 };
 use matrixkv_etcd::{
-    Cause, Error, Freshness, Host, Pending, Permit, Pool, RowPage, Scan, ScanQueue, SpacePolicy, StaleRead, Storage,
+    Cause, Error, Freshness, Host, Pending, Permit, Pool, RowPage, Scan, ScanQueue, DiskSpacePolicy, StaleRead, Storage,
 };
 
 use crate::world::{Access, Kind, World};
@@ -52,7 +52,7 @@ impl Host for Node {
     }
 
     fn random(&self) -> u64 {
-        self.world.state().rng.id()
+        self.world.state().rng.nonzero_id()
     }
 
     fn stopped(&self) -> BoxFuture<'_, ()> {
@@ -78,7 +78,7 @@ impl Host for Node {
     }
 
     fn reserve_memory(&self, pool: Pool, bytes: usize) -> Option<Permit<'static>> {
-        let size = self.world.config.limits.bodies_bytes_max();
+        let size = self.world.config.limits.request_bodies_bytes_max();
         let spare = if matches!(pool, Pool::RangeReads) { size / 4 } else { 0 };
         let pool = match pool {
             Pool::Requests => 0,
@@ -100,11 +100,11 @@ impl Host for Node {
         Ok(())
     }
 
-    fn restore_number(&self) -> u64 {
+    fn restore_generation(&self) -> u64 {
         self.world.state().restored
     }
 
-    fn recovery_count(&self, _: &[u8]) -> Option<u64> {
+    fn quorum_loss_recovery_count(&self, _: &[u8]) -> Option<u64> {
         Some(self.world.state().recoveries)
     }
 
@@ -116,7 +116,7 @@ impl Host for Node {
         async { Ok(()) }.boxed()
     }
 
-    fn full_nodes(&self) -> Vec<u64> {
+    fn nodes_with_full_disk(&self) -> Vec<u64> {
         Vec::new()
     }
 
@@ -130,7 +130,7 @@ impl Host for Node {
             name: format!("node{id}"),
             peer_url: String::new(),
             url: Some(format!("http://node{id}")),
-            retention: None,
+            auto_compaction_retention: None,
         };
         (1..=self.world.state().nodes.len() as u64).map(node).collect()
     }
@@ -215,7 +215,7 @@ impl Node {
                 as_of: None,
             });
         };
-        if as_of <= recency.preferred {
+        if as_of <= recency.last_read_preferred_after {
             let node = self.clone();
             madsim::task::spawn(async move { node.page(range, ScanDetail::Keys, 1, 1).await });
         }
@@ -288,7 +288,7 @@ impl Storage for Node {
         async move { Ok(self.all(range, None).await?.rows.len() as u64) }.boxed()
     }
 
-    fn transact(&self, program: Program, space: SpacePolicy) -> Pending<'_, ProgramResult> {
+    fn transact(&self, program: Program, space: DiskSpacePolicy) -> Pending<'_, ProgramResult> {
         let keys = program.keys().into_iter().filter(|(_, key_use)| key_use.may_write).map(|(key, _)| key).collect();
         let access = Access { node: self.place, kind: Kind::Write, keys };
         let deadline = self.world.config.limits.request_deadline;
@@ -311,7 +311,7 @@ fn bytes_of(rows: &[(Bytes, Bytes)]) -> usize {
 }
 
 /// As in a real cluster, a transaction locks its keys beyond the first shard for three round trips.
-async fn execute(world: Arc<World>, program: Program, space: SpacePolicy) -> Result<ProgramResult, Error> {
+async fn execute(world: Arc<World>, program: Program, space: DiskSpacePolicy) -> Result<ProgramResult, Error> {
     let round_trip = world.setup.round_trip;
     let keys = Vec::from_iter(program.keys().into_iter().map(|(key, _)| key));
     while keys.iter().any(|key| world.state().locks.contains(key)) {
@@ -325,7 +325,7 @@ async fn execute(world: Arc<World>, program: Program, space: SpacePolicy) -> Res
     }
     let state = &mut *world.state();
     state.locks.retain(|key| !locked.contains(key));
-    if state.is_disk_full && space == SpacePolicy::OutsideReserve && !program.only_removes() {
+    if state.is_disk_full && space == DiskSpacePolicy::MayNotUseReserve && !program.only_removes() {
         return Err(Cause::NoSpace.into());
     }
     let (ran, changed) = state.rows.run(&program);

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use matrixkv_etcd::{
     Message,
     proto::{KeyValue, RangeRequest, RangeResponse},
-    rows::{self, Head, LogRow, current_value},
+    rows::{self, Head, LogRow, encode_key_row_value},
 };
 
 use crate::rows::Rows;
@@ -50,15 +50,15 @@ impl Oracle {
         let mut suspects = Vec::new();
         for key in changed {
             let value = stored.get(key);
-            if (rows.log(0)..rows.head()).contains(key) {
+            if (rows.log_row_key(0)..rows.head_row_key()).contains(key) {
                 value.into_iter().for_each(|row| self.append(LogRow::decode(row).expect("a row of the log"), stored));
-            } else if *key == rows.head() {
+            } else if *key == rows.head_row_key() {
                 let mark = Head::decode_row(value.as_ref()).expect("a head").applied;
                 let passed =
                     self.keys.iter().filter(|(_, changes)| changes.last().is_some_and(|last| last.0 > self.mark));
                 suspects.extend(passed.map(|(key, _)| key.clone()));
                 self.mark = mark;
-            } else if rows.leases().contains(key) && value.is_none() {
+            } else if rows.lease_key_range().contains(key) && value.is_none() {
                 let id = i64::from_be_bytes(*key.last_chunk().expect("the key ends with the id"));
                 self.ended.insert(id, now);
                 self.judge_lease(id);
@@ -69,7 +69,7 @@ impl Oracle {
         for key in suspects {
             let Some((revision, contents)) = self.keys.get(&key).and_then(|changes| changes.last()) else { continue };
             if *revision <= self.mark
-                && stored.get(&rows.current_value_key(&key)) != contents.as_ref().map(current_value)
+                && stored.get(&rows.current_value_key(&key)) != contents.as_ref().map(encode_key_row_value)
             {
                 self.fail(format!("the row of {key:?} lacks revision {revision}, and the mark is {}", self.mark));
             }

@@ -84,7 +84,7 @@ async fn write(cluster: &Cluster, mut rng: Rng) {
             0 => drop(attempt(client.delete("key/0")).await),
             1 => drop(attempt(client.compact(cluster.head().revision)).await),
             2..6 => drop(attempt(client.delete(&key(&mut rng))).await),
-            _ => drop(attempt(client.put(&key(&mut rng), &rng.id().to_string(), 0)).await),
+            _ => drop(attempt(client.put(&key(&mut rng), &rng.nonzero_id().to_string(), 0)).await),
         }
     }
 }
@@ -103,7 +103,7 @@ async fn read(cluster: &Cluster, mut rng: Rng) {
 /// Takes one lease after the other, renews each a few times, and abandons it.
 async fn hold_leases(cluster: &Cluster, mut rng: Rng) {
     while let Some(client) = next_client(cluster, &mut rng, millis(500)).await {
-        let id = (rng.id() >> 2) as i64 + 1;
+        let id = (rng.nonzero_id() >> 2) as i64 + 1;
         let ttl = TTLS[rng.below(TTLS.len() as u64) as usize];
         if attempt(client.grant(id, ttl)).await.is_none() {
             continue;
@@ -141,7 +141,7 @@ async fn harm(cluster: &Cluster, mut rng: Rng) {
             1 | 2 => {
                 let rows = rows::RowKeys::for_keyspace("");
                 let boundaries =
-                    [rows.current_value_key(key(&mut rng).as_bytes()), rows.log(0), rows.head(), rows.applier()];
+                    [rows.current_value_key(key(&mut rng).as_bytes()), rows.log_row_key(0), rows.head_row_key(), rows.applier_id_key()];
                 let boundary = boundaries[rng.below(6).saturating_sub(2) as usize].clone();
                 cluster.rows(|stored| stored.split(boundary));
             }
@@ -181,7 +181,7 @@ async fn renew_at(cluster: &Cluster, node: usize, time: Duration) {
 }
 
 fn leases(cluster: &Cluster) -> Vec<i64> {
-    let range = rows::RowKeys::for_keyspace("").leases();
+    let range = rows::RowKeys::for_keyspace("").lease_key_range();
     let id = |key: &[u8]| i64::from_be_bytes(*key.last_chunk().expect("the key ends with the id"));
     cluster.rows(|stored| stored.scan(&range, stored.now()).map(|(key, _)| id(&key)).collect())
 }

@@ -24,7 +24,7 @@ impl Members {
     /// Compares Prophet's file on the stopped `node` with those before.
     pub fn judge(&mut self, node: usize, view: &View) -> Result<Vec<(Invariant, String)>, EngineError> {
         let Some(group) = view.get(Table::Group, &group_key(ShardId::METADATA))? else { return Ok(Vec::new()) };
-        let ApplyState { applied, machine, .. } = decode(&group)?;
+        let ApplyState { applied, machine_metadata: machine, .. } = decode(&group)?;
         let own: Rows = view.scan(Table::Data, &[], &[])?.collect::<Result<_, _>>()?;
         let (other, rows) = self.0.entry((applied, machine)).or_insert_with(|| (node, own.clone()));
         let odd = own.keys().chain(rows.keys()).find(|key| own.get(*key) != rows.get(*key));

@@ -105,7 +105,7 @@ fn judge(node: usize, view: &View, replicas: &mut Vec<Rows>) -> Result<Vec<(Inva
     if !miscounted.is_empty() {
         return Ok(miscounted);
     }
-    let mut faults = inspect(view)?.faults;
+    let mut faults = inspect(view)?.inconsistencies;
     if faults.is_empty() {
         faults.extend(judge_rescue(view, &machines)?);
     }
@@ -144,7 +144,7 @@ fn read(node: usize, view: &View) -> Result<Vec<Rows>, EngineError> {
         if !row.is_initialised() {
             continue;
         }
-        let machine = KvMachine::decode(&row.machine)?;
+        let machine = KvMachine::decode(&row.machine_metadata)?;
         let Shard { id, range, .. } = machine.shard();
         if view.get(Table::Install, &group_key(*id))?.is_some() {
             continue;

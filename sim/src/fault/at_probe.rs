@@ -99,7 +99,7 @@ pub struct AtProbe {
 
 impl AtProbe {
     /// Lets it wait for a probe of one of these `areas`.
-    pub(crate) fn aim(&mut self, areas: &[probe::Area], rng: &mut Rng) {
+    pub(crate) fn aim(&mut self, areas: &[probe::Subsystem], rng: &mut Rng) {
         let mut probes = probe::all_probes();
         probes.retain(|probe| areas.contains(&probe.area));
         self.probe = pick(rng, &probes).situation.into();

@@ -300,7 +300,7 @@ fn write(shard: ShardId, what: Broken, batch: &mut Batch) -> Result<(), EngineEr
         }
         (Broken::Field, _) => {
             // The first byte of a number that has more.
-            let row = ApplyState { machine: [&row.machine[..], &[0x80]].concat().into(), ..row };
+            let row = ApplyState { machine_metadata: [&row.machine_metadata[..], &[0x80]].concat().into(), ..row };
             batch.put(Table::Group, group_key(shard), encode(&row).into());
         }
         (Broken::Row | Broken::Entry, _) => batch.put(Table::Group, group_key(shard), RUBBISH.into()),

@@ -16,8 +16,8 @@ use futures_util::{
 };
 use madsim::task::NodeId;
 use matrixkv::{
-    buggify::{self, Effect, Injector, Pause},
-    probe::Area,
+    buggify::{self, FaultKind, Injector, InjectedDelay},
+    probe::Subsystem,
     types::Rng,
 };
 use serde::{Deserialize, Serialize};
@@ -84,8 +84,8 @@ impl InnerCalls {
     pub const NAME: &str = "inner-calls";
 
     /// Draws most sites of `areas`, and some of the others.
-    pub(crate) fn aimed_at(areas: &[Area], lasts: Duration, knobs: &Knobs, rng: &mut Rng) -> Self {
-        let seed = rng.id();
+    pub(crate) fn aimed_at(areas: &[Subsystem], lasts: Duration, knobs: &Knobs, rng: &mut Rng) -> Self {
+        let seed = rng.nonzero_id();
         // Each site has a generator of its own, so that a new site leaves the others as they were.
         let is_enabled = |site: &buggify::Site| {
             let share = if areas.contains(&site.area) { AIMED_SHARE } else { OTHER_SHARE };
@@ -103,16 +103,16 @@ impl InnerCalls {
     }
 
     /// Makes the work of these `areas` late for longer than any seed lasts, and lets no call fail.
-    pub(crate) fn delays_in(areas: &[Area]) -> Self {
+    pub(crate) fn delays_in(areas: &[Subsystem]) -> Self {
         let mut sites = buggify::all_sites();
-        sites.retain(|site| areas.contains(&site.area) && site.effect == Effect::Delay);
+        sites.retain(|site| areas.contains(&site.area) && site.effect == FaultKind::Delay);
         let sites = Some(sites.iter().map(|site| site.name.into()).collect());
         let lasts = Duration::from_hours(1);
         InnerCalls { sites, chance: 0.5, streak: 0.0, rest: millis(1000), delay_max: millis(1000), lasts }
     }
 
     /// Lets each site of these `areas` strike early, and then rest for long enough that a retry gets through.
-    pub(crate) fn early_in(areas: &[Area]) -> Self {
+    pub(crate) fn early_in(areas: &[Subsystem]) -> Self {
         let mut sites = buggify::all_sites();
         sites.retain(|site| areas.contains(&site.area));
         let sites = Some(sites.iter().map(|site| site.name.into()).collect());
@@ -210,7 +210,7 @@ struct Active {
     world: World,
     states: Mutex<BTreeMap<String, SiteState>>,
     /// The end of each streak.
-    streaks: Mutex<BTreeMap<(NodeId, Area), Duration>>,
+    streaks: Mutex<BTreeMap<(NodeId, Subsystem), Duration>>,
     ended: Shared<oneshot::Receiver<()>>,
 }
 
@@ -229,7 +229,7 @@ impl SiteState {
         streak_until: &mut Duration,
     ) -> Option<Duration> {
         let rng = &mut self.rng;
-        let is_in_streak = now < *streak_until && site.effect == Effect::Failure;
+        let is_in_streak = now < *streak_until && site.effect == FaultKind::Failure;
         let strikes = if is_in_streak {
             rng.chance(IN_STREAK.max(fault.chance))
         } else {
@@ -242,13 +242,13 @@ impl SiteState {
             return Some(draw_delay(rng, YIELD_MAX.min(fault.delay_max)));
         }
         let delay = match site.effect {
-            Effect::Failure => Duration::ZERO,
-            Effect::Delay => draw_delay(rng, fault.delay_max),
+            FaultKind::Failure => Duration::ZERO,
+            FaultKind::Delay => draw_delay(rng, fault.delay_max),
         };
         if !rng.chance(NO_REST) {
             self.rests_until = now + delay + rng.duration(Duration::ZERO, fault.rest);
         }
-        if site.effect == Effect::Failure && fault.streak > 0.0 {
+        if site.effect == FaultKind::Failure && fault.streak > 0.0 {
             *streak_until = if rng.chance(fault.streak) { now + STREAK_MAX } else { Duration::ZERO };
         }
         Some(delay)
@@ -262,7 +262,7 @@ fn draw_delay(rng: &mut Rng, longest: Duration) -> Duration {
 }
 
 impl Injector for Active {
-    fn try_inject(&self, site: &buggify::Site) -> Option<Pause> {
+    fn try_inject(&self, site: &buggify::Site) -> Option<InjectedDelay> {
         let Active { fault, world, states, streaks, ended } = self;
         let delay = {
             let mut states = states.lock().expect("no holder panics");

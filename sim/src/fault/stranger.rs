@@ -7,7 +7,7 @@ use matrixkv::{
     env::{
         ByteStream, Channel, Identity, Platform,
         link::{
-            Hello, PROTOCOL,
+            Hello, DEFAULT_PROTOCOL_NUMBER,
             frame::{Frame, take_first_frame},
             put_envelope, put_hello,
         },
@@ -152,8 +152,8 @@ impl FaultType for Stranger {
 fn words(who: Who) -> Vec<u8> {
     // A node with another version belongs to no cluster yet, so that only its version is wrong.
     let (cluster, protocol) = match who {
-        Who::Protocol => (ClusterId::NONE, PROTOCOL + 1),
-        Who::Cluster | Who::HalfFrame => (ClusterId(77), PROTOCOL),
+        Who::Protocol => (ClusterId::NONE, DEFAULT_PROTOCOL_NUMBER + 1),
+        Who::Cluster | Who::HalfFrame => (ClusterId(77), DEFAULT_PROTOCOL_NUMBER),
     };
     let identity = Identity { cluster, node: NodeToken(77), store: StoreId(77), incarnation: Incarnation(1) };
     let mut words = Vec::new();

@@ -48,7 +48,7 @@ fn invalid(key: &KeyInfo, rng: &mut Rng) -> Value {
             i64::try_from(max).map_or(-1, |max| max.wrapping_add(1)).into()
         }
         Kind::Ratio if is_outside => 1.01.into(),
-        Kind::Address | Kind::Url | Kind::UrlsWithCommas if is_outside => "node0:65536".into(),
+        Kind::Address | Kind::Url | Kind::CommaSeparatedUrls if is_outside => "node0:65536".into(),
         Kind::OneOf(_) | Kind::Flag | Kind::Duration(..) | Kind::Size(..) => "yes".into(),
         _ => vec![true].into(),
     }

@@ -109,7 +109,7 @@ impl Plan {
 
     /// This plan with one fault at inner calls, at most sites of `areas` and at a quarter of the others. The fault lasts
     /// until the plan first demands service or quiet, so all other faults must be in the plan already.
-    pub fn with_inner_calls(mut self, knobs: &Knobs, areas: &[probe::Area]) -> Self {
+    pub fn with_inner_calls(mut self, knobs: &Knobs, areas: &[probe::Subsystem]) -> Self {
         self.faults.retain(|timed| !matches!(timed.fault, Fault::InnerCalls(_)));
         let until = (self.serving.iter().map(|serving| serving.from))
             .chain(self.liveness.as_ref().map(|liveness| liveness.from))
@@ -125,7 +125,7 @@ impl Plan {
         let mut plan = Plan { heal_at: lasts, ..Plan::empty(lasts) };
         let starts = (0..).map(|round| (round, PROGRAM_ROUND * round)).take_while(|(_, from)| *from < lasts);
         for (round, from) in starts {
-            let seed = seeded_rng(knobs.seed, &format!("round {round}")).id();
+            let seed = seeded_rng(knobs.seed, &format!("round {round}")).nonzero_id();
             // A drawn plan has its faults in the first three quarters.
             let length = (lasts - from).min(PROGRAM_ROUND) * 4 / 3;
             let drawn = Plan::draw(&Knobs { seed, ..knobs.clone() }, length, &profile.for_program());
@@ -166,7 +166,7 @@ impl Plan {
     }
 
     /// Most probes of a run's faults are to be those that its families exist to reach.
-    fn aim_at_probes(&mut self, knobs: &Knobs, areas: &[probe::Area]) {
+    fn aim_at_probes(&mut self, knobs: &Knobs, areas: &[probe::Subsystem]) {
         let mut rng = seeded_rng(knobs.seed, "aimed probes");
         for timed in &mut self.faults {
             if let Fault::AtProbe(fault) = &mut timed.fault

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, fmt, path::Path, str::FromStr};
 
-use matrixkv::probe::Area;
+use matrixkv::probe::Subsystem;
 use serde::Deserialize;
 
 use crate::{
@@ -55,7 +55,7 @@ pub struct Profile {
     faults: BTreeMap<String, Frequency>,
     /// The areas whose probes `at-probe` prefers.
     #[serde(skip)]
-    areas: Vec<Area>,
+    areas: Vec<Subsystem>,
 }
 
 /// How likely a kind of fault is.
@@ -171,7 +171,7 @@ impl Profile {
 
     /// This profile with each of its kinds that is among `kinds`, fewer of the others, and with `at-probe` aimed at the
     /// probes of these `areas`. The other kinds are thinned by `density` too.
-    pub fn aimed_at(&self, kinds: &[&str], areas: Vec<Area>, density: f64) -> Profile {
+    pub fn aimed_at(&self, kinds: &[&str], areas: Vec<Subsystem>, density: f64) -> Profile {
         let mut aimed = Profile { sparse: 0.0, areas, ..self.clone() };
         for Kind { name, takes_a_voter, .. } in Fault::kinds() {
             let Some(frequency) = aimed.faults.get_mut(name).filter(|frequency| frequency.chance > 0.0) else {
@@ -215,7 +215,7 @@ impl Profile {
     }
 
     /// See [`Self::aimed_at`].
-    pub(super) fn areas(&self) -> &[Area] {
+    pub(super) fn areas(&self) -> &[Subsystem] {
         &self.areas
     }
 

@@ -106,7 +106,7 @@ fn describe(envelope: &Envelope) -> Described {
         }
         Body::MemberRemoved(_) | Body::MemberReplaced(_) => ("removal", 0, text),
         Body::MemberAnnouncement { .. } => ("prophet request", 0, text),
-        Body::SnapshotChunk(chunk) => ("snapshot chunk", chunk.head.shard.0, text),
+        Body::SnapshotChunk(chunk) => ("snapshot chunk", chunk.raft_message.shard.0, text),
         Body::ChunkAck(ack) => ("snapshot chunk", ack.shard.0, text),
         Body::Removed(removal) => ("removal", removal.shard.0, text),
         Body::StoreAlive { .. }

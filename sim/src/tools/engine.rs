@@ -15,7 +15,7 @@ use std::{
 
 use bytes::Bytes;
 use matrixkv::{
-    engine::{Batch, Engine, EngineError, EngineOptions, LiveBytes, ShrinkJob, Table, View},
+    engine::{Batch, Engine, EngineError, EngineOptions, LiveDataSize, ShrinkJob, Table, View},
     env::Disk,
     threshold,
     types::{Order, Rng},
@@ -283,7 +283,7 @@ impl Victim {
             engine.build_index_step()?;
         }
         if shrinking.is_none_or(|last| last.is_done()) {
-            *shrinking = self.random.chance(0.2).then(|| ShrinkJob::new(LiveBytes::default(), 1, 0, 0.75));
+            *shrinking = self.random.chance(0.2).then(|| ShrinkJob::new(LiveDataSize::default(), 1, 0, 0.75));
         }
         for _ in 0..self.random.below(10) {
             *shrinking = shrinking.map(|shrinking| engine.shrink(&disk, &path(), shrinking)).transpose()?;
@@ -351,7 +351,7 @@ impl Victim {
     /// Checks that the rows are one of the allowed states. From here on, only that state is allowed.
     fn check(&mut self, engine: &Engine) {
         let found = rows(engine).expect("an open engine can be read");
-        engine.audit().expect("an open engine can be read");
+        engine.assert_bookkeeping_matches_files().expect("an open engine can be read");
         let states = std::mem::take(&mut self.states);
         let kept = states.iter().rposition(|state| *state == found);
         let kept = kept.expect("the rows match none of the allowed states");
@@ -370,7 +370,7 @@ impl Victim {
 fn flush_and_audit(engine: &Engine) -> Result<(), EngineError> {
     let was_due = engine.must_flush();
     let has_more = engine.flush()?;
-    if was_due && !has_more { engine.audit() } else { Ok(()) }
+    if was_due && !has_more { engine.assert_bookkeeping_matches_files() } else { Ok(()) }
 }
 
 /// The engine's file.
@@ -405,7 +405,7 @@ pub fn open_and_shrink(disk: &SimDisk, sizes: &EngineOptions) -> Result<(Engine,
     let occupied =
         || mount.open(&path()).and_then(|file| file.allocated_bytes()).map_err(|e| EngineError::Disk(e.to_string()));
     let (engine, before) = (Engine::open_with(&mount, &path(), sizes)?, occupied()?);
-    let mut shrinking = ShrinkJob::new(LiveBytes::default(), 1, 0, 0.75);
+    let mut shrinking = ShrinkJob::new(LiveDataSize::default(), 1, 0, 0.75);
     while !shrinking.is_done() {
         while engine.flush()? {}
         shrinking = engine.shrink(&mount, &path(), shrinking)?;

@@ -163,7 +163,7 @@ impl World {
             }
             // Without peers a node cannot be refilled. A bit that flipped in the last records of a journal looks like
             // writes that never ended; others heard of them.
-            Err(NodeError::Disk(_) | NodeError::Identity(_) | NodeError::StoreRemoved(_)) if slot.spoiled => {
+            Err(NodeError::Disk(_) | NodeError::DataDirRejected(_) | NodeError::StoreRemoved(_)) if slot.spoiled => {
                 slot.state = State::Gone;
                 slot.lost_folder = true;
                 self.0.record.count("flipped bits that were noticed", 1);
@@ -181,7 +181,7 @@ impl World {
                 return;
             }
             // An empty folder is that of a new store and a new member, and its node must stay.
-            Err(NodeError::Identity(_) | NodeError::StoreRemoved(_)) if slot.is_old_copy || slot.may_be_refused => {
+            Err(NodeError::DataDirRejected(_) | NodeError::StoreRemoved(_)) if slot.is_old_copy || slot.may_be_refused => {
                 self.0.record.count("old copies that ended their node", 1);
                 return;
             }
@@ -195,7 +195,7 @@ impl World {
                 return;
             }
             // It came when all others had the new build, or went back when all had it.
-            Err(NodeError::Identity(_) | NodeError::StoreRemoved(_) | NodeError::Start(_))
+            Err(NodeError::DataDirRejected(_) | NodeError::StoreRemoved(_) | NodeError::StartupFailed(_))
                 if slot.build(&self.0.knobs) < ClusterVersion::BUILD =>
             {
                 slot.gave_up = true;

@@ -95,7 +95,7 @@ impl Node {
             stores: vec![],
             members: vec![],
             shards_to_create: if incarnation == 1 { vec![shard] } else { vec![] },
-            recover: vec![],
+            recoveries_to_run: vec![],
             lost_quorum_shards: vec![],
             version: ClusterVersion::BUILD,
             target_data_dir_version: ClusterVersion::BUILD,
@@ -159,7 +159,7 @@ impl Node {
                     _ => {}
                 }
             }
-            results.extend(jobs.pop().map(|job| Input::Read(job.run(Duration::ZERO))));
+            results.extend(jobs.pop().map(|job| Input::ReadJobFinished(job.run(Duration::ZERO))));
             let after_job = self.disk.counters();
             self.cost.pages += after_job.pages_read - before.pages_read;
             self.cost.waits_of_turns += after_turn.read_waits - before.read_waits;
@@ -209,7 +209,7 @@ fn no_turn_waits_for_cold_rows_and_bulk_work_reads_many_at_once() {
             let op = Op::Export { from, view, bytes_max: 256 << 10, wants_ttls: false };
             let [OpResult::Exported(page)] = &node.ask([op])[..] else { panic!("no page") };
             rows += page.rows.len() as u64;
-            next = page.next.clone().map(|(from, view)| (from, Some(view)));
+            next = page.next_page_cursor.clone().map(|(from, view)| (from, Some(view)));
         }
         assert_eq!(rows, KEYS);
     });
@@ -438,7 +438,7 @@ fn memory_saves_writes_and_a_start_with_less_memory_keeps_all_rows() {
     let before = disk.counters().bytes_written;
     let engine = Engine::open_with(&disk.mount(), &path(), &small).unwrap();
     assert!(disk.counters().bytes_written - before > 1 << 20, "the deferred rows are written to the tree");
-    engine.audit().unwrap();
+    engine.assert_bookkeeping_matches_files().unwrap();
     assert_eq!(engine.view().scan(Table::Data, &[], &[]).unwrap().flatten().count() as u64, 2 * KEYS - 100);
 }
 

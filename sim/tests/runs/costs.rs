@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use matrixkv::{
-    engine::{Batch, Engine, EngineOptions, LiveBytes, Reclaimer, Table, row_hash, rows_scanned},
+    engine::{Batch, Engine, EngineOptions, LiveDataSize, Reclaimer, Table, row_hash, rows_scanned},
     env::Disk,
     shard::rebuild_row_with_header,
     store::Input,
@@ -66,7 +66,7 @@ fn sorted_rows_fill_their_leaves_and_are_written_to_no_run() {
     let (used, written) = (per_byte(engine.bytes_used().unwrap()), per_byte(disk.counters().bytes_written));
     // The journal has each row once, and the tree has it once.
     assert!(used < 1.25 && written < 3.0, "{used} bytes in the file and {written} written for a byte");
-    engine.audit().unwrap();
+    engine.assert_bookkeeping_matches_files().unwrap();
 }
 
 #[test]
@@ -92,7 +92,7 @@ fn a_swept_range_leaves_the_tree_with_the_next_flush() {
     assert!(written < ROWS * ROW_BYTES / 3, "{written} bytes were written");
     assert!(engine.bytes_used().unwrap() < used / 3, "{} of {used} bytes are left", engine.bytes_used().unwrap());
     assert_eq!(engine.view().scan(Table::Data, &[], &[]).unwrap().count() as u64, ROWS / 10 + 1);
-    engine.audit().unwrap();
+    engine.assert_bookkeeping_matches_files().unwrap();
 }
 
 #[test]
@@ -104,7 +104,7 @@ fn flushes_grow_with_the_file_while_the_disk_has_ample_space() {
         disk.set_capacity(disk.used() + free_bytes);
         assert!(disk.mount().open(&path()).unwrap().allocated_bytes().unwrap() > 4 * 4096);
         engine
-            .check_slack(&mut Reclaimer::new(1 << 20, 1 << 20), &disk.mount(), &path(), Some(LiveBytes::default()))
+            .check_reclaimable_space(&mut Reclaimer::new(1 << 20, 1 << 20), &disk.mount(), &path(), Some(LiveDataSize::default()))
             .unwrap();
         let fills_segment = |number: &u64| {
             let mut batch = Batch::new(engine.view());

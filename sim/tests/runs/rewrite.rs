@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use matrixkv::{
-    engine::{Batch, Engine, EngineOptions, LiveBytes, Reclaimer, Table},
+    engine::{Batch, Engine, EngineOptions, LiveDataSize, Reclaimer, Table},
     env::Disk as _,
 };
 use matrixkv_sim::{
@@ -45,7 +45,7 @@ impl Files {
         let Files { disk, engine, reclaimer } = self;
         for _ in 0..10 {
             engine.release_space().unwrap();
-            let (_, due) = engine.check_slack(reclaimer, disk, &path(), Some(LiveBytes::default())).unwrap();
+            let (_, due) = engine.check_reclaimable_space(reclaimer, disk, &path(), Some(LiveDataSize::default())).unwrap();
             let Some(mut shrinking) = due else { continue };
             while !shrinking.is_done() {
                 while engine.flush().unwrap() {}

@@ -12,13 +12,13 @@ use matrixkv_base::{
     probe::probe,
     threshold::{Threshold, threshold},
     types::KeyRange,
-    wire::{ConsistentSnapshotId, Span},
+    wire::{ConsistentSnapshotId, RevisionSpan},
 };
 use matrixkv_client::{
     Client,
     api::export::{ChangesPage, ChangesRequest, EscapedRange, Page, RowsRequest},
     row_format::{escape, unescape},
-    tool::{ResponseError, parse},
+    tool::{ResponseError, parse_json_response},
 };
 use matrixkv_env::Platform;
 use serde::{Serialize, de::DeserializeOwned};
@@ -81,7 +81,7 @@ pub(super) async fn ask<T: DeserializeOwned>(
 ) -> Result<T, PointError> {
     let answer =
         client.request(method, path, None, body).await.map_err(|error| PointError::Nodes(error.to_string()))?;
-    parse(&answer).map_err(|ResponseError(why)| match answer.status {
+    parse_json_response(&answer).map_err(|ResponseError(why)| match answer.status {
         401 | 403 => PointError::Denied(why),
         404 => PointError::Unsupported,
         _ => PointError::Nodes(why),
@@ -169,7 +169,7 @@ impl Fetcher<'_> {
         Ok(all)
     }
 
-    async fn changed_in(&self, span: Span) -> Result<Changed, PointError> {
+    async fn changed_in(&self, span: RevisionSpan) -> Result<Changed, PointError> {
         let mut changed = Changed::default();
         let mut next = Some(span.revision);
         while let Some(after) = next {

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use matrixkv_base::{types::KeyRange, wire::Span};
+use matrixkv_base::{types::KeyRange, wire::RevisionSpan};
 use matrixkv_client::{api::export::Revisions, row_format::unescape};
 use serde::{Deserialize, Serialize};
 
@@ -19,7 +19,7 @@ use crate::storage::Storage;
 pub struct Position {
     pub(super) revisions: Revisions,
     /// The shards. They cover all keys, ascending.
-    pub(super) spans: Vec<Span>,
+    pub(super) spans: Vec<RevisionSpan>,
     pub(super) locked: BTreeSet<Vec<u8>>,
 }
 
@@ -35,7 +35,7 @@ impl TryFrom<Revisions> for Position {
             return Err(INVALID);
         }
         let spans =
-            ranges.into_iter().zip(&revisions.shards).map(|(range, shard)| Span { range, revision: shard.revision });
+            ranges.into_iter().zip(&revisions.shards).map(|(range, shard)| RevisionSpan { range, revision: shard.revision });
         let locked = revisions.shards.iter().flat_map(|shard| &shard.locked).map(|key| unescape(key));
         let locked = locked.collect::<Option<_>>().ok_or(INVALID)?;
         Ok(Position { spans: spans.collect(), locked, revisions })
@@ -81,7 +81,7 @@ impl Position {
 
     /// The ranges that have a later revision here than in `earlier`, each within one shard, with its earlier revision.
     /// `None` if the two cannot be compared.
-    pub(super) fn advanced_since(&self, earlier: &Position) -> Option<Vec<Span>> {
+    pub(super) fn advanced_since(&self, earlier: &Position) -> Option<Vec<RevisionSpan>> {
         // A cluster that has started from copies of its folders gives old revisions to new writes. A store that has run
         // all the time shows that this has not happened.
         if !self.revisions.stores.iter().any(|store| earlier.revisions.stores.contains(store)) {
@@ -97,7 +97,7 @@ impl Position {
                     return None;
                 }
                 if before.revision < now.revision {
-                    advanced.push(Span { range, revision: before.revision });
+                    advanced.push(RevisionSpan { range, revision: before.revision });
                 }
             }
         }

@@ -15,7 +15,7 @@ const BODY_OVERHEAD_BYTES: usize = 64 * KB as usize;
 pub(super) fn build(settings: &Settings) -> Config {
     let mut config = Config::read(&|path| settings.value(path));
     config.http_address.clone_from(&settings.http_address);
-    config.cluster_keys = config.cluster.paths().filter(|path| settings.is_set(path)).collect();
+    config.cluster_keys = config.cluster.setting_paths().filter(|path| settings.is_set(path)).collect();
 
     let is_explicit = |key| matches!(settings.origin(key), Some(Origin::Explicit(_)));
     let has_role = is_explicit("prophet.prophet-node") || is_explicit("prophet.external-etcd");
@@ -34,7 +34,7 @@ pub(super) fn build(settings: &Settings) -> Config {
         prophet.name = format!("prophet-{}", super::host::machine_hostname());
     }
     prophet.is_name_chosen = settings.origin("prophet.name") != Some(&Origin::Hostname);
-    prophet.initial_split_keys = settings.list("prophet.replication.initial-split-keys");
+    prophet.initial_split_keys = settings.get_list("prophet.replication.initial-split-keys");
 
     if !settings.is_set("limits.cut-pause-max") {
         limits.cut_pause_max = Duration::from_millis(50);

@@ -16,9 +16,9 @@ pub(super) type InvalidSetting = (&'static str, String, String);
 
 /// A port that this node listens on: its bind address and its advertised address, each with its configuration key.
 struct ListenPort<'a> {
-    bind_key: &'static str,
+    bind_config_key: &'static str,
     bind: &'a str,
-    advertise_key: &'static str,
+    advertise_config_key: &'static str,
     advertise: &'a str,
 }
 
@@ -41,7 +41,7 @@ impl Config {
         match checks.iter().find_map(|check| check(self).err()) {
             None => Ok(()),
             Some((key, value, valid)) => {
-                Err(ConfigError::Value { file: file_name.to_owned(), key: key.to_owned(), value, valid })
+                Err(ConfigError::UnacceptableValue { file: file_name.to_owned(), key: key.to_owned(), value, valid })
             }
         }
     }
@@ -86,24 +86,24 @@ impl Config {
     }
 
     /// Returns the ports that this node listens on.
-    fn services(&self) -> Vec<ListenPort<'_>> {
+    fn listen_ports(&self) -> Vec<ListenPort<'_>> {
         let mut services = vec![
-            service("addr-raft", &self.addr_raft, "addr-advertise-raft", &self.addr_advertise_raft),
-            service("addr-client", &self.addr_client, "addr-advertise-client", &self.addr_advertise_client),
+            listen_port("addr-raft", &self.addr_raft, "addr-advertise-raft", &self.addr_advertise_raft),
+            listen_port("addr-client", &self.addr_client, "addr-advertise-client", &self.addr_advertise_client),
         ];
         if self.prophet.prophet_node {
             services.extend(self.prophet_services());
         }
         if let Some(bound) = &self.redis_addr {
             let advertised = self.redis_advertise_addr.as_deref().unwrap_or_default();
-            services.push(service("redis.addr", bound, "redis.advertise-addr", advertised));
+            services.push(listen_port("redis.addr", bound, "redis.advertise-addr", advertised));
         }
         if let Some(bound) = &self.etcd_addr {
             let advertised = self.etcd_advertise_addr.as_deref().unwrap_or_default();
-            services.push(service("etcd.addr", bound, "etcd.advertise-addr", advertised));
+            services.push(listen_port("etcd.addr", bound, "etcd.advertise-addr", advertised));
         }
         if let Some(bound) = &self.monitor_addr {
-            services.push(service("monitor.addr", bound, "", ""));
+            services.push(listen_port("monitor.addr", bound, "", ""));
         }
         services
     }
@@ -124,12 +124,12 @@ impl Config {
 
     /// Returns the configuration key and the `host:port` of each address that this node is configured to bind.
     pub fn bound_addresses(&self) -> Vec<(&'static str, &str)> {
-        self.services().into_iter().map(|service| (service.bind_key, bare_address(service.bind))).collect()
+        self.listen_ports().into_iter().map(|service| (service.bind_config_key, bare_address(service.bind))).collect()
     }
 
     /// Returns the host of each address that this node binds or advertises.
     pub(super) fn service_hosts(&self) -> impl Iterator<Item = &str> {
-        let addresses = self.services().into_iter().flat_map(|service| [service.bind, service.advertise]);
+        let addresses = self.listen_ports().into_iter().flat_map(|service| [service.bind, service.advertise]);
         addresses.filter_map(|address| Some(split_address(bare_address(address))?.0))
     }
 
@@ -137,14 +137,14 @@ impl Config {
         let prophet = &self.prophet;
         let etcd = &prophet.embed_etcd;
         [
-            service("prophet.rpc-addr", &prophet.rpc_addr, "prophet.rpc-advertise-addr", &prophet.rpc_advertise_addr),
-            service(
+            listen_port("prophet.rpc-addr", &prophet.rpc_addr, "prophet.rpc-advertise-addr", &prophet.rpc_advertise_addr),
+            listen_port(
                 "prophet.embed-etcd.client-urls",
                 &etcd.client_urls,
                 "prophet.embed-etcd.advertise-client-urls",
                 &etcd.advertise_client_urls,
             ),
-            service(
+            listen_port(
                 "prophet.embed-etcd.peer-urls",
                 &etcd.peer_urls,
                 "prophet.embed-etcd.advertise-peer-urls",
@@ -154,13 +154,13 @@ impl Config {
     }
 }
 
-fn service<'a>(
+fn listen_port<'a>(
     bind_key: &'static str,
     bind: &'a str,
     advertise_key: &'static str,
     advertise: &'a str,
 ) -> ListenPort<'a> {
-    ListenPort { bind_key, bind, advertise_key, advertise }
+    ListenPort { bind_config_key: bind_key, bind, advertise_config_key: advertise_key, advertise }
 }
 
 fn check_hosts(config: &Config) -> Result<(), InvalidSetting> {
@@ -290,7 +290,7 @@ fn check_prophet(config: &Config) -> Result<(), InvalidSetting> {
 }
 
 fn check_services(config: &Config) -> Result<(), InvalidSetting> {
-    let services = config.services();
+    let services = config.listen_ports();
     for (index, service) in services.iter().enumerate() {
         check_dialable(service)?;
         for earlier in &services[..index] {
@@ -304,7 +304,7 @@ fn check_dialable(service: &ListenPort<'_>) -> Result<(), InvalidSetting> {
     match split_address(bare_address(service.advertise)) {
         Some((host, _)) if is_wildcard(host) => {
             let valid = format!("an address that others can dial; {host} can only be bound");
-            Err((service.advertise_key, quoted(service.advertise), valid))
+            Err((service.advertise_config_key, quoted(service.advertise), valid))
         }
         _ => Ok(()),
     }
@@ -314,11 +314,11 @@ fn check_dialable(service: &ListenPort<'_>) -> Result<(), InvalidSetting> {
 fn check_distinct_addresses(earlier: &ListenPort<'_>, later: &ListenPort<'_>) -> Result<(), InvalidSetting> {
     let used_by_message = |by: &str| format!("an address of its own; {by} has this one");
     if addresses_conflict(bare_address(earlier.bind), bare_address(later.bind)) {
-        return Err((later.bind_key, quoted(later.bind), used_by_message(earlier.bind_key)));
+        return Err((later.bind_config_key, quoted(later.bind), used_by_message(earlier.bind_config_key)));
     }
     // Client ports need not have an advertised address.
     if !later.advertise.is_empty() && bare_address(earlier.advertise) == bare_address(later.advertise) {
-        return Err((later.advertise_key, quoted(later.advertise), used_by_message(earlier.advertise_key)));
+        return Err((later.advertise_config_key, quoted(later.advertise), used_by_message(earlier.advertise_config_key)));
     }
     Ok(())
 }

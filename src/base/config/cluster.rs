@@ -19,23 +19,23 @@ const HEARTBEAT_MIN: Duration = Duration::from_millis(100);
 /// The minimum number of heartbeats that are sent within the [down-time](ClusterSettings::down_time), which is how long
 /// a replica may be unreachable before it is replaced. With several heartbeats, one lost message is not mistaken for a
 /// failure.
-pub const HEARTBEATS_IN_DOWN_TIME: u32 = 5;
+pub const HEARTBEATS_PER_DOWN_TIME_MIN: u32 = 5;
 
 /// The maximum length of a key or value in [`ClusterSettings::set`]. Every heartbeat response carries all settings, so
 /// they must stay small.
-const TEXT_BYTES_MAX: usize = 1024;
+const SETTING_TEXT_BYTES_MAX: usize = 1024;
 
 /// The minimum shard capacity in bytes. A smaller shard cannot be split any further.
-pub const SHARD_CAPACITY_MIN: u64 = 16;
+pub const SHARD_CAPACITY_BYTES_MIN: u64 = 16;
 /// The maximum shard capacity in bytes.
-pub const SHARD_CAPACITY_MAX: u64 = 1024 * 1024 * TB;
+pub const SHARD_CAPACITY_BYTES_MAX: u64 = 1024 * 1024 * TB;
 
 /// Describes `shard-capacity`, the only cluster setting that comes from a flag (`--shard-capacity`) instead of the
 /// file.
 pub(super) const SHARD_CAPACITY_KEY: KeyInfo = KeyInfo {
     path: "shard-capacity",
     default: Fallback::Value(r#""64MB""#),
-    kind: Kind::Size(SHARD_CAPACITY_MIN, SHARD_CAPACITY_MAX),
+    kind: Kind::Size(SHARD_CAPACITY_BYTES_MIN, SHARD_CAPACITY_BYTES_MAX),
     meaning: "a shard splits once its keys and values exceed this many bytes",
 };
 
@@ -47,13 +47,13 @@ pub struct SettingInfo {
     /// The current value, formatted as in a configuration file.
     pub value: String,
     /// A description of the valid values.
-    pub valid: String,
+    pub valid_values: String,
     /// A one-sentence description of the setting.
     pub meaning: &'static str,
 }
 
 /// A mutable reference to one field of [`ClusterSettings`].
-enum Field<'a> {
+enum SettingFieldMut<'a> {
     Count(&'a mut usize),
     Number(&'a mut u64),
     Duration(&'a mut Duration),
@@ -62,15 +62,15 @@ enum Field<'a> {
     Labels(&'a mut Vec<(String, String)>),
 }
 
-impl Field<'_> {
+impl SettingFieldMut<'_> {
     fn get(&self) -> Setting {
         match self {
-            Field::Count(count) => Setting::Number(**count as u64),
-            Field::Number(number) => Setting::Number(**number),
-            Field::Duration(duration) => Setting::Duration(**duration),
-            Field::Ratio(ratio) => Setting::Ratio(**ratio),
-            Field::Names(names) => Setting::List((*names).clone()),
-            Field::Labels(labels) => Setting::Pairs((*labels).clone()),
+            SettingFieldMut::Count(count) => Setting::Number(**count as u64),
+            SettingFieldMut::Number(number) => Setting::Number(**number),
+            SettingFieldMut::Duration(duration) => Setting::Duration(**duration),
+            SettingFieldMut::Ratio(ratio) => Setting::Ratio(**ratio),
+            SettingFieldMut::Names(names) => Setting::List((*names).clone()),
+            SettingFieldMut::Labels(labels) => Setting::Pairs((*labels).clone()),
         }
     }
 
@@ -78,14 +78,14 @@ impl Field<'_> {
     /// cause a mismatch, and a unit test covers every key.
     fn set(self, setting: Setting) {
         match (self, setting) {
-            (Field::Count(count), Setting::Number(number)) => {
+            (SettingFieldMut::Count(count), Setting::Number(number)) => {
                 *count = usize::try_from(number).expect("setting does not fit into usize");
             }
-            (Field::Number(number), Setting::Number(new)) => *number = new,
-            (Field::Duration(duration), Setting::Duration(new)) => *duration = new,
-            (Field::Ratio(ratio), Setting::Ratio(new)) => *ratio = new,
-            (Field::Names(names), Setting::List(new)) => *names = new,
-            (Field::Labels(labels), Setting::Pairs(new)) => *labels = new,
+            (SettingFieldMut::Number(number), Setting::Number(new)) => *number = new,
+            (SettingFieldMut::Duration(duration), Setting::Duration(new)) => *duration = new,
+            (SettingFieldMut::Ratio(ratio), Setting::Ratio(new)) => *ratio = new,
+            (SettingFieldMut::Names(names), Setting::List(new)) => *names = new,
+            (SettingFieldMut::Labels(labels), Setting::Pairs(new)) => *labels = new,
             (_, other) => panic!("type mismatch for cluster setting: {other:?}"),
         }
     }
@@ -101,24 +101,24 @@ pub fn has_zone(labels: &[(String, String)]) -> bool {
 
 impl ClusterSettings {
     /// Returns the key path and the field of each setting, in display order.
-    fn fields(&mut self) -> [(&'static str, Field<'_>); 16] {
+    fn fields(&mut self) -> [(&'static str, SettingFieldMut<'_>); 16] {
         [
-            ("prophet.replication.max-replicas", Field::Count(&mut self.max_replicas)),
-            ("prophet.replication.location-labels", Field::Names(&mut self.location_labels)),
-            ("replication.max-peer-down-time", Field::Duration(&mut self.max_peer_down_time)),
-            ("prophet.schedule.max-container-down-time", Field::Duration(&mut self.max_store_down_time)),
-            ("prophet.schedule.leader-schedule-limit", Field::Number(&mut self.leader_limit)),
-            ("prophet.schedule.resource-schedule-limit", Field::Number(&mut self.shard_limit)),
-            ("prophet.schedule.replica-schedule-limit", Field::Number(&mut self.repair_limit)),
-            ("prophet.schedule.max-snapshot-count", Field::Number(&mut self.max_snapshots)),
-            ("prophet.schedule.max-pending-peer-count", Field::Number(&mut self.max_pending_peers)),
-            ("prophet.schedule.low-space-ratio", Field::Ratio(&mut self.low_space_ratio)),
-            ("prophet.schedule.high-space-ratio", Field::Ratio(&mut self.high_space_ratio)),
-            (SHARD_CAPACITY_KEY.path, Field::Number(&mut self.shard_capacity)),
-            ("prophet.schedule.merge-after", Field::Duration(&mut self.merge_after)),
-            ("prophet.schedule.split-load", Field::Number(&mut self.split_load)),
-            ("prophet.schedule.avoid-leaders", Field::Names(&mut self.avoid_leaders)),
-            ("prophet.schedule.prefer-leaders", Field::Labels(&mut self.prefer_leaders)),
+            ("prophet.replication.max-replicas", SettingFieldMut::Count(&mut self.max_replicas)),
+            ("prophet.replication.location-labels", SettingFieldMut::Names(&mut self.location_labels)),
+            ("replication.max-peer-down-time", SettingFieldMut::Duration(&mut self.max_peer_down_time)),
+            ("prophet.schedule.max-container-down-time", SettingFieldMut::Duration(&mut self.max_store_down_time)),
+            ("prophet.schedule.leader-schedule-limit", SettingFieldMut::Number(&mut self.leader_limit)),
+            ("prophet.schedule.resource-schedule-limit", SettingFieldMut::Number(&mut self.shard_limit)),
+            ("prophet.schedule.replica-schedule-limit", SettingFieldMut::Number(&mut self.repair_limit)),
+            ("prophet.schedule.max-snapshot-count", SettingFieldMut::Number(&mut self.max_snapshots)),
+            ("prophet.schedule.max-pending-peer-count", SettingFieldMut::Number(&mut self.max_pending_peers)),
+            ("prophet.schedule.low-space-ratio", SettingFieldMut::Ratio(&mut self.low_space_ratio)),
+            ("prophet.schedule.high-space-ratio", SettingFieldMut::Ratio(&mut self.high_space_ratio)),
+            (SHARD_CAPACITY_KEY.path, SettingFieldMut::Number(&mut self.shard_capacity)),
+            ("prophet.schedule.merge-after", SettingFieldMut::Duration(&mut self.merge_after)),
+            ("prophet.schedule.split-load", SettingFieldMut::Number(&mut self.split_load)),
+            ("prophet.schedule.avoid-leaders", SettingFieldMut::Names(&mut self.avoid_leaders)),
+            ("prophet.schedule.prefer-leaders", SettingFieldMut::Labels(&mut self.prefer_leaders)),
         ]
     }
 
@@ -129,7 +129,7 @@ impl ClusterSettings {
     }
 
     /// Returns the key path of each setting.
-    pub(super) fn paths(&self) -> impl Iterator<Item = &'static str> {
+    pub(super) fn setting_paths(&self) -> impl Iterator<Item = &'static str> {
         self.values().into_iter().map(|(key, _)| key.path)
     }
 
@@ -137,8 +137,8 @@ impl ClusterSettings {
     pub fn describe(&self) -> Vec<SettingInfo> {
         let describe = |(key, value): (&'static KeyInfo, Setting)| SettingInfo {
             key: key.name(),
-            value: key.kind.write(&value),
-            valid: key.kind.to_string(),
+            value: key.kind.format_setting(&value),
+            valid_values: key.kind.to_string(),
             meaning: key.meaning,
         };
         self.values().into_iter().map(describe).collect()
@@ -148,16 +148,16 @@ impl ClusterSettings {
     /// the error describes the valid values.
     pub fn set(&mut self, key: &str, text: &str) -> Result<(), InvalidValue> {
         let bytes = key.len().max(text.len());
-        if bytes > TEXT_BYTES_MAX {
+        if bytes > SETTING_TEXT_BYTES_MAX {
             return Err(InvalidValue(format!(
-                "the key or value has {bytes} bytes, but must have at most {TEXT_BYTES_MAX}"
+                "the key or value has {bytes} bytes, but must have at most {SETTING_TEXT_BYTES_MAX}"
             )));
         }
         let mut changed = self.clone();
         let found = changed.fields().into_iter().find(|(path, _)| *path == key || key_info(path).name() == key);
         let Some((path, field)) = found else { return Err(InvalidValue(unknown_setting_error(key, self))) };
         let info = key_info(path);
-        let setting = read(info.kind, text);
+        let setting = parse_setting(info.kind, text);
         field.set(setting.ok_or_else(|| InvalidValue(format!("{} = {text}: expected {}", info.name(), info.kind)))?);
         changed
             .check()
@@ -169,18 +169,18 @@ impl ClusterSettings {
     /// Normalizes the value `text` of `key` for a raft proposal. Each Prophet member parses the value independently, so
     /// it must be in a form that all builds read identically. An ambiguous value is rejected.
     pub fn normalize_for_proposal(&self, key: &str, text: &str) -> Result<String, InvalidValue> {
-        let info = self.paths().map(key_info).find(|info| info.path == key || info.name() == key);
+        let info = self.setting_paths().map(key_info).find(|info| info.path == key || info.name() == key);
         let Some(kind @ (Kind::Duration(..) | Kind::Size(..))) = info.map(|info| info.kind) else {
             return Ok(text.to_owned());
         };
-        let written = read(kind, text).map_or_else(|| text.to_owned(), |setting| kind.write(&setting));
-        kind.ambiguity(text).map_or(Ok(written), |reason| Err(InvalidValue(format!("{key} = {text}: {reason}"))))
+        let written = parse_setting(kind, text).map_or_else(|| text.to_owned(), |setting| kind.format_setting(&setting));
+        kind.explain_ambiguity(text).map_or(Ok(written), |reason| Err(InvalidValue(format!("{key} = {text}: {reason}"))))
     }
 
     /// Returns a store's effective heartbeat interval. This is the `configured` one, shortened if necessary so that
     /// several heartbeats are sent before an unreachable replica is replaced.
     pub fn heartbeat_interval(&self, configured: Duration) -> Duration {
-        configured.min((self.down_time() / HEARTBEATS_IN_DOWN_TIME).max(HEARTBEAT_MIN))
+        configured.min((self.down_time() / HEARTBEATS_PER_DOWN_TIME_MIN).max(HEARTBEAT_MIN))
     }
 
     /// Returns whether a store with these labels matches `prefer-leaders`. If that setting is empty, every store does.
@@ -191,8 +191,8 @@ impl ClusterSettings {
     /// Returns the labels across which replicas are spread: `location-labels`, or else `zone` if all stores in use have
     /// it.
     pub fn placement_labels(&self, all_have_zone: bool) -> &[String] {
-        static ZONE: std::sync::LazyLock<[String; 1]> = std::sync::LazyLock::new(|| [ZONE_LABEL.into()]);
-        if self.location_labels.is_empty() && all_have_zone { &*ZONE } else { &self.location_labels }
+        static ZONE_ONLY_LABELS: std::sync::LazyLock<[String; 1]> = std::sync::LazyLock::new(|| [ZONE_LABEL.into()]);
+        if self.location_labels.is_empty() && all_have_zone { &*ZONE_ONLY_LABELS } else { &self.location_labels }
     }
 
     /// Returns how long a replica may be unreachable before it is replaced: the shorter of the configured down-times
@@ -210,9 +210,9 @@ fn key_info(path: &str) -> &'static KeyInfo {
 }
 
 /// Parses `text` as a TOML value, falling back to an unquoted string.
-fn read(kind: Kind, text: &str) -> Option<Setting> {
-    let value = text.parse::<Value>().ok().and_then(|value| kind.read(&value));
-    value.or_else(|| kind.read(&Value::String(text.to_owned())))
+fn parse_setting(kind: Kind, text: &str) -> Option<Setting> {
+    let value = text.parse::<Value>().ok().and_then(|value| kind.parse_toml_value(&value));
+    value.or_else(|| kind.parse_toml_value(&Value::String(text.to_owned())))
 }
 
 /// Returns the error message for a `key` that is not a cluster setting.
@@ -313,7 +313,7 @@ mod tests {
             assert!(output.contains(expected_error), "{key} = {value}: {output}");
             assert_eq!(settings, Config::default().cluster);
         }
-        let long = format!("[{:?}]", "z".repeat(TEXT_BYTES_MAX));
+        let long = format!("[{:?}]", "z".repeat(SETTING_TEXT_BYTES_MAX));
         assert!(settings().set("location-labels", &long).unwrap_err().0.contains("must have at most 1024"));
     }
 }

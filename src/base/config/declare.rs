@@ -71,7 +71,7 @@ pub(super) use configuration;
 pub(super) type SettingLookup<'a> = &'a dyn Fn(&str) -> Option<Setting>;
 
 /// Returns the value of the key at `path` as a field value, or the type's default if the key has no value.
-pub(super) fn field<T: FromSetting + Default>(values: SettingLookup, path: &str) -> T {
+pub(super) fn field_value_or_default<T: FromSetting + Default>(values: SettingLookup, path: &str) -> T {
     values(path).map(T::from_setting).unwrap_or_default()
 }
 

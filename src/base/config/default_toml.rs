@@ -3,7 +3,7 @@
 use super::keys::{Fallback, KEYS, KeyInfo};
 
 /// The keys that a node needs in order to run, with the values that the generated file gives them.
-const REQUIRED: [(&str, &str); 2] = [("dir-data", r#""./matrixkv-data""#), ("prophet.prophet-node", "true")];
+const REQUIRED_SETTINGS: [(&str, &str); 2] = [("dir-data", r#""./matrixkv-data""#), ("prophet.prophet-node", "true")];
 
 const FILE_HEADER: &str = "\
 # The configuration of a MatrixKV node. Every key has its default, except for dir-data and prophet-node, which make this
@@ -19,7 +19,7 @@ pub fn default_toml() -> String {
             section = key.section();
             text.push_str(&format!("\n[{section}]\n"));
         }
-        text.push_str(&entry(key));
+        text.push_str(&render_key_entry(key));
     }
     text
 }
@@ -32,10 +32,10 @@ pub(super) fn missing_file_hint(file: &str) -> String {
     )
 }
 
-fn entry(key: &KeyInfo) -> String {
+fn render_key_entry(key: &KeyInfo) -> String {
     let name = key.name();
     let about = format!("\n# {}\n# Valid: {}.\n", key.meaning, key.kind);
-    if let Some((_, value)) = REQUIRED.iter().find(|(path, _)| *path == key.path) {
+    if let Some((_, value)) = REQUIRED_SETTINGS.iter().find(|(path, _)| *path == key.path) {
         return format!("{about}# Default: {}.\n{name} = {value}\n", key.default);
     }
     match key.default {

@@ -53,7 +53,7 @@ pub enum ConfigError {
     },
     /// The value is not valid for its key.
     #[error("{file}: {key} = {value}: expected {valid}")]
-    Value {
+    UnacceptableValue {
         /// The file, environment variable or flag that set the value.
         file: String,
         /// The key with its section, such as `raft.tick-interval`.
@@ -90,7 +90,7 @@ pub enum Warning {
         why: String,
     },
     /// The value is ambiguous, and may not mean what the user intended.
-    Ambiguous {
+    AmbiguousValue {
         /// The file, environment variable or flag that set the key.
         file: String,
         /// The key with its section.
@@ -112,20 +112,20 @@ pub enum Warning {
 
 impl Warning {
     pub(super) fn ambiguous(file: &str, key: &str, reason: String) -> Warning {
-        Warning::Ambiguous { file: file.to_owned(), key: key.to_owned(), why: reason }
+        Warning::AmbiguousValue { file: file.to_owned(), key: key.to_owned(), why: reason }
     }
 
     /// Returns whether the warning indicates a likely mistake, in which case `config check` fails.
-    pub fn is_mistake(&self) -> bool {
-        matches!(self, Self::Ambiguous { .. })
+    pub fn is_likely_mistake(&self) -> bool {
+        matches!(self, Self::AmbiguousValue { .. })
     }
 }
 
 impl ConfigError {
     /// Appends the `warnings` that are likely mistakes to this error, since a misspelled variable may have caused it.
     pub(super) fn with_related_warnings(mut self, warnings: &[Warning]) -> ConfigError {
-        if let Self::Value { valid, .. } = &mut self {
-            valid.extend(warnings.iter().filter(|warning| warning.is_mistake()).map(|warning| format!("\n{warning}")));
+        if let Self::UnacceptableValue { valid, .. } = &mut self {
+            valid.extend(warnings.iter().filter(|warning| warning.is_likely_mistake()).map(|warning| format!("\n{warning}")));
         }
         self
     }
@@ -139,12 +139,12 @@ pub struct OverruledSetting {
     /// The value in this node's file.
     pub local_value: String,
     /// The cluster's value.
-    pub theirs: String,
+    pub cluster_value: String,
 }
 
 impl fmt::Display for OverruledSetting {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let OverruledSetting { key, local_value: ours, theirs } = self;
+        let OverruledSetting { key, local_value: ours, cluster_value: theirs } = self;
         // A shell would remove the quotes.
         let quote = if ours.contains('"') { "'" } else { "" };
         write!(
@@ -158,7 +158,7 @@ impl fmt::Display for OverruledSetting {
 impl fmt::Display for Warning {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Ambiguous { file, key, why } | Self::Overridden { file, key, why } => {
+            Self::AmbiguousValue { file, key, why } | Self::Overridden { file, key, why } => {
                 write!(f, "{file}: {key}: {why}")
             }
             Self::Ignored { file, key, why } => write!(f, "{file}: {key}: ignored, because {why}"),

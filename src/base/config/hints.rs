@@ -8,16 +8,16 @@ use super::keys::KEYS;
 /// different spelling, word order or section.
 pub(super) fn suggest_key(path: &str) -> Option<&'static str> {
     let path = path.trim().to_lowercase().replace(['_', ' '], "-");
-    let name = last_part(&path);
+    let name = last_path_segment(&path);
     let typos_max = (name.len() / 4).min(2);
     let sections = KEYS.iter().map(|key| key.section()).filter(|section| !section.is_empty());
     let known = KEYS.iter().map(|key| key.path).chain(sections);
     let is_near = |known: &str| strsim::osa_distance(name, known) <= typos_max || name.rsplit('-').eq(known.split('-'));
-    let near = known.filter(|known| is_near(last_part(known)));
+    let near = known.filter(|known| is_near(last_path_segment(known)));
     near.min_by_key(|known| strsim::osa_distance(&path, known))
 }
 
-fn last_part(path: &str) -> &str {
+fn last_path_segment(path: &str) -> &str {
     path.rsplit('.').next().unwrap_or(path)
 }
 

@@ -18,7 +18,7 @@ const PEER_URL_PORT: u16 = 8085;
 const REDIS_PORT: u16 = 6379;
 
 /// The ports for traffic between nodes, each as bind key, advertise key, port number and URL scheme.
-const PORTS: [(&str, &str, u16, &str); 5] = [
+const INTER_NODE_PORTS: [(&str, &str, u16, &str); 5] = [
     ("addr-raft", "addr-advertise-raft", 8081, ""),
     ("addr-client", "addr-advertise-client", 8082, ""),
     ("prophet.rpc-addr", "prophet.rpc-advertise-addr", 8083, ""),
@@ -55,8 +55,8 @@ pub(super) fn has_explicit_role(settings: &Settings) -> bool {
 
 /// Returns whether a key is set that only makes sense in a cluster of several nodes. A node with such a key bootstraps
 /// a cluster only if it is explicitly configured as a Prophet member.
-fn has_cluster_keys(settings: &Settings) -> bool {
-    let mut keys = PORTS.iter().flat_map(|(bound, advertised, ..)| [*bound, *advertised]);
+fn has_multi_node_settings(settings: &Settings) -> bool {
+    let mut keys = INTER_NODE_PORTS.iter().flat_map(|(bound, advertised, ..)| [*bound, *advertised]);
     has_explicit_role(settings) || settings.is_set("prophet.embed-etcd.join") || keys.any(|key| settings.is_set(key))
 }
 
@@ -64,13 +64,13 @@ fn has_cluster_keys(settings: &Settings) -> bool {
 /// `host` nor `peers`, is left unchanged.
 pub(super) fn derive_keys(settings: &mut Settings, mut start: StartContext) {
     let has_hosts = settings.is_set("host") || settings.is_set("peers");
-    let has_only_defaults = start.has_no_config_file && !has_cluster_keys(settings);
-    start.has_no_config_file |= start.has_warning_free_config_file && !has_hosts && !has_cluster_keys(settings);
+    let has_only_defaults = start.has_no_config_file && !has_multi_node_settings(settings);
+    start.has_no_config_file |= start.has_warning_free_config_file && !has_hosts && !has_multi_node_settings(settings);
     if start.is_in_image && start.has_no_config_file {
         settings.set_if_absent("dir-data", Setting::Text(IMAGE_DATA_DIR.into()), Origin::Derived("the image"));
     }
     normalize(settings);
-    let peers = settings.list("peers");
+    let peers = settings.get_list("peers");
     let is_host_explicit = settings.is_set("host");
     if !is_host_explicit && peers.is_empty() && (!start.has_no_config_file || has_explicit_role(settings)) {
         return;
@@ -78,7 +78,7 @@ pub(super) fn derive_keys(settings: &mut Settings, mut start: StartContext) {
     let host = find_host(settings, &peers);
     let is_local = is_loopback(&format!("{host}:1"));
     let (node_bind_host, client_bind_host) = match settings.is_set("bind") {
-        true => (settings.text("bind"), settings.text("bind")),
+        true => (settings.get_string("bind"), settings.get_string("bind")),
         // Bind all interfaces in a container: published ports are forwarded to the container's own address, which may
         // differ from `host`.
         false if start.is_in_image && !is_local => (ALL_INTERFACES.into(), ALL_INTERFACES.into()),
@@ -86,9 +86,9 @@ pub(super) fn derive_keys(settings: &mut Settings, mut start: StartContext) {
         false => (host.clone(), host.clone()),
     };
     let by_host = || Origin::Derived("host");
-    for (bound, advertised, port, scheme) in PORTS {
+    for (bound, advertised, port, scheme) in INTER_NODE_PORTS {
         settings.set_if_absent(bound, Setting::Text(format!("{scheme}{node_bind_host}:{port}")), by_host());
-        let port = split_address(bare_address(&settings.text(bound))).map_or(port, |(_, port)| port);
+        let port = split_address(bare_address(&settings.get_string(bound))).map_or(port, |(_, port)| port);
         settings.set_if_absent(advertised, Setting::Text(format!("{scheme}{host}:{port}")), by_host());
     }
     settings.set_if_absent("redis.addr", Setting::Text(format!("{client_bind_host}:{REDIS_PORT}")), by_host());
@@ -97,7 +97,7 @@ pub(super) fn derive_keys(settings: &mut Settings, mut start: StartContext) {
 
     // A loopback-only node cannot have shared a cluster with other machines, so skip the wait for an existing cluster.
     let is_alone = has_only_defaults && peers.is_empty() && host == LOOPBACK && node_bind_host == LOOPBACK;
-    if is_alone && settings.text("prophet.embed-etcd.initial-cluster-state") != "existing" {
+    if is_alone && settings.get_string("prophet.embed-etcd.initial-cluster-state") != "existing" {
         settings.set_if_absent(
             "prophet.founding-wait",
             Setting::Duration(Duration::ZERO),
@@ -120,7 +120,7 @@ pub(super) fn normalize(settings: &mut Settings) {
                 hosts.sort();
                 Setting::List(hosts)
             }
-            _ => Setting::Text(normalize_host(&settings.text(key))),
+            _ => Setting::Text(normalize_host(&settings.get_string(key))),
         };
         settings.set(key, setting, origin);
     }
@@ -130,7 +130,7 @@ pub(super) fn normalize(settings: &mut Settings) {
 fn find_host(settings: &mut Settings, peers: &[String]) -> String {
     if !settings.is_set("host") && peers.is_empty() {
         settings.set("host", Setting::Text(LOOPBACK.into()), Origin::Derived("a start without peers"));
-        return settings.text("host");
+        return settings.get_string("host");
     }
     let machine = machine_hostname().to_ascii_lowercase();
     let own_peer = peers.iter().find(|peer| **peer == machine || peer.split('.').next() == Some(&machine));
@@ -138,7 +138,7 @@ fn find_host(settings: &mut Settings, peers: &[String]) -> String {
     settings.set_if_absent("host", Setting::Text(own_peer.unwrap_or(&machine).clone()), Origin::Hostname);
     let origin = if is_name_stable { Origin::Derived("host") } else { Origin::Hostname };
     settings.set_if_absent("prophet.name", settings.get("host"), origin);
-    settings.text("host")
+    settings.get_string("host")
 }
 
 fn derive_role(settings: &mut Settings, host: &str, peers: &[String]) {

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, fmt, path::PathBuf, time::Duration};
 use ipnet::IpNet;
 
 use super::{
-    declare::{SettingLookup, configuration, field},
+    declare::{SettingLookup, configuration, field_value_or_default},
     kind::Kind,
     units::{GB, KB, MB, TB, bare_address},
 };
@@ -328,7 +328,7 @@ configuration! {
     /// Section `[prophet.embed-etcd]`. Despite the name no etcd is embedded: Prophet runs its own metadata group.
     struct EmbedEtcdConfig {
         /// empty on the first Prophet node; on a later one, peer URLs of existing members
-        join: Vec<String> = "prophet.embed-etcd.join", Value(r#""""#), UrlsWithCommas;
+        join: Vec<String> = "prophet.embed-etcd.join", Value(r#""""#), CommaSeparatedUrls;
         /// with "existing" the node never bootstraps a cluster: if join and the data directory are empty, it waits for
         /// its old cluster
         initial_cluster_state: String = "prophet.embed-etcd.initial-cluster-state",

@@ -10,7 +10,7 @@ use ipnet::IpNet;
 use toml::Value;
 
 use super::units::{
-    MONTH_OR_MINUTE, format_duration, format_size, has_capital_m, host_port, parse_duration, parse_size, split_address,
+    AMBIGUOUS_M_UNIT_ERROR, format_duration, format_size, has_ambiguous_month_unit, host_port, parse_duration, parse_size, split_address,
 };
 
 /// The maximum length of a name. Names appear in every member list and in log lines.
@@ -26,7 +26,7 @@ pub enum Kind {
     /// A list of URLs.
     Urls,
     /// A single string of comma-separated URLs.
-    UrlsWithCommas,
+    CommaSeparatedUrls,
     /// The path of a directory.
     Directory,
     /// The path of a file.
@@ -70,33 +70,33 @@ pub(super) enum Setting {
 
 impl Kind {
     /// Parses a TOML value as this kind. Returns `None` if the value is invalid.
-    pub(super) fn read(self, value: &Value) -> Option<Setting> {
+    pub(super) fn parse_toml_value(self, value: &Value) -> Option<Setting> {
         match self {
-            Self::Address => text(value).filter(|it| split_address(it).is_some()).map(Setting::Text),
-            Self::Url => text(value).and_then(|it| url(&it)).map(Setting::Text),
-            Self::Urls => texts(value)?.iter().map(|it| url(it)).collect::<Option<_>>().map(Setting::List),
-            Self::UrlsWithCommas => text(value).and_then(|it| urls_with_commas(&it)).map(Setting::List),
+            Self::Address => to_owned_string(value).filter(|it| split_address(it).is_some()).map(Setting::Text),
+            Self::Url => to_owned_string(value).and_then(|it| normalize_url(&it)).map(Setting::Text),
+            Self::Urls => to_string_list(value)?.iter().map(|it| normalize_url(it)).collect::<Option<_>>().map(Setting::List),
+            Self::CommaSeparatedUrls => to_owned_string(value).and_then(|it| parse_comma_separated_urls(&it)).map(Setting::List),
             Self::Directory | Self::File => {
-                text(value).filter(|it| !it.is_empty() && !it.contains('\0')).map(Setting::Text)
+                to_owned_string(value).filter(|it| !it.is_empty() && !it.contains('\0')).map(Setting::Text)
             }
-            Self::Name => text(value).filter(|it| is_name(it)).map(Setting::Text),
-            Self::Names => texts(value).filter(|it| are_distinct_names(it)).map(Setting::List),
-            Self::Networks => texts(value)?.iter().map(|it| network(it)).collect::<Option<_>>().map(Setting::Networks),
-            Self::Labels => labels(value).map(Setting::Pairs),
-            Self::AscendingKeys => texts(value).filter(|it| keys_are_ascending(it)).map(Setting::List),
-            Self::OneOf(words) => text(value).filter(|it| words.contains(&it.as_str())).map(Setting::Text),
+            Self::Name => to_owned_string(value).filter(|it| is_name(it)).map(Setting::Text),
+            Self::Names => to_string_list(value).filter(|it| are_distinct_names(it)).map(Setting::List),
+            Self::Networks => to_string_list(value)?.iter().map(|it| parse_ip_network(it)).collect::<Option<_>>().map(Setting::Networks),
+            Self::Labels => parse_labels(value).map(Setting::Pairs),
+            Self::AscendingKeys => to_string_list(value).filter(|it| keys_are_ascending(it)).map(Setting::List),
+            Self::OneOf(words) => to_owned_string(value).filter(|it| words.contains(&it.as_str())).map(Setting::Text),
             Self::Flag => value.as_bool().map(Setting::Flag),
-            Self::Duration(min, max) => duration(value, min, max).map(Setting::Duration),
-            Self::Size(min, max) => size(value).filter(|it| (min..=max).contains(it)).map(Setting::Number),
-            Self::Count(min, max) => count(value).filter(|it| (min..=max).contains(it)).map(Setting::Number),
-            Self::Ratio => ratio(value).map(Setting::Ratio),
+            Self::Duration(min, max) => parse_bounded_duration(value, min, max).map(Setting::Duration),
+            Self::Size(min, max) => parse_byte_size(value).filter(|it| (min..=max).contains(it)).map(Setting::Number),
+            Self::Count(min, max) => parse_non_negative_integer(value).filter(|it| (min..=max).contains(it)).map(Setting::Number),
+            Self::Ratio => parse_ratio(value).map(Setting::Ratio),
         }
     }
 
     /// Parses the text of an environment variable or a flag, which may be TOML, an unquoted string or a comma-separated
     /// list.
-    pub(super) fn read_text(self, text: &str) -> Option<Setting> {
-        if let Some(setting) = text.parse::<Value>().ok().and_then(|value| self.read(&value)) {
+    pub(super) fn parse_text(self, text: &str) -> Option<Setting> {
+        if let Some(setting) = text.parse::<Value>().ok().and_then(|value| self.parse_toml_value(&value)) {
             return Some(setting);
         }
         // An env file may leave shell quotes around the value.
@@ -116,11 +116,11 @@ impl Kind {
             Self::Flag | Self::Count(..) | Self::Ratio => text.to_ascii_lowercase().parse().ok()?,
             _ => text.into(),
         };
-        self.read(&value)
+        self.parse_toml_value(&value)
     }
 
     /// Describes the input that [`Self::read_text`] accepts, for error messages.
-    pub(super) fn describe_text(self) -> String {
+    pub(super) fn describe_accepted_text(self) -> String {
         match self {
             Self::Labels => "NAME=VALUE, several with commas, each name once".into(),
             Self::Urls | Self::Names | Self::Networks | Self::AscendingKeys => {
@@ -132,12 +132,12 @@ impl Kind {
     }
 
     /// Returns an explanation if `text` is ambiguous as a value of this kind.
-    pub(super) fn ambiguity(self, text: &str) -> Option<&'static str> {
-        (matches!(self, Self::Duration(..)) && has_capital_m(text)).then_some(MONTH_OR_MINUTE)
+    pub(super) fn explain_ambiguity(self, text: &str) -> Option<&'static str> {
+        (matches!(self, Self::Duration(..)) && has_ambiguous_month_unit(text)).then_some(AMBIGUOUS_M_UNIT_ERROR)
     }
 
     /// Formats a value as it would be written in a configuration file.
-    pub(super) fn write(self, setting: &Setting) -> String {
+    pub(super) fn format_setting(self, setting: &Setting) -> String {
         match setting {
             Setting::Text(text) => Value::from(text.as_str()).to_string(),
             Setting::List(list) => Value::from(list.clone()).to_string(),
@@ -164,7 +164,7 @@ impl fmt::Display for Kind {
             Self::Address => write!(f, "\"host:port\", port 1 to 65535"),
             Self::Url => write!(f, "\"http://host:port\", port 1 to 65535"),
             Self::Urls => write!(f, "a list of \"http://host:port\""),
-            Self::UrlsWithCommas => write!(f, "\"\", or \"http://host:port\", several with commas"),
+            Self::CommaSeparatedUrls => write!(f, "\"\", or \"http://host:port\", several with commas"),
             Self::Directory => write!(f, "a folder's path"),
             Self::File => write!(f, "a file's path"),
             Self::Name => write!(f, "a name of 1 to {NAME_BYTES_MAX} bytes"),
@@ -182,28 +182,28 @@ impl fmt::Display for Kind {
     }
 }
 
-fn text(value: &Value) -> Option<String> {
+fn to_owned_string(value: &Value) -> Option<String> {
     value.as_str().map(str::to_owned)
 }
 
-fn texts(value: &Value) -> Option<Vec<String>> {
-    value.as_array()?.iter().map(text).collect()
+fn to_string_list(value: &Value) -> Option<Vec<String>> {
+    value.as_array()?.iter().map(to_owned_string).collect()
 }
 
 /// Validates and normalizes a URL, dropping any trailing slash so that equal URLs compare equal.
-fn url(text: &str) -> Option<String> {
+fn normalize_url(text: &str) -> Option<String> {
     host_port(text).ok().map(|address| format!("http://{address}"))
 }
 
-fn urls_with_commas(text: &str) -> Option<Vec<String>> {
+fn parse_comma_separated_urls(text: &str) -> Option<Vec<String>> {
     if text.trim().is_empty() {
         return Some(Vec::new());
     }
-    text.split(',').map(|part| url(part.trim())).collect()
+    text.split(',').map(|part| normalize_url(part.trim())).collect()
 }
 
 /// Parses an IP network. A plain address denotes the network that contains only that address.
-fn network(text: &str) -> Option<IpNet> {
+fn parse_ip_network(text: &str) -> Option<IpNet> {
     text.parse().or_else(|_| text.parse::<IpAddr>().map(IpNet::from)).ok()
 }
 
@@ -216,14 +216,14 @@ fn are_distinct_names(texts: &[String]) -> bool {
     different.len() == texts.len() && texts.iter().all(|it| is_name(it))
 }
 
-fn labels(value: &Value) -> Option<Vec<(String, String)>> {
-    let pairs = value.as_array()?.iter().map(label).collect::<Option<Vec<_>>>()?;
+fn parse_labels(value: &Value) -> Option<Vec<(String, String)>> {
+    let pairs = value.as_array()?.iter().map(parse_label).collect::<Option<Vec<_>>>()?;
     let names: Vec<String> = pairs.iter().map(|(name, _)| name.clone()).collect();
     are_distinct_names(&names).then_some(pairs)
 }
 
-fn label(value: &Value) -> Option<(String, String)> {
-    let pair: [String; 2] = texts(value)?.try_into().ok()?;
+fn parse_label(value: &Value) -> Option<(String, String)> {
+    let pair: [String; 2] = to_string_list(value)?.try_into().ok()?;
     let [name, value] = pair;
     is_name(&value).then_some((name, value))
 }
@@ -232,23 +232,23 @@ fn keys_are_ascending(keys: &[String]) -> bool {
     keys.iter().all(|key| !key.is_empty()) && keys.is_sorted_by(|left, right| left < right)
 }
 
-fn duration(value: &Value, min: u64, max: u64) -> Option<Duration> {
+fn parse_bounded_duration(value: &Value, min: u64, max: u64) -> Option<Duration> {
     let range = Duration::from_millis(min)..=Duration::from_millis(max);
     parse_duration(value.as_str()?).filter(|it| range.contains(it))
 }
 
-fn size(value: &Value) -> Option<u64> {
+fn parse_byte_size(value: &Value) -> Option<u64> {
     match value {
         Value::String(text) => parse_size(text),
-        other => count(other),
+        other => parse_non_negative_integer(other),
     }
 }
 
-fn count(value: &Value) -> Option<u64> {
+fn parse_non_negative_integer(value: &Value) -> Option<u64> {
     value.as_integer().and_then(|it| u64::try_from(it).ok())
 }
 
-fn ratio(value: &Value) -> Option<f64> {
+fn parse_ratio(value: &Value) -> Option<f64> {
     let number = match value {
         Value::Integer(1) => 1.0,
         other => other.as_float()?,

@@ -9,76 +9,76 @@ use crate::threshold::{Threshold, threshold};
 /// The memory limit in bytes if neither the configuration nor the system provides one, as in the simulator.
 const DEFAULT_MEMORY_BYTES: u64 = 256 << 20;
 /// The minimum size of the page cache in bytes, since redb needs some memory to work.
-const CACHE_MIN: u64 = 4 << 20;
+const PAGE_CACHE_BYTES_MIN: u64 = 4 << 20;
 /// A cap on the page cache for simulations. In production only the memory limit applies.
 const PAGE_CACHE_BYTES_MAX: Threshold<u64> = threshold!("page-cache-bytes", u64::MAX);
 /// The maximum size of the [deferred rows](Limits::deferred_rows_bytes_max) (flushed rows that are not in redb's B-tree yet), as
 /// a multiple of the WAL segment size. Limited because a node has to read all of them at startup.
-const DEFERRED_ROWS_SEGMENTS_MAX: usize = 32;
+const DEFERRED_ROWS_WAL_SEGMENTS_MAX: usize = 32;
 /// The size in bytes below which a small `disk-reserve` does not shrink a WAL segment.
-const SEGMENT_MIN: u64 = 1 << 20;
+const WAL_SEGMENT_BYTES_MIN: u64 = 1 << 20;
 /// The maximum number of raft snapshots that a store sends concurrently, regardless of memory. Each pins a read view of
 /// the engine, which keeps the data file from reusing pages.
-const SNAPSHOTS_MAX: usize = 64;
+const OUTGOING_SNAPSHOTS_MAX: usize = 64;
 
 impl Limits {
-    fn memory(&self) -> u64 {
+    fn memory_budget_bytes(&self) -> u64 {
         self.memory_max.unwrap_or(DEFAULT_MEMORY_BYTES)
     }
 
     /// Returns the budget in bytes for request bodies, which always fits the largest body. Responses get an equal
     /// budget.
-    pub fn bodies_bytes_max(&self) -> usize {
-        usize::try_from(self.memory() / 8).unwrap_or(usize::MAX).max(self.body_bytes_max)
+    pub fn request_bodies_bytes_max(&self) -> usize {
+        usize::try_from(self.memory_budget_bytes() / 8).unwrap_or(usize::MAX).max(self.body_bytes_max)
     }
 
     /// Returns the budget in bytes for pipelined Redis commands that arrive while their clients are not reading
     /// replies.
     pub fn pipelines_bytes_max(&self) -> usize {
-        usize::try_from(self.memory() / 4).unwrap_or(usize::MAX)
+        usize::try_from(self.memory_budget_bytes() / 4).unwrap_or(usize::MAX)
     }
 
     /// Returns the budget in bytes for the pending requests of a store. Each request is also copied into the raft
     /// entry, the log and the row.
     pub fn requests_bytes_max(&self) -> usize {
-        usize::try_from(self.memory() / 12).unwrap_or(usize::MAX)
+        usize::try_from(self.memory_budget_bytes() / 12).unwrap_or(usize::MAX)
     }
 
     /// Returns how many bytes the reads in one ready cycle of a store may return in total. The last value may exceed
     /// the limit. A separate limit is needed because these bytes are not yet charged to the memory budget for
     /// responses.
     pub fn cycle_response_bytes_max(&self) -> u64 {
-        self.memory() / 32
+        self.memory_budget_bytes() / 32
     }
 
     /// Returns the budget in bytes for the change history that a store keeps for watches.
-    pub fn history_bytes_max(&self) -> usize {
-        usize::try_from(self.watch_history_bytes.min(self.memory() / 16)).unwrap_or(usize::MAX)
+    pub fn watch_history_bytes_max(&self) -> usize {
+        usize::try_from(self.watch_history_bytes.min(self.memory_budget_bytes() / 16)).unwrap_or(usize::MAX)
     }
 
     /// Returns the budget in bytes for the change history that a store keeps for continuous backups.
     pub fn backup_history_bytes_max(&self) -> usize {
-        usize::try_from(self.backup_history_bytes.min(self.memory() / 32)).unwrap_or(usize::MAX)
+        usize::try_from(self.backup_history_bytes.min(self.memory_budget_bytes() / 32)).unwrap_or(usize::MAX)
     }
 
     /// Returns the size in bytes of the page caches of `store.redb` and of the copy that a compaction writes.
-    pub fn cache_bytes(&self) -> usize {
-        usize::try_from((self.memory() / 4).max(CACHE_MIN).min(PAGE_CACHE_BYTES_MAX.get())).unwrap_or(usize::MAX)
+    pub fn page_cache_bytes(&self) -> usize {
+        usize::try_from((self.memory_budget_bytes() / 4).max(PAGE_CACHE_BYTES_MIN).min(PAGE_CACHE_BYTES_MAX.get())).unwrap_or(usize::MAX)
     }
 
     /// Returns the size in bytes of one WAL segment of `store.redb`. At most two segments are in memory.
-    pub fn segment_bytes(&self) -> usize {
+    pub fn wal_segment_bytes(&self) -> usize {
         // Rows take space in the data file only once they are flushed from the WAL. A nearly full disk must still be
         // able to flush both WAL segments, so their rows must fit into the disk reserve, or into the space that
         // deleting the ballast (placeholder) file frees.
-        let by_reserve = if self.disk_reserve == 0 { u64::MAX } else { (self.disk_reserve / 32).max(SEGMENT_MIN) };
-        self.journal_bytes_max.min(usize::try_from(by_reserve.min(self.memory() / 32)).unwrap_or(usize::MAX))
+        let by_reserve = if self.disk_reserve == 0 { u64::MAX } else { (self.disk_reserve / 32).max(WAL_SEGMENT_BYTES_MIN) };
+        self.journal_bytes_max.min(usize::try_from(by_reserve.min(self.memory_budget_bytes() / 32)).unwrap_or(usize::MAX))
     }
 
     /// Returns the budget in bytes for deferred rows. These are flushed rows that wait in memory until enough
     /// neighbours have accumulated to make a page of `store.redb` worth writing.
     pub fn deferred_rows_bytes_max(&self) -> usize {
-        usize::try_from(self.memory() / 8).unwrap_or(usize::MAX).min(DEFERRED_ROWS_SEGMENTS_MAX * self.segment_bytes())
+        usize::try_from(self.memory_budget_bytes() / 8).unwrap_or(usize::MAX).min(DEFERRED_ROWS_WAL_SEGMENTS_MAX * self.wal_segment_bytes())
     }
 
     /// Returns the maximum number of raft snapshots that a store sends concurrently. Further snapshots wait until raft
@@ -87,8 +87,8 @@ impl Limits {
     /// Each snapshot pins a read view of the engine, which keeps up to two WAL segments of rows in memory. Exports also
     /// pin a read view, and are limited to half the returned number.
     pub fn outgoing_snapshots_max(&self) -> usize {
-        let segments = 2 * self.segment_bytes() as u64;
-        usize::try_from(self.memory() / 4 / segments.max(1)).unwrap_or(usize::MAX).clamp(1, SNAPSHOTS_MAX)
+        let segments = 2 * self.wal_segment_bytes() as u64;
+        usize::try_from(self.memory_budget_bytes() / 4 / segments.max(1)).unwrap_or(usize::MAX).clamp(1, OUTGOING_SNAPSHOTS_MAX)
     }
 
     /// Returns how long writes may be paused at most while a consistent snapshot is taken. This is `cut-pause-max` if
@@ -99,17 +99,17 @@ impl Limits {
 
     /// Returns the budget in bytes for the messages in the store's inbox. Prophet's inbox gets an equal budget.
     pub fn inbox_bytes_max(&self) -> usize {
-        usize::try_from(self.memory() / 8).unwrap_or(usize::MAX)
+        usize::try_from(self.memory_budget_bytes() / 8).unwrap_or(usize::MAX)
     }
 
     /// Returns the maximum size in bytes of a raft snapshot chunk. Several copies of a chunk exist while it is read,
     /// sent and stored.
     pub fn chunk_bytes_max(&self) -> u64 {
-        self.memory() / 64
+        self.memory_budget_bytes() / 64
     }
 
     /// Returns the maximum size in bytes of the send queue for one peer and channel.
-    pub fn queue_bytes_max(&self) -> u64 {
-        self.peer_queue_bytes_max.min((self.memory() / 16).max(self.value_bytes_max as u64 * 2))
+    pub fn send_queue_bytes_max(&self) -> u64 {
+        self.peer_queue_bytes_max.min((self.memory_budget_bytes() / 16).max(self.value_bytes_max as u64 * 2))
     }
 }

@@ -33,7 +33,7 @@ mod variables;
 
 use std::path::Path;
 
-pub use cluster::{HEARTBEATS_IN_DOWN_TIME, SHARD_CAPACITY_MAX, SHARD_CAPACITY_MIN, SettingInfo, ZONE_LABEL, has_zone};
+pub use cluster::{HEARTBEATS_PER_DOWN_TIME_MIN, SHARD_CAPACITY_BYTES_MAX, SHARD_CAPACITY_BYTES_MIN, SettingInfo, ZONE_LABEL, has_zone};
 pub use default_toml::default_toml;
 pub use error::{ConfigError, InvalidValue, OverruledSetting, Warning, toml_error};
 pub use host::IMAGE_DATA_DIR;
@@ -43,7 +43,7 @@ pub use overrides::has_data;
 use settings::{Origin, Settings};
 pub use sources::{LoadedConfig, SourcedValue, Sources};
 pub use units::{NotAUrl, host_port, parse_duration, parse_size, parse_user_duration};
-pub use variables::{IN_IMAGE, variables};
+pub use variables::{CONTAINER_IMAGE_VARIABLE, variables};
 
 use crate::text;
 
@@ -71,7 +71,7 @@ impl Config {
     ) -> Result<(Self, Vec<Warning>), ConfigError> {
         let config = build::build(settings);
         if let Err(mut error) = config.validate(file) {
-            if let ConfigError::Value { file, key, .. } = &mut error
+            if let ConfigError::UnacceptableValue { file, key, .. } = &mut error
                 && let Some(Origin::Explicit(source)) = settings.origin(key)
             {
                 file.clone_from(source);

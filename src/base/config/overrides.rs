@@ -49,16 +49,16 @@ pub(super) fn hidden_data_dir_warnings(
     let Some(source) = overriding_source(file, settings, "dir-data") else { return Vec::new() };
     let mut dirs = BTreeSet::new();
     if file_settings.is_set("dir-data") {
-        dirs.insert(file_settings.text("dir-data"));
+        dirs.insert(file_settings.get_string("dir-data"));
     } else if start.is_in_image {
         dirs.insert(host::IMAGE_DATA_DIR.into());
     }
     for (name, text) in variables {
-        if variables::key_of(name).is_some_and(|key| key.path == "dir-data") {
+        if variables::config_key_for_variable(name).is_some_and(|key| key.path == "dir-data") {
             dirs.insert(text.trim().into());
         }
     }
-    let used = expand_home(settings.text("dir-data").as_ref());
+    let used = expand_home(settings.get_string("dir-data").as_ref());
     let mut warnings = Vec::new();
     for dir in dirs.iter().map(|dir| expand_home(dir.as_ref())).filter(|dir| !is_same_path(dir, &used)) {
         let state = match has_data(&dir) {
@@ -90,7 +90,7 @@ pub(super) fn changed_identity_warnings(file: &str, mut file_settings: Settings,
     for key in IDENTITY_KEYS {
         let Some(source) = overriding_source(file, settings, key) else { continue };
         let value = |settings: &Settings| {
-            KeyInfo::find(key).expect("identity key is not declared").kind.write(&settings.get(key))
+            KeyInfo::find(key).expect("identity key is not declared").kind.format_setting(&settings.get(key))
         };
         let effect = if file_settings.is_set(key) && file_settings.get(key) != settings.get(key) {
             format!("instead of the file's {}", value(&file_settings))

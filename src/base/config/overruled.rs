@@ -21,8 +21,8 @@ impl Config {
             pairs.filter(|((key, ours), (_, theirs))| self.cluster_keys.contains(key.path) && ours != theirs);
         let overruled = differing.map(|((key, ours), (_, theirs))| OverruledSetting {
             key: key.name(),
-            local_value: key.kind.write(&ours),
-            theirs: key.kind.write(&theirs),
+            local_value: key.kind.format_setting(&ours),
+            cluster_value: key.kind.format_setting(&theirs),
         });
         overruled.collect()
     }

@@ -39,7 +39,7 @@ impl fmt::Display for Origin {
 /// The getters panic if the caller uses an unknown key or the wrong type. No file can cause that.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Settings {
-    given: BTreeMap<&'static str, (Setting, Origin)>,
+    values_by_key: BTreeMap<&'static str, (Setting, Origin)>,
     /// The default HTTP address, derived from `host`. See [`super::Config::http_address`].
     pub(super) http_address: Option<String>,
 }
@@ -50,32 +50,32 @@ impl Settings {
         let table = text
             .parse::<Table>()
             .map_err(|error| ConfigError::Syntax { file: file.to_owned(), message: toml_error(text, &error) })?;
-        let mut walker = TomlWalker { file, settings: Self::default(), warnings: Vec::new(), unknown: Vec::new() };
+        let mut walker = TomlWalker { file, settings: Self::default(), warnings: Vec::new(), unknown_keys: Vec::new() };
         walker.table("", &table)?;
-        if !walker.unknown.is_empty() {
-            return Err(ConfigError::UnknownKeys { file: file.to_owned(), keys: walker.unknown });
+        if !walker.unknown_keys.is_empty() {
+            return Err(ConfigError::UnknownKeys { file: file.to_owned(), keys: walker.unknown_keys });
         }
         Ok((walker.settings, walker.warnings))
     }
 
     /// Replaces the value of a key.
     pub(super) fn set(&mut self, path: &'static str, setting: Setting, origin: Origin) {
-        self.given.insert(path, (setting, origin));
+        self.values_by_key.insert(path, (setting, origin));
     }
 
     /// Sets a derived value for a key, unless the key already has a value.
     pub(super) fn set_if_absent(&mut self, path: &'static str, setting: Setting, origin: Origin) {
-        self.given.entry(path).or_insert((setting, origin));
+        self.values_by_key.entry(path).or_insert((setting, origin));
     }
 
     /// Returns the source of a key's value, or `None` if the key has its default.
     pub(super) fn origin(&self, path: &str) -> Option<&Origin> {
-        self.given.get(path).map(|(_, origin)| origin)
+        self.values_by_key.get(path).map(|(_, origin)| origin)
     }
 
     /// Returns the value of a key, or `None` if the key is not set and its default is only determined at startup.
     pub(super) fn value(&self, path: &str) -> Option<Setting> {
-        if let Some((setting, _)) = self.given.get(path) {
+        if let Some((setting, _)) = self.values_by_key.get(path) {
             return Some(setting.clone());
         }
         let key = KeyInfo::find(path).unwrap_or_else(|| panic!("no such key: {path}"));
@@ -91,23 +91,23 @@ impl Settings {
         self.value(path).unwrap_or_else(|| panic!("{path} has no default in the list"))
     }
 
-    pub(super) fn text(&self, path: &str) -> String {
+    pub(super) fn get_string(&self, path: &str) -> String {
         FromSetting::from_setting(self.get(path))
     }
 
-    pub(super) fn list(&self, path: &str) -> Vec<String> {
+    pub(super) fn get_list(&self, path: &str) -> Vec<String> {
         FromSetting::from_setting(self.get(path))
     }
 
     /// Returns whether the key was set or derived, as opposed to left at its default.
     pub(super) fn is_set(&self, path: &str) -> bool {
-        self.given.contains_key(path)
+        self.values_by_key.contains_key(path)
     }
 }
 
 fn read_default(key: &KeyInfo, toml: &str) -> Setting {
     let value = toml.parse::<Value>().unwrap_or_else(|error| panic!("default of {}: {error}", key.path));
-    key.kind.read(&value).unwrap_or_else(|| panic!("default of {} is out of its own range", key.path))
+    key.kind.parse_toml_value(&value).unwrap_or_else(|| panic!("default of {} is out of its own range", key.path))
 }
 
 /// Walks the tables of a TOML file, collecting settings, warnings and unknown keys.
@@ -115,7 +115,7 @@ struct TomlWalker<'a> {
     file: &'a str,
     settings: Settings,
     warnings: Vec<Warning>,
-    unknown: Vec<String>,
+    unknown_keys: Vec<String>,
 }
 
 impl TomlWalker<'_> {
@@ -129,25 +129,25 @@ impl TomlWalker<'_> {
 
     fn entry(&mut self, path: String, value: &Value) -> Result<(), ConfigError> {
         if let Some(key) = KeyInfo::find(&path) {
-            return self.key(key, value);
+            return self.read_setting(key, value);
         }
         match value {
             Value::Table(table) if is_section(&path) => self.table(&path, table),
             _ if is_section(&path) => Err(self.invalid_value(&path, value, format!("a section, [{path}]"))),
             _ => {
-                self.unknown.push(path);
+                self.unknown_keys.push(path);
                 Ok(())
             }
         }
     }
 
-    fn key(&mut self, key: &'static KeyInfo, value: &Value) -> Result<(), ConfigError> {
-        let ambiguity = value.as_str().and_then(|text| key.kind.ambiguity(text));
+    fn read_setting(&mut self, key: &'static KeyInfo, value: &Value) -> Result<(), ConfigError> {
+        let ambiguity = value.as_str().and_then(|text| key.kind.explain_ambiguity(text));
         let unexpanded = value
             .to_string()
             .contains("${")
             .then(|| format!("a file expands no variables; the environment sets this key by {}", key.variable()));
-        let Some(setting) = key.kind.read(value).filter(|_| ambiguity.is_none()) else {
+        let Some(setting) = key.kind.parse_toml_value(value).filter(|_| ambiguity.is_none()) else {
             let cause = ambiguity.map(String::from).or(unexpanded).or_else(|| value.as_str().and_then(lookalike_hint));
             let cause = cause.map_or_else(String::new, |reason| format!(" ({reason})"));
             return Err(self.invalid_value(key.path, value, format!("{}{cause}", key.kind)));
@@ -162,7 +162,7 @@ impl TomlWalker<'_> {
     }
 
     fn invalid_value(&self, path: &str, value: &Value, valid: String) -> ConfigError {
-        ConfigError::Value { file: self.file.to_owned(), key: path.to_owned(), value: value.to_string(), valid }
+        ConfigError::UnacceptableValue { file: self.file.to_owned(), key: path.to_owned(), value: value.to_string(), valid }
     }
 }
 

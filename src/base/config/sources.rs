@@ -10,7 +10,7 @@ use super::{
     kind::{Kind, Setting},
     overrides,
     settings::{Origin, Settings},
-    variables::{self, IN_IMAGE, SHORT_NAMES},
+    variables::{self, CONTAINER_IMAGE_VARIABLE, SHORT_NAMES},
 };
 
 /// The configuration file that is read if none is specified.
@@ -56,7 +56,7 @@ pub struct SourcedValue {
 impl Sources {
     /// Reads and merges all sources, and validates the resulting configuration.
     pub fn load(&self) -> Result<LoadedConfig, ConfigError> {
-        let is_in_image = self.variables.get(IN_IMAGE).is_some_and(|value| value == "true");
+        let is_in_image = self.variables.get(CONTAINER_IMAGE_VARIABLE).is_some_and(|value| value == "true");
         let default_files =
             [DEFAULT_FILE].into_iter().chain(is_in_image.then_some(CONTAINER_CONFIG_FILE)).map(PathBuf::from);
         // A dangling symlink counts as present, since the user clearly meant that file to be read.
@@ -93,7 +93,7 @@ impl Sources {
                 && value != other
             {
                 let valid = format!("the value of {long}, {other:?}; set only one");
-                return Err(ConfigError::Value {
+                return Err(ConfigError::UnacceptableValue {
                     file: short.into(),
                     key: key.into(),
                     value: format!("{value:?}"),
@@ -102,20 +102,20 @@ impl Sources {
             }
         }
         for (name, text) in &self.variables {
-            match variables::key_of(name) {
-                Some(key) => set(settings, key, text, name, warnings)?,
-                None => warnings.extend(variables::check_unknown(name, text)?),
+            match variables::config_key_for_variable(name) {
+                Some(key) => parse_and_set(settings, key, text, name, warnings)?,
+                None => warnings.extend(variables::check_unknown_variable(name, text)?),
             }
         }
         for (flag, path, text) in &self.flags {
-            set(settings, KeyInfo::find(path).expect("flag refers to an unknown key"), text, flag, warnings)?;
+            parse_and_set(settings, KeyInfo::find(path).expect("flag refers to an unknown key"), text, flag, warnings)?;
         }
         Ok(())
     }
 }
 
 /// Parses `text` and assigns it to `key`. `source` is the name of the environment variable or flag that provided it.
-fn set(
+fn parse_and_set(
     settings: &mut Settings,
     key: &'static KeyInfo,
     text: &str,
@@ -123,16 +123,16 @@ fn set(
     warnings: &mut Vec<Warning>,
 ) -> Result<(), ConfigError> {
     let invalid_value =
-        |valid| ConfigError::Value { file: source.into(), key: key.path.into(), value: format!("{text:?}"), valid };
+        |valid| ConfigError::UnacceptableValue { file: source.into(), key: key.path.into(), value: format!("{text:?}"), valid };
     // An env file may have Windows line endings.
     let text = text.trim();
     if text.contains(char::REPLACEMENT_CHARACTER) {
         return Err(invalid_value("text in UTF-8".into()));
     }
-    if let Some(reason) = key.kind.ambiguity(text) {
+    if let Some(reason) = key.kind.explain_ambiguity(text) {
         return Err(invalid_value(format!("{} ({reason})", key.kind)));
     }
-    let setting = key.kind.read_text(text).ok_or_else(|| invalid_value(key.kind.describe_text()))?;
+    let setting = key.kind.parse_text(text).ok_or_else(|| invalid_value(key.kind.describe_accepted_text()))?;
     // An empty peer list probably comes from an unset shell variable. Each node would then bootstrap its own cluster.
     if key.path == "peers" && setting == Setting::List(Vec::new()) {
         return Err(invalid_value("hosts with commas between them; leave it out for a single node".into()));
@@ -151,7 +151,7 @@ fn sourced_value(key: &'static KeyInfo, settings: &Settings) -> SourcedValue {
     let source = settings.origin(key.path).map(Origin::to_string);
     let value = match (key.default, &source) {
         (Fallback::AtStartup(words), None) => format!("({words})"),
-        _ => key.kind.write(&settings.get(key.path)),
+        _ => key.kind.format_setting(&settings.get(key.path)),
     };
     SourcedValue { key: key.path, value, source }
 }

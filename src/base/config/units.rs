@@ -19,7 +19,7 @@ const SIZE_UNITS: [(&str, u64); 5] = [("TB", TB), ("GB", GB), ("MB", MB), ("KB",
 /// The time units in milliseconds, the largest first.
 const TIME_UNITS: [(&str, u128); 5] = [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1000), ("ms", 1)];
 
-const SCHEMES: [&str; 2] = ["http://", "https://"];
+const URL_SCHEMES: [&str; 2] = ["http://", "https://"];
 
 /// The error for text that is not a URL of the form `http://host:port`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -30,14 +30,14 @@ pub struct NotAUrl(pub String);
 /// `[security]` decides whether connections are encrypted.
 pub fn host_port(url: &str) -> Result<String, NotAUrl> {
     let not_a_url = || NotAUrl(url.to_owned());
-    let rest = SCHEMES.iter().find_map(|scheme| url.strip_prefix(scheme)).ok_or_else(not_a_url)?;
+    let rest = URL_SCHEMES.iter().find_map(|scheme| url.strip_prefix(scheme)).ok_or_else(not_a_url)?;
     let address = rest.trim_suffix('/');
     split_address(address).map(|_| address.to_owned()).ok_or_else(not_a_url)
 }
 
 /// Returns the `host:port` of a URL. Any other text is returned unchanged.
 pub(super) fn bare_address(url: &str) -> &str {
-    SCHEMES.iter().find_map(|scheme| url.strip_prefix(scheme)).unwrap_or(url).trim_end_matches('/')
+    URL_SCHEMES.iter().find_map(|scheme| url.strip_prefix(scheme)).unwrap_or(url).trim_end_matches('/')
 }
 
 /// Returns whether `host:port` is a loopback address, which only this machine can reach.
@@ -96,10 +96,10 @@ pub(super) fn format_size(bytes: u64) -> String {
 }
 
 /// The error message for a duration with the ambiguous unit `M`.
-pub(super) const MONTH_OR_MINUTE: &str = "M may mean minutes or months; write \"m\" or \"months\"";
+pub(super) const AMBIGUOUS_M_UNIT_ERROR: &str = "M may mean minutes or months; write \"m\" or \"months\"";
 
 /// Returns whether `text` contains a number with the unit `M`.
-pub(super) fn has_capital_m(text: &str) -> bool {
+pub(super) fn has_ambiguous_month_unit(text: &str) -> bool {
     let has_number = text.contains(|letter: char| letter.is_ascii_digit());
     has_number && text.split(|letter: char| !letter.is_alphabetic()).any(|unit| unit == "M")
 }
@@ -107,15 +107,15 @@ pub(super) fn has_capital_m(text: &str) -> bool {
 /// Parses a duration from user input, such as `15s`, `15S` or `1h 30m`. The ambiguous unit `M` is rejected, and the
 /// error explains what is wrong.
 pub fn parse_user_duration(text: &str) -> Result<Duration, InvalidValue> {
-    let reason = if has_capital_m(text) { MONTH_OR_MINUTE } else { "each number needs a unit: ms, s, m, h or d" };
-    let duration = parse_duration(text).filter(|_| !has_capital_m(text));
+    let reason = if has_ambiguous_month_unit(text) { AMBIGUOUS_M_UNIT_ERROR } else { "each number needs a unit: ms, s, m, h or d" };
+    let duration = parse_duration(text).filter(|_| !has_ambiguous_month_unit(text));
     duration.ok_or_else(|| InvalidValue(format!("{text:?} is not a duration such as \"12s 500ms\": {reason}")))
 }
 
 /// Parses a stored duration. Unlike [`parse_user_duration`], this accepts `M` as months, since a setting in Prophet's
 /// log may use it.
 pub fn parse_duration(text: &str) -> Option<Duration> {
-    let text = if has_capital_m(text) { text.to_owned() } else { text.to_ascii_lowercase() };
+    let text = if has_ambiguous_month_unit(text) { text.to_owned() } else { text.to_ascii_lowercase() };
     // Sum the parts here, because humantime panics on some sums that overflow.
     let mut sum = Duration::ZERO;
     let mut rest = text.trim();

@@ -6,7 +6,7 @@ use super::{
 };
 
 /// The prefix of all MatrixKV environment variables.
-const PREFIX: &str = "MATRIXKV_";
+const VARIABLE_PREFIX: &str = "MATRIXKV_";
 
 /// The short name of the variable for `dir-data`.
 const DATA_DIR_VARIABLE: &str = "MATRIXKV_DATA";
@@ -17,7 +17,7 @@ pub(super) const SHORT_NAMES: [(&str, &str); 2] = [(DATA_DIR_VARIABLE, "dir-data
 
 /// The variable that the container image sets, so that a node without a file uses the image's volume and serves on its
 /// published ports.
-pub const IN_IMAGE: &str = "MATRIXKV_IN_IMAGE";
+pub const CONTAINER_IMAGE_VARIABLE: &str = "MATRIXKV_IN_IMAGE";
 
 /// Known variables that set no configuration key, without their prefix. They belong to flags, `ctl`, the simulator and
 /// the build.
@@ -50,11 +50,11 @@ const NON_CONFIG_VARIABLES: [&str; 23] = [
 /// Returns the names of all variables that affect a node's configuration. A program that spawns nodes removes them from
 /// the environment.
 pub fn variables() -> impl Iterator<Item = String> {
-    KEYS.iter().map(KeyInfo::variable).chain([DATA_DIR_VARIABLE, SECRET, IN_IMAGE].map(String::from))
+    KEYS.iter().map(KeyInfo::variable).chain([DATA_DIR_VARIABLE, SECRET, CONTAINER_IMAGE_VARIABLE].map(String::from))
 }
 
 /// Returns the key that the variable `name` sets, if any.
-pub(super) fn key_of(name: &str) -> Option<&'static KeyInfo> {
+pub(super) fn config_key_for_variable(name: &str) -> Option<&'static KeyInfo> {
     match SHORT_NAMES.iter().find(|(short, _)| *short == name) {
         Some((_, path)) => KeyInfo::find(path),
         None => KEYS.iter().find(|key| key.variable() == name),
@@ -63,8 +63,8 @@ pub(super) fn key_of(name: &str) -> Option<&'static KeyInfo> {
 
 /// Checks an environment variable that matches no configuration key. Other programs also set `MATRIXKV_*` variables, so
 /// most unknown ones only cause a warning. The value may be a secret, and is never displayed.
-pub(super) fn check_unknown(name: &str, value: &str) -> Result<Option<Warning>, ConfigError> {
-    let Some(rest) = name.strip_prefix(PREFIX) else { return Ok(None) };
+pub(super) fn check_unknown_variable(name: &str, value: &str) -> Result<Option<Warning>, ConfigError> {
+    let Some(rest) = name.strip_prefix(VARIABLE_PREFIX) else { return Ok(None) };
     if NON_CONFIG_VARIABLES.contains(&rest) || is_kubernetes_service_variable(rest, value) {
         return Ok(None);
     }
@@ -72,7 +72,7 @@ pub(super) fn check_unknown(name: &str, value: &str) -> Result<Option<Warning>, 
         Some(suggestion) => {
             Err(ConfigError::UnknownVariable { name: name.escape_debug().to_string(), meant: suggestion })
         }
-        None => Ok(Some(warning(name, rest))),
+        None => Ok(Some(unknown_variable_warning(name, rest))),
     }
 }
 
@@ -90,19 +90,19 @@ fn suggest_security_variable(name: &str, rest: &str) -> Option<String> {
     (has_prefix || distance(&nearest) <= 2).then_some(nearest)
 }
 
-fn warning(name: &str, rest: &str) -> Warning {
+fn unknown_variable_warning(name: &str, rest: &str) -> Warning {
     let is_near = |known: &String| strsim::osa_distance(name, known) <= 2 || known.ends_with(&format!("_{rest}"));
     let suggestion = variables().filter(is_near).min_by_key(|known| strsim::osa_distance(name, known));
     let file = "the environment".to_owned();
     let key = name.escape_debug().to_string();
     match suggestion {
-        _ if matches!(rest, "ADDR" | "PORT") => Warning::Ambiguous {
+        _ if matches!(rest, "ADDR" | "PORT") => Warning::AmbiguousValue {
             file,
             key,
             why: "unknown variable, ignored; the flag --addr sets the HTTP address".into(),
         },
         Some(suggestion) => {
-            Warning::Ambiguous { file, key, why: format!("unknown variable, ignored; did you mean {suggestion}?") }
+            Warning::AmbiguousValue { file, key, why: format!("unknown variable, ignored; did you mean {suggestion}?") }
         }
         None => Warning::Ignored { file, key, why: "it matches no configuration key".into() },
     }

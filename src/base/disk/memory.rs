@@ -9,14 +9,14 @@ use std::{
 
 use super::{Disk, File, Lock, Space};
 
-type Content = Arc<Mutex<Vec<u8>>>;
+type SharedFileContent = Arc<Mutex<Vec<u8>>>;
 
 /// An in-memory disk that maps paths to file contents. Clones share the same files.
 #[derive(Clone, Default)]
-pub struct MemoryDisk(Arc<Mutex<BTreeMap<PathBuf, Content>>>);
+pub struct MemoryDisk(Arc<Mutex<BTreeMap<PathBuf, SharedFileContent>>>);
 
 #[derive(Debug)]
-pub struct MemoryFile(Content);
+pub struct MemoryFile(SharedFileContent);
 
 struct NoLock;
 
@@ -33,7 +33,7 @@ impl Disk for MemoryDisk {
     }
 
     fn create(&self, path: &Path) -> io::Result<Box<dyn File>> {
-        let content = Content::default();
+        let content = SharedFileContent::default();
         self.0.lock().unwrap().insert(path.to_owned(), content.clone());
         Ok(Box::new(MemoryFile(content)))
     }
@@ -60,7 +60,7 @@ impl Disk for MemoryDisk {
     }
 
     fn space(&self, _dir: &Path) -> io::Result<Space> {
-        Ok(Space { capacity: 1 << 30, available: 1 << 30 })
+        Ok(Space { capacity_bytes: 1 << 30, available_bytes: 1 << 30 })
     }
 
     fn lock(&self, _path: &Path) -> io::Result<Box<dyn Lock>> {

@@ -79,9 +79,9 @@ impl SharedLock {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Space {
     /// The total size in bytes.
-    pub capacity: u64,
+    pub capacity_bytes: u64,
     /// The free space in bytes.
-    pub available: u64,
+    pub available_bytes: u64,
 }
 
 /// The file system operations that a node needs, backed by a real or a simulated disk.

@@ -4,9 +4,9 @@
 use crate::types::{ReplicaId, ShardId};
 
 /// The reserved replica id for garbage rows that belong to no replica any more ([`GarbageOrigin::Spared`]).
-const SPARED: ReplicaId = ReplicaId(u64::MAX);
+const UNOWNED_ROWS_ID: ReplicaId = ReplicaId(u64::MAX);
 /// The reserved replica id that encodes [`GarbageOrigin::UnfinishedSnapshot`].
-const UNFINISHED: ReplicaId = ReplicaId(u64::MAX - 1);
+const UNFINISHED_SNAPSHOT_ID: ReplicaId = ReplicaId(u64::MAX - 1);
 
 /// The origin of a shard's garbage rows. The variants are declared in the order of their encoded keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -18,25 +18,25 @@ pub enum GarbageOrigin {
     /// The rows belong to no replica any more, for example because their replica missed a split by installing a
     /// snapshot. They do not block new replicas in their key range. They are deleted by the store's cleanup of all
     /// unowned keys, which waits for a grace period after a restart.
-    Spared,
+    Unowned,
 }
 
 /// Encodes a key of the garbage table.
-pub fn key(shard: ShardId, origin: GarbageOrigin) -> Vec<u8> {
+pub fn encode_garbage_key(shard: ShardId, origin: GarbageOrigin) -> Vec<u8> {
     let replica = match origin {
         GarbageOrigin::Replica(replica) => replica,
-        GarbageOrigin::UnfinishedSnapshot => UNFINISHED,
-        GarbageOrigin::Spared => SPARED,
+        GarbageOrigin::UnfinishedSnapshot => UNFINISHED_SNAPSHOT_ID,
+        GarbageOrigin::Unowned => UNOWNED_ROWS_ID,
     };
     [shard.0.to_be_bytes(), replica.0.to_be_bytes()].concat()
 }
 
 /// Decodes a key of the garbage table into its shard and origin. Returns `None` if the key is malformed.
-pub fn parse_key(key: &[u8]) -> Option<(ShardId, GarbageOrigin)> {
+pub fn parse_garbage_key(key: &[u8]) -> Option<(ShardId, GarbageOrigin)> {
     let (&[shard, replica], []) = key.as_chunks() else { return None };
     let origin = match ReplicaId(u64::from_be_bytes(replica)) {
-        UNFINISHED => GarbageOrigin::UnfinishedSnapshot,
-        SPARED => GarbageOrigin::Spared,
+        UNFINISHED_SNAPSHOT_ID => GarbageOrigin::UnfinishedSnapshot,
+        UNOWNED_ROWS_ID => GarbageOrigin::Unowned,
         replica => GarbageOrigin::Replica(replica),
     };
     Some((ShardId(u64::from_be_bytes(shard)), origin))

@@ -8,11 +8,11 @@ use crate::{
 
 /// The bit that distinguishes the call id of a handshake challenge ([`challenge_call_id`]) from those of real RPCs,
 /// which a node numbers from 1.
-const CHALLENGE_BIT: u64 = 1 << 63;
+const CHALLENGE_CALL_ID_BIT: u64 = 1 << 63;
 /// The reserved call id that marks a response as a [`HandshakeMessage::Proof`].
-const PROOF: CallId = CallId(u64::MAX);
+const CHALLENGE_RESPONSE_CALL_ID: CallId = CallId(u64::MAX);
 /// The reserved call id that marks a response as a [`HandshakeMessage::RequestChallenge`].
-const REQUEST_CHALLENGE: CallId = CallId(u64::MAX - 1);
+const REQUEST_CHALLENGE_CALL_ID: CallId = CallId(u64::MAX - 1);
 
 /// A message of the fencing handshake, in which a node proves that its data directory is not a stale copy.
 #[derive(Clone, Copy)]
@@ -30,26 +30,26 @@ pub enum HandshakeMessage {
     StoreRemoved,
     /// The reply to a [`Self::Challenge`]: the sender's data directory contains this version, so it is not a stale
     /// copy.
-    Proof(Option<DataDirVersion>),
+    ChallengeResponse(Option<DataDirVersion>),
     /// A handshake message meant for another data directory that previously had this node's address.
-    Misdirected,
+    WrongRecipient,
 }
 
 impl HandshakeMessage {
     /// Decodes a handshake message from `body`. Returns `None` for an ordinary message.
     #[inline]
     pub fn read(body: &Body, from: NodeToken, to: NodeToken) -> Option<HandshakeMessage> {
-        let is_stray = |call: CallId| call.0 >= CHALLENGE_BIT && call != challenge_call_id(to);
+        let is_stray = |call: CallId| call.0 >= CHALLENGE_CALL_ID_BIT && call != challenge_call_id(to);
         Some(match *body {
             Body::Request { call, request: Request::GetDataDirVersion } => HandshakeMessage::RequestChallenge(call),
             Body::Response { call, response: Response::DataDirVersion(version) } => match call {
-                REQUEST_CHALLENGE => HandshakeMessage::RequestChallenge(challenge_call_id(from)),
-                PROOF => HandshakeMessage::Proof(version),
-                _ if is_stray(call) => HandshakeMessage::Misdirected,
-                _ => HandshakeMessage::Challenge { version, is_awaited: call.0 < CHALLENGE_BIT },
+                REQUEST_CHALLENGE_CALL_ID => HandshakeMessage::RequestChallenge(challenge_call_id(from)),
+                CHALLENGE_RESPONSE_CALL_ID => HandshakeMessage::ChallengeResponse(version),
+                _ if is_stray(call) => HandshakeMessage::WrongRecipient,
+                _ => HandshakeMessage::Challenge { version, is_awaited: call.0 < CHALLENGE_CALL_ID_BIT },
             },
             Body::Response { call, response: Response::RequesterDeclaredLost } if is_stray(call) => {
-                HandshakeMessage::Misdirected
+                HandshakeMessage::WrongRecipient
             }
             Body::Response { response: Response::RequesterDeclaredLost, .. } => HandshakeMessage::StoreRemoved,
             _ => return None,
@@ -62,15 +62,15 @@ impl HandshakeMessage {
 /// directory.
 pub fn challenge_call_id(node: NodeToken) -> CallId {
     // Clear the token's two highest bits, so that the id never collides with `PROOF` or `REQUEST_CHALLENGE`.
-    CallId(CHALLENGE_BIT | (node.0 & (u64::MAX >> 2)))
+    CallId(CHALLENGE_CALL_ID_BIT | (node.0 & (u64::MAX >> 2)))
 }
 
 /// Builds the message that requests a challenge from the receiver.
 pub fn request_challenge() -> Body {
-    Body::Response { call: REQUEST_CHALLENGE, response: Response::DataDirVersion(None) }
+    Body::Response { call: REQUEST_CHALLENGE_CALL_ID, response: Response::DataDirVersion(None) }
 }
 
 /// Builds the reply to a challenge, which confirms that the sender's data directory contains `version`.
-pub fn proof(version: DataDirVersion) -> Body {
-    Body::Response { call: PROOF, response: Response::DataDirVersion(Some(version)) }
+pub fn challenge_response(version: DataDirVersion) -> Body {
+    Body::Response { call: CHALLENGE_RESPONSE_CALL_ID, response: Response::DataDirVersion(Some(version)) }
 }

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::{FIELDS_FOLLOW, ReleasedEncoding};
+use super::{TAGGED_FIELDS_SENTINEL, ReleasedEncoding};
 use crate::{
     tagged::Tagged,
     types::NodeToken,
@@ -12,15 +12,15 @@ use crate::{
 
 /// The string under which each kind of note is encoded, as a fake entry in the report's list of unreachable addresses.
 /// Released builds treat an unknown string as an address that belongs to no node, and ignore it.
-const TOPICS: [(HealthNote, &str); 12] = [
+const NOTE_WIRE_NAMES: [(HealthNote, &str); 12] = [
     (HealthNote::ProtectedMode, "public addresses"),
-    (HealthNote::VolatileData, "a lasting folder"),
+    (HealthNote::DataDirNotPersistent, "a lasting folder"),
     (HealthNote::NoWritesYet, "a replicated cluster"),
     (HealthNote::ShuttingDown, "a shutdown"),
     (HealthNote::NotRejoined, "its place in the cluster"),
     (HealthNote::NotReady, "its readiness"),
     (HealthNote::OtherClusters, "peers of its own cluster"),
-    (HealthNote::SuspectConfig, "a sound configuration"),
+    (HealthNote::LikelyMisconfiguration, "a sound configuration"),
     (HealthNote::Standalone, "other machines"),
     (HealthNote::ConsoleAddress, "its console"),
     (HealthNote::IgnoresOtherStores, "folders of its own history"),
@@ -36,10 +36,10 @@ impl ReleasedEncoding for HealthReport {
     /// addresses, and the time until its certificate expires.
     type Form = (String, NodeToken, bool, Option<StoreHealthReport>, Vec<(String, String)>, Option<Duration>);
 
-    fn to_form(&self, fields_follow: bool) -> Self::Form {
+    fn to_form(&self, fields_follow: bool) -> Self::EncodedForm {
         let mut entries = self.unreachable.clone();
         for (note, text) in &self.notes {
-            let (_, topic) = TOPICS
+            let (_, topic) = NOTE_WIRE_NAMES
                 .iter()
                 .find(|(known, _)| known == note)
                 .expect("note has no released encoding; add it as a tagged field");
@@ -47,19 +47,19 @@ impl ReleasedEncoding for HealthReport {
                 .push(((*topic).into(), if *note == HealthNote::ProtectedMode { PROTECTED_MODE } else { text }.into()));
         }
         if fields_follow {
-            entries.push((FIELDS_FOLLOW.into(), String::new()));
+            entries.push((TAGGED_FIELDS_SENTINEL.into(), String::new()));
         }
         (self.name.clone(), self.node, self.runs_prophet, self.store.clone(), entries, self.certificate_expires_in)
     }
 
     fn from_form(
-        (name, node, runs_prophet, store, mut entries, certificate_expires_in): Self::Form,
+        (name, node, runs_prophet, store, mut entries, certificate_expires_in): Self::EncodedForm,
     ) -> Option<(Self, bool)> {
-        let fields_follow = entries.pop_if(|(last, _)| last == FIELDS_FOLLOW).is_some();
+        let fields_follow = entries.pop_if(|(last, _)| last == TAGGED_FIELDS_SENTINEL).is_some();
         let mut health_report =
             HealthReport { name, node, runs_prophet, store, certificate_expires_in, ..HealthReport::blank() };
         for (address, text) in entries {
-            match TOPICS.iter().find(|(_, topic)| *topic == address) {
+            match NOTE_WIRE_NAMES.iter().find(|(_, topic)| *topic == address) {
                 Some((HealthNote::ProtectedMode, _)) => {
                     health_report.notes.push((HealthNote::ProtectedMode, String::new()))
                 }

@@ -36,18 +36,18 @@ use crate::{
 };
 
 /// A sentinel at the end of a list of names, which signals that tagged fields follow. No configured name can equal it.
-const FIELDS_FOLLOW: &str = "\0fields";
+const TAGGED_FIELDS_SENTINEL: &str = "\0fields";
 
 /// A type whose encoding was fixed by a release. The encoding reserves one sentinel to signal that tagged fields
 /// follow.
 trait ReleasedEncoding: Tagged {
-    type Form: Serialize + DeserializeOwned;
+    type EncodedForm: Serialize + DeserializeOwned;
 
-    fn to_form(&self, fields_follow: bool) -> Self::Form;
+    fn to_form(&self, fields_follow: bool) -> Self::EncodedForm;
 
     /// Converts from the released encoding. Returns the value without its tagged fields and whether any follow, or
     /// `None` if no build writes such an encoding.
-    fn from_form(form: Self::Form) -> Option<(Self, bool)>;
+    fn from_form(form: Self::EncodedForm) -> Option<(Self, bool)>;
 }
 
 /// Implements serde for the given types: the released encoding comes first, followed by any tagged fields that are set.
@@ -66,16 +66,16 @@ macro_rules! encode_as_released {
         impl<'de> Deserialize<'de> for $type {
             fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
                 // postcard writes no length for a tuple, so the second element may be absent.
-                deserializer.deserialize_tuple(2, ReleasedVisitor(PhantomData))
+                deserializer.deserialize_tuple(2, ReleasedEncodingVisitor(PhantomData))
             }
         }
     )*};
 }
 encode_as_released!(HealthReport, ClusterSettings, OperatorInfo, Refusal, StoreInfo, User, WriteId);
 
-struct ReleasedVisitor<T>(PhantomData<T>);
+struct ReleasedEncodingVisitor<T>(PhantomData<T>);
 
-impl<'de, T: ReleasedEncoding> Visitor<'de> for ReleasedVisitor<T> {
+impl<'de, T: ReleasedEncoding> Visitor<'de> for ReleasedEncodingVisitor<T> {
     type Value = T;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

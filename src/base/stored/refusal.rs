@@ -11,7 +11,7 @@ use crate::{
 
 /// The released encoding of a refusal. postcard numbers variants by position, so their order must not change.
 #[derive(Serialize, Deserialize)]
-pub(super) enum Form {
+pub(super) enum EncodedRefusal {
     NotLeader(Box<ShardRoute>),
     StaleEpoch(Vec<ShardRoute>),
     NoSuchShard(ShardId),
@@ -23,43 +23,43 @@ pub(super) enum Form {
     Locked,
     Lost(String),
     /// A refusal with any cause: the cause, the message, and whether tagged fields follow.
-    Any(Cause, String, bool),
+    WithExplicitCause(Cause, String, bool),
 }
 
 impl ReleasedEncoding for Refusal {
-    type Form = Form;
+    type Form = EncodedRefusal;
 
-    fn to_form(&self, fields_follow: bool) -> Form {
+    fn to_form(&self, fields_follow: bool) -> EncodedRefusal {
         let text = self.text.clone();
         match self.cause.clone() {
-            cause if fields_follow => Form::Any(cause, text, true),
-            Cause::NotLeader(route) => Form::NotLeader(route),
-            Cause::StaleEpoch(routes) => Form::StaleEpoch(routes),
-            Cause::NoSuchShard(shard) => Form::NoSuchShard(shard),
-            Cause::Overloaded => Form::Overloaded(text),
-            Cause::Unavailable => Form::Unavailable(text),
-            Cause::Invalid => Form::Invalid(text),
-            Cause::Panicked => Form::Panicked(text),
-            Cause::KeyIsBusy(None) => Form::KeyIsBusy(text),
-            Cause::Locked => Form::Locked,
-            Cause::ValueLost => Form::Lost(text),
-            cause => Form::Any(cause, text, false),
+            cause if fields_follow => EncodedRefusal::WithExplicitCause(cause, text, true),
+            Cause::NotLeader(route) => EncodedRefusal::NotLeader(route),
+            Cause::StaleEpoch(routes) => EncodedRefusal::StaleEpoch(routes),
+            Cause::NoSuchShard(shard) => EncodedRefusal::NoSuchShard(shard),
+            Cause::Overloaded => EncodedRefusal::Overloaded(text),
+            Cause::Unavailable => EncodedRefusal::Unavailable(text),
+            Cause::Invalid => EncodedRefusal::Invalid(text),
+            Cause::Panicked => EncodedRefusal::Panicked(text),
+            Cause::KeyIsBusy(None) => EncodedRefusal::KeyIsBusy(text),
+            Cause::Locked => EncodedRefusal::Locked,
+            Cause::ValueLost => EncodedRefusal::Lost(text),
+            cause => EncodedRefusal::WithExplicitCause(cause, text, false),
         }
     }
 
-    fn from_form(form: Form) -> Option<(Refusal, bool)> {
+    fn from_form(form: EncodedRefusal) -> Option<(Refusal, bool)> {
         let refusal = match form {
-            Form::NotLeader(route) => Cause::NotLeader(route).into(),
-            Form::StaleEpoch(routes) => Cause::StaleEpoch(routes).into(),
-            Form::NoSuchShard(shard) => Cause::NoSuchShard(shard).into(),
-            Form::Overloaded(text) => Refusal::new(Cause::Overloaded, text),
-            Form::Unavailable(text) => Refusal::new(Cause::Unavailable, text),
-            Form::Invalid(text) => Refusal::new(Cause::Invalid, text),
-            Form::Panicked(text) => Refusal::new(Cause::Panicked, text),
-            Form::KeyIsBusy(text) => Refusal::new(Cause::KeyIsBusy(None), text),
-            Form::Locked => Cause::Locked.into(),
-            Form::Lost(text) => Refusal::new(Cause::ValueLost, text),
-            Form::Any(cause, text, fields_follow) => return Some((Refusal::new(cause, text), fields_follow)),
+            EncodedRefusal::NotLeader(route) => Cause::NotLeader(route).into(),
+            EncodedRefusal::StaleEpoch(routes) => Cause::StaleEpoch(routes).into(),
+            EncodedRefusal::NoSuchShard(shard) => Cause::NoSuchShard(shard).into(),
+            EncodedRefusal::Overloaded(text) => Refusal::new(Cause::Overloaded, text),
+            EncodedRefusal::Unavailable(text) => Refusal::new(Cause::Unavailable, text),
+            EncodedRefusal::Invalid(text) => Refusal::new(Cause::Invalid, text),
+            EncodedRefusal::Panicked(text) => Refusal::new(Cause::Panicked, text),
+            EncodedRefusal::KeyIsBusy(text) => Refusal::new(Cause::KeyIsBusy(None), text),
+            EncodedRefusal::Locked => Cause::Locked.into(),
+            EncodedRefusal::Lost(text) => Refusal::new(Cause::ValueLost, text),
+            EncodedRefusal::WithExplicitCause(cause, text, fields_follow) => return Some((Refusal::new(cause, text), fields_follow)),
         };
         Some((refusal, false))
     }

@@ -8,9 +8,9 @@ use serde::{Deserialize, Serialize};
 use crate::types::{DataDirVersion, Incarnation, NodeToken};
 
 /// The reserved token under which [`SavedVersions::refusal`] is stored among the versions of the peers.
-const REFUSAL: NodeToken = NodeToken::NONE;
+const REFUSAL_ENTRY_TOKEN: NodeToken = NodeToken::NONE;
 
-type Form = BTreeMap<NodeToken, DataDirVersion>;
+type EncodedSavedVersions = BTreeMap<NodeToken, DataDirVersion>;
 
 /// The fencing state that a node persists across restarts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,7 +20,7 @@ pub struct SavedVersions {
     /// has seen.
     pub data_dirs: BTreeMap<NodeToken, DataDirVersion>,
     /// The reason why this node's own data directory is fenced (barred from the cluster), if it is.
-    pub refusal: Option<SavedRefusal>,
+    pub fence_reason: Option<SavedRefusal>,
 }
 
 /// The persisted reason why a data directory is fenced, and must not take part in the cluster.
@@ -34,21 +34,21 @@ pub enum SavedRefusal {
     StoreRemoved(Option<Incarnation>),
 }
 
-impl From<Form> for SavedVersions {
-    fn from(mut data_dirs: Form) -> SavedVersions {
-        let refusal = data_dirs.remove(&REFUSAL).map(|version| match version {
-            DataDirVersion { incarnation: Incarnation::NONE, batch: 0 } => SavedRefusal::StoreRemoved(None),
-            DataDirVersion { incarnation: Incarnation::NONE, batch } => {
+impl From<EncodedSavedVersions> for SavedVersions {
+    fn from(mut data_dirs: EncodedSavedVersions) -> SavedVersions {
+        let refusal = data_dirs.remove(&REFUSAL_ENTRY_TOKEN).map(|version| match version {
+            DataDirVersion { incarnation: Incarnation::NONE, batch_count: 0 } => SavedRefusal::StoreRemoved(None),
+            DataDirVersion { incarnation: Incarnation::NONE, batch_count: batch } => {
                 SavedRefusal::StoreRemoved(Some(Incarnation(batch)))
             }
             DataDirVersion { incarnation, .. } => SavedRefusal::StaleCopy(incarnation),
         });
-        SavedVersions { data_dirs, refusal }
+        SavedVersions { data_dirs, fence_reason: refusal }
     }
 }
 
-impl From<SavedVersions> for Form {
-    fn from(SavedVersions { mut data_dirs, refusal }: SavedVersions) -> Form {
+impl From<SavedVersions> for EncodedSavedVersions {
+    fn from(SavedVersions { mut data_dirs, fence_reason: refusal }: SavedVersions) -> EncodedSavedVersions {
         let (incarnation, batch) = match refusal {
             None => return data_dirs,
             Some(SavedRefusal::StaleCopy(incarnation)) => (incarnation, 0),
@@ -56,7 +56,7 @@ impl From<SavedVersions> for Form {
                 (Incarnation::NONE, notified.map_or(0, |notified| notified.0))
             }
         };
-        data_dirs.insert(REFUSAL, DataDirVersion { incarnation, batch });
+        data_dirs.insert(REFUSAL_ENTRY_TOKEN, DataDirVersion { incarnation, batch_count: batch });
         data_dirs
     }
 }

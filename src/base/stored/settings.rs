@@ -16,27 +16,27 @@ use crate::{
 };
 
 /// The values of `merge_after` and `split_load` if the encoding omits them.
-const DEFAULTS_IF_OMITTED: (Duration, u64) = (MERGE_AFTER_IF_MISSING, SPLIT_LOAD_IF_MISSING);
+const MERGE_AND_SPLIT_DEFAULTS: (Duration, u64) = (MERGE_AFTER_IF_MISSING, SPLIT_LOAD_IF_MISSING);
 
 /// The cluster settings, encoded as released builds expect them, and a flag that tells whether tagged fields (those
 /// added later) follow.
-pub(super) struct Form(ClusterSettings, bool);
+pub(super) struct EncodedSettings(ClusterSettings, bool);
 
 impl ReleasedEncoding for ClusterSettings {
-    type Form = Form;
+    type Form = EncodedSettings;
 
-    fn to_form(&self, fields_follow: bool) -> Form {
-        Form(self.clone(), fields_follow)
+    fn to_form(&self, fields_follow: bool) -> EncodedSettings {
+        EncodedSettings(self.clone(), fields_follow)
     }
 
-    fn from_form(Form(settings, fields_follow): Form) -> Option<(ClusterSettings, bool)> {
+    fn from_form(EncodedSettings(settings, fields_follow): EncodedSettings) -> Option<(ClusterSettings, bool)> {
         Some((settings, fields_follow))
     }
 }
 
-impl Serialize for Form {
+impl Serialize for EncodedSettings {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let Form(all, fields_follow) = self;
+        let EncodedSettings(all, fields_follow) = self;
         let first = (
             all.max_replicas,
             &all.location_labels,
@@ -50,7 +50,7 @@ impl Serialize for Form {
             (for_ranges, for_leaders, 0_usize, first).serialize(serializer)
         } else if !all.avoid_leaders.is_empty() || !all.prefer_leaders.is_empty() {
             (for_ranges, for_leaders, first).serialize(serializer)
-        } else if (all.merge_after, all.split_load) != DEFAULTS_IF_OMITTED {
+        } else if (all.merge_after, all.split_load) != MERGE_AND_SPLIT_DEFAULTS {
             (for_ranges, first).serialize(serializer)
         } else {
             first.serialize(serializer)
@@ -58,8 +58,8 @@ impl Serialize for Form {
     }
 }
 
-impl<'de> Deserialize<'de> for Form {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Form, D::Error> {
+impl<'de> Deserialize<'de> for EncodedSettings {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<EncodedSettings, D::Error> {
         deserializer.deserialize_tuple(5, SettingsVisitor)
     }
 }
@@ -67,16 +67,16 @@ impl<'de> Deserialize<'de> for Form {
 struct SettingsVisitor;
 
 impl<'de> Visitor<'de> for SettingsVisitor {
-    type Value = Form;
+    type Value = EncodedSettings;
 
     fn expecting(&self, f: &mut fmt::Formatter) -> fmt::Result {
         f.write_str("the settings of a cluster")
     }
 
-    fn visit_seq<A: SeqAccess<'de>>(self, mut parts: A) -> Result<Form, A::Error> {
+    fn visit_seq<A: SeqAccess<'de>>(self, mut parts: A) -> Result<EncodedSettings, A::Error> {
         let ((merge_after, split_load), max_replicas) = match next_element(&mut parts)? {
             0 => next_element(&mut parts)?,
-            max_replicas => (DEFAULTS_IF_OMITTED, max_replicas),
+            max_replicas => (MERGE_AND_SPLIT_DEFAULTS, max_replicas),
         };
         let ((avoid_leaders, prefer_leaders), max_replicas) = match max_replicas {
             0 => next_element(&mut parts)?,
@@ -108,6 +108,6 @@ impl<'de> Visitor<'de> for SettingsVisitor {
             prefer_leaders,
             ..ClusterSettings::blank()
         };
-        Ok(Form(settings, fields_follow))
+        Ok(EncodedSettings(settings, fields_follow))
     }
 }

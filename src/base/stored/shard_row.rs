@@ -4,7 +4,7 @@
 use serde::{Serialize, Serializer, de::DeserializeOwned, ser::SerializeTuple};
 
 use crate::{
-    tagged::Fields,
+    tagged::EncodedFields,
     wire::{CodecError, strip_version},
 };
 
@@ -25,19 +25,19 @@ impl<T> TrailingField for Option<T> {
 #[allow(missing_docs, reason = "the state machine describes its fields")]
 pub struct ShardRow<First, Tail, Sessions, SessionTable, Replays, ReplayTable> {
     /// The fields that this row has had since the first release of MatrixKV. They are encoded first.
-    pub first: First,
+    pub original_fields: First,
     /// The shard's replicated clock, which measures TTLs, in milliseconds.
-    pub time: u64,
+    pub shard_time_millis: u64,
     /// The shard rejects new primary locks of transactions whose number is at most this value, so that an aborted
     /// transaction cannot take its primary lock again.
-    pub fence: u64,
+    pub fenced_txn_number: u64,
     /// The shard's state for merges and range deletions.
-    pub tail: Tail,
+    pub range_state: Tail,
     pub sessions: Sessions,
-    pub packed_sessions: SessionTable,
-    pub replays: Replays,
-    pub packed_replays: ReplayTable,
-    pub tagged: Fields,
+    pub sessions_in_transfer: SessionTable,
+    pub stored_results_summary: Replays,
+    pub stored_results_in_transfer: ReplayTable,
+    pub tagged_fields: EncodedFields,
 }
 
 impl<F, T, S, ST, R, RT> Serialize for ShardRow<F, &T, &S, &ST, &R, &RT>
@@ -51,28 +51,28 @@ where
 {
     fn serialize<Out: Serializer>(&self, serializer: Out) -> Result<Out::Ok, Out::Error> {
         let in_use = [
-            self.time > 0,
-            self.fence > 0,
-            self.tail.is_in_use(),
+            self.shard_time_millis > 0,
+            self.fenced_txn_number > 0,
+            self.range_state.is_in_use(),
             self.sessions.is_in_use(),
-            self.packed_sessions.is_in_use(),
-            self.replays.is_in_use(),
-            self.packed_replays.is_in_use(),
-            !self.tagged.is_empty(),
+            self.sessions_in_transfer.is_in_use(),
+            self.stored_results_summary.is_in_use(),
+            self.stored_results_in_transfer.is_in_use(),
+            !self.tagged_fields.is_empty(),
         ];
         let count = in_use.iter().rposition(|is_in_use| *is_in_use).map_or(0, |last| last + 1);
         let mut row = serializer.serialize_tuple(1 + count)?;
-        row.serialize_element(&self.first)?;
+        row.serialize_element(&self.original_fields)?;
         for index in 0..count {
             match index {
-                0 => row.serialize_element(&self.time),
-                1 => row.serialize_element(&self.fence),
-                2 => row.serialize_element(self.tail),
+                0 => row.serialize_element(&self.shard_time_millis),
+                1 => row.serialize_element(&self.fenced_txn_number),
+                2 => row.serialize_element(self.range_state),
                 3 => row.serialize_element(self.sessions),
-                4 => row.serialize_element(self.packed_sessions),
-                5 => row.serialize_element(self.replays),
-                6 => row.serialize_element(self.packed_replays),
-                _ => row.serialize_element(&self.tagged),
+                4 => row.serialize_element(self.sessions_in_transfer),
+                5 => row.serialize_element(self.stored_results_summary),
+                6 => row.serialize_element(self.stored_results_in_transfer),
+                _ => row.serialize_element(&self.tagged_fields),
             }?;
         }
         row.end()
@@ -92,26 +92,26 @@ where
     pub fn read(bytes: &[u8]) -> Result<Self, CodecError> {
         let rest = &mut strip_version(bytes)?;
         let row = ShardRow {
-            first: take(rest)?,
-            time: take_optional(rest)?,
-            fence: take_optional(rest)?,
-            tail: take_optional(rest)?,
+            original_fields: decode_next_field(rest)?,
+            shard_time_millis: take_optional(rest)?,
+            fenced_txn_number: take_optional(rest)?,
+            range_state: take_optional(rest)?,
             sessions: take_optional(rest)?,
-            packed_sessions: take_optional(rest)?,
-            replays: take_optional(rest)?,
-            packed_replays: take_optional(rest)?,
-            tagged: take_optional(rest)?,
+            sessions_in_transfer: take_optional(rest)?,
+            stored_results_summary: take_optional(rest)?,
+            stored_results_in_transfer: take_optional(rest)?,
+            tagged_fields: take_optional(rest)?,
         };
         if rest.is_empty() { Ok(row) } else { Err(CodecError::trailing_bytes(rest)) }
     }
 }
 
-fn take<T: DeserializeOwned>(rest: &mut &[u8]) -> Result<T, CodecError> {
+fn decode_next_field<T: DeserializeOwned>(rest: &mut &[u8]) -> Result<T, CodecError> {
     let (field, after) = postcard::take_from_bytes(rest)?;
     *rest = after;
     Ok(field)
 }
 
 fn take_optional<T: DeserializeOwned + Default>(rest: &mut &[u8]) -> Result<T, CodecError> {
-    if rest.is_empty() { Ok(T::default()) } else { take(rest) }
+    if rest.is_empty() { Ok(T::default()) } else { decode_next_field(rest) }
 }

@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::{FIELDS_FOLLOW, ReleasedEncoding};
+use super::{TAGGED_FIELDS_SENTINEL, ReleasedEncoding};
 use crate::{
     tagged::Tagged,
     types::{ClusterVersion, Incarnation, NodeToken, StoreId},
     wire::{EtcdPort, StoreInfo, StoreState},
 };
 
-const HOLDS_UPGRADE_LABEL: &str = "matrixkv-holds-upgrade";
-const FINISHES_UPGRADE_LABEL: &str = "matrixkv-finishes-upgrade";
+const UPGRADE_HOLD_LABEL: &str = "matrixkv-holds-upgrade";
+const UPGRADE_FINISH_LABEL: &str = "matrixkv-finishes-upgrade";
 /// The label for the node's etcd client URL. The value is empty if the node has no etcd port.
 const ETCD_URL_LABEL: &str = "matrixkv-etcd-url";
 /// The label for the node's retention of etcd revisions, in milliseconds.
@@ -21,18 +21,18 @@ const ETCD_RETENTION_LABEL: &str = "matrixkv-etcd-retention";
 const RESTORED_LABEL: &str = "matrixkv-restored";
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct Form {
+pub(super) struct EncodedStoreInfo {
     id: StoreId,
     node: NodeToken,
     incarnation: Incarnation,
     name: String,
     raft_address: String,
     client_address: String,
-    build: ClusterVersion,
+    supported_cluster_version: ClusterVersion,
     data_dir_version: ClusterVersion,
     labels: Vec<(String, String)>,
-    capacity: u64,
-    available: u64,
+    disk_capacity_bytes: u64,
+    available_disk_bytes: u64,
     shard_count: u64,
     leader_count: u64,
     heartbeat_ms: u64,
@@ -43,7 +43,7 @@ pub(super) struct Form {
 /// Removes the last label if it has the given name, and returns its parsed value. A label whose value would not be
 /// re-encoded identically stays among the configured labels, so that every Prophet member writes exactly the row that
 /// it received.
-fn take_last<T: std::str::FromStr + ToString>(labels: &mut Vec<(String, String)>, name: &str) -> Option<T> {
+fn pop_trailing_label<T: std::str::FromStr + ToString>(labels: &mut Vec<(String, String)>, name: &str) -> Option<T> {
     let (_, text) = labels.last().filter(|(last, _)| last == name)?;
     let value = text.parse().ok().filter(|value: &T| value.to_string() == *text)?;
     labels.pop();
@@ -51,36 +51,36 @@ fn take_last<T: std::str::FromStr + ToString>(labels: &mut Vec<(String, String)>
 }
 
 impl ReleasedEncoding for StoreInfo {
-    type Form = Form;
+    type Form = EncodedStoreInfo;
 
-    fn to_form(&self, fields_follow: bool) -> Form {
+    fn to_form(&self, fields_follow: bool) -> EncodedStoreInfo {
         let etcd_url = match &self.etcd_port {
             EtcdPort::Unknown => None,
             EtcdPort::Closed => Some(String::new()),
             EtcdPort::ServedAt(url) => Some(url.clone()),
         };
         let reserved = [
-            (HOLDS_UPGRADE_LABEL, self.held_build.map(|version| version.0.to_string())),
-            (FINISHES_UPGRADE_LABEL, self.upgrade_target.map(|version| version.0.to_string())),
+            (UPGRADE_HOLD_LABEL, self.unreported_cluster_version.map(|version| version.0.to_string())),
+            (UPGRADE_FINISH_LABEL, self.upgrade_target.map(|version| version.0.to_string())),
             (ETCD_URL_LABEL, etcd_url),
             (ETCD_RETENTION_LABEL, self.etcd_retention.map(|retention| retention.as_millis().to_string())),
             (RESTORED_LABEL, self.restore_first_id.map(|id| id.to_string())),
-            (FIELDS_FOLLOW, fields_follow.then(String::new)),
+            (TAGGED_FIELDS_SENTINEL, fields_follow.then(String::new)),
         ];
         let mut labels = self.labels.clone();
         labels.extend(reserved.into_iter().filter_map(|(name, value)| Some((name.into(), value?))));
-        Form {
+        EncodedStoreInfo {
             id: self.id,
             node: self.node,
             incarnation: self.incarnation,
             name: self.name.clone(),
             raft_address: self.raft_address.clone(),
             client_address: self.client_address.clone(),
-            build: self.build,
+            supported_cluster_version: self.supported_cluster_version,
             data_dir_version: self.data_dir_version,
             labels,
-            capacity: self.capacity,
-            available: self.available,
+            disk_capacity_bytes: self.disk_capacity_bytes,
+            available_disk_bytes: self.available_disk_bytes,
             shard_count: self.shard_count,
             leader_count: self.leader_count,
             heartbeat_ms: self.heartbeat_ms,
@@ -89,18 +89,18 @@ impl ReleasedEncoding for StoreInfo {
         }
     }
 
-    fn from_form(form: Form) -> Option<(StoreInfo, bool)> {
+    fn from_form(form: EncodedStoreInfo) -> Option<(StoreInfo, bool)> {
         let mut labels = form.labels;
-        let fields_follow = take_last::<String>(&mut labels, FIELDS_FOLLOW).is_some();
-        let restore_first_id = take_last(&mut labels, RESTORED_LABEL);
-        let etcd_retention = take_last(&mut labels, ETCD_RETENTION_LABEL).map(Duration::from_millis);
-        let etcd_port = match take_last::<String>(&mut labels, ETCD_URL_LABEL) {
+        let fields_follow = pop_trailing_label::<String>(&mut labels, TAGGED_FIELDS_SENTINEL).is_some();
+        let restore_first_id = pop_trailing_label(&mut labels, RESTORED_LABEL);
+        let etcd_retention = pop_trailing_label(&mut labels, ETCD_RETENTION_LABEL).map(Duration::from_millis);
+        let etcd_port = match pop_trailing_label::<String>(&mut labels, ETCD_URL_LABEL) {
             None => EtcdPort::Unknown,
             Some(url) if url.is_empty() => EtcdPort::Closed,
             Some(url) => EtcdPort::ServedAt(url),
         };
-        let upgrade_target = take_last(&mut labels, FINISHES_UPGRADE_LABEL).map(ClusterVersion);
-        let held_build = take_last(&mut labels, HOLDS_UPGRADE_LABEL).map(ClusterVersion);
+        let upgrade_target = pop_trailing_label(&mut labels, UPGRADE_FINISH_LABEL).map(ClusterVersion);
+        let held_build = pop_trailing_label(&mut labels, UPGRADE_HOLD_LABEL).map(ClusterVersion);
         let info = StoreInfo {
             id: form.id,
             node: form.node,
@@ -108,17 +108,17 @@ impl ReleasedEncoding for StoreInfo {
             name: form.name,
             raft_address: form.raft_address,
             client_address: form.client_address,
-            build: form.build,
+            supported_cluster_version: form.supported_cluster_version,
             data_dir_version: form.data_dir_version,
             labels,
-            capacity: form.capacity,
-            available: form.available,
+            disk_capacity_bytes: form.disk_capacity_bytes,
+            available_disk_bytes: form.available_disk_bytes,
             shard_count: form.shard_count,
             leader_count: form.leader_count,
             heartbeat_ms: form.heartbeat_ms,
             state: form.state,
             heartbeat_age_ms: form.heartbeat_age_ms,
-            held_build,
+            unreported_cluster_version: held_build,
             upgrade_target,
             etcd_port,
             etcd_retention,

@@ -13,19 +13,19 @@ use crate::{
     types::{Grant, OldToken, Rights, Role, User, UserEdit, UserEditError},
 };
 
-const MARKER_PREFIX: &[u8] = b"\xff";
+const PSEUDO_GRANT_PREFIX: &[u8] = b"\xff";
 /// The reserved prefix of the pseudo-grant that encodes a user's etcd keyspace. The keyspace's name follows.
-const KEYSPACE: &[u8] = b"\xffkeyspace:";
+const KEYSPACE_GRANT_PREFIX: &[u8] = b"\xffkeyspace:";
 /// The reserved prefix of the pseudo-grant that encodes the permission to take backups.
-const BACKUP: &[u8] = b"\xffbackup";
+const BACKUP_GRANT_PREFIX: &[u8] = b"\xffbackup";
 /// The reserved prefix of the pseudo-grant that encodes a rotated token that is still valid. The token's hash and its
 /// expiry in milliseconds follow.
-const OLD_TOKEN: &[u8] = b"\xffold-token:";
+const OLD_TOKEN_GRANT_PREFIX: &[u8] = b"\xffold-token:";
 /// A user's extra data is encoded as pseudo-grants, which have reserved key prefixes. The pseudo-grant with this prefix
 /// comes last, and signals that the user's tagged fields follow the list of grants.
-const FIELDS_FOLLOW: &[u8] = b"\xfffields";
+const TAGGED_FIELDS_SENTINEL: &[u8] = b"\xfffields";
 
-fn marker_grant(parts: &[&[u8]]) -> Grant {
+fn pseudo_grant(parts: &[&[u8]]) -> Grant {
     Grant { prefix: Bytes::from(parts.concat()), may_write: false }
 }
 
@@ -41,26 +41,26 @@ impl User {
         // All Prophet members must write the same row for this user, including those that run an older build. Order the
         // grants as such a build does: new grants go at the end, and a token rotation moves all old tokens, which are
         // encoded as grants, to the end.
-        let mut grants = self.released_grants();
+        let mut grants = self.grants_in_stored_format();
         if matches!(edit, UserEdit::Rotate { .. }) {
-            grants.retain(|grant| !grant.prefix.starts_with(OLD_TOKEN));
+            grants.retain(|grant| !grant.prefix.starts_with(OLD_TOKEN_GRANT_PREFIX));
         }
         let mut edited = User { pseudo_grant_positions: Vec::new(), ..self }.with_edit(edit)?;
-        let present = edited.released_grants();
+        let present = edited.grants_in_stored_format();
         grants.retain(|grant| present.contains(grant));
         let added: Vec<_> = present.into_iter().filter(|grant| !grants.contains(grant)).collect();
         grants.extend(added);
-        edited.pseudo_grant_positions = edited.find_marker_positions(&grants);
+        edited.pseudo_grant_positions = edited.find_pseudo_grant_positions(&grants);
         Ok(edited)
     }
 
     /// Returns the marker grants: the pseudo-grants with reserved prefixes that encode the backup permission, the
     /// keyspace and the old tokens.
-    fn marker_grants(&self) -> impl Iterator<Item = Grant> {
-        let backup = self.may_back_up.then(|| marker_grant(&[BACKUP]));
-        let keyspace = self.keyspace.as_ref().map(|name| marker_grant(&[KEYSPACE, name.as_bytes()]));
+    fn extra_fields_as_grants(&self) -> impl Iterator<Item = Grant> {
+        let backup = self.may_back_up.then(|| pseudo_grant(&[BACKUP_GRANT_PREFIX]));
+        let keyspace = self.keyspace.as_ref().map(|name| pseudo_grant(&[KEYSPACE_GRANT_PREFIX, name.as_bytes()]));
         let old_tokens = self.old_tokens.iter().map(|OldToken { hash, expires_at }| {
-            marker_grant(&[OLD_TOKEN, hash, &u64::try_from(expires_at.as_millis()).unwrap_or(u64::MAX).to_be_bytes()])
+            pseudo_grant(&[OLD_TOKEN_GRANT_PREFIX, hash, &u64::try_from(expires_at.as_millis()).unwrap_or(u64::MAX).to_be_bytes()])
         });
         backup.into_iter().chain(keyspace).chain(old_tokens)
     }
@@ -68,18 +68,18 @@ impl User {
     /// The released encoding stores some fields of a user as pseudo-grants; see [`Self::marker_grants`]. Returns the
     /// position of each pseudo-grant within the encoded `grants`, or an empty list if they come last and in their
     /// default order.
-    fn find_marker_positions(&self, grants: &[Grant]) -> Vec<usize> {
+    fn find_pseudo_grant_positions(&self, grants: &[Grant]) -> Vec<usize> {
         let positions: Vec<_> =
-            self.marker_grants().filter_map(|marker| grants.iter().position(|grant| *grant == marker)).collect();
+            self.extra_fields_as_grants().filter_map(|marker| grants.iter().position(|grant| *grant == marker)).collect();
         if positions.iter().copied().eq(self.grants.len()..grants.len()) { Vec::new() } else { positions }
     }
 
     /// Returns the grants in the form that released builds store: the real grants, plus pseudo-grants that encode the
     /// user's other fields, each inserted at its recorded position.
-    fn released_grants(&self) -> Vec<Grant> {
+    fn grants_in_stored_format(&self) -> Vec<Grant> {
         let position_of = |nth: usize| self.pseudo_grant_positions.get(nth).copied().unwrap_or(usize::MAX);
         let mut markers: Vec<_> =
-            self.marker_grants().enumerate().map(|(nth, marker)| (position_of(nth), marker)).collect();
+            self.extra_fields_as_grants().enumerate().map(|(nth, marker)| (position_of(nth), marker)).collect();
         markers.sort_by_key(|(position, _)| *position);
         let mut grants = self.grants.clone();
         for (position, marker) in markers {
@@ -93,31 +93,31 @@ impl ReleasedEncoding for User {
     /// The user's name, token hash, role and grants.
     type Form = (String, [u8; 32], Role, Vec<Grant>);
 
-    fn to_form(&self, fields_follow: bool) -> Self::Form {
-        let mut grants = self.released_grants();
+    fn to_form(&self, fields_follow: bool) -> Self::EncodedForm {
+        let mut grants = self.grants_in_stored_format();
         if fields_follow {
-            grants.push(marker_grant(&[FIELDS_FOLLOW]));
+            grants.push(pseudo_grant(&[TAGGED_FIELDS_SENTINEL]));
         }
         (self.name.clone(), self.token_hash, self.role, grants)
     }
 
-    fn from_form((name, token_hash, role, mut grants): Self::Form) -> Option<(User, bool)> {
-        let fields_follow = grants.pop_if(|last| last.prefix == FIELDS_FOLLOW).is_some();
+    fn from_form((name, token_hash, role, mut grants): Self::EncodedForm) -> Option<(User, bool)> {
+        let fields_follow = grants.pop_if(|last| last.prefix == TAGGED_FIELDS_SENTINEL).is_some();
         let mut user = User { name, token_hash, role, ..User::blank() };
         for grant in &grants {
-            if grant.prefix == BACKUP {
+            if grant.prefix == BACKUP_GRANT_PREFIX {
                 user.may_back_up = true;
-            } else if let Some(name) = grant.prefix.strip_prefix(KEYSPACE) {
+            } else if let Some(name) = grant.prefix.strip_prefix(KEYSPACE_GRANT_PREFIX) {
                 user.keyspace = Some(str::from_utf8(name).ok()?.into());
-            } else if let Some(rest) = grant.prefix.strip_prefix(OLD_TOKEN) {
+            } else if let Some(rest) = grant.prefix.strip_prefix(OLD_TOKEN_GRANT_PREFIX) {
                 user.old_tokens.push(decode_old_token(rest)?);
-            } else if grant.prefix.starts_with(MARKER_PREFIX) {
+            } else if grant.prefix.starts_with(PSEUDO_GRANT_PREFIX) {
                 return None;
             } else {
                 user.grants.push(grant.clone());
             }
         }
-        user.pseudo_grant_positions = user.find_marker_positions(&grants);
+        user.pseudo_grant_positions = user.find_pseudo_grant_positions(&grants);
         Some((user, fields_follow))
     }
 }
@@ -126,7 +126,7 @@ impl Serialize for Rights {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut grants = self.grants.clone();
         if self.may_back_up {
-            grants.push(marker_grant(&[BACKUP]));
+            grants.push(pseudo_grant(&[BACKUP_GRANT_PREFIX]));
         }
         (self.role, grants).serialize(serializer)
     }
@@ -135,8 +135,8 @@ impl Serialize for Rights {
 impl<'de> Deserialize<'de> for Rights {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Rights, D::Error> {
         let (role, mut grants): (_, Vec<Grant>) = Deserialize::deserialize(deserializer)?;
-        let may_back_up = grants.pop_if(|last| last.prefix == BACKUP).is_some();
-        if grants.iter().any(|grant| grant.prefix.starts_with(MARKER_PREFIX)) {
+        let may_back_up = grants.pop_if(|last| last.prefix == BACKUP_GRANT_PREFIX).is_some();
+        if grants.iter().any(|grant| grant.prefix.starts_with(PSEUDO_GRANT_PREFIX)) {
             return Err(Error::custom("grant has a reserved prefix"));
         }
         Ok(Rights { role, grants, may_back_up })

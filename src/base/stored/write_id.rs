@@ -11,69 +11,69 @@ use serde::{
 use super::{ReleasedEncoding, next_element};
 use crate::{
     tagged::Tagged,
-    wire::{ConditionResult, RecentWrite, Scope, Sequence, WriteId},
+    wire::{ConditionResult, RecentWrite, DeduplicationScope, SessionSequence, WriteId},
 };
 
 /// A reserved hash value which marks an encoded write id as belonging to a client session. It is followed by the real
 /// hash and the write's position in the session.
-const SESSION_FOLLOWS: [u8; 16] = [0xff; 16];
+const CLIENT_SESSION_SENTINEL: [u8; 16] = [0xff; 16];
 /// A reserved value that is encoded in place of a write id's hash. It signals that the real id follows, and that the
 /// shard [stores the transaction's results](WriteId::with_stored_results) for retries.
-const KEEPS_RESULTS: [u8; 16] = [0xfe; 16];
+const STORED_RESULTS_SENTINEL: [u8; 16] = [0xfe; 16];
 /// A reserved value that is encoded in place of a write id's hash. It signals that an `Idempotency-Key` follows that is
 /// [scoped to a user](WriteId::scoped_to_user).
-const USER_FOLLOWS: [u8; 16] = [0xfd; 16];
+const USER_SCOPED_SENTINEL: [u8; 16] = [0xfd; 16];
 /// The sentinel hash that introduces an `Idempotency-Key` that [may be stored in an overflow row](WriteId::with_overflow_allowed)
 /// when the written key's own row holds too many ids.
-const MAY_SPILL: [u8; 16] = [0xfc; 16];
+const OVERFLOW_ALLOWED_SENTINEL: [u8; 16] = [0xfc; 16];
 /// The sentinel hash that encodes [`RecentWrite::OverflowedToBucket`], the marker that a key has more write ids in overflow rows.
-const SPILLED: [u8; 16] = [0xfb; 16];
+const OVERFLOWED_SENTINEL: [u8; 16] = [0xfb; 16];
 /// The sentinel hash that introduces a write id with tagged fields.
-const FIELDS_FOLLOW: [u8; 16] = [0xfa; 16];
+const TAGGED_FIELDS_SENTINEL: [u8; 16] = [0xfa; 16];
 
 impl WriteId {
     /// Creates a write id from `hash`, which is recorded in the written key's row. A few hash values serve as sentinels
     /// in the stored encoding, and are replaced with zeros.
     pub(crate) fn from_hash(hash: [u8; 16]) -> WriteId {
         let is_reserved =
-            [SESSION_FOLLOWS, KEEPS_RESULTS, USER_FOLLOWS, MAY_SPILL, SPILLED, FIELDS_FOLLOW].contains(&hash);
-        WriteId::with_scope(if is_reserved { [0; 16] } else { hash }, Scope::AnyUser)
+            [CLIENT_SESSION_SENTINEL, STORED_RESULTS_SENTINEL, USER_SCOPED_SENTINEL, OVERFLOW_ALLOWED_SENTINEL, OVERFLOWED_SENTINEL, TAGGED_FIELDS_SENTINEL].contains(&hash);
+        WriteId::with_scope(if is_reserved { [0; 16] } else { hash }, DeduplicationScope::AnyUser)
     }
 }
 
 /// A write id in its released encoding, and whether tagged fields follow.
-pub(super) struct Form(WriteId, bool);
+pub(super) struct EncodedWriteId(WriteId, bool);
 
 impl ReleasedEncoding for WriteId {
-    type Form = Form;
+    type Form = EncodedWriteId;
 
     #[inline]
-    fn to_form(&self, fields_follow: bool) -> Form {
-        Form(*self, fields_follow)
+    fn to_form(&self, fields_follow: bool) -> EncodedWriteId {
+        EncodedWriteId(*self, fields_follow)
     }
 
     #[inline]
-    fn from_form(Form(id, fields_follow): Form) -> Option<(WriteId, bool)> {
+    fn from_form(EncodedWriteId(id, fields_follow): EncodedWriteId) -> Option<(WriteId, bool)> {
         Some((id, fields_follow))
     }
 }
 
-impl Serialize for Form {
+impl Serialize for EncodedWriteId {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let Form(id @ WriteId { hash, scope, stores_txn_results: keeps_results, may_spill, .. }, fields_follow) = *self;
+        let EncodedWriteId(id @ WriteId { request_hash: hash, scope, stores_txn_results: keeps_results, may_use_overflow_bucket: may_spill, .. }, fields_follow) = *self;
         match scope {
-            _ if fields_follow => (FIELDS_FOLLOW, (hash, scope, keeps_results, may_spill)).serialize(serializer),
-            _ if may_spill => (MAY_SPILL, (hash, id.user_hash(), keeps_results)).serialize(serializer),
-            Scope::User(user) => (USER_FOLLOWS, (hash, user, keeps_results)).serialize(serializer),
-            _ if keeps_results => (KEEPS_RESULTS, (hash, id.sequence())).serialize(serializer),
-            Scope::AnyUser => hash.serialize(serializer),
-            Scope::Session(sequence) => (SESSION_FOLLOWS, (hash, sequence)).serialize(serializer),
+            _ if fields_follow => (TAGGED_FIELDS_SENTINEL, (hash, scope, keeps_results, may_spill)).serialize(serializer),
+            _ if may_spill => (OVERFLOW_ALLOWED_SENTINEL, (hash, id.user_hash(), keeps_results)).serialize(serializer),
+            DeduplicationScope::User(user) => (USER_SCOPED_SENTINEL, (hash, user, keeps_results)).serialize(serializer),
+            _ if keeps_results => (STORED_RESULTS_SENTINEL, (hash, id.session_sequence())).serialize(serializer),
+            DeduplicationScope::AnyUser => hash.serialize(serializer),
+            DeduplicationScope::Session(sequence) => (CLIENT_SESSION_SENTINEL, (hash, sequence)).serialize(serializer),
         }
     }
 }
 
-impl<'de> Deserialize<'de> for Form {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Form, D::Error> {
+impl<'de> Deserialize<'de> for EncodedWriteId {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<EncodedWriteId, D::Error> {
         // postcard writes no length for a tuple, so the second element may be absent.
         deserializer.deserialize_tuple(2, WriteIdVisitor)
     }
@@ -82,37 +82,37 @@ impl<'de> Deserialize<'de> for Form {
 struct WriteIdVisitor;
 
 impl<'de> Visitor<'de> for WriteIdVisitor {
-    type Value = Form;
+    type Value = EncodedWriteId;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("the id of a write")
     }
 
-    fn visit_seq<A: SeqAccess<'de>>(self, mut parts: A) -> Result<Form, A::Error> {
+    fn visit_seq<A: SeqAccess<'de>>(self, mut parts: A) -> Result<EncodedWriteId, A::Error> {
         let first = next_element(&mut parts)?;
         let (hash, scope, keeps_results, may_spill) = match first {
-            SESSION_FOLLOWS => {
+            CLIENT_SESSION_SENTINEL => {
                 let (hash, sequence) = next_element(&mut parts)?;
-                (hash, Scope::Session(sequence), false, false)
+                (hash, DeduplicationScope::Session(sequence), false, false)
             }
-            KEEPS_RESULTS => {
-                let (hash, sequence): (_, Option<Sequence>) = next_element(&mut parts)?;
-                (hash, sequence.map_or(Scope::AnyUser, Scope::Session), true, false)
+            STORED_RESULTS_SENTINEL => {
+                let (hash, sequence): (_, Option<SessionSequence>) = next_element(&mut parts)?;
+                (hash, sequence.map_or(DeduplicationScope::AnyUser, DeduplicationScope::Session), true, false)
             }
-            USER_FOLLOWS => {
+            USER_SCOPED_SENTINEL => {
                 let (hash, user, keeps_results) = next_element(&mut parts)?;
-                (hash, Scope::User(user), keeps_results, false)
+                (hash, DeduplicationScope::User(user), keeps_results, false)
             }
-            MAY_SPILL => {
+            OVERFLOW_ALLOWED_SENTINEL => {
                 let (hash, user, keeps_results): (_, Option<u64>, _) = next_element(&mut parts)?;
-                (hash, user.map_or(Scope::AnyUser, Scope::User), keeps_results, true)
+                (hash, user.map_or(DeduplicationScope::AnyUser, DeduplicationScope::User), keeps_results, true)
             }
-            FIELDS_FOLLOW => next_element(&mut parts)?,
-            hash => (hash, Scope::AnyUser, false, false),
+            TAGGED_FIELDS_SENTINEL => next_element(&mut parts)?,
+            hash => (hash, DeduplicationScope::AnyUser, false, false),
         };
-        Ok(Form(
-            WriteId { hash, scope, stores_txn_results: keeps_results, may_spill, ..WriteId::blank() },
-            first == FIELDS_FOLLOW,
+        Ok(EncodedWriteId(
+            WriteId { request_hash: hash, scope, stores_txn_results: keeps_results, may_use_overflow_bucket: may_spill, ..WriteId::blank() },
+            first == TAGGED_FIELDS_SENTINEL,
         ))
     }
 }
@@ -122,7 +122,7 @@ impl Serialize for RecentWrite {
         let write = match *self {
             RecentWrite::Id(id, result) => (id, result),
             RecentWrite::OverflowedToBucket => {
-                (WriteId::with_scope(SPILLED, Scope::AnyUser), ConditionResult { is_applied: false, version: None })
+                (WriteId::with_scope(OVERFLOWED_SENTINEL, DeduplicationScope::AnyUser), ConditionResult { is_applied: false, version: None })
             }
         };
         write.serialize(serializer)
@@ -132,7 +132,7 @@ impl Serialize for RecentWrite {
 impl<'de> Deserialize<'de> for RecentWrite {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<RecentWrite, D::Error> {
         let (id, result): (WriteId, ConditionResult) = Deserialize::deserialize(deserializer)?;
-        Ok(if id.hash == SPILLED { RecentWrite::OverflowedToBucket } else { RecentWrite::Id(id, result) })
+        Ok(if id.request_hash == OVERFLOWED_SENTINEL { RecentWrite::OverflowedToBucket } else { RecentWrite::Id(id, result) })
     }
 }
 
@@ -143,7 +143,7 @@ mod tests {
 
     #[test]
     fn write_id_with_a_reserved_hash_still_round_trips() {
-        for hash in [SESSION_FOLLOWS, KEEPS_RESULTS, USER_FOLLOWS, MAY_SPILL, SPILLED, FIELDS_FOLLOW] {
+        for hash in [CLIENT_SESSION_SENTINEL, STORED_RESULTS_SENTINEL, USER_SCOPED_SENTINEL, OVERFLOW_ALLOWED_SENTINEL, OVERFLOWED_SENTINEL, TAGGED_FIELDS_SENTINEL] {
             let write =
                 (RecentWrite::Id(WriteId::from_hash(hash), ConditionResult { is_applied: true, version: None }), 9_u8);
             assert_eq!(decode(&encode(&write)), Ok(write));

@@ -10,7 +10,7 @@ pub struct Freshness {
     pub last_read_required_after: Instant,
     /// If the replica's last linearizable read began at or before this time, a new one is started in the background to
     /// keep later reads fresh.
-    pub preferred: Instant,
+    pub last_read_preferred_after: Instant,
 }
 
 /// The result of a read that may be stale, along with a bound on its staleness.

@@ -82,7 +82,7 @@ pub struct DataDirVersion {
     /// The run of the node that wrote this version.
     pub incarnation: Incarnation,
     /// The number of batches committed to all files of the data directory.
-    pub batch: u64,
+    pub batch_count: u64,
 }
 
 id!(

@@ -18,17 +18,17 @@ pub fn newest_descriptors<'a>(all: impl IntoIterator<Item = &'a Shard>) -> Vec<&
 
 /// A partition of the key space into non-overlapping shards, and the gaps between them.
 #[derive(Debug)]
-pub struct Layout {
+pub struct KeySpaceLayout {
     /// The shards, sorted by range. A stale descriptor is truncated at the first shard that was split off it.
     pub shards: Vec<Shard>,
     /// The ranges that no descriptor covers, in ascending order.
     pub gaps: Vec<KeyRange>,
 }
 
-impl Layout {
+impl KeySpaceLayout {
     /// Builds a layout from shard descriptors. Where two overlap, the one with the higher version owns the keys, since
     /// it was derived from the other.
-    pub fn new<'a>(all: impl IntoIterator<Item = &'a Shard>) -> Layout {
+    pub fn new<'a>(all: impl IntoIterator<Item = &'a Shard>) -> KeySpaceLayout {
         let mut all = newest_descriptors(all);
         all.sort_by_key(|shard| std::cmp::Reverse(shard.epoch.version));
         let mut placed: BTreeMap<&[u8], Shard> = BTreeMap::new();
@@ -43,7 +43,7 @@ impl Layout {
         }
         let shards: Vec<_> = placed.into_values().collect();
         let gaps = KeyRange::all().subtract(shards.iter().map(|shard| shard.range.clone()).collect());
-        Layout { shards, gaps }
+        KeySpaceLayout { shards, gaps }
     }
 }
 
@@ -62,7 +62,7 @@ mod tests {
 
     #[test]
     fn an_old_descriptor_loses_the_keys_of_newer_ones() {
-        let layout = Layout::new(&[shard(1, "", "", 1), shard(2, "m", "", 2), shard(2, "m", "p", 3)]);
+        let layout = KeySpaceLayout::new(&[shard(1, "", "", 1), shard(2, "m", "", 2), shard(2, "m", "p", 3)]);
         assert_eq!(layout.shards, [shard(1, "", "m", 1), shard(2, "m", "p", 3)]);
         assert_eq!(layout.gaps, [range("p", "")]);
     }
@@ -70,7 +70,7 @@ mod tests {
     #[test]
     fn shard_recovered_from_quorum_loss_replaces_covered_shards() {
         let recovered = shard(1, "", "", 1 << 32);
-        let layout = Layout::new([&shard(2, "m", "", 2), &recovered]);
+        let layout = KeySpaceLayout::new([&shard(2, "m", "", 2), &recovered]);
         assert_eq!((layout.shards, layout.gaps), (vec![recovered], vec![]));
     }
 }

@@ -22,13 +22,13 @@ pub use attempts::Attempts;
 pub use epoch::Epoch;
 pub use freshness::{Freshness, StaleRead};
 pub use id::{CallId, ClusterId, DataDirVersion, Incarnation, NodeToken, ReplicaId, ShardId, StoreId};
-pub use layout::{Layout, newest_descriptors};
+pub use layout::{KeySpaceLayout, newest_descriptors};
 #[doc(hidden)]
 pub use order::Order;
 pub use range::{KeyRange, abbreviate_key};
 #[doc(hidden)]
 pub use range_index::{RangeIndex, WatchedRange};
-pub use reserved::is_etcd_head;
+pub use reserved::is_etcd_head_row_key;
 pub use rng::Rng;
 pub use shard::{Peer, PeerRole, Shard, ShardRoute};
 pub use sort_key::SortKey;

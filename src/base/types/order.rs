@@ -48,7 +48,7 @@ impl Order {
     }
 
     /// Returns the position from which a scan resumes exactly at `key`, inclusively.
-    pub fn position_of<K: AsRef<[u8]> + From<Vec<u8>>>(self, key: K) -> K {
+    pub fn scan_position_of<K: AsRef<[u8]> + From<Vec<u8>>>(self, key: K) -> K {
         match self {
             Order::Ascending => key,
             Order::Descending => KeyRange::of_key(key.as_ref()).end.into(),
@@ -56,7 +56,7 @@ impl Order {
     }
 
     /// Returns whether `key` is the first possible key that a scan of `range` reads.
-    pub fn begins_with(self, range: &KeyRange, key: &[u8]) -> bool {
+    pub fn is_first_key_of(self, range: &KeyRange, key: &[u8]) -> bool {
         match self {
             Order::Ascending => range.start == key,
             Order::Descending => range.end.strip_suffix(&[0]) == Some(key),
@@ -64,7 +64,7 @@ impl Order {
     }
 
     /// Returns the part of `range` that remains to be scanned from `position`, or `None` if nothing remains.
-    pub fn remaining(self, range: KeyRange, position: &[u8]) -> Option<KeyRange> {
+    pub fn remaining_range(self, range: KeyRange, position: &[u8]) -> Option<KeyRange> {
         let rest = match self {
             Order::Ascending => KeyRange { start: position.to_vec(), ..range },
             Order::Descending => KeyRange { end: position.to_vec(), ..range },
@@ -85,9 +85,9 @@ mod tests {
         #[test]
         fn resumed_scan_covers_the_key_and_all_later_keys(key in vec(0..3_u8, 0..3), other in vec(0..3_u8, 0..4)) {
             for order in [Order::Ascending, Order::Descending] {
-                let rest = order.remaining(KeyRange::all(), &order.position_of(key.clone())).unwrap();
+                let rest = order.remaining_range(KeyRange::all(), &order.scan_position_of(key.clone())).unwrap();
                 prop_assert_eq!(rest.contains(&other), order.compare(&key, &other).is_le());
-                prop_assert_eq!(order.begins_with(&rest, &other), key == other);
+                prop_assert_eq!(order.is_first_key_of(&rest, &other), key == other);
             }
         }
     }

@@ -8,7 +8,7 @@ use super::KeyRange;
 /// The first key of the range reserved for the etcd layer. The range extends to the end of the key space, so other
 /// protocols only need to cap their ranges at this key. It is one byte longer than a UUID, so that no 16-byte binary
 /// key falls into the range.
-pub const RESERVED: &[u8] = &[0xff; 17];
+pub const RESERVED_RANGE_START: &[u8] = &[0xff; 17];
 
 /// The value stored under the key [`RESERVED`] once the range has been reserved.
 pub const RESERVATION_VALUE: &[u8] = b"reserved for the etcd layer, format 1";
@@ -16,24 +16,24 @@ pub const RESERVATION_VALUE: &[u8] = b"reserved for the etcd layer, format 1";
 /// Returns whether `key` lies in the reserved range, which starts at [`RESERVED`].
 #[inline]
 pub fn is_reserved_key(key: &[u8]) -> bool {
-    key.first() == Some(&0xff) && key.starts_with(RESERVED)
+    key.first() == Some(&0xff) && key.starts_with(RESERVED_RANGE_START)
 }
 
 /// Returns the key of the row that names the owner of the default etcd keyspace. Clients use that keyspace while the
 /// cluster has no users, and one user later inherits it. The row is written only once.
 pub fn default_keyspace_owner_key() -> Bytes {
-    [RESERVED, b"o"].concat().into()
+    [RESERVED_RANGE_START, b"o"].concat().into()
 }
 
 /// Returns the key range that contains the rows of all etcd keyspaces.
 pub fn keyspaces_range() -> KeyRange {
-    KeyRange::of_prefix(&[RESERVED, b"s"].concat())
+    KeyRange::of_prefix(&[RESERVED_RANGE_START, b"s"].concat())
 }
 
 /// Returns whether `key` is the head row of an etcd keyspace, which holds the keyspace's current revision. A shard
 /// should not be split at such a key: every commit writes both the head row and a new row directly before it, so a
 /// boundary between them would double the round trips of every commit.
-pub fn is_etcd_head(key: &[u8]) -> bool {
-    let Some(rest) = key.strip_prefix(RESERVED).and_then(|rest| rest.strip_prefix(b"s")) else { return false };
+pub fn is_etcd_head_row_key(key: &[u8]) -> bool {
+    let Some(rest) = key.strip_prefix(RESERVED_RANGE_START).and_then(|rest| rest.strip_prefix(b"s")) else { return false };
     rest.strip_suffix(b"\0m").is_some_and(|name| !name.contains(&0))
 }

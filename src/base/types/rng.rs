@@ -19,7 +19,7 @@ impl Rng {
     }
 
     /// Returns a random id. The id is never zero, since zero means "not yet known" in every id type.
-    pub fn id(&mut self) -> u64 {
+    pub fn nonzero_id(&mut self) -> u64 {
         self.0.u64(1..)
     }
 

@@ -4,13 +4,13 @@
 use std::{borrow::Borrow, cmp::Ordering, ops::Deref};
 
 /// The length of the key prefix that is stored inline and compared as one integer.
-const PREFIX_BYTES: usize = 16;
+const INLINE_PREFIX_BYTES: usize = 16;
 
 /// A map key that sorts like its bytes, but is faster to compare.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SortKey {
     /// The first bytes of the key, padded with zeros.
-    prefix: [u8; PREFIX_BYTES],
+    prefix: [u8; INLINE_PREFIX_BYTES],
     storage: KeyStorage,
 }
 
@@ -25,8 +25,8 @@ enum KeyStorage {
 impl SortKey {
     /// Creates a key from a copy of `bytes`.
     pub fn new(bytes: &[u8]) -> SortKey {
-        let mut prefix = [0; PREFIX_BYTES];
-        let length = bytes.len().min(PREFIX_BYTES);
+        let mut prefix = [0; INLINE_PREFIX_BYTES];
+        let length = bytes.len().min(INLINE_PREFIX_BYTES);
         prefix[..length].copy_from_slice(&bytes[..length]);
         SortKey {
             prefix,

@@ -22,25 +22,25 @@ impl Instant {
 #[derive(Clone, Copy, Debug)]
 pub struct SteadyClock {
     /// The current time of this clock, with jumps removed.
-    current: Instant,
+    steady_now: Instant,
     /// The latest reading of the underlying clock.
     last_reading: Instant,
-    step_max: Duration,
+    advance_max: Duration,
 }
 
 impl SteadyClock {
     /// Creates a clock that starts at `now`, and advances by at most `step_max` between two calls of [`Self::advance`].
     pub fn new(now: Instant, step_max: Duration) -> Self {
-        SteadyClock { current: now, last_reading: now, step_max }
+        SteadyClock { steady_now: now, last_reading: now, advance_max: step_max }
     }
 
     /// Advances the clock, given that the underlying clock reads `now`. Returns the time with jumps removed, and the
     /// duration that this call skipped.
     pub fn advance(&mut self, now: Instant) -> (Instant, Duration) {
         let passed = now.since(self.last_reading);
-        self.current = self.current + passed.min(self.step_max);
+        self.steady_now = self.steady_now + passed.min(self.advance_max);
         self.last_reading = self.last_reading.max(now);
-        (self.current, passed.saturating_sub(self.step_max))
+        (self.steady_now, passed.saturating_sub(self.advance_max))
     }
 }
 

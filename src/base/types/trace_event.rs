@@ -369,7 +369,7 @@ pub struct RowChange {
     /// The epoch of the key's shard.
     pub epoch: Epoch,
     /// The time of the change on the shard's replicated clock, which measures TTLs, in milliseconds.
-    pub time: u64,
+    pub shard_time_millis: u64,
     /// The kind of command that made the change.
     pub cause: ChangeCause,
     /// The row before the change.
@@ -465,7 +465,7 @@ impl TraceEvent {
     }
 
     /// Returns the event, if any, to report before the commit that makes this event durable.
-    pub fn precursor_event(&self) -> Option<TraceEvent> {
+    pub fn pre_commit_event(&self) -> Option<TraceEvent> {
         match *self {
             TraceEvent::Voted { shard, replica, vote, .. } if !vote.is_none() => {
                 Some(TraceEvent::VoteAboutToPersist { shard, replica })
@@ -500,7 +500,7 @@ pub enum NodeComponent {
     /// The store and its replicas.
     Store,
     /// RPCs to and from other nodes.
-    Calls,
+    Rpcs,
 }
 
 /// A trace event about a disk operation of the storage engine.
@@ -514,7 +514,7 @@ pub enum DiskEvent {
     /// The disk returned an error, so the node stops.
     Failed(String),
     /// A flush started to write a full WAL segment to the named data file.
-    Flushing(&'static str),
+    FlushStarted(&'static str),
     /// A flush finished: the named data file contains the rows, and they were evicted from memory.
     Flushed(&'static str),
     /// A commit did not fit into the WAL, so it was written directly to the named data file, along with all rows in

@@ -1,12 +1,12 @@
 //! TTLs that a client specified as an absolute time. The node that receives the request converts the time into a
 //! duration using its own wall clock, so any time that the write then spends waiting must be deducted.
 
-use super::{Change, Effect, Program, Step, Ttl, TxnOp};
+use super::{Change, CommittedKeyChange, Program, Step, Ttl, TxnOp};
 
 impl Ttl {
     /// Deducts the `waited` milliseconds from a TTL with an absolute expiry, leaving at least one. Other TTLs are
     /// unchanged.
-    pub fn deduct_wait(&mut self, waited: u64) {
+    pub fn deduct_elapsed_millis(&mut self, waited: u64) {
         if let Ttl::Until { millis, .. } = self {
             *millis = millis.saturating_sub(waited).max(1);
         }
@@ -15,10 +15,10 @@ impl Ttl {
 
 impl Program {
     /// Deducts the `waited` milliseconds from each TTL with an absolute expiry, in both branches.
-    pub fn deduct_wait(&mut self, waited: u64) {
+    pub fn deduct_elapsed_millis(&mut self, waited: u64) {
         for step in self.then.iter_mut().chain(&mut self.otherwise) {
             if let Step::Write(_, _, ttl) = step {
-                ttl.deduct_wait(waited);
+                ttl.deduct_elapsed_millis(waited);
             }
         }
     }
@@ -27,8 +27,8 @@ impl Program {
 impl Change {
     /// Deducts the `waited` milliseconds from the change's TTL, if that has an absolute expiry.
     pub fn deduct_wait(&mut self, waited: u64) {
-        if let Change::Put(_, ttl) | Change::Keep(ttl) = self {
-            ttl.deduct_wait(waited);
+        if let Change::Put(_, ttl) | Change::KeepValue(ttl) = self {
+            ttl.deduct_elapsed_millis(waited);
         }
     }
 }
@@ -36,9 +36,9 @@ impl Change {
 impl TxnOp {
     /// Returns whether the operation sets a TTL with an absolute expiry, which [`Self::deduct_wait`] would shorten.
     pub fn has_absolute_expiry(&self) -> bool {
-        let has_absolute_ttl = |effect: &Option<Effect>| {
+        let has_absolute_ttl = |effect: &Option<CommittedKeyChange>| {
             let change = effect.as_ref().and_then(|effect| effect.change.as_ref());
-            matches!(change, Some(Change::Put(_, Ttl::Until { .. }) | Change::Keep(Ttl::Until { .. })))
+            matches!(change, Some(Change::Put(_, Ttl::Until { .. }) | Change::KeepValue(Ttl::Until { .. })))
         };
         match self {
             TxnOp::Decide(_, keys) | TxnOp::Settle(_, keys) => keys.iter().any(|(_, effect)| has_absolute_ttl(effect)),
@@ -50,22 +50,22 @@ impl TxnOp {
     }
 
     /// Deducts the `waited` milliseconds from each TTL with an absolute expiry that the operation sets.
-    pub fn deduct_wait(&mut self, waited: u64) {
-        let deduct_from = |effect: &mut Option<Effect>| {
-            if let Some(Effect { change: Some(change), .. }) = effect {
+    pub fn deduct_elapsed_millis(&mut self, waited: u64) {
+        let deduct_from = |effect: &mut Option<CommittedKeyChange>| {
+            if let Some(CommittedKeyChange { change: Some(change), .. }) = effect {
                 change.deduct_wait(waited);
             }
         };
         match self {
             TxnOp::Run(program, _) | TxnOp::RunSteps(program) | TxnOp::Commit(_, program, _) => {
-                program.deduct_wait(waited);
+                program.deduct_elapsed_millis(waited);
             }
             TxnOp::Decide(_, keys) | TxnOp::Settle(_, keys) => {
                 keys.iter_mut().for_each(|(_, effect)| deduct_from(effect))
             }
             TxnOp::SettleMany(keys) => keys.iter_mut().for_each(|(_, (_, effect))| deduct_from(effect)),
             TxnOp::Read(_)
-            | TxnOp::ReadWithTime(_)
+            | TxnOp::ReadWithUnixTime(_)
             | TxnOp::Lock(_)
             | TxnOp::Resolve(_)
             | TxnOp::RemovePrimaryLocks(_)

@@ -9,20 +9,20 @@ use crate::types::{ShardId, StoreId};
 
 /// A store's report on its request load and idle shards since its previous report.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Activity {
+pub struct StoreActivityReport {
     /// The reporting store.
     pub store: StoreId,
     /// The time since the previous report.
-    pub window: Duration,
+    pub measurement_period: Duration,
     /// The number of requests that the store received during `window`.
-    pub requests: u64,
+    pub request_count: u64,
     /// A random sample of the requested keys, each with its shard.
     pub sampled_keys: Vec<(ShardId, Bytes)>,
     /// Small shards led by the store that have not changed for `merge-after`, each with the version of its range.
     pub idle_shards: Vec<(ShardId, u64)>,
 }
 
-impl Activity {
+impl StoreActivityReport {
     /// Maximum number of sampled keys in one report.
     pub const SAMPLES_MAX: usize = 128;
     /// Maximum number of idle shards in one report.
@@ -36,7 +36,7 @@ pub struct SplitOrMergeCommand {
     /// The shard to split or merge.
     pub shard: ShardId,
     /// The version of the shard's range on which Prophet based its decision.
-    pub version: u64,
+    pub epoch_version: u64,
     /// The key at which to split the shard, or `None` to merge the shard into its left neighbour.
     pub split_key: Option<Bytes>,
 }

@@ -16,13 +16,13 @@ use crate::{
 pub struct ClusterPolicy {
     /// The version of the policy, which is the value of Prophet's id counter when the policy was read. Each change of
     /// the policy allocates an id, so a policy with a higher version is never older.
-    pub stamp: u64,
+    pub version: u64,
     /// All users, sorted by name.
     pub users: Vec<User>,
     /// The settings of the cluster.
     pub settings: ClusterSettings,
     /// The stores that are being drained.
-    pub draining: Vec<StoreId>,
+    pub draining_stores: Vec<StoreId>,
 }
 
 /// The cluster metadata that one or more nodes know.
@@ -42,13 +42,13 @@ pub struct ClusterKnowledge {
 
 impl ClusterKnowledge {
     /// Returns the policy's version, [`ClusterPolicy::stamp`], or zero if there is no policy.
-    pub fn stamp(&self) -> u64 {
-        self.policy.as_ref().map_or(0, |policy| policy.stamp)
+    pub fn policy_version(&self) -> u64 {
+        self.policy.as_ref().map_or(0, |policy| policy.version)
     }
 
     /// Merges `other` into `self`, keeping the newer version of each item.
     pub fn merge(&mut self, other: ClusterKnowledge) {
-        if other.stamp() > self.stamp() {
+        if other.policy_version() > self.policy_version() {
             self.policy = other.policy;
         }
         // Find the newer member list: a member added later has a higher id, and starts as a learner before it votes.
@@ -63,7 +63,7 @@ impl ClusterKnowledge {
         // Sort the records so that the newest one of each store comes last and wins. A store's state only moves from
         // live to lost to removed, and within one state a later run of the node is newer.
         let recency_key =
-            |store: &StoreInfo| (store.state == StoreState::Removed, store.state.is_gone(), store.incarnation);
+            |store: &StoreInfo| (store.state == StoreState::Removed, store.state.is_lost_or_removed(), store.incarnation);
         let mut all: Vec<_> = std::mem::take(&mut self.stores).into_iter().chain(other.stores).collect();
         all.sort_by_key(recency_key);
         let by_id: BTreeMap<_, _> = all.into_iter().map(|store| (store.id, store)).collect();
@@ -73,7 +73,7 @@ impl ClusterKnowledge {
 
 /// The response to [`Request::Inventory`](super::Request::Inventory): the replicas and metadata that a node holds.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Inventory {
+pub struct NodeInventory {
     /// The node's store, or zero if the store is not running yet.
     pub store: StoreId,
     /// The shard descriptors of the store's replicas that have data.

@@ -6,13 +6,13 @@ use serde::{Deserialize, Serialize};
 
 /// The first byte of every encoding. Never raise it: stored rows begin with it, and it is hashed into stored write ids.
 /// Types grow by new variants and tagged fields instead.
-pub const VERSION: u8 = 11;
+pub const ENCODING_VERSION: u8 = 11;
 
 /// The reason why this build cannot decode some bytes.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CodecError {
     /// The bytes were encoded with a different format version.
-    #[error("encoded with version {0}; this build reads version {VERSION}")]
+    #[error("encoded with version {0}; this build reads version {ENCODING_VERSION}")]
     Version(u8),
     /// The bytes are truncated or otherwise invalid.
     #[error("not a valid encoding: {0}")]
@@ -49,7 +49,7 @@ pub fn encode<T: Serialize>(value: &T) -> Vec<u8> {
 
 /// Encodes `value` with the version byte, and appends the result to `out`.
 pub fn encode_into<T: Serialize>(value: &T, out: &mut Vec<u8>) {
-    out.push(VERSION);
+    out.push(ENCODING_VERSION);
     postcard::serialize_with_flavor(value, out).expect("failed to encode a value");
 }
 
@@ -70,7 +70,7 @@ pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, CodecError> 
 #[inline]
 pub(crate) fn strip_version(bytes: &[u8]) -> Result<&[u8], CodecError> {
     match bytes.split_first() {
-        Some((&VERSION, rest)) => Ok(rest),
+        Some((&ENCODING_VERSION, rest)) => Ok(rest),
         Some((&other, _)) => Err(CodecError::Version(other)),
         None => Err(CodecError::Malformed("no bytes".into())),
     }
@@ -91,8 +91,8 @@ mod tests {
     fn rejects_wrong_version_truncation_and_trailing_bytes() {
         let good = encode(&Epoch { conf_ver: 300, version: 2 });
         let mut other = good.clone();
-        other[0] = VERSION + 1;
-        assert_eq!(decode::<Epoch>(&other), Err(CodecError::Version(VERSION + 1)));
+        other[0] = ENCODING_VERSION + 1;
+        assert_eq!(decode::<Epoch>(&other), Err(CodecError::Version(ENCODING_VERSION + 1)));
         assert!(decode::<Epoch>(&good[..good.len() - 1]).is_err());
         assert!(decode::<Epoch>(&[&good[..], &[0]].concat()).is_err());
         assert!(decode::<Epoch>(&[]).is_err());

@@ -52,12 +52,12 @@ pub struct NodeCondition {
 
 impl NodeCondition {
     /// A node is slow if one of its delays is this many times the usual delay of its peers.
-    pub const SLOW_FACTOR: u32 = 4;
+    pub const SLOW_LATENCY_FACTOR: u32 = 4;
 
     /// Returns whether the node should send these measurements to Prophet: it has a corrupt file, or a delay is high
     /// enough to matter when nodes are compared. Prophet assumes that a node without a report is fast.
     pub fn should_report(&self) -> bool {
-        let counts = |(cause, delay): (SlowCause, Duration)| delay > cause.min_delay() / Self::SLOW_FACTOR;
+        let counts = |(cause, delay): (SlowCause, Duration)| delay > cause.min_delay() / Self::SLOW_LATENCY_FACTOR;
         self.has_corrupt_file || SlowCause::ALL.into_iter().zip(self.delay_by_cause).any(counts)
     }
 }
@@ -71,17 +71,17 @@ pub struct SlowStore {
     pub cause: SlowCause,
     /// The store's latency and the median latency of its peers, from the last measurement in which the store was too
     /// slow.
-    pub delays: (Duration, Duration),
+    pub latency_and_peer_median: (Duration, Duration),
     /// The time since Prophet marked the store as slow.
     pub slow_for: Duration,
     /// How much longer the store must stay fast before Prophet stops treating it as slow.
-    pub probation: Duration,
+    pub remaining_probation: Duration,
 }
 
 impl fmt::Display for SlowStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let own = self.delays.0.as_millis();
-        let usual = self.delays.1.max(self.cause.min_delay() / NodeCondition::SLOW_FACTOR);
+        let own = self.latency_and_peer_median.0.as_millis();
+        let usual = self.latency_and_peer_median.1.max(self.cause.min_delay() / NodeCondition::SLOW_LATENCY_FACTOR);
         let what = match self.cause {
             SlowCause::Cpu => "CPU: its work waits",
             SlowCause::Disk => "disk: a sync takes",

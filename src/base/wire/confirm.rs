@@ -28,7 +28,7 @@ pub enum ConfirmStep {
     /// from the leader.
     Request,
     /// The voter confirms that it is in the leader's term.
-    Agree,
+    TermConfirmed,
     /// The leader's response to a follower read. Sent if the leader and the requesting voter form a quorum in this
     /// term, so that no heartbeat round is needed.
     ReadIndex {

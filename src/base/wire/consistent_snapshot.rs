@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::{LockOwner, Settlements};
+use super::{LockOwner, KeysToUnlock};
 use crate::types::{Incarnation, KeyRange, Order, ShardId, StoreId};
 
 /// The id of a consistent snapshot. The high bits are random and the low bits are a hash of the owner's user name, so
@@ -60,7 +60,7 @@ pub enum ConsistentSnapshotStep {
     /// Pauses writes for at most the given duration. The store pins a read view once its raft logs are applied, or
     /// after half of the duration. The flag is set if the requester is an administrator, for whom a store reserves the
     /// last of its limited snapshot slots.
-    Pause(Duration, bool),
+    PauseWrites(Duration, bool),
     /// Resumes writes, and confirms leadership of the shards whose logs have not changed since the view was pinned.
     /// These shards become the store's parts of the snapshot.
     ResumeWrites,
@@ -68,7 +68,7 @@ pub enum ConsistentSnapshotStep {
     /// [`Self::ResumeWrites`] contains the same ranges.
     ShardViews,
     /// Reads a page of rows in ascending order from the shard that contains the start of the range.
-    Page {
+    ReadPage {
         /// The key range to read.
         range: KeyRange,
         /// Maximum number of rows to return.
@@ -82,7 +82,7 @@ pub enum ConsistentSnapshotStep {
     Release,
     /// Reads a page of rows in descending order. The page is empty if the range extends beyond the shard that contains
     /// its start.
-    ReversePage {
+    ReadReversePage {
         /// The key range to read.
         range: KeyRange,
         /// Maximum number of rows to return.
@@ -127,7 +127,7 @@ pub enum ConsistentSnapshotStep {
     },
     /// Reads a page of keys without their values, in either order. Requires
     /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
-    KeysPage {
+    ReadKeysPage {
         /// The key range to read.
         range: KeyRange,
         /// Maximum number of rows to return.
@@ -143,8 +143,8 @@ impl ConsistentSnapshotStep {
     /// Returns the step that reads a page of `range` in the given `order`.
     pub fn page(range: KeyRange, rows_max: u32, bytes_max: u32, order: Order) -> ConsistentSnapshotStep {
         match order {
-            Order::Ascending => ConsistentSnapshotStep::Page { range, rows_max, bytes_max },
-            Order::Descending => ConsistentSnapshotStep::ReversePage { range, rows_max, bytes_max },
+            Order::Ascending => ConsistentSnapshotStep::ReadPage { range, rows_max, bytes_max },
+            Order::Descending => ConsistentSnapshotStep::ReadReversePage { range, rows_max, bytes_max },
         }
     }
 }
@@ -155,12 +155,12 @@ pub enum ConsistentSnapshotReply {
     /// The store has paused its writes and pinned a read view of its data.
     Paused,
     /// The key ranges of the shards that the store contributes to the snapshot.
-    ShardViews(Vec<KeyRange>),
+    ShardViewRanges(Vec<KeyRange>),
     /// A page of rows from the snapshot.
     Page(ConsistentSnapshotPage),
     /// The writes stored in the transaction's primary lock. Empty unless the transaction is committed as of the
     /// snapshot.
-    CommittedWrites(Settlements),
+    CommittedWrites(KeysToUnlock),
     /// The store cannot execute the step at the moment, for the given reason.
     RetryLater(String),
     /// The store does not have this snapshot, or its part of the snapshot does not contain these keys.
@@ -206,7 +206,7 @@ pub struct ShardViewRevision {
     pub revision: u64,
     /// The keys that are locked by a transaction. They can change without a new revision in this shard, because the
     /// transaction may commit through its primary lock in another shard.
-    pub locked: Vec<Bytes>,
+    pub locked_keys: Vec<Bytes>,
     /// If `locked` may be incomplete, the key from which [`ConsistentSnapshotStep::LockedKeys`] should look for further
     /// locks.
     pub more_locks_from: Option<Bytes>,
@@ -243,13 +243,13 @@ pub struct ConsistentSnapshotPage {
     /// The rows, in scan order.
     pub rows: Vec<ConsistentSnapshotRow>,
     /// The [position](Order) of the next page, which may lie in the next shard, or `None` at the end of the range.
-    pub next: Option<Bytes>,
+    pub next_page_cursor: Option<Bytes>,
     /// The end key of the shard, or empty for the last shard.
     pub end: Bytes,
     /// The Unix time in milliseconds from which the remaining TTLs count. Not serialized with the page:
     /// [`ConsistentSnapshotReply::PageWithTimestamp`] carries it.
     #[serde(skip)]
-    pub ttl_base_unix_ms: Option<u64>,
+    pub ttl_base_unix_millis: Option<u64>,
 }
 
 /// A row in a consistent snapshot.
@@ -258,7 +258,7 @@ pub struct ConsistentSnapshotRow {
     /// The row's key.
     pub key: Bytes,
     /// The value and its remaining TTL in milliseconds, or `None` if the row has no value.
-    pub content: Option<(Bytes, Option<u64>)>,
+    pub value_and_ttl_millis: Option<(Bytes, Option<u64>)>,
     /// The transaction that holds a write lock on the key, and the version that the lock has reserved.
-    pub writer: Option<(LockOwner, u64)>,
+    pub write_lock: Option<(LockOwner, u64)>,
 }

@@ -87,19 +87,19 @@ impl ScanDetail {
 /// A value with its TTL, as returned by a [`ScanDetail::ValuesWithTtls`] scan. The struct is encoded into the row's value, so
 /// that pages of such rows can be combined and verified by the same code as pages of plain values.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TimedValue {
+pub struct ValueWithTtl {
     /// The key's value.
     pub value: Value,
     /// The remaining TTL in milliseconds, if the key has one.
     pub millis_left: Option<u64>,
     /// The Unix time in milliseconds from which `millis_left` counts, as in [`ExportedPage::ttl_base_unix_millis`].
-    pub stamp: Option<u64>,
+    pub ttl_base_unix_millis: Option<u64>,
 }
 
-impl TimedValue {
+impl ValueWithTtl {
     /// Encodes the struct as the value of a scanned row. The timestamp is omitted if the key has no TTL.
     pub fn into_row(self) -> Bytes {
-        super::encode(&TimedValue { stamp: self.millis_left.and(self.stamp), ..self }).into()
+        super::encode(&ValueWithTtl { ttl_base_unix_millis: self.millis_left.and(self.ttl_base_unix_millis), ..self }).into()
     }
 }
 
@@ -118,7 +118,7 @@ impl Op {
 
     /// Creates a read that returns only the key's value.
     pub fn get(key: Bytes) -> Op {
-        Op::Read(Read { key, detail: ReadDetail::Value })
+        Op::Read(Read { key, requested_fields: ReadDetail::Value })
     }
 
     /// Creates an unconditional write of `value`, without a TTL.
@@ -181,7 +181,7 @@ impl Op {
     pub fn is_idempotent(&self) -> bool {
         match self {
             Op::Txn(op) => !matches!(**op, TxnOp::Run(_, None) | TxnOp::RunSteps(_) | TxnOp::Commit(..)),
-            Op::Range(op) => op.is_read() || matches!(**op, RangeOp::Absorb { .. } | RangeOp::RaiseGeneration { .. }),
+            Op::Range(op) => op.is_read() || matches!(**op, RangeOp::AbsorbRightNeighbour { .. } | RangeOp::RaiseGeneration { .. }),
             _ => self.is_read() || matches!(self, Op::Write(Write { id: Some(_), .. })),
         }
     }
@@ -191,7 +191,7 @@ impl Op {
         match self {
             Op::Read(_) | Op::Scan { .. } | Op::Export { .. } => true,
             Op::Write(_) | Op::Split { .. } => false,
-            Op::Txn(op) => matches!(**op, TxnOp::Read(_) | TxnOp::ReadWithTime(_)),
+            Op::Txn(op) => matches!(**op, TxnOp::Read(_) | TxnOp::ReadWithUnixTime(_)),
             Op::Range(op) => op.is_read(),
         }
     }
@@ -199,11 +199,11 @@ impl Op {
     /// Returns whether a follower may serve the operation. Followers cannot serve exports or the initial listings of
     /// watches, which need state that only the leader has.
     pub fn allows_follower_read(&self) -> bool {
-        self.follower_read_since().is_some()
+        self.min_version_for_follower_read().is_some()
     }
 
     /// Returns the first cluster version in which followers serve the operation, or `None` if only the leader does.
-    pub fn follower_read_since(&self) -> Option<ClusterVersion> {
+    pub fn min_version_for_follower_read(&self) -> Option<ClusterVersion> {
         match self {
             Op::Scan { detail: ScanDetail::ValuesWithTtls, .. } => None,
             Op::Read(_) | Op::Scan { .. } => Some(ClusterVersion::OLDEST),
@@ -241,10 +241,10 @@ pub struct ExportedPage {
     /// The shard's end key, where the next shard starts, or empty for the last shard.
     pub end: Bytes,
     /// The start key and the pinned read view with which to request the next page, or `None` at the end of the shard.
-    pub next: Option<(Bytes, PinnedViewId)>,
+    pub next_page_cursor: Option<(Bytes, PinnedViewId)>,
     /// The index and remaining TTL of each row that has a TTL, in milliseconds as of the first page. `None` unless the
     /// export requested TTLs.
-    pub ttls: Option<Vec<(usize, u64)>>,
+    pub ttl_millis_by_row_index: Option<Vec<(usize, u64)>>,
     /// The Unix time in milliseconds from which `ttls` count. Shards have this timestamp only from
     /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`] on.
     pub ttl_base_unix_millis: Option<u64>,

@@ -43,7 +43,7 @@ pub enum DiskRequest {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DiskReply {
     /// The requested row.
-    Copy(Bytes),
+    RowCopy(Bytes),
     /// The store has the requested row, but its copy is corrupt too.
     CopyIsCorrupt,
     /// The store does not have the requested row.
@@ -118,11 +118,11 @@ pub struct DiskReport {
     /// The number of corrupt values that have not been repaired.
     pub corrupt_values: u64,
     /// The keys and repair states of the first few corrupt values, with lost values first.
-    pub keys: Vec<(Bytes, RepairState)>,
+    pub corrupt_keys: Vec<(Bytes, RepairState)>,
     /// The replicas that cannot apply their log because of a corrupt value: the shard and the key of each.
     pub stalled_shards: Vec<(ShardId, Bytes)>,
     /// The number of values repaired since the node started.
-    pub repaired: u64,
+    pub repaired_value_count: u64,
     /// The error that revealed a corrupt file, if any.
     pub corrupt_file: Option<String>,
     /// Why the node's last attempt to quarantine its corrupt files and restart empty was refused, if it was.
@@ -132,12 +132,12 @@ pub struct DiskReport {
     /// Whether the data directory contains corrupt files that were quarantined.
     pub has_quarantined_files: bool,
     /// The progress of the scrub started by [`DiskRequest::Verify`], if there has been one since the node started.
-    pub verification: Option<Verification>,
+    pub verification: Option<VerificationProgress>,
 }
 
 /// The progress of a full-speed scrub.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Verification {
+pub struct VerificationProgress {
     /// The size of the keys and values read so far, in bytes.
     pub bytes_read: u64,
     /// The size of all keys and values when the scrub started, in bytes.

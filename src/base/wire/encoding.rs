@@ -16,7 +16,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::{
     ConditionResult, DataReply, Edit, ExportedPage, FoundValue, Op, OpResult, PinnedViewId, RangeOp, RangeReply, Read,
-    ReadDetail, Refusal, ScanDetail, Sequence, Ttl, TxnOp, TxnReply, When, Write, WriteDetail, WriteId, Written,
+    ReadDetail, Refusal, ScanDetail, SessionSequence, Ttl, TxnOp, TxnReply, When, Write, WriteReplyDetail, WriteId, Written,
     encode,
 };
 use crate::types::{ClusterVersion, KeyRange, Order};
@@ -27,7 +27,7 @@ type Rows<'a> = Cow<'a, [(Bytes, Bytes)]>;
 
 /// A put or a delete: the two edits that can be expressed without the [`Update`] form.
 #[derive(Serialize, Deserialize)]
-enum Change<'a> {
+enum PutOrRemove<'a> {
     Put(Value<'a>),
     Remove,
 }
@@ -42,50 +42,50 @@ pub struct Delete<'a>(Key<'a>);
 
 /// The encoding of a conditional put or delete.
 #[derive(Serialize, Deserialize)]
-pub struct Conditional<'a>(Key<'a>, When, Change<'a>);
+pub struct ConditionalWrite<'a>(Key<'a>, When, PutOrRemove<'a>);
 
 /// The most general encoding of a write that has no id for deduplication. The flag is set if the response must contain
 /// the old value.
 #[derive(Serialize, Deserialize)]
-pub struct Update<'a>(Key<'a>, When, Cow<'a, Edit>, Ttl, bool);
+pub struct EncodedGeneralWrite<'a>(Key<'a>, When, Cow<'a, Edit>, Ttl, bool);
 
 /// The encoding of a put or delete with an id that deduplicates retries.
 #[derive(Serialize, Deserialize)]
-pub struct Idempotent<'a>(Key<'a>, When, Change<'a>, Ttl, WriteId);
+pub struct Idempotent<'a>(Key<'a>, When, PutOrRemove<'a>, Ttl, WriteId);
 
 /// A write in one of its encodings, which are shared by requests and raft log entries.
-pub enum WriteForm<'a> {
+pub enum EncodedWrite<'a> {
     /// An unconditional put.
     Set(Set<'a>),
     /// An unconditional delete.
     Delete(Delete<'a>),
     /// A conditional put or delete.
-    Conditional(Conditional<'a>),
+    Conditional(ConditionalWrite<'a>),
     /// Any write that has no id for deduplicating retries.
-    Update(Update<'a>),
+    Update(EncodedGeneralWrite<'a>),
     /// A put or delete with an id that deduplicates retries.
     Idempotent(Idempotent<'a>),
 }
 
-impl WriteForm<'_> {
+impl EncodedWrite<'_> {
     /// Returns the shortest encoding that can express `write`.
     #[inline]
-    pub fn of(write: &Write) -> WriteForm<'_> {
+    pub fn of(write: &Write) -> EncodedWrite<'_> {
         let Write { ref key, when, ref edit, ttl, id, detail } = *write;
         let key = Borrowed(key);
         if let Some(id) = id {
-            return WriteForm::Idempotent(Idempotent(key, when, write.idempotent_change(), ttl, id));
+            return EncodedWrite::Idempotent(Idempotent(key, when, write.idempotent_change(), ttl, id));
         }
-        let is_short = ttl == Ttl::Forever && detail <= WriteDetail::Version;
-        match (Change::of(edit), when, detail) {
-            (Some(Change::Put(value)), When::Always, WriteDetail::AppliedOnly) if is_short => {
-                WriteForm::Set(Set(key, value))
+        let is_short = ttl == Ttl::Forever && detail <= WriteReplyDetail::Version;
+        match (PutOrRemove::of(edit), when, detail) {
+            (Some(PutOrRemove::Put(value)), When::Always, WriteReplyDetail::AppliedOnly) if is_short => {
+                EncodedWrite::Set(Set(key, value))
             }
-            (Some(Change::Remove), When::Always, WriteDetail::AppliedOnly) if is_short => {
-                WriteForm::Delete(Delete(key))
+            (Some(PutOrRemove::Remove), When::Always, WriteReplyDetail::AppliedOnly) if is_short => {
+                EncodedWrite::Delete(Delete(key))
             }
-            (Some(change), ..) if is_short => WriteForm::Conditional(Conditional(key, when, change)),
-            _ => WriteForm::Update(Update(key, when, Borrowed(edit), ttl, detail == WriteDetail::OldValue)),
+            (Some(change), ..) if is_short => EncodedWrite::Conditional(ConditionalWrite(key, when, change)),
+            _ => EncodedWrite::Update(EncodedGeneralWrite(key, when, Borrowed(edit), ttl, detail == WriteReplyDetail::OldValue)),
         }
     }
 
@@ -94,35 +94,35 @@ impl WriteForm<'_> {
     pub fn into_write(self) -> Write {
         let plain = |key: Key, edit| Write::plain(key.into_owned(), edit);
         match self {
-            WriteForm::Set(Set(key, value)) => plain(key, Edit::Put(value.into_owned())),
-            WriteForm::Delete(Delete(key)) => plain(key, Edit::Remove),
-            WriteForm::Conditional(Conditional(key, when, change)) => {
-                Write { when, detail: WriteDetail::Version, ..plain(key, change.into_edit()) }
+            EncodedWrite::Set(Set(key, value)) => plain(key, Edit::Put(value.into_owned())),
+            EncodedWrite::Delete(Delete(key)) => plain(key, Edit::Remove),
+            EncodedWrite::Conditional(ConditionalWrite(key, when, change)) => {
+                Write { when, detail: WriteReplyDetail::Version, ..plain(key, change.into_edit()) }
             }
-            WriteForm::Update(Update(key, when, edit, ttl, wants_old)) => {
-                let detail = if wants_old { WriteDetail::OldValue } else { WriteDetail::NumericResult };
+            EncodedWrite::Update(EncodedGeneralWrite(key, when, edit, ttl, wants_old)) => {
+                let detail = if wants_old { WriteReplyDetail::OldValue } else { WriteReplyDetail::NumericResult };
                 Write { when, ttl, detail, ..plain(key, edit.into_owned()) }
             }
-            WriteForm::Idempotent(Idempotent(key, when, change, ttl, id)) => {
-                Write { when, ttl, id: Some(id), detail: WriteDetail::NumericResult, ..plain(key, change.into_edit()) }
+            EncodedWrite::Idempotent(Idempotent(key, when, change, ttl, id)) => {
+                Write { when, ttl, id: Some(id), detail: WriteReplyDetail::NumericResult, ..plain(key, change.into_edit()) }
             }
         }
     }
 }
 
-impl Change<'_> {
-    fn of(edit: &Edit) -> Option<Change<'_>> {
+impl PutOrRemove<'_> {
+    fn of(edit: &Edit) -> Option<PutOrRemove<'_>> {
         match edit {
-            Edit::Put(value) => Some(Change::Put(Borrowed(value))),
-            Edit::Remove => Some(Change::Remove),
+            Edit::Put(value) => Some(PutOrRemove::Put(Borrowed(value))),
+            Edit::Remove => Some(PutOrRemove::Remove),
             _ => None,
         }
     }
 
     fn into_edit(self) -> Edit {
         match self {
-            Change::Put(value) => Edit::Put(value.into_owned()),
-            Change::Remove => Edit::Remove,
+            PutOrRemove::Put(value) => Edit::Put(value.into_owned()),
+            PutOrRemove::Remove => Edit::Remove,
         }
     }
 }
@@ -143,25 +143,25 @@ impl Write {
     /// `name`.
     pub fn with_idempotency_key(self, name: &[u8]) -> Write {
         let write = self.with_deduplication_id(name);
-        Write { id: write.id.map(|id| id.with_name(name)), ..write }
+        Write { id: write.id.map(|id| id.with_idempotency_key(name)), ..write }
     }
 
     /// Returns this write with an id derived from its position in a client session. Panics in the same cases as
     /// [`Self::with_deduplication_id`].
-    pub fn in_session(self, sequence: Sequence) -> Write {
+    pub fn in_session(self, sequence: SessionSequence) -> Write {
         let id = WriteId::in_session(sequence, &(&self.key, self.when, self.idempotent_change(), self.ttl));
         Write { id: Some(id), ..self }
     }
 
-    fn idempotent_change(&self) -> Change<'_> {
-        assert!(self.detail < WriteDetail::OldValue, "a write with an id cannot request the old value");
-        Change::of(&self.edit).expect("a write with an id must be a put or a delete")
+    fn idempotent_change(&self) -> PutOrRemove<'_> {
+        assert!(self.detail < WriteReplyDetail::OldValue, "a write with an id cannot request the old value");
+        PutOrRemove::of(&self.edit).expect("a write with an id must be a put or a delete")
     }
 }
 
 /// The wire format of an [`Op`]. postcard encodes variants by position, so their order must not change.
 #[derive(Serialize, Deserialize)]
-enum OpForm<'a> {
+enum EncodedOp<'a> {
     Get(Key<'a>),
     Set(Set<'a>),
     Delete(Delete<'a>),
@@ -169,9 +169,9 @@ enum OpForm<'a> {
     Export(Key<'a>, Option<PinnedViewId>, u32),
     Split(Key<'a>),
     GetVersioned(Key<'a>),
-    Conditional(Conditional<'a>),
+    Conditional(ConditionalWrite<'a>),
     GetWithTtl(Key<'a>),
-    Update(Update<'a>),
+    GeneralWrite(EncodedGeneralWrite<'a>),
     IdempotentWrite(Idempotent<'a>),
     ExportWithTtls(Key<'a>, Option<PinnedViewId>, u32),
     Txn(Cow<'a, TxnOp>),
@@ -180,7 +180,7 @@ enum OpForm<'a> {
     /// A scan that returns only the number of keys.
     Count(Cow<'a, KeyRange>, u32, u32),
     /// A split that does not pin the new boundary, so Prophet may merge the two shards again.
-    SplitUnpinned(Key<'a>),
+    MergeableSplit(Key<'a>),
     Size(Cow<'a, KeyRange>, u32, u32),
     ReverseScan(Cow<'a, KeyRange>, u32, u32, ScanDetail),
     /// A scan whose page includes its revision, so that it can later be checked for changes. The flag is set for a
@@ -194,68 +194,68 @@ impl Op {
     /// that is later.
     #[inline]
     pub fn min_version(&self) -> ClusterVersion {
-        match OpForm::of(self) {
-            OpForm::IdempotentWrite(Idempotent(.., id)) if id.has_idempotency_key_hash() => {
+        match EncodedOp::of(self) {
+            EncodedOp::IdempotentWrite(Idempotent(.., id)) if id.has_idempotency_key_hash() => {
                 ClusterVersion::SAFE_DEFAULTS
             }
-            OpForm::Txn(op) => op.min_version(),
-            OpForm::Range(op)
+            EncodedOp::Txn(op) => op.min_version(),
+            EncodedOp::Range(op)
                 if matches!(**op.as_ref(), RangeOp::RaiseGeneration { .. } | RangeOp::CheckUnchanged(_)) =>
             {
                 ClusterVersion::SAFE_DEFAULTS
             }
-            OpForm::ScanWithTtls(..) | OpForm::ReverseScan(.., ScanDetail::ValuesWithTtls) => {
+            EncodedOp::ScanWithTtls(..) | EncodedOp::ReverseScan(.., ScanDetail::ValuesWithTtls) => {
                 ClusterVersion::SAFE_DEFAULTS
             }
-            OpForm::VerifiableScan(..) => ClusterVersion::SAFE_DEFAULTS,
+            EncodedOp::VerifiableScan(..) => ClusterVersion::SAFE_DEFAULTS,
             _ => ClusterVersion::OLDEST,
         }
     }
 }
 
-impl OpForm<'_> {
+impl EncodedOp<'_> {
     #[inline]
-    fn of(op: &Op) -> OpForm<'_> {
+    fn of(op: &Op) -> EncodedOp<'_> {
         match op {
-            Op::Read(Read { key, detail: ReadDetail::Value }) => OpForm::Get(Borrowed(key)),
-            Op::Read(Read { key, detail: ReadDetail::Version }) => OpForm::GetVersioned(Borrowed(key)),
-            Op::Read(Read { key, detail: ReadDetail::Ttl }) => OpForm::GetWithTtl(Borrowed(key)),
-            Op::Write(write) => match WriteForm::of(write) {
-                WriteForm::Set(form) => OpForm::Set(form),
-                WriteForm::Delete(form) => OpForm::Delete(form),
-                WriteForm::Conditional(form) => OpForm::Conditional(form),
-                WriteForm::Update(form) => OpForm::Update(form),
-                WriteForm::Idempotent(form) => OpForm::IdempotentWrite(form),
+            Op::Read(Read { key, requested_fields: ReadDetail::Value }) => EncodedOp::Get(Borrowed(key)),
+            Op::Read(Read { key, requested_fields: ReadDetail::Version }) => EncodedOp::GetVersioned(Borrowed(key)),
+            Op::Read(Read { key, requested_fields: ReadDetail::VersionAndTtl }) => EncodedOp::GetWithTtl(Borrowed(key)),
+            Op::Write(write) => match EncodedWrite::of(write) {
+                EncodedWrite::Set(form) => EncodedOp::Set(form),
+                EncodedWrite::Delete(form) => EncodedOp::Delete(form),
+                EncodedWrite::Conditional(form) => EncodedOp::Conditional(form),
+                EncodedWrite::Update(form) => EncodedOp::GeneralWrite(form),
+                EncodedWrite::Idempotent(form) => EncodedOp::IdempotentWrite(form),
             },
             Op::Scan { range, rows_max, bytes_max, detail, order, is_verifiable: true } => {
-                OpForm::VerifiableScan(Borrowed(range), *rows_max, *bytes_max, *detail, *order == Order::Descending)
+                EncodedOp::VerifiableScan(Borrowed(range), *rows_max, *bytes_max, *detail, *order == Order::Descending)
             }
             Op::Scan { range, rows_max, bytes_max, detail, order: Order::Descending, .. } => {
-                OpForm::ReverseScan(Borrowed(range), *rows_max, *bytes_max, *detail)
+                EncodedOp::ReverseScan(Borrowed(range), *rows_max, *bytes_max, *detail)
             }
             Op::Scan { range, rows_max, bytes_max, detail, order: Order::Ascending, .. } => {
                 let form = match detail {
-                    ScanDetail::Values => OpForm::Scan,
-                    ScanDetail::Keys => OpForm::ScanKeys,
-                    ScanDetail::Count => OpForm::Count,
-                    ScanDetail::StoredBytes => OpForm::Size,
-                    ScanDetail::ValuesWithTtls => OpForm::ScanWithTtls,
+                    ScanDetail::Values => EncodedOp::Scan,
+                    ScanDetail::Keys => EncodedOp::ScanKeys,
+                    ScanDetail::Count => EncodedOp::Count,
+                    ScanDetail::StoredBytes => EncodedOp::Size,
+                    ScanDetail::ValuesWithTtls => EncodedOp::ScanWithTtls,
                 };
                 form(Borrowed(range), *rows_max, *bytes_max)
             }
             Op::Export { from, view, bytes_max, wants_ttls } => {
-                let form = if *wants_ttls { OpForm::ExportWithTtls } else { OpForm::Export };
+                let form = if *wants_ttls { EncodedOp::ExportWithTtls } else { EncodedOp::Export };
                 form(Borrowed(from), *view, *bytes_max)
             }
-            Op::Split { key, pins_boundary: true } => OpForm::Split(Borrowed(key)),
-            Op::Split { key, pins_boundary: false } => OpForm::SplitUnpinned(Borrowed(key)),
-            Op::Txn(op) => OpForm::Txn(Borrowed(op)),
-            Op::Range(op) => OpForm::Range(Borrowed(op)),
+            Op::Split { key, pins_boundary: true } => EncodedOp::Split(Borrowed(key)),
+            Op::Split { key, pins_boundary: false } => EncodedOp::MergeableSplit(Borrowed(key)),
+            Op::Txn(op) => EncodedOp::Txn(Borrowed(op)),
+            Op::Range(op) => EncodedOp::Range(Borrowed(op)),
         }
     }
 
     fn into_op(self) -> Op {
-        let read = |key: Key, detail| Op::Read(Read { key: key.into_owned(), detail });
+        let read = |key: Key, detail| Op::Read(Read { key: key.into_owned(), requested_fields: detail });
         let export = |from: Key, view, bytes_max, wants_ttls| Op::Export {
             from: from.into_owned(),
             view,
@@ -271,22 +271,22 @@ impl OpForm<'_> {
             is_verifiable: false,
         };
         match self {
-            OpForm::Get(key) => read(key, ReadDetail::Value),
-            OpForm::GetVersioned(key) => read(key, ReadDetail::Version),
-            OpForm::GetWithTtl(key) => read(key, ReadDetail::Ttl),
-            OpForm::Set(form) => Op::Write(WriteForm::Set(form).into_write()),
-            OpForm::Delete(form) => Op::Write(WriteForm::Delete(form).into_write()),
-            OpForm::Conditional(form) => Op::Write(WriteForm::Conditional(form).into_write()),
-            OpForm::Update(form) => Op::Write(WriteForm::Update(form).into_write()),
-            OpForm::IdempotentWrite(form) => Op::Write(WriteForm::Idempotent(form).into_write()),
-            OpForm::Scan(range, rows_max, bytes_max) => scan(range, rows_max, bytes_max, ScanDetail::Values),
-            OpForm::ScanKeys(range, rows_max, bytes_max) => scan(range, rows_max, bytes_max, ScanDetail::Keys),
-            OpForm::Count(range, rows_max, bytes_max) => scan(range, rows_max, bytes_max, ScanDetail::Count),
-            OpForm::ScanWithTtls(range, rows_max, bytes_max) => {
+            EncodedOp::Get(key) => read(key, ReadDetail::Value),
+            EncodedOp::GetVersioned(key) => read(key, ReadDetail::Version),
+            EncodedOp::GetWithTtl(key) => read(key, ReadDetail::VersionAndTtl),
+            EncodedOp::Set(form) => Op::Write(EncodedWrite::Set(form).into_write()),
+            EncodedOp::Delete(form) => Op::Write(EncodedWrite::Delete(form).into_write()),
+            EncodedOp::Conditional(form) => Op::Write(EncodedWrite::Conditional(form).into_write()),
+            EncodedOp::GeneralWrite(form) => Op::Write(EncodedWrite::Update(form).into_write()),
+            EncodedOp::IdempotentWrite(form) => Op::Write(EncodedWrite::Idempotent(form).into_write()),
+            EncodedOp::Scan(range, rows_max, bytes_max) => scan(range, rows_max, bytes_max, ScanDetail::Values),
+            EncodedOp::ScanKeys(range, rows_max, bytes_max) => scan(range, rows_max, bytes_max, ScanDetail::Keys),
+            EncodedOp::Count(range, rows_max, bytes_max) => scan(range, rows_max, bytes_max, ScanDetail::Count),
+            EncodedOp::ScanWithTtls(range, rows_max, bytes_max) => {
                 scan(range, rows_max, bytes_max, ScanDetail::ValuesWithTtls)
             }
-            OpForm::Size(range, rows_max, bytes_max) => scan(range, rows_max, bytes_max, ScanDetail::StoredBytes),
-            OpForm::ReverseScan(range, rows_max, bytes_max, detail) => Op::Scan {
+            EncodedOp::Size(range, rows_max, bytes_max) => scan(range, rows_max, bytes_max, ScanDetail::StoredBytes),
+            EncodedOp::ReverseScan(range, rows_max, bytes_max, detail) => Op::Scan {
                 range: range.into_owned(),
                 rows_max,
                 bytes_max,
@@ -294,42 +294,42 @@ impl OpForm<'_> {
                 order: Order::Descending,
                 is_verifiable: false,
             },
-            OpForm::VerifiableScan(range, rows_max, bytes_max, detail, is_reverse) => {
+            EncodedOp::VerifiableScan(range, rows_max, bytes_max, detail, is_reverse) => {
                 let order = Order::reversed_if(is_reverse);
                 Op::Scan { range: range.into_owned(), rows_max, bytes_max, detail, order, is_verifiable: true }
             }
-            OpForm::Export(from, view, bytes_max) => export(from, view, bytes_max, false),
-            OpForm::ExportWithTtls(from, view, bytes_max) => export(from, view, bytes_max, true),
-            OpForm::Split(key) => Op::Split { key: key.into_owned(), pins_boundary: true },
-            OpForm::SplitUnpinned(key) => Op::Split { key: key.into_owned(), pins_boundary: false },
-            OpForm::Txn(op) => Op::Txn(op.into_owned().into()),
-            OpForm::Range(op) => Op::Range(op.into_owned()),
+            EncodedOp::Export(from, view, bytes_max) => export(from, view, bytes_max, false),
+            EncodedOp::ExportWithTtls(from, view, bytes_max) => export(from, view, bytes_max, true),
+            EncodedOp::Split(key) => Op::Split { key: key.into_owned(), pins_boundary: true },
+            EncodedOp::MergeableSplit(key) => Op::Split { key: key.into_owned(), pins_boundary: false },
+            EncodedOp::Txn(op) => Op::Txn(op.into_owned().into()),
+            EncodedOp::Range(op) => Op::Range(op.into_owned()),
         }
     }
 }
 
 impl Serialize for Op {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        OpForm::of(self).serialize(serializer)
+        EncodedOp::of(self).serialize(serializer)
     }
 }
 
 impl<'de> Deserialize<'de> for Op {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Op, D::Error> {
-        OpForm::deserialize(deserializer).map(OpForm::into_op)
+        EncodedOp::deserialize(deserializer).map(EncodedOp::into_op)
     }
 }
 
 /// The encoding of an export page: the rows, the shard's end key, and the start key and view for the next page.
 #[derive(Serialize, Deserialize)]
-struct Page<'a>(Rows<'a>, Key<'a>, Cow<'a, Option<(Bytes, PinnedViewId)>>);
+struct EncodedExportPage<'a>(Rows<'a>, Key<'a>, Cow<'a, Option<(Bytes, PinnedViewId)>>);
 
 /// The wire format of a [`DataReply`]. postcard encodes variants by position, so their order must not change.
 #[derive(Serialize, Deserialize)]
-enum ReplyForm<'a> {
+enum EncodedReply<'a> {
     Value(Option<Value<'a>>),
     Rows(Rows<'a>, Cow<'a, Option<Bytes>>),
-    Exported(Page<'a>),
+    Exported(EncodedExportPage<'a>),
     Written,
     Refused(Cow<'a, Refusal>),
     Unknown(Cow<'a, str>),
@@ -340,69 +340,69 @@ enum ReplyForm<'a> {
     FoundWithTtl(Option<(u64, Option<u64>, Value<'a>)>),
     /// The result of a write, with the old value and the numeric result of the edit.
     Updated(ConditionResult, Cow<'a, Option<Bytes>>, i64),
-    ExportedWithTtls(Page<'a>, Cow<'a, [(usize, u64)]>),
+    ExportedWithTtls(EncodedExportPage<'a>, Cow<'a, [(usize, u64)]>),
     Txn(Cow<'a, TxnReply>),
     Range(Cow<'a, RangeReply>),
     Counted(u64, Cow<'a, Option<Bytes>>),
     /// The result of a transaction operation, with the shard's Unix time in milliseconds.
     TxnWithTime(Cow<'a, TxnReply>, u64),
-    ExportedWithTtlsAndTime(Page<'a>, Cow<'a, [(usize, u64)]>, u64),
+    ExportedWithTtlsAndTime(EncodedExportPage<'a>, Cow<'a, [(usize, u64)]>, u64),
 }
 
-impl ReplyForm<'_> {
-    fn of(reply: &DataReply) -> ReplyForm<'_> {
+impl EncodedReply<'_> {
+    fn of(reply: &DataReply) -> EncodedReply<'_> {
         match reply {
-            DataReply::Done(OpResult::Found(found, detail)) => ReplyForm::of_found(found.as_ref(), *detail),
+            DataReply::Done(OpResult::Found(found, detail)) => EncodedReply::of_found(found.as_ref(), *detail),
             DataReply::Done(OpResult::Written(Written {
                 condition_result,
                 numeric_result: number,
                 old_value: old,
-                detail,
+                detail_level: detail,
             })) => match detail {
-                WriteDetail::AppliedOnly => ReplyForm::Written,
-                WriteDetail::Version => ReplyForm::WrittenWithVersion(*condition_result),
-                WriteDetail::NumericResult | WriteDetail::OldValue => {
-                    ReplyForm::Updated(*condition_result, Borrowed(old), *number)
+                WriteReplyDetail::AppliedOnly => EncodedReply::Written,
+                WriteReplyDetail::Version => EncodedReply::WrittenWithVersion(*condition_result),
+                WriteReplyDetail::NumericResult | WriteReplyDetail::OldValue => {
+                    EncodedReply::Updated(*condition_result, Borrowed(old), *number)
                 }
             },
-            DataReply::Done(OpResult::Rows { rows, next }) => ReplyForm::Rows(Borrowed(rows), Borrowed(next)),
-            DataReply::Done(OpResult::Counted { keys, next }) => ReplyForm::Counted(*keys, Borrowed(next)),
+            DataReply::Done(OpResult::Rows { rows, next }) => EncodedReply::Rows(Borrowed(rows), Borrowed(next)),
+            DataReply::Done(OpResult::Counted { keys, next }) => EncodedReply::Counted(*keys, Borrowed(next)),
             DataReply::Done(OpResult::Exported(ExportedPage {
                 rows,
                 end,
-                next,
-                ttls,
+                next_page_cursor: next,
+                ttl_millis_by_row_index: ttls,
                 ttl_base_unix_millis: stamp,
             })) => {
-                let page = Page(Borrowed(rows), Borrowed(end), Borrowed(next));
+                let page = EncodedExportPage(Borrowed(rows), Borrowed(end), Borrowed(next));
                 match (ttls, stamp) {
-                    (Some(ttls), Some(stamp)) => ReplyForm::ExportedWithTtlsAndTime(page, Borrowed(ttls), *stamp),
-                    (Some(ttls), None) => ReplyForm::ExportedWithTtls(page, Borrowed(ttls)),
-                    (None, _) => ReplyForm::Exported(page),
+                    (Some(ttls), Some(stamp)) => EncodedReply::ExportedWithTtlsAndTime(page, Borrowed(ttls), *stamp),
+                    (Some(ttls), None) => EncodedReply::ExportedWithTtls(page, Borrowed(ttls)),
+                    (None, _) => EncodedReply::Exported(page),
                 }
             }
-            DataReply::Done(OpResult::Txn(result)) => ReplyForm::of_txn(result),
-            DataReply::Done(OpResult::Range(result)) => ReplyForm::Range(Borrowed(result)),
-            DataReply::Refused(refusal) => ReplyForm::Refused(Borrowed(refusal)),
-            DataReply::Unknown(reason) => ReplyForm::Unknown(Borrowed(reason)),
+            DataReply::Done(OpResult::Txn(result)) => EncodedReply::of_txn(result),
+            DataReply::Done(OpResult::Range(result)) => EncodedReply::Range(Borrowed(result)),
+            DataReply::Refused(refusal) => EncodedReply::Refused(Borrowed(refusal)),
+            DataReply::Unknown(reason) => EncodedReply::Unknown(Borrowed(reason)),
         }
     }
 
-    fn of_txn(txn_reply: &TxnReply) -> ReplyForm<'_> {
+    fn of_txn(txn_reply: &TxnReply) -> EncodedReply<'_> {
         if let TxnReply::Observed(keys) = txn_reply
             && let Some(unix_time) = keys.first().and_then(|key| key.unix_time)
         {
-            return ReplyForm::TxnWithTime(Borrowed(txn_reply), unix_time);
+            return EncodedReply::TxnWithTime(Borrowed(txn_reply), unix_time);
         }
-        ReplyForm::Txn(Borrowed(txn_reply))
+        EncodedReply::Txn(Borrowed(txn_reply))
     }
 
-    fn of_found(found: Option<&FoundValue>, detail: ReadDetail) -> ReplyForm<'_> {
+    fn of_found(found: Option<&FoundValue>, detail: ReadDetail) -> EncodedReply<'_> {
         let found = found.map(|found| (found.version, found.millis_left, Borrowed(&found.value)));
         match detail {
-            ReadDetail::Value => ReplyForm::Value(found.map(|(_, _, value)| value)),
-            ReadDetail::Version => ReplyForm::Versioned(found.map(|(version, _, value)| (version, value))),
-            ReadDetail::Ttl => ReplyForm::FoundWithTtl(found),
+            ReadDetail::Value => EncodedReply::Value(found.map(|(_, _, value)| value)),
+            ReadDetail::Version => EncodedReply::Versioned(found.map(|(version, _, value)| (version, value))),
+            ReadDetail::VersionAndTtl => EncodedReply::FoundWithTtl(found),
         }
     }
 
@@ -415,60 +415,60 @@ impl ReplyForm<'_> {
             });
             OpResult::Found(found, detail)
         };
-        let exported = |Page(rows, end, next), ttls, stamp| {
+        let exported = |EncodedExportPage(rows, end, next), ttls, stamp| {
             let rows = rows.into_owned();
             let end = end.into_owned();
             let next = next.into_owned();
-            OpResult::Exported(ExportedPage { rows, end, next, ttls, ttl_base_unix_millis: stamp })
+            OpResult::Exported(ExportedPage { rows, end, next_page_cursor: next, ttl_millis_by_row_index: ttls, ttl_base_unix_millis: stamp })
         };
         DataReply::Done(match self {
-            ReplyForm::Refused(refusal) => return DataReply::Refused(refusal.into_owned()),
-            ReplyForm::Unknown(reason) => return DataReply::Unknown(reason.into_owned()),
-            ReplyForm::Value(value) => found(value.map(|value| (0, None, value)), ReadDetail::Value),
-            ReplyForm::Versioned(versioned) => {
+            EncodedReply::Refused(refusal) => return DataReply::Refused(refusal.into_owned()),
+            EncodedReply::Unknown(reason) => return DataReply::Unknown(reason.into_owned()),
+            EncodedReply::Value(value) => found(value.map(|value| (0, None, value)), ReadDetail::Value),
+            EncodedReply::Versioned(versioned) => {
                 found(versioned.map(|(version, value)| (version, None, value)), ReadDetail::Version)
             }
-            ReplyForm::FoundWithTtl(timed) => found(timed, ReadDetail::Ttl),
-            ReplyForm::Written => OpResult::Written(Written::DONE),
-            ReplyForm::WrittenWithVersion(condition_result) => {
-                OpResult::Written(Written { condition_result, detail: WriteDetail::Version, ..Written::DONE })
+            EncodedReply::FoundWithTtl(timed) => found(timed, ReadDetail::VersionAndTtl),
+            EncodedReply::Written => OpResult::Written(Written::APPLIED),
+            EncodedReply::WrittenWithVersion(condition_result) => {
+                OpResult::Written(Written { condition_result, detail_level: WriteReplyDetail::Version, ..Written::APPLIED })
             }
-            ReplyForm::Updated(condition_result, old, number) => {
-                let detail = if old.is_some() { WriteDetail::OldValue } else { WriteDetail::NumericResult };
+            EncodedReply::Updated(condition_result, old, number) => {
+                let detail = if old.is_some() { WriteReplyDetail::OldValue } else { WriteReplyDetail::NumericResult };
                 OpResult::Written(Written {
                     condition_result,
                     numeric_result: number,
                     old_value: old.into_owned(),
-                    detail,
+                    detail_level: detail,
                 })
             }
-            ReplyForm::Rows(rows, next) => OpResult::Rows { rows: rows.into_owned(), next: next.into_owned() },
-            ReplyForm::Counted(keys, next) => OpResult::Counted { keys, next: next.into_owned() },
-            ReplyForm::Exported(page) => exported(page, None, None),
-            ReplyForm::ExportedWithTtls(page, ttls) => exported(page, Some(ttls.into_owned()), None),
-            ReplyForm::ExportedWithTtlsAndTime(page, ttls, stamp) => {
+            EncodedReply::Rows(rows, next) => OpResult::Rows { rows: rows.into_owned(), next: next.into_owned() },
+            EncodedReply::Counted(keys, next) => OpResult::Counted { keys, next: next.into_owned() },
+            EncodedReply::Exported(page) => exported(page, None, None),
+            EncodedReply::ExportedWithTtls(page, ttls) => exported(page, Some(ttls.into_owned()), None),
+            EncodedReply::ExportedWithTtlsAndTime(page, ttls, stamp) => {
                 exported(page, Some(ttls.into_owned()), Some(stamp))
             }
-            ReplyForm::Txn(result) => OpResult::Txn(result.into_owned()),
-            ReplyForm::TxnWithTime(result, unix_time) => {
+            EncodedReply::Txn(result) => OpResult::Txn(result.into_owned()),
+            EncodedReply::TxnWithTime(result, unix_time) => {
                 let mut result = result.into_owned();
                 result.set_unix_time(unix_time);
                 OpResult::Txn(result)
             }
-            ReplyForm::Range(result) => OpResult::Range(result.into_owned()),
+            EncodedReply::Range(result) => OpResult::Range(result.into_owned()),
         })
     }
 }
 
 impl Serialize for DataReply {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        ReplyForm::of(self).serialize(serializer)
+        EncodedReply::of(self).serialize(serializer)
     }
 }
 
 impl<'de> Deserialize<'de> for DataReply {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<DataReply, D::Error> {
-        ReplyForm::deserialize(deserializer).map(ReplyForm::into_reply)
+        EncodedReply::deserialize(deserializer).map(EncodedReply::into_reply)
     }
 }
 
@@ -478,18 +478,18 @@ mod tests {
     use super::*;
     use crate::{
         types::{Incarnation, ShardId, StoreId},
-        wire::{RefusalCause, VERSION, decode},
+        wire::{RefusalCause, ENCODING_VERSION, decode},
     };
 
     const VIEW: PinnedViewId = PinnedViewId { store: StoreId(3), incarnation: Incarnation(4), number: 5 };
 
     fn assert_bytes<T: Serialize + for<'a> Deserialize<'a> + PartialEq + std::fmt::Debug>(value: &T, bytes: &[u8]) {
-        let bytes = [&[VERSION], bytes].concat();
+        let bytes = [&[ENCODING_VERSION], bytes].concat();
         assert_eq!(encode(value), bytes, "{value:?}");
         assert_eq!(&decode::<T>(&bytes).unwrap(), value);
     }
 
-    fn write(when: When, edit: Edit, ttl: Ttl, detail: WriteDetail) -> Write {
+    fn write(when: When, edit: Edit, ttl: Ttl, detail: WriteReplyDetail) -> Write {
         Write { key: "k".into(), when, edit, ttl, id: None, detail }
     }
 
@@ -500,8 +500,8 @@ mod tests {
     #[test]
     fn request_encodings_match_released_builds() {
         use Ttl::*;
-        use WriteDetail::*;
-        let read = |detail| Op::Read(Read { key: "k".into(), detail });
+        use WriteReplyDetail::*;
+        let read = |detail| Op::Read(Read { key: "k".into(), requested_fields: detail });
         let op = |when, edit, ttl, detail| Op::Write(write(when, edit, ttl, detail));
         let export = |view, wants_ttls| Op::Export { from: "k".into(), view, bytes_max: 9, wants_ttls };
         let range = KeyRange { start: "a".into(), end: "z".into() };
@@ -529,7 +529,7 @@ mod tests {
             (read(ReadDetail::Version), b"\x06\x01k"),
             (op(When::Always, put(), Forever, Version), b"\x07\x01k\x00\x00\x01v"),
             (op(When::Version(7), Edit::Remove, Forever, Version), b"\x07\x01k\x03\x07\x01"),
-            (read(ReadDetail::Ttl), b"\x08\x01k"),
+            (read(ReadDetail::VersionAndTtl), b"\x08\x01k"),
             (op(When::Always, put(), Forever, NumericResult), b"\x09\x01k\x00\x01\x01v\x01\x00"),
             (op(When::Present, Edit::Keep, Millis(9), OldValue), b"\x09\x01k\x02\x00\x02\x09\x01"),
             (op(When::Absent, Edit::Remove, Forever, OldValue), b"\x09\x01k\x01\x02\x01\x01"),
@@ -550,7 +550,7 @@ mod tests {
     #[test]
     fn reply_encodings_match_released_builds() {
         use DataReply::Done;
-        use WriteDetail::*;
+        use WriteReplyDetail::*;
         let found = |version, millis_left, detail| {
             Done(OpResult::Found(Some(FoundValue { value: "v".into(), version, millis_left }), detail))
         };
@@ -559,7 +559,7 @@ mod tests {
                 condition_result: ConditionResult { is_applied: is_done, version },
                 numeric_result: number,
                 old_value: old,
-                detail,
+                detail_level: detail,
             }))
         };
         let rows = || vec![("k".into(), "v".into())];
@@ -567,8 +567,8 @@ mod tests {
             Done(OpResult::Exported(ExportedPage {
                 rows: rows(),
                 end: "z".into(),
-                next,
-                ttls,
+                next_page_cursor: next,
+                ttl_millis_by_row_index: ttls,
                 ttl_base_unix_millis: None,
             }))
         };
@@ -577,14 +577,14 @@ mod tests {
             (Done(OpResult::Found(None, ReadDetail::Value)), b"\x00\x00"),
             (Done(OpResult::Rows { rows: rows(), next: Some("n".into()) }), b"\x01\x01\x01k\x01v\x01\x01n"),
             (page(Some(("n".into(), VIEW)), None), b"\x02\x01\x01k\x01v\x01z\x01\x01n\x03\x04\x05"),
-            (Done(OpResult::Written(Written::DONE)), b"\x03"),
+            (Done(OpResult::Written(Written::APPLIED)), b"\x03"),
             (DataReply::Refused(RefusalCause::NoSuchShard(ShardId(7)).into()), b"\x04\x02\x07"),
             (DataReply::Unknown("why".into()), b"\x05\x03why"),
             (found(7, None, ReadDetail::Version), b"\x06\x01\x07\x01v"),
             (Done(OpResult::Found(None, ReadDetail::Version)), b"\x06\x00"),
             (written(false, Some(7), 0, None, Version), b"\x07\x00\x01\x07"),
-            (found(7, Some(9), ReadDetail::Ttl), b"\x08\x01\x07\x01\x09\x01v"),
-            (Done(OpResult::Found(None, ReadDetail::Ttl)), b"\x08\x00"),
+            (found(7, Some(9), ReadDetail::VersionAndTtl), b"\x08\x01\x07\x01\x09\x01v"),
+            (Done(OpResult::Found(None, ReadDetail::VersionAndTtl)), b"\x08\x00"),
             (written(true, Some(7), -2, None, NumericResult), b"\x09\x01\x01\x07\x00\x03"),
             (written(true, None, 0, Some("v".into()), OldValue), b"\x09\x01\x00\x01\x01v\x00"),
             (page(None, Some(vec![(0, 9)])), b"\x0a\x01\x01k\x01v\x01z\x00\x01\x00\x09"),
@@ -595,7 +595,7 @@ mod tests {
     #[test]
     fn write_id_hash_matches_released_builds() {
         let id =
-            |edit| write(When::Version(7), edit, Ttl::Millis(9), WriteDetail::Version).with_deduplication_id(b"id").id;
+            |edit| write(When::Version(7), edit, Ttl::Millis(9), WriteReplyDetail::Version).with_deduplication_id(b"id").id;
         let hash = |bytes: &[u8]| Some(WriteId::from_hash(xxh3_128(bytes).to_be_bytes()));
         assert_eq!(id(put()), hash(b"\x0b\x02id\x03\x07\x00\x01v\x02\x09"));
         assert_eq!(id(Edit::Remove), hash(b"\x0b\x02id\x03\x07\x01\x02\x09"));
@@ -603,14 +603,14 @@ mod tests {
 
     #[test]
     fn writes_round_trip_and_reencode_identically() {
-        use WriteDetail::*;
+        use WriteReplyDetail::*;
         let mut writes = Vec::new();
         for when in [When::Always, When::Absent, When::Present, When::Version(7)] {
             for edit in [Edit::Keep, put(), Edit::Remove, Edit::Append("v".into()), Edit::Add(1)] {
                 for ttl in [Ttl::Keep, Ttl::Forever, Ttl::Millis(9)] {
                     let with = |detail| write(when, edit.clone(), ttl, detail);
                     writes.extend([AppliedOnly, Version, NumericResult, OldValue].map(with));
-                    writes.extend(Change::of(&edit).map(|_| with(Version).with_deduplication_id(b"id")));
+                    writes.extend(PutOrRemove::of(&edit).map(|_| with(Version).with_deduplication_id(b"id")));
                 }
             }
         }

@@ -4,22 +4,22 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::{DataRequest, EtcdMessage, Poll, ProphetRequest};
+use super::{DataRequest, EtcdMessage, WatchPoll, ProphetRequest};
 
 /// A request for a node to relay. The node sends it only once, directly, and only to an address that it already knows.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Forward {
+pub struct ForwardEnvelope {
     /// The destination: the client address of a store, or the `rpc_address` of a Prophet member.
     pub address: String,
     /// How long the relaying node waits for the response.
     pub timeout: Duration,
     /// The request to relay.
-    pub request: Forwarded,
+    pub request: ForwardedRequest,
 }
 
 /// The requests that can be relayed. A [`Forward`] cannot itself be relayed, which rules out loops.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub enum Forwarded {
+pub enum ForwardedRequest {
     /// A relayed [`super::Request::Ping`].
     Ping,
     /// A relayed [`super::Request::Data`].
@@ -27,7 +27,7 @@ pub enum Forwarded {
     /// A relayed [`super::Request::Prophet`].
     Prophet(ProphetRequest),
     /// A relayed [`super::Request::Poll`].
-    Poll(Box<Poll>),
+    Poll(Box<WatchPoll>),
     /// A relayed [`super::Request::KnowsWatchTokenIssuer`].
     KnowsWatchTokenIssuer(u64),
     /// A relayed [`super::Request::Etcd`].

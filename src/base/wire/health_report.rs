@@ -57,7 +57,7 @@ pub enum HealthNote {
     /// Sent by release 0.1.7 when it rejects public addresses. This build ignores the note.
     ProtectedMode,
     /// The node's data directory is not on persistent storage. The message gives the reason.
-    VolatileData,
+    DataDirNotPersistent,
     /// The node does not accept writes yet. The message gives the reason.
     NoWritesYet,
     /// The node has received SIGTERM, and keeps serving only for `shutdown-delay`.
@@ -71,7 +71,7 @@ pub enum HealthNote {
     /// Some hosts in the node's `peers` setting belong to other clusters. The message lists them.
     OtherClusters,
     /// The node's configuration is probably a mistake. The message gives the remedy.
-    SuspectConfig,
+    LikelyMisconfiguration,
     /// The node has neither a host nor peers configured, so no other machine can join it.
     Standalone,
     /// Not a problem: the note's message is the `host:port` of the node's HTTP API, to which the web consoles of other
@@ -86,7 +86,7 @@ pub enum HealthNote {
 
 impl HealthNote {
     /// Returns an entry for [`HealthReport::notes`] with the message `text`.
-    pub fn entry(self, text: &str) -> (HealthNote, String) {
+    pub fn with_message(self, text: &str) -> (HealthNote, String) {
         (self, text.into())
     }
 }
@@ -99,11 +99,11 @@ pub struct StoreHealthReport {
     /// A current heartbeat for each shard that the store leads.
     pub led_shards: Vec<ShardHeartbeat>,
     /// The shards whose local replica has data but no contact with a leader, in ascending order.
-    pub leaderless: Vec<Shard>,
+    pub leaderless_shards: Vec<Shard>,
     /// The shards whose local replica is quarantined, in ascending order.
     pub quarantined: Vec<ShardId>,
     /// The stores that share a shard with this store, each with whether messages from it are arriving.
     pub neighbour_reachability: Vec<(StoreId, bool)>,
     /// The disk space that is still available for client writes, in bytes.
-    pub available: Option<u64>,
+    pub available_disk_bytes: Option<u64>,
 }

@@ -76,7 +76,7 @@ impl Ttl {
 
     /// Returns the key's expiry on the shard's replicated clock after a write at `time`, given its expiry `before` the
     /// write.
-    pub fn expiry(self, before: Option<u64>, time: u64) -> Option<u64> {
+    pub fn expiry_after_write(self, before: Option<u64>, time: u64) -> Option<u64> {
         if self == Ttl::Keep { before } else { self.millis().map(|millis| time.saturating_add(millis)) }
     }
 
@@ -96,7 +96,7 @@ pub struct Read {
     /// The key to read.
     pub key: Bytes,
     /// The fields of [`FoundValue`] that the sender needs.
-    pub detail: ReadDetail,
+    pub requested_fields: ReadDetail,
 }
 
 /// Selects the fields of [`FoundValue`] that are filled in. Each level includes the previous ones.
@@ -107,7 +107,7 @@ pub enum ReadDetail {
     /// The value and its version.
     Version,
     /// The value, its version and the remaining TTL.
-    Ttl,
+    VersionAndTtl,
 }
 
 /// A write of one key.
@@ -124,12 +124,12 @@ pub struct Write {
     /// The id that deduplicates retries of the write, if any. Set by [`Write::with_deduplication_id`].
     pub id: Option<WriteId>,
     /// The fields of [`Written`] that the sender needs.
-    pub detail: WriteDetail,
+    pub detail: WriteReplyDetail,
 }
 
 /// Selects the fields of [`Written`] that are filled in. Each level includes the previous ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum WriteDetail {
+pub enum WriteReplyDetail {
     /// Only whether the write was applied.
     AppliedOnly,
     /// Adds the key's version.
@@ -143,7 +143,7 @@ pub enum WriteDetail {
 impl Write {
     /// Creates a write without a condition, TTL or id, which requests no details in the result.
     pub fn plain(key: Bytes, edit: Edit) -> Write {
-        Write { key, when: When::Always, edit, ttl: Ttl::Forever, id: None, detail: WriteDetail::AppliedOnly }
+        Write { key, when: When::Always, edit, ttl: Ttl::Forever, id: None, detail: WriteReplyDetail::AppliedOnly }
     }
 
     /// Returns the name of the operation, for metrics and logs.
@@ -154,12 +154,12 @@ impl Write {
     /// Returns whether this is a blind write, whose effect and result do not depend on the old value.
     pub fn is_blind(&self) -> bool {
         let is_plain = self.when == When::Always && self.ttl != Ttl::Keep && self.id.is_none();
-        is_plain && self.detail < WriteDetail::OldValue && matches!(self.edit, Edit::Put(_) | Edit::Remove)
+        is_plain && self.detail < WriteReplyDetail::OldValue && matches!(self.edit, Edit::Put(_) | Edit::Remove)
     }
 
     /// Returns whether the write needs a reading of the shard's replicated clock, either to start a TTL or to know when
     /// its deduplication id can be forgotten.
-    pub fn needs_time(&self) -> bool {
+    pub fn needs_shard_time(&self) -> bool {
         self.id.is_some() || self.ttl.millis().is_some()
     }
 }
@@ -186,16 +186,16 @@ pub struct Written {
     pub old_value: Option<Value>,
     /// Which fields of this result are filled in. This only selects the wire encoding, and may differ from the
     /// [`WriteDetail`] that the write requested, so callers should rely on the one that they requested.
-    pub detail: WriteDetail,
+    pub detail_level: WriteReplyDetail,
 }
 
 impl Written {
     /// The result of an unconditional write that returns no details. Also used as the result of a shard split.
-    pub const DONE: Written = Written {
+    pub const APPLIED: Written = Written {
         condition_result: ConditionResult { is_applied: true, version: None },
         numeric_result: 0,
         old_value: None,
-        detail: WriteDetail::AppliedOnly,
+        detail_level: WriteReplyDetail::AppliedOnly,
     };
 }
 

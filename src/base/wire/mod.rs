@@ -40,37 +40,37 @@ mod validate;
 mod watch;
 mod write_id;
 
-pub use activity::{Activity, HotKey, SplitOrMergeCommand};
+pub use activity::{StoreActivityReport, HotKey, SplitOrMergeCommand};
 use bytes::Bytes;
-pub use cluster_knowledge::{ClusterKnowledge, ClusterPolicy, Inventory};
+pub use cluster_knowledge::{ClusterKnowledge, ClusterPolicy, NodeInventory};
 pub(crate) use codec::strip_version;
-pub use codec::{CodecError, VERSION, decode, encode, encode_into, encoded_bytes};
+pub use codec::{CodecError, ENCODING_VERSION, decode, encode, encode_into, encoded_bytes};
 pub use condition::{NodeCondition, SlowCause, SlowStore};
 pub use confirm::{ConfirmStep, Confirmation};
 pub use consistent_snapshot::{
     ChangedKeys, ConsistentSnapshotId, ConsistentSnapshotPage, ConsistentSnapshotReply, ConsistentSnapshotRow,
     ConsistentSnapshotStep, InvalidSnapshotId, ShardViewRevision, ShardViewTime, SharedSnapshot,
 };
-pub use data::{DataReply, DataRequest, ExportedPage, Op, OpResult, PinnedViewId, ScanDetail, TimedValue};
-pub use disk::{DiskReply, DiskReport, DiskRequest, Fullness, LockPage, RepairState, ReplicaHashes, Verification};
+pub use data::{DataReply, DataRequest, ExportedPage, Op, OpResult, PinnedViewId, ScanDetail, ValueWithTtl};
+pub use disk::{DiskReply, DiskReport, DiskRequest, Fullness, LockPage, RepairState, ReplicaHashes, VerificationProgress};
 pub use edit::{Edit, parse_integer};
-pub use forward::{Forward, Forwarded};
+pub use forward::{ForwardEnvelope, ForwardedRequest};
 #[doc(hidden)]
 pub use goodbye::Goodbye;
 pub use health::{Health, Problem, ProblemCode, ProphetHealthView, Severity};
 pub use health_report::{HealthNote, HealthReport, StoreHealthReport};
 pub use key::{
-    ConditionResult, FoundValue, Read, ReadDetail, RecentWrite, Ttl, Value, Versioned, When, Write, WriteDetail,
+    ConditionResult, FoundValue, Read, ReadDetail, RecentWrite, Ttl, Value, Versioned, When, Write, WriteReplyDetail,
     Written,
 };
 pub use nodes::{EtcdPort, MemberInfo, StoreInfo, StoreState};
 pub use op_error::OpError;
 pub use program::{
-    Change, KEYS_MAX, KeyEvaluationState, KeyUse, Program, ProgramResult, REDIS_TXN_KEYS_MAX, Step, StepResult, Test,
+    Change, PROGRAM_KEYS_MAX, KeyEvaluationState, KeyUse, Program, ProgramResult, REDIS_TXN_KEYS_MAX, Step, StepResult, KeyCondition,
 };
 pub use prophet::{
     AdminRequest, Decision, JoinReply, JoinRequest, LeaderlessReplica, MembershipQuery, OperatorCommand, OperatorInfo,
-    OperatorOutcome, OrphanedKeysServedElsewhere, ProphetRefusal, ProphetReply, ProphetRequest, Recovery,
+    OperatorOutcome, OrphanedKeysServedElsewhere, ProphetRefusal, ProphetReply, ProphetRequest, ShardRecoveryCommand,
     ShardHeartbeat, ShardStep, StoreHeartbeat, StoreHeartbeatResponse,
 };
 pub use range::{FrozenShard, RangeOp, RangeReply};
@@ -80,13 +80,13 @@ pub use restore::{RestoreLoss, RestorePlan, RestoreQuery, RestoreQueryReply, Res
 use serde::{Deserialize, Serialize};
 pub use shared::ZeroCopyGuard;
 pub use snapshot::{SnapshotAck, SnapshotChunk, SnapshotId, SnapshotRow, SnapshotState};
-pub use telemetry::{EventKind, LoadSample, Record, RecordContent, RunId, RunInfo, TelemetryCursor, TelemetryPage};
-pub use top::{ShardLoad, SlowAttempts, SlowRequest, Top, TopEntry};
+pub use telemetry::{EventKind, LoadSample, TelemetryRecord, RecordContent, RunId, NodeRunInfo, TelemetryCursor, TelemetryPage};
+pub use top::{ShardLoad, SlowAttempts, SlowRequest, TopUsageReport, TopEntry};
 pub use traffic::Traffic;
-pub use txn::{Effect, LockOwner, LockRequest, LongLock, ObservedKey, Settlements, TxnId, TxnOp, TxnReply};
-pub use watch::{ChangeEvent, ChangeKind, Poll, PollOutcome, Span, SpanUpdate};
-pub(crate) use write_id::Scope;
-pub use write_id::{Sequence, WriteId};
+pub use txn::{CommittedKeyChange, LockOwner, LockRequest, LongHeldLock, ObservedKey, KeysToUnlock, TxnId, TxnOp, TxnReply};
+pub use watch::{ChangeEvent, ChangeKind, WatchPoll, PollOutcome, RevisionSpan, SpanUpdate};
+pub(crate) use write_id::DeduplicationScope;
+pub use write_id::{SessionSequence, WriteId};
 
 use crate::types::{
     CallId, DataDirVersion, Epoch, Incarnation, KeyRange, NodeToken, Peer, ReplicaId, ShardId, ShardRoute, StoreId,
@@ -272,7 +272,7 @@ pub enum Request {
     /// Checks whether a store or a Prophet member responds.
     Ping,
     /// Makes a store relay a request to a third node, and relay the response back.
-    Forward(Box<Forward>),
+    Forward(Box<ForwardEnvelope>),
     /// A request to Prophet's leader that a store relays on behalf of another node.
     RelayedProphet {
         /// The node that issued the request.
@@ -285,11 +285,11 @@ pub enum Request {
     /// Checks whether a store's node is still coordinating this transaction.
     IsTxnActive(TxnId),
     /// Requests the locks that have been held for too long in the shards that a store leads.
-    LongLocks,
+    LongHeldLocks,
     /// Executes one step of a consistent snapshot on a store.
     ConsistentSnapshot(ConsistentSnapshotId, ConsistentSnapshotStep),
     /// Polls a store for changes to watched keys.
-    Poll(Box<Poll>),
+    Poll(Box<WatchPoll>),
     /// Resolves a Redis `SCAN` cursor to its key, on the node that issued the cursor.
     ResolveScanCursor(u64),
     /// Checks whether a store's node recognizes the issuer of a watch resume token, which is one run of some node.
@@ -308,7 +308,7 @@ pub enum Request {
     /// one. If not, that node immediately fetches the policy from Prophet.
     HasPolicyVersion(u64),
     /// Requests the number of recent client requests per shard on a store's node.
-    ShardLoad,
+    RequestCountsByShard,
     /// Requests the wall clock of a store's node. Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
     WallClock,
     /// Makes a store's node include this range in the next consistent snapshot that it takes on behalf of all scans.
@@ -326,9 +326,9 @@ impl Request {
             Request::Data(data) => !data.op.is_read(),
             Request::Prophet(request) | Request::RelayedProphet { request, .. } => request.changes_cluster(),
             Request::Forward(forward) => match &forward.request {
-                Forwarded::Data(data) => !data.op.is_read(),
-                Forwarded::Prophet(request) => request.changes_cluster(),
-                Forwarded::Etcd(_) => true,
+                ForwardedRequest::Data(data) => !data.op.is_read(),
+                ForwardedRequest::Prophet(request) => request.changes_cluster(),
+                ForwardedRequest::Etcd(_) => true,
                 _ => false,
             },
             Request::Etcd(_) => true,
@@ -337,15 +337,15 @@ impl Request {
     }
 }
 
-impl From<Forwarded> for Request {
-    fn from(request: Forwarded) -> Request {
+impl From<ForwardedRequest> for Request {
+    fn from(request: ForwardedRequest) -> Request {
         match request {
-            Forwarded::Ping => Request::Ping,
-            Forwarded::Data(request) => Request::Data(request),
-            Forwarded::Prophet(request) => Request::Prophet(request),
-            Forwarded::Poll(poll) => Request::Poll(poll),
-            Forwarded::KnowsWatchTokenIssuer(issuer) => Request::KnowsWatchTokenIssuer(issuer),
-            Forwarded::Etcd(call) => Request::Etcd(call),
+            ForwardedRequest::Ping => Request::Ping,
+            ForwardedRequest::Data(request) => Request::Data(request),
+            ForwardedRequest::Prophet(request) => Request::Prophet(request),
+            ForwardedRequest::Poll(poll) => Request::Poll(poll),
+            ForwardedRequest::KnowsWatchTokenIssuer(issuer) => Request::KnowsWatchTokenIssuer(issuer),
+            ForwardedRequest::Etcd(call) => Request::Etcd(call),
         }
     }
 }
@@ -381,13 +381,13 @@ pub enum Response {
     /// Response to [`Request::Forward`]: the request was relayed but got no response, so it may have taken effect.
     NoResponse,
     /// Response to [`Request::Inventory`].
-    Inventory(Box<Inventory>),
+    Inventory(Box<NodeInventory>),
     /// Response to [`Request::Traffic`].
     Traffic(Box<Traffic>),
     /// Response to [`Request::IsTxnActive`]: whether the node is still coordinating the transaction.
     IsTxnActive(bool),
     /// Response to [`Request::LongLocks`].
-    LongLocks(Vec<LongLock>),
+    LongLocks(Vec<LongHeldLock>),
     /// Response to [`Request::ConsistentSnapshot`] and [`Request::ReleaseSharedSnapshot`].
     ConsistentSnapshot(ConsistentSnapshotReply),
     /// Response to [`Request::Poll`]. The error explains why the store cannot serve the watch at the moment.
@@ -399,7 +399,7 @@ pub enum Response {
     /// Response to [`Request::Disk`].
     Disk(DiskReply),
     /// Response to [`Request::TopUsage`], with the id of the responding store.
-    Top(crate::types::StoreId, Box<Top>),
+    Top(crate::types::StoreId, Box<TopUsageReport>),
     /// Response to [`Request::Etcd`].
     Etcd(EtcdMessage),
     /// Response to [`Request::Telemetry`].
@@ -410,7 +410,7 @@ pub enum Response {
     HasPolicyVersion(bool),
     /// Response to [`Request::Ping`] if the node is running but its store has made no progress for an election timeout,
     /// for example because of a hung disk.
-    Stalled,
+    StoreStalled,
     /// Response to [`Request::ShardLoad`], with the id of the responding store.
     ShardLoad(crate::types::StoreId, Box<ShardLoad>),
     /// Response to [`Request::WallClock`]: the responding store, and its clock in milliseconds since the Unix epoch.

@@ -29,16 +29,16 @@ pub struct StoreInfo {
     pub client_address: String,
     /// The newest cluster version that the node's build supports. While `hold-upgrade` keeps a rollback possible, the
     /// node reports an older version here, and the real one in [`Self::held_build`].
-    pub build: ClusterVersion,
+    pub supported_cluster_version: ClusterVersion,
     /// The cluster version of the store's data directory. A build that does not support this version refuses to open
     /// the directory.
     pub data_dir_version: ClusterVersion,
     /// The labels from the node's configuration, used for replica placement.
     pub labels: Vec<(String, String)>,
     /// The size of the store's disk in bytes, or the configured capacity.
-    pub capacity: u64,
+    pub disk_capacity_bytes: u64,
     /// The space available for client writes in bytes: the free space minus the store's reserve.
-    pub available: u64,
+    pub available_disk_bytes: u64,
     /// The number of replicas on the store.
     pub shard_count: u64,
     /// The number of shards that the store leads.
@@ -51,7 +51,7 @@ pub struct StoreInfo {
     pub heartbeat_age_ms: Option<u64>,
     /// The newest cluster version that the node's build supports. Set only while `hold-upgrade` makes the node report
     /// an older version in `build`.
-    pub held_build: Option<ClusterVersion>,
+    pub unreported_cluster_version: Option<ClusterVersion>,
     /// The cluster version up to which an administrator has allowed the upgrade to proceed, despite `hold-upgrade`.
     pub upgrade_target: Option<ClusterVersion>,
     /// The endpoint at which the node serves etcd clients.
@@ -71,17 +71,17 @@ crate::tagged_fields!(StoreInfo {
         name,
         raft_address,
         client_address,
-        build,
+        supported_cluster_version,
         data_dir_version,
         labels,
-        capacity,
-        available,
+        disk_capacity_bytes,
+        available_disk_bytes,
         shard_count,
         leader_count,
         heartbeat_ms,
         state,
         heartbeat_age_ms,
-        held_build,
+        unreported_cluster_version,
         upgrade_target,
         etcd_port,
         etcd_retention,
@@ -122,7 +122,7 @@ impl StoreInfo {
     /// Returns the newest cluster version that the node's build supports, even while `hold-upgrade` makes it report an
     /// older one.
     pub fn newest_supported_version(&self) -> ClusterVersion {
-        self.held_build.unwrap_or(self.build)
+        self.unreported_cluster_version.unwrap_or(self.supported_cluster_version)
     }
 
     /// Returns the interval between the store's heartbeats.
@@ -160,7 +160,7 @@ pub enum StoreState {
 
 impl StoreState {
     /// Returns whether the store is lost or removed, and so may not rejoin the cluster.
-    pub fn is_gone(self) -> bool {
+    pub fn is_lost_or_removed(self) -> bool {
         matches!(self, StoreState::Lost | StoreState::Removed)
     }
 

@@ -9,20 +9,20 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::{Edit, FoundValue, OpError, Ttl, When, WriteId, encode, encoded_bytes, shared};
 
 /// Maximum number of keys in a transaction, and in one request that reads, locks or releases keys.
-pub const KEYS_MAX: usize = 1024;
+pub const PROGRAM_KEYS_MAX: usize = 1024;
 /// Maximum number of keys in a Redis transaction, from [`crate::types::ClusterVersion::SAFE_DEFAULTS`] on. No Redis
 /// command can have more arguments than this.
 pub const REDIS_TXN_KEYS_MAX: usize = 65_536;
 /// Limits the bytes that a program's steps may copy to this multiple of the maximum value size, or of 1 MiB if that is
 /// larger.
-const COPY_LIMIT_VALUE_SIZE_FACTOR: u64 = 4;
+const COPIED_FULL_VALUES_MAX: u64 = 4;
 
 /// An if-then-else transaction, which takes effect atomically.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Program {
     /// The conditions, all of which must hold for the `then` branch to run.
     #[serde(deserialize_with = "shared::keys")]
-    pub conditions: Vec<(Bytes, Test)>,
+    pub conditions: Vec<(Bytes, KeyCondition)>,
     /// The steps to run if all conditions hold.
     pub then: Vec<Step>,
     /// The steps to run if any condition fails.
@@ -31,7 +31,7 @@ pub struct Program {
 
 /// A condition on a key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Test {
+pub enum KeyCondition {
     /// A condition on the key's existence or version.
     When(When),
     /// The key exists and has exactly this value.
@@ -81,15 +81,15 @@ pub enum Change {
     /// Sets the key's value and TTL.
     Put(#[serde(deserialize_with = "shared::bytes")] Bytes, Ttl),
     /// Keeps the key's value, if it exists, but gives it a new version and applies the TTL.
-    Keep(Ttl),
+    KeepValue(Ttl),
     /// Deletes the key. This is also the net change if the transaction created the key and then deleted it.
     Remove,
 }
 
 impl Change {
     /// Returns this change with `elapsed` milliseconds deducted from the TTL that it sets, leaving at least one.
-    pub fn after_elapsed(mut self, elapsed: u64) -> Change {
-        if let Change::Put(_, ttl) | Change::Keep(ttl) = &mut self
+    pub fn with_ttl_reduced_by(mut self, elapsed: u64) -> Change {
+        if let Change::Put(_, ttl) | Change::KeepValue(ttl) = &mut self
             && let Ttl::Millis(millis) | Ttl::Until { millis, .. } = ttl
         {
             *millis = millis.saturating_sub(elapsed).max(1);
@@ -142,7 +142,7 @@ pub struct KeyEvaluationState {
 }
 
 /// Returns the slot of `key`. The slots must be sorted by key, and must include `key`.
-fn slot<'a>(slots: &'a mut [KeyEvaluationState], key: &Bytes) -> &'a mut KeyEvaluationState {
+fn key_state_mut<'a>(slots: &'a mut [KeyEvaluationState], key: &Bytes) -> &'a mut KeyEvaluationState {
     &mut slots[slots.binary_search_by(|slot| slot.key.cmp(key)).expect("key has no slot")]
 }
 
@@ -171,11 +171,11 @@ impl Program {
     }
 
     /// Returns each occurrence of a key in the conditions and in both branches, with the kind of access.
-    pub fn uses(&self) -> impl Iterator<Item = (&Bytes, KeyUse)> {
+    pub fn key_accesses(&self) -> impl Iterator<Item = (&Bytes, KeyUse)> {
         let replace = KeyUse { may_write: true, needs_value: false };
         let tested = self.conditions.iter();
         let tested =
-            tested.map(|(key, test)| (key, KeyUse { may_write: false, needs_value: !matches!(test, Test::When(_)) }));
+            tested.map(|(key, test)| (key, KeyUse { may_write: false, needs_value: !matches!(test, KeyCondition::When(_)) }));
         let used = self.steps().flat_map(move |step| match step {
             Step::Get(key) => [Some((key, KeyUse::READ)), None],
             Step::Write(key, Edit::Put(_) | Edit::Remove, _) => [Some((key, replace)), None],
@@ -187,14 +187,14 @@ impl Program {
 
     /// Returns the distinct keys in ascending order, each with the union of its accesses.
     pub fn keys(&self) -> Vec<(Bytes, KeyUse)> {
-        self.sorted_uses().iter().map(|&(key, key_use)| (key.clone(), key_use)).collect()
+        self.sorted_key_accesses().iter().map(|&(key, key_use)| (key.clone(), key_use)).collect()
     }
 
     /// Returns the distinct keys and their accesses like [`Self::keys`], but by reference. Avoids allocating for a
     /// short program, because every replica evaluates it.
-    pub fn sorted_uses(&self) -> SmallVec<(&Bytes, KeyUse), 8> {
+    pub fn sorted_key_accesses(&self) -> SmallVec<(&Bytes, KeyUse), 8> {
         let mut keys = SmallVec::<(&Bytes, KeyUse), 8>::new();
-        self.uses().for_each(|used| keys.push(used));
+        self.key_accesses().for_each(|used| keys.push(used));
         keys.sort_unstable_by_key(|(key, _)| *key);
         keys.dedup_by(|(key, key_use), (kept, uses)| {
             *uses = if key == kept { uses.and(*key_use) } else { *uses };
@@ -210,7 +210,7 @@ impl Program {
     }
 
     /// Returns whether the program may set a TTL, and so needs a reading of the shard's replicated clock.
-    pub fn needs_time(&self) -> bool {
+    pub fn needs_shard_time(&self) -> bool {
         self.steps().any(|step| matches!(step, Step::Write(_, _, ttl) if ttl.millis().is_some()))
     }
 
@@ -222,7 +222,7 @@ impl Program {
     /// Returns the total size of the program's keys and values, in bytes.
     pub fn bytes(&self) -> usize {
         let tested =
-            self.conditions.iter().map(|(_, test)| if let Test::Value(value) = test { value.len() } else { 0 });
+            self.conditions.iter().map(|(_, test)| if let KeyCondition::Value(value) = test { value.len() } else { 0 });
         self.referenced_keys().map(Bytes::len).chain(tested).chain(self.value_lengths()).sum()
     }
 
@@ -256,45 +256,45 @@ impl Program {
 
     /// Returns the id that deduplicates retries of this program. It is a hash of the client's `name` for the request
     /// and of the program itself, so a different program with the same name gets a different id.
-    pub fn id(&self, name: &[u8]) -> WriteId {
+    pub fn deduplication_id(&self, name: &[u8]) -> WriteId {
         WriteId::from_hash(xxh3_128(&encode(&(name, self))).to_be_bytes())
     }
 
     /// Evaluates the program on `slots`, which must have one slot for each of [`Self::keys`]. After an error, the slots
     /// must be discarded.
     pub fn evaluate(&self, slots: &mut [KeyEvaluationState], value_bytes_max: u64) -> Result<ProgramResult, OpError> {
-        let conditions_held = self.conditions.iter().all(|(key, test)| test.holds(slot(slots, key).found.as_ref()));
+        let conditions_held = self.conditions.iter().all(|(key, test)| test.holds(key_state_mut(slots, key).found.as_ref()));
         let steps = if conditions_held { &self.then } else { &self.otherwise };
         let mut results = Vec::with_capacity(steps.len());
         // Limit the total bytes copied: a few short steps could otherwise copy a large value many times.
         let mut copied_bytes = 0;
-        let copied_bytes_max = value_bytes_max.max(1 << 20).saturating_mul(COPY_LIMIT_VALUE_SIZE_FACTOR);
+        let copied_bytes_max = value_bytes_max.max(1 << 20).saturating_mul(COPIED_FULL_VALUES_MAX);
         for (index, step) in steps.iter().enumerate() {
             let result = step.run(slots, value_bytes_max);
             results.push(result.map_err(|reason| OpError::Step { number: index + 1, reason: Box::new(reason) })?);
-            if let Some(key) = step.copied_key() {
-                copied_bytes += slot(slots, key).found.as_ref().map_or(0, |found| found.value.len() as u64);
+            if let Some(key) = step.whole_value_key() {
+                copied_bytes += key_state_mut(slots, key).found.as_ref().map_or(0, |found| found.value.len() as u64);
             }
             if copied_bytes > copied_bytes_max {
-                return Err(OpError::CopyLimit(copied_bytes_max));
+                return Err(OpError::CopiedBytesLimitExceeded(copied_bytes_max));
             }
         }
         Ok(ProgramResult { conditions_held, results: Some(results) })
     }
 }
 
-impl Test {
+impl KeyCondition {
     fn holds(&self, found: Option<&FoundValue>) -> bool {
         match self {
-            Test::When(when) => when.holds(found.map(|found| found.version)),
-            Test::Value(value) => found.is_some_and(|found| found.value == *value),
+            KeyCondition::When(when) => when.holds(found.map(|found| found.version)),
+            KeyCondition::Value(value) => found.is_some_and(|found| found.value == *value),
         }
     }
 }
 
 impl Step {
     /// Returns the key whose entire value the step returns or rewrites, if any.
-    pub(super) fn copied_key(&self) -> Option<&Bytes> {
+    pub(super) fn whole_value_key(&self) -> Option<&Bytes> {
         match self {
             Step::Get(key) | Step::Copy { from: key, .. } | Step::Write(key, Edit::Append(_), _) => Some(key),
             Step::Write(..) => None,
@@ -303,27 +303,27 @@ impl Step {
 
     fn run(&self, slots: &mut [KeyEvaluationState], value_bytes_max: u64) -> Result<StepResult, OpError> {
         let (key, edit, ttl, is_copy) = match self {
-            Step::Get(key) => return Ok(StepResult::Found(slot(slots, key).found.clone())),
+            Step::Get(key) => return Ok(StepResult::Found(key_state_mut(slots, key).found.clone())),
             Step::Write(key, edit, ttl) => (key, edit.clone(), *ttl, false),
             Step::Copy { from, to } => {
-                let Some(FoundValue { value, millis_left, .. }) = slot(slots, from).found.clone() else {
-                    let version = slot(slots, to).found.as_ref().map(|found| found.version);
+                let Some(FoundValue { value, millis_left, .. }) = key_state_mut(slots, from).found.clone() else {
+                    let version = key_state_mut(slots, to).found.as_ref().map(|found| found.version);
                     return Ok(StepResult::Written { existed: false, version, number: 0 });
                 };
                 (to, Edit::Put(value), millis_left.map_or(Ttl::Forever, Ttl::Millis), true)
             }
         };
-        let slot = slot(slots, key);
+        let slot = key_state_mut(slots, key);
         let existed = is_copy || slot.found.is_some();
         let is_kept = matches!(edit, Edit::Keep);
         let (value, number) = edit.apply(slot.found.as_ref().map(|found| &found.value), value_bytes_max)?;
         if slot.found.is_none() && value.is_none() {
-            slot.change.get_or_insert(Change::Keep(Ttl::Keep));
+            slot.change.get_or_insert(Change::KeepValue(Ttl::Keep));
             return Ok(StepResult::Written { existed, version: None, number });
         }
         let earlier = slot.change.take();
         let ttl = match (ttl, &earlier) {
-            (Ttl::Keep, Some(Change::Put(_, earlier) | Change::Keep(earlier))) => *earlier,
+            (Ttl::Keep, Some(Change::Put(_, earlier) | Change::KeepValue(earlier))) => *earlier,
             (Ttl::Keep, Some(Change::Remove)) => Ttl::Forever,
             _ => ttl,
         };
@@ -332,7 +332,7 @@ impl Step {
         slot.found = value.clone().map(|value| FoundValue { value, version: slot.next_version, millis_left });
         slot.change = Some(match value {
             None => Change::Remove,
-            Some(_) if is_kept && !matches!(earlier, Some(Change::Put(..))) => Change::Keep(ttl),
+            Some(_) if is_kept && !matches!(earlier, Some(Change::Put(..))) => Change::KeepValue(ttl),
             Some(value) => Change::Put(value, ttl),
         });
         Ok(StepResult::Written { existed, version: slot.found.as_ref().map(|found| found.version), number })
@@ -347,7 +347,7 @@ mod tests {
 
     /// Evaluates a program in a state where `a` is "1" with a TTL of 5 ms, and `b` does not exist.
     fn evaluate(
-        conditions: Vec<(Bytes, Test)>,
+        conditions: Vec<(Bytes, KeyCondition)>,
         then: Vec<Step>,
     ) -> Result<(ProgramResult, BTreeMap<Bytes, Change>), OpError> {
         let a = Some(FoundValue { value: "1".into(), version: 3, millis_left: Some(5) });
@@ -370,7 +370,7 @@ mod tests {
     fn one_condition_that_fails_selects_the_other_branch() {
         let then = || vec![write("a", Edit::Remove, Ttl::Forever)];
         let conditions =
-            |value: &'static str| vec![("b".into(), Test::When(When::Absent)), ("a".into(), Test::Value(value.into()))];
+            |value: &'static str| vec![("b".into(), KeyCondition::When(When::Absent)), ("a".into(), KeyCondition::Value(value.into()))];
         assert_eq!(evaluate(conditions("1"), then()).unwrap().1, [("a".into(), Change::Remove)].into());
         let otherwise = ProgramResult { conditions_held: false, results: Some(vec![StepResult::Found(None)]) };
         assert_eq!(evaluate(conditions("2"), then()), Ok((otherwise, BTreeMap::new())));
@@ -382,7 +382,7 @@ mod tests {
         let change = |key: &str, steps| evaluate(Vec::new(), steps).unwrap().1.remove(key.as_bytes());
         let add = || write("a", Edit::Add(1), Keep);
         assert_eq!(change("a", vec![add(), add()]), Some(Change::Put("3".into(), Keep)));
-        assert_eq!(change("a", vec![write("a", Edit::Keep, Millis(7))]), Some(Change::Keep(Millis(7))));
+        assert_eq!(change("a", vec![write("a", Edit::Keep, Millis(7))]), Some(Change::KeepValue(Millis(7))));
         assert_eq!(
             change("a", vec![write("a", Edit::Keep, Millis(7)), add()]),
             Some(Change::Put("2".into(), Millis(7)))
@@ -393,15 +393,15 @@ mod tests {
         assert_eq!(change("b", vec![add(), copy("a", "b")]), Some(Change::Put("2".into(), Millis(5))));
         assert_eq!(change("a", vec![copy("b", "a")]), None);
         let remove = || write("b", Edit::Remove, Forever);
-        assert_eq!(change("b", vec![remove(), write("b", Edit::Keep, Millis(7))]), Some(Change::Keep(Keep)));
+        assert_eq!(change("b", vec![remove(), write("b", Edit::Keep, Millis(7))]), Some(Change::KeepValue(Keep)));
         assert_eq!(change("b", vec![copy("a", "b"), remove(), remove()]), Some(Change::Remove));
     }
 
     #[test]
     fn elapsed_time_shortens_only_new_ttls() {
-        let until = |millis| Change::Keep(Ttl::Until { millis, expires_at_ms: 99 });
-        assert_eq!((until(9).after_elapsed(4), until(9).after_elapsed(40)), (until(5), until(1)));
-        assert_eq!(Change::Keep(Ttl::Keep).after_elapsed(4), Change::Keep(Ttl::Keep));
+        let until = |millis| Change::KeepValue(Ttl::Until { millis, expires_at_ms: 99 });
+        assert_eq!((until(9).with_ttl_reduced_by(4), until(9).with_ttl_reduced_by(40)), (until(5), until(1)));
+        assert_eq!(Change::KeepValue(Ttl::Keep).with_ttl_reduced_by(4), Change::KeepValue(Ttl::Keep));
     }
 
     #[test]
@@ -411,6 +411,6 @@ mod tests {
         assert_eq!(error.to_string(), "step 2: value is not an integer or out of range");
         let gets = std::iter::repeat_n(Step::Get("b".into()), 9);
         let error = evaluate(Vec::new(), [put(vec![0; 1 << 20].into())].into_iter().chain(gets).collect()).unwrap_err();
-        assert_eq!(error, OpError::CopyLimit(8 << 20));
+        assert_eq!(error, OpError::CopiedBytesLimitExceeded(8 << 20));
     }
 }

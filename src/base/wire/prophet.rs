@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Activity, ClusterKnowledge, ClusterPolicy, Health, HotKey, MemberInfo, ProphetHealthView, RemovalNotice,
+    StoreActivityReport, ClusterKnowledge, ClusterPolicy, Health, HotKey, MemberInfo, ProphetHealthView, RemovalNotice,
     SplitOrMergeCommand, StoreInfo,
 };
 use crate::{
@@ -24,7 +24,7 @@ pub struct StoreHeartbeat {
     pub quarantined: Vec<(ShardId, ReplicaId)>,
     /// The store's replicas that have data but know no leader, sorted by shard and limited to
     /// [`LeaderlessReplica::MAX`].
-    pub leaderless: Vec<LeaderlessReplica>,
+    pub leaderless_replicas: Vec<LeaderlessReplica>,
     /// The shards in [`StoreHeartbeatResponse::lost_quorum_shards`], which have lost their quorum, for which this store has no data.
     pub missing_shards: Vec<ShardId>,
 }
@@ -41,12 +41,12 @@ pub struct LeaderlessReplica {
     /// The replica's shard descriptor. Entries that the replica has not applied yet may still change it.
     pub shard: Shard,
     /// The term and index of the last entry in the replica's log.
-    pub log_end: (u64, u64),
+    pub last_log_term_and_index: (u64, u64),
 }
 
 impl LeaderlessReplica {
     /// Maximum number of leaderless replicas in one heartbeat.
-    pub const MAX: usize = 1024;
+    pub const PER_HEARTBEAT_MAX: usize = 1024;
 }
 
 /// A part of an orphaned range (rows that a store has kept from a former replica) that a live shard serves. The shard's
@@ -62,7 +62,7 @@ pub struct OrphanedKeysServedElsewhere {
 /// Prophet's instruction to recover shards that have permanently lost their quorum, using the data of one surviving
 /// replica.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Recovery {
+pub struct ShardRecoveryCommand {
     /// The shard of the surviving replica.
     pub shard: ShardId,
     /// The surviving replica, or zero if no data is left, in which case the shards start empty.
@@ -77,17 +77,17 @@ pub struct ShardHeartbeat {
     /// The shard's descriptor, leader and term.
     pub route: ShardRoute,
     /// The replicas whose log is close to the leader's. A learner in this list may be promoted.
-    pub caught_up: Vec<ReplicaId>,
+    pub caught_up_replicas: Vec<ReplicaId>,
     /// The replicas that have been unresponsive for a while, each with the time since its last message.
-    pub down: Vec<(ReplicaId, Duration)>,
+    pub down_replicas: Vec<(ReplicaId, Duration)>,
     /// The size of the shard's keys and values, in bytes.
-    pub size: u64,
+    pub size_bytes: u64,
 }
 
 impl ShardHeartbeat {
     /// Returns how long `replica` has been unresponsive, or `None` if the leader does not report it as down.
-    pub fn silence(&self, replica: ReplicaId) -> Option<Duration> {
-        self.down.iter().find(|(down, _)| *down == replica).map(|(_, silent)| *silent)
+    pub fn unresponsive_duration(&self, replica: ReplicaId) -> Option<Duration> {
+        self.down_replicas.iter().find(|(down, _)| *down == replica).map(|(_, silent)| *silent)
     }
 }
 
@@ -166,10 +166,10 @@ pub enum ProphetRequest {
         knowledge: Box<ClusterKnowledge>,
     },
     /// Reports the request load and the idle shards of a store.
-    Activity(Box<Activity>),
+    ReportStoreActivity(Box<StoreActivityReport>),
     /// Checks whether an administrator may merge the shard that starts at this key into its left neighbour. Changes
     /// nothing. The response is [`ProphetReply::Accepted`] or the reason for a rejection.
-    MayMerge(Vec<u8>),
+    CheckMergeAllowed(Vec<u8>),
     /// Lists the keys that receive too many requests.
     HotKeys,
     /// Lists the slow stores. A store includes its own latency measurements.
@@ -269,7 +269,7 @@ pub enum ProphetReply {
         replicas: Vec<ReplicaId>,
     },
     /// Response to [`ProphetRequest::Membership`]: the replicas that were removed.
-    Removed(Vec<RemovalNotice>),
+    RemovedReplicas(Vec<RemovalNotice>),
     /// Response to an administrator's command: Prophet has accepted the change and starts to carry it out.
     Accepted,
     /// Response to [`ProphetRequest::Settings`].
@@ -316,7 +316,7 @@ pub enum ProphetReply {
     LastBackup(Option<u64>),
     /// Response to [`ProphetRequest::StoreHeartbeatWithOrphans`] if live shards serve some of the keys that the store
     /// has kept from former replicas.
-    StoreWithServedOrphans(StoreHeartbeatResponse, Vec<OrphanedKeysServedElsewhere>),
+    StoreHeartbeatWithServedOrphans(StoreHeartbeatResponse, Vec<OrphanedKeysServedElsewhere>),
     /// A rejection like [`Self::Refused`], with a cause that the sender can match on.
     RefusedWithCause(ProphetRefusal, String),
 }
@@ -345,7 +345,7 @@ pub struct StoreHeartbeatResponse {
     /// The shards whose first replica this store must create. No store has reported them yet.
     pub shards_to_create: Vec<Shard>,
     /// The recoveries from quorum loss that this store must execute. No store has reported the recovered shards yet.
-    pub recover: Vec<Recovery>,
+    pub recoveries_to_run: Vec<ShardRecoveryCommand>,
     /// Shards that have lost their quorum and may have data on this store. The store's next heartbeat reports whether
     /// they do.
     pub lost_quorum_shards: Vec<ShardId>,
@@ -407,7 +407,7 @@ pub enum AdminRequest {
     /// Removes the store permanently. The store must be empty.
     RemoveStore(StoreId),
     /// Declares the store's data lost. Its shards continue without it.
-    GiveUp(StoreId),
+    DeclareStoreLost(StoreId),
     /// Removes this member from Prophet's group permanently.
     RemoveMember(ReplicaId),
 }
@@ -465,7 +465,7 @@ impl OperatorOutcome {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Decision {
     /// A message that states the store, its new state and the reason.
-    pub what: String,
+    pub description: String,
     /// Milliseconds since the decision.
     pub age_ms: u64,
 }
@@ -476,7 +476,7 @@ pub struct JoinRequest {
     /// The prospective member. Its `id` has not been assigned yet.
     pub member: MemberInfo,
     /// The newest cluster version that the node's build supports.
-    pub build: ClusterVersion,
+    pub supported_cluster_version: ClusterVersion,
 }
 
 /// The response to a [`JoinRequest`].

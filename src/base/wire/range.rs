@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{FoundValue, Span};
+use super::{FoundValue, RevisionSpan};
 use crate::types::KeyRange;
 
 /// An operation on a key range or a shard boundary, routed to the shard that contains its first key.
@@ -24,7 +24,7 @@ pub enum RangeOp {
     /// Merges the shard that starts at this key into its left neighbour.
     Merge(Bytes),
     /// Makes the left shard of a merge take over the keys of its frozen right neighbour.
-    Absorb {
+    AbsorbRightNeighbour {
         /// A key to the left of the frozen shard, by which the request is routed.
         via: Bytes,
         /// The frozen shard to absorb.
@@ -44,7 +44,7 @@ pub enum RangeOp {
     },
     /// Checks, as a linearizable read, whether the keys of a [scanned page](RangeReply::ScanPageWithRevision) are unchanged since the
     /// page's revision. Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
-    CheckUnchanged(Span),
+    CheckUnchanged(RevisionSpan),
 }
 
 /// A shard that accepts no more writes because it is being merged, with all the state that its left neighbour needs to
@@ -76,10 +76,10 @@ impl RangeOp {
     /// Returns the key by which the operation is routed.
     pub fn key(&self) -> &[u8] {
         match self {
-            RangeOp::List { range, .. } | RangeOp::Delete(range) | RangeOp::CheckUnchanged(Span { range, .. }) => {
+            RangeOp::List { range, .. } | RangeOp::Delete(range) | RangeOp::CheckUnchanged(RevisionSpan { range, .. }) => {
                 &range.start
             }
-            RangeOp::Merge(key) | RangeOp::Absorb { via: key, .. } | RangeOp::RaiseGeneration { key, .. } => key,
+            RangeOp::Merge(key) | RangeOp::AbsorbRightNeighbour { via: key, .. } | RangeOp::RaiseGeneration { key, .. } => key,
         }
     }
 
@@ -88,7 +88,7 @@ impl RangeOp {
         match self {
             RangeOp::List { .. } => "list",
             RangeOp::Delete(_) => "delete_range",
-            RangeOp::Merge(_) | RangeOp::Absorb { .. } => "merge",
+            RangeOp::Merge(_) | RangeOp::AbsorbRightNeighbour { .. } => "merge",
             RangeOp::RaiseGeneration { .. } => "raise_generation",
             RangeOp::CheckUnchanged(_) => "scan",
         }
@@ -102,11 +102,11 @@ impl RangeOp {
     /// Returns the total size of the operation's keys and rows, in bytes.
     pub fn bytes(&self) -> usize {
         match self {
-            RangeOp::List { range, .. } | RangeOp::Delete(range) | RangeOp::CheckUnchanged(Span { range, .. }) => {
+            RangeOp::List { range, .. } | RangeOp::Delete(range) | RangeOp::CheckUnchanged(RevisionSpan { range, .. }) => {
                 range.start.len() + range.end.len()
             }
             RangeOp::Merge(key) | RangeOp::RaiseGeneration { key, .. } => key.len(),
-            RangeOp::Absorb { via, right, .. } => via.len() + right.bytes(),
+            RangeOp::AbsorbRightNeighbour { via, right, .. } => via.len() + right.bytes(),
         }
     }
 }

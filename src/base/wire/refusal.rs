@@ -49,7 +49,7 @@ pub enum RefusalCause {
     /// A disk has no space for the write.
     DiskFull,
     /// The shard may already have executed this sequence number of the client session.
-    StaleNumber(StaleSequenceNumber),
+    OutdatedSequenceNumber(StaleSequenceNumber),
     /// The same `Idempotency-Key` was already used for a different request on this key. Requires
     /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
     IdempotencyKeyReused,
@@ -169,7 +169,7 @@ impl fmt::Display for Refusal {
             Overloaded => write!(f, "overloaded: {text}"),
             DiskFull => write!(f, "disk full: {text}"),
             Unavailable => write!(f, "not available: {text}"),
-            Invalid | StaleNumber(_) | KeyIsBusy(_) | ValueLost => f.write_str(text),
+            Invalid | OutdatedSequenceNumber(_) | KeyIsBusy(_) | ValueLost => f.write_str(text),
             IdempotencyKeyReused => f.write_str(
                 "this Idempotency-Key was used for a different request within the last ten minutes. Retry with the \
                  original request, or use a new Idempotency-Key for a new write",

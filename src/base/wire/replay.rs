@@ -15,7 +15,7 @@ impl StoredTxnResults {
 
     /// Encodes the results of `program`. Returns `None` if there are none, or if they exceed [`Self::BYTES_MAX`].
     pub fn new(program: &Program, result: &ProgramResult) -> Option<StoredTxnResults> {
-        let uses = program.sorted_uses();
+        let uses = program.sorted_key_accesses();
         let content = (Vec::from_iter(uses.iter().map(|(key, _)| key)), result.results.as_ref()?);
         (encoded_bytes(&content) <= StoredTxnResults::BYTES_MAX).then(|| StoredTxnResults(encode(&content).into()))
     }
@@ -25,7 +25,7 @@ impl StoredTxnResults {
     /// results for other keys.
     pub fn results(&self, program: &Program) -> Option<Vec<StepResult>> {
         let (keys, results): (Vec<Bytes>, _) = decode(&self.0).ok()?;
-        program.sorted_uses().iter().map(|(key, _)| *key).eq(&keys).then_some(results)
+        program.sorted_key_accesses().iter().map(|(key, _)| *key).eq(&keys).then_some(results)
     }
 
     /// Returns the encoded size in bytes.
@@ -56,7 +56,7 @@ impl RetryRecord {
     }
 
     /// Returns the results to record, if any.
-    pub fn replay(&self) -> Option<&StoredTxnResults> {
+    pub fn stored_results(&self) -> Option<&StoredTxnResults> {
         if let RetryRecord::Results(.., replay) = self { Some(replay) } else { None }
     }
 }
@@ -80,7 +80,7 @@ mod tests {
 
     #[test]
     fn retry_record_without_results_encodes_like_an_option() {
-        let id = Program::default().id(b"name");
+        let id = Program::default().deduplication_id(b"name");
         assert_eq!(
             encode(&(RetryRecord::Nothing, RetryRecord::ConditionOutcome(id, true))),
             encode(&(None::<()>, Some((id, true))))

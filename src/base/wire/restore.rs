@@ -39,9 +39,9 @@ pub struct RestoreReport {
     /// The shard descriptors of the node's replicas that have data.
     pub replicas: Vec<Shard>,
     /// The node's Prophet member, with the term and index of its last log entry, if that member has data.
-    pub member: Option<(MemberInfo, (u64, u64))>,
+    pub prophet_member: Option<(MemberInfo, (u64, u64))>,
     /// The stores, cluster version, users and settings recorded in the data directory.
-    pub knowledge: ClusterKnowledge,
+    pub cluster_knowledge: ClusterKnowledge,
     /// A value that Prophet's id counter had reached, according to the data directory.
     pub last_allocated_id: u64,
     /// The stores that have queried this node, with their current addresses.
@@ -72,7 +72,7 @@ pub struct RestorePlan {
     /// All stores, the shards in their data directories, the cluster version, the users and the settings. Each store is
     /// either marked as lost or removed, or listed with the run of its node (its incarnation) that waited for the
     /// restore.
-    pub knowledge: ClusterKnowledge,
+    pub cluster_knowledge: ClusterKnowledge,
     /// The data losses that an administrator has accepted.
     pub losses: Vec<RestoreLoss>,
 }
@@ -80,7 +80,7 @@ pub struct RestorePlan {
 impl RestorePlan {
     /// Returns the first id allocated by the restore. Replicas and members with a lower id come from the volume
     /// snapshots, and never vote or serve again.
-    pub fn first_id(&self) -> u64 {
+    pub fn first_allocated_id(&self) -> u64 {
         self.survivor.id.0
     }
 }

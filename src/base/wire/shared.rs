@@ -30,7 +30,7 @@ impl Drop for ZeroCopyGuard {
 }
 
 /// Deserializes a key or a value, without copying if it lies within the shared source buffer.
-pub(super) fn bytes<'de, D: Deserializer<'de>>(reader: D) -> Result<Bytes, D::Error> {
+pub(super) fn deserialize_shared_bytes<'de, D: Deserializer<'de>>(reader: D) -> Result<Bytes, D::Error> {
     SOURCE.with_borrow(|source| {
         let Some(source) = source else { return Bytes::deserialize(reader) };
         let part = <&[u8]>::deserialize(reader)?;
@@ -51,12 +51,12 @@ pub(super) fn keys<'de, D: Deserializer<'de>, T: Deserialize<'de>>(reader: D) ->
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::{Edit, Program, Step, Test, Ttl, When, decode, encode};
+    use crate::wire::{Edit, Program, Step, KeyCondition, Ttl, When, decode, encode};
 
     #[test]
     fn only_source_bytes_are_shared_while_the_guard_lives() {
         let put = |value: &'static str| Step::Write("key".into(), Edit::Put(value.into()), Ttl::Forever);
-        let conditions = vec![("key".into(), Test::When(When::Present))];
+        let conditions = vec![("key".into(), KeyCondition::When(When::Present))];
         let program = Program { conditions, then: vec![put("value")], otherwise: vec![put("")] };
         let [source, other] = [(); 2].map(|()| Bytes::from(encode(&program)));
         let guard = ZeroCopyGuard::of(&source);

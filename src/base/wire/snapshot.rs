@@ -30,7 +30,7 @@ pub struct SnapshotChunk {
     /// Whether this is the snapshot's last chunk.
     pub is_last: bool,
     /// The raft snapshot message, with the index, term, membership and state machine row, but no user data.
-    pub head: RaftMessage,
+    pub raft_message: RaftMessage,
     /// The encoded list of [`SnapshotRow`]s.
     rows: Bytes,
     /// The checksum of `rows`.
@@ -42,7 +42,7 @@ impl SnapshotChunk {
     pub fn new(id: SnapshotId, number: u32, is_last: bool, head: RaftMessage, rows: &[SnapshotRow]) -> SnapshotChunk {
         let rows = Bytes::from(encode(&rows));
         let checksum = xxh3_64(&rows);
-        SnapshotChunk { id, number, is_last, head, rows, checksum }
+        SnapshotChunk { id, number, is_last, raft_message: head, rows, checksum }
     }
 
     /// Decodes the rows. Returns an error if they were corrupted in transit.
@@ -76,7 +76,7 @@ pub struct SnapshotAck {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SnapshotState {
     /// All chunks before this index are durably staged.
-    Staged(u32),
+    ChunksStaged(u32),
     /// The snapshot is installed, or the replica already had all of its contents.
     Done,
     /// The receiver rejects this snapshot, because it lacks earlier chunks or cannot accept the key range at the

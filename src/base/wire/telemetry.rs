@@ -20,33 +20,33 @@ pub struct TelemetryPage {
     pub store: StoreId,
     /// The sender's monotonic clock, in milliseconds. All times in the page use this clock, and are negative if they
     /// precede its start. The receiver converts them to its own clock, so the nodes' wall clocks need not agree.
-    pub now: i64,
+    pub sender_clock_ms: i64,
     /// The runs of node processes that have new records, each with its records in ascending order of sequence number.
-    pub runs: Vec<(RunInfo, Vec<Record>)>,
+    pub runs: Vec<(NodeRunInfo, Vec<TelemetryRecord>)>,
 }
 
 /// A description of one run of a node's process.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RunInfo {
+pub struct NodeRunInfo {
     /// The id of the run.
     pub id: RunId,
     /// The node's store, or zero if it has not registered yet.
     pub store: StoreId,
     /// The node's name.
-    pub name: String,
+    pub node_name: String,
     /// The version of the node's binary.
     pub version: String,
     /// The start time of the run, in milliseconds on the clock of [`TelemetryPage::now`].
-    pub started: i64,
+    pub started_at_ms: i64,
 }
 
 /// A telemetry record: one load sample or event from a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Record {
+pub struct TelemetryRecord {
     /// The record's sequence number since the node's process started, beginning at 1.
-    pub number: u64,
+    pub sequence_number: u64,
     /// The time of the event or the end of the sample, in milliseconds on the clock of [`TelemetryPage::now`].
-    pub at: i64,
+    pub timestamp_ms: i64,
     /// The sample or the event.
     pub content: RecordContent,
 }
@@ -68,13 +68,13 @@ pub struct LoadSample {
     /// The number of requests in each bucket of the latency histogram. Trailing empty buckets are omitted.
     pub requests_by_latency_bucket: Vec<u32>,
     /// The number of requests that were rejected or had an unknown outcome.
-    pub errors: u32,
+    pub failed_requests: u32,
     /// The CPU time that the process used during the sample, in milliseconds.
     pub cpu_ms: u32,
     /// The resident memory of the process, in bytes.
-    pub memory: u64,
+    pub resident_memory_bytes: u64,
     /// The disk space available for client writes in bytes, or `None` if the disk has not been measured yet.
-    pub available: Option<u64>,
+    pub available_disk_bytes: Option<u64>,
 }
 
 /// The kind of a timeline event. Each kind has its own limits, so that a flood of one kind cannot evict the others.

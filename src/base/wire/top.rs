@@ -9,22 +9,22 @@ use crate::types::{ShardId, StoreId};
 
 /// A summary of the client requests that a node has served recently: the busiest sources, and the slow requests.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Top {
+pub struct TopUsageReport {
     /// The period over which the requests were counted.
-    pub window: Duration,
+    pub measurement_period: Duration,
     /// Three lists, of the busiest users, client addresses and keys. Each has the top entries by requests and by bytes.
     pub busiest_users_addresses_keys: [Vec<TopEntry>; 3],
     /// The recent slow requests, newest first.
-    pub slow: Vec<SlowRequest>,
+    pub slow_requests: Vec<SlowRequest>,
 }
 
 /// The number of recent client requests on a node, by shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardLoad {
     /// The period over which the requests were counted.
-    pub window: Duration,
+    pub measurement_period: Duration,
     /// The approximate number of requests for each shard. A request counts for the shard of its first key.
-    pub requests: Vec<(ShardId, u64)>,
+    pub requests_by_shard: Vec<(ShardId, u64)>,
 }
 
 /// The load caused by one user, client address or key.
@@ -35,7 +35,7 @@ pub struct TopEntry {
     /// The approximate number of requests.
     pub requests: u64,
     /// The size of the keys and values in those requests and their responses, in bytes.
-    pub bytes: u64,
+    pub transferred_bytes: u64,
 }
 
 /// A request that took longer than `limits.slow-request`.
@@ -44,7 +44,7 @@ pub struct SlowRequest {
     /// The sequence number of this entry among the node's slow requests.
     pub id: u64,
     /// The start time of the request, since the Unix epoch.
-    pub began: Duration,
+    pub started_at: Duration,
     /// The duration of the request.
     pub took: Duration,
     /// The kind of request, as labelled in the metrics.
@@ -58,7 +58,7 @@ pub struct SlowRequest {
     /// The first key of the request, possibly truncated.
     pub key: Bytes,
     /// A breakdown of the time spent on the shard that contains `key`, if that part of the request was slow.
-    pub attempts: Option<SlowAttempts>,
+    pub attempt_breakdown: Option<SlowAttempts>,
 }
 
 /// A breakdown of the time that a slow request spent on its attempts to reach one shard.

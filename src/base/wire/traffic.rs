@@ -15,7 +15,7 @@ pub struct Traffic {
     /// Identifies the node's current run. Counters and clock readings are comparable only within one run.
     pub incarnation: Incarnation,
     /// The node's monotonic clock at the time of the reading.
-    pub clock: Duration,
+    pub monotonic_time: Duration,
     /// The total number of requests.
     pub requests: u64,
     /// A cumulative latency histogram: ascending bounds, each with the number of requests that took at most that long.

@@ -9,14 +9,14 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Change, ConditionResult, FoundValue, KEYS_MAX, KeyEvaluationState, KeyUse, Program, ProgramResult, RetryRecord,
+    Change, ConditionResult, FoundValue, PROGRAM_KEYS_MAX, KeyEvaluationState, KeyUse, Program, ProgramResult, RetryRecord,
     Step, StoredTxnResults, WriteId, shared,
 };
 use crate::types::{ClusterVersion, Incarnation, ShardId, StoreId};
 
 /// The number of steps that copy a whole value above which a program may produce far more bytes than its request
 /// contains. See [`TxnOp::may_amplify_bytes`].
-const VALUE_COPIES_MAX: usize = 4;
+const VALUE_COPY_STEPS_MAX: usize = 4;
 
 /// Identifies one attempt of a transaction, and the node that coordinates it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -59,7 +59,7 @@ pub struct ObservedKey {
     pub last_removal_revision: u64,
     /// Whether the observed state may be stale, because a transaction may have a write to the key that is not visible
     /// yet, or because the key's TTL has expired. Never set for the transaction that holds the lock.
-    pub is_in_doubt: bool,
+    pub may_be_stale: bool,
     /// The shard's Unix time in milliseconds. Set in responses to [`TxnOp::ReadWithTime`] and [`TxnOp::Lock`] from
     /// [`ClusterVersion::SAFE_DEFAULTS`] on. A response carries it once for all keys, and it is never written to the
     /// raft log.
@@ -74,7 +74,7 @@ impl ObservedKey {
     }
 
     /// Creates the evaluation slot for `key` from the observed state.
-    pub fn slot(&self, key: &Bytes) -> KeyEvaluationState {
+    pub fn to_evaluation_state(&self, key: &Bytes) -> KeyEvaluationState {
         KeyEvaluationState { key: key.clone(), found: self.found.clone(), next_version: self.revision, change: None }
     }
 
@@ -91,7 +91,7 @@ impl ObservedKey {
 
 /// The effect of a committed transaction on one key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Effect {
+pub struct CommittedKeyChange {
     /// The version that the transaction's lock has reserved for the key.
     pub reserved_version: u64,
     /// The change to the key, if any.
@@ -100,20 +100,20 @@ pub struct Effect {
     pub retry_record: RetryRecord,
 }
 
-impl Effect {
+impl CommittedKeyChange {
     /// Creates an effect that applies `change` and records nothing for retries.
-    pub fn of(version: u64, change: Change) -> Effect {
-        Effect { reserved_version: version, change: Some(change), retry_record: RetryRecord::Nothing }
+    pub fn from_change(version: u64, change: Change) -> CommittedKeyChange {
+        CommittedKeyChange { reserved_version: version, change: Some(change), retry_record: RetryRecord::Nothing }
     }
 
     /// Returns the total size of the written value and the recorded results, in bytes.
     pub fn bytes(&self) -> usize {
-        self.change.as_ref().map_or(0, Change::bytes) + self.retry_record.replay().map_or(0, StoredTxnResults::bytes)
+        self.change.as_ref().map_or(0, Change::bytes) + self.retry_record.stored_results().map_or(0, StoredTxnResults::bytes)
     }
 }
 
 /// The keys that a transaction unlocks, each with the committed write to apply first, if any.
-pub type Settlements = Vec<(Bytes, Option<Effect>)>;
+pub type KeysToUnlock = Vec<(Bytes, Option<CommittedKeyChange>)>;
 
 /// A transaction's request to lock keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -144,9 +144,9 @@ pub enum TxnOp {
     Lock(LockRequest),
     /// Commits the transaction by storing all its writes in the primary lock. The keys in the same shard as the primary
     /// lock are written and unlocked immediately.
-    Decide(LockOwner, #[serde(deserialize_with = "shared::keys")] Settlements),
+    Decide(LockOwner, #[serde(deserialize_with = "shared::keys")] KeysToUnlock),
     /// Applies a transaction's committed writes to the given keys, if it has any for them, and unlocks the keys.
-    Settle(TxnId, #[serde(deserialize_with = "shared::keys")] Settlements),
+    Settle(TxnId, #[serde(deserialize_with = "shared::keys")] KeysToUnlock),
     /// Aborts the transaction, unless it has already committed.
     Resolve(LockOwner),
     /// Removes the primary locks of transactions whose writes have all been applied.
@@ -157,7 +157,7 @@ pub enum TxnOp {
     Commit(LockOwner, Program, #[serde(deserialize_with = "shared::keys")] Vec<(Bytes, ObservedKey)>),
     /// Applies effects and unlocks keys like [`TxnOp::Settle`], but for several transactions. The same key may occur
     /// for more than one of them.
-    SettleMany(#[serde(deserialize_with = "shared::keys")] Vec<(Bytes, (TxnId, Option<Effect>))>),
+    SettleMany(#[serde(deserialize_with = "shared::keys")] Vec<(Bytes, (TxnId, Option<CommittedKeyChange>))>),
     /// Aborts an uncommitted transaction like [`TxnOp::Resolve`], and reports whether it had committed, even if its
     /// primary lock is already gone. This works for commits by [`TxnOp::Decide`] and by a [`TxnOp::Commit`] [without
     /// earlier locks](TxnOp::is_commit_without_locks). The number is a lower bound on the shard's revision after the commit.
@@ -167,7 +167,7 @@ pub enum TxnOp {
     /// program has no `otherwise` branch, and conditions require [`ClusterVersion::SAFE_DEFAULTS`].
     RunSteps(Program),
     /// Reads keys like [`TxnOp::Read`], and also returns [`ObservedKey::unix_time`]. Served only by the leader.
-    ReadWithTime(Vec<(Bytes, bool)>),
+    ReadWithUnixTime(Vec<(Bytes, bool)>),
 }
 
 impl TxnOp {
@@ -175,9 +175,9 @@ impl TxnOp {
     /// that is later.
     pub fn min_version(&self) -> ClusterVersion {
         match self {
-            TxnOp::ReadWithTime(_) => ClusterVersion::SAFE_DEFAULTS,
+            TxnOp::ReadWithUnixTime(_) => ClusterVersion::SAFE_DEFAULTS,
             TxnOp::RunSteps(program) if !program.conditions.is_empty() => ClusterVersion::SAFE_DEFAULTS,
-            TxnOp::Decide(_, keys) if keys.len() > KEYS_MAX + 1 => ClusterVersion::SAFE_DEFAULTS,
+            TxnOp::Decide(_, keys) if keys.len() > PROGRAM_KEYS_MAX + 1 => ClusterVersion::SAFE_DEFAULTS,
             // A write id that includes the hash of its `Idempotency-Key` requires `SAFE_DEFAULTS`. The ids in `Decide`
             // and `Settle` need no such check, since the transaction has already used the same id in `Lock`.
             TxnOp::Run(_, Some(id)) | TxnOp::Lock(LockRequest { write_id: Some((_, id)), .. })
@@ -211,15 +211,15 @@ impl TxnOp {
             | TxnOp::QueryOutcomeOrAbort(owner, _)
             | TxnOp::Commit(owner, ..) => Some(&owner.primary),
             TxnOp::Run(program, _) | TxnOp::RunSteps(program) => program.referenced_keys().min(),
-            _ => self.listed_key(0),
+            _ => self.key_at_index(0),
         };
         first.map_or(&[], |key| key)
     }
 
     /// Returns the key at `index` in the operation's explicit key list, if it has such a list.
-    fn listed_key(&self, index: usize) -> Option<&Bytes> {
+    fn key_at_index(&self, index: usize) -> Option<&Bytes> {
         match self {
-            TxnOp::Read(keys) | TxnOp::ReadWithTime(keys) => keys.get(index).map(|(key, _)| key),
+            TxnOp::Read(keys) | TxnOp::ReadWithUnixTime(keys) => keys.get(index).map(|(key, _)| key),
             TxnOp::Lock(request) => request.keys.get(index).map(|(key, _)| key),
             TxnOp::Decide(_, keys) | TxnOp::Settle(_, keys) => keys.get(index).map(|(key, _)| key),
             TxnOp::SettleMany(keys) => keys.get(index).map(|(key, _)| key),
@@ -239,7 +239,7 @@ impl TxnOp {
         let program_keys = self.program().into_iter().flat_map(Program::referenced_keys);
         let program_keys =
             program_keys.filter(move |key| locked.binary_search_by_key(key, |(locked, _)| locked).is_err());
-        (0..).map_while(|index| self.listed_key(index)).chain(program_keys)
+        (0..).map_while(|index| self.key_at_index(index)).chain(program_keys)
     }
 
     /// Returns the total size of the operation's keys and values, in bytes.
@@ -251,10 +251,10 @@ impl TxnOp {
                     + locked.iter().map(|(key, observed)| key.len() + observed.bytes()).sum::<usize>();
             }
             TxnOp::Decide(_, keys) | TxnOp::Settle(_, keys) => {
-                keys.iter().filter_map(|(_, effect)| effect.as_ref()).map(Effect::bytes).sum()
+                keys.iter().filter_map(|(_, effect)| effect.as_ref()).map(CommittedKeyChange::bytes).sum()
             }
             TxnOp::SettleMany(keys) => {
-                keys.iter().filter_map(|(_, (_, effect))| effect.as_ref()).map(Effect::bytes).sum()
+                keys.iter().filter_map(|(_, (_, effect))| effect.as_ref()).map(CommittedKeyChange::bytes).sum()
             }
             _ => 0,
         };
@@ -265,7 +265,7 @@ impl TxnOp {
     pub fn may_amplify_bytes(&self) -> bool {
         match self {
             TxnOp::Run(program, _) | TxnOp::Commit(_, program, _) => {
-                program.steps().filter_map(Step::copied_key).nth(VALUE_COPIES_MAX).is_some()
+                program.steps().filter_map(Step::whole_value_key).nth(VALUE_COPY_STEPS_MAX).is_some()
             }
             TxnOp::Resolve(_) => true,
             _ => false,
@@ -309,7 +309,7 @@ pub enum TxnReply {
     /// The request had no effect, because another transaction holds a lock on one of the keys.
     Conflict,
     /// The request had no effect, because its keys cannot be handled by a single command in this shard.
-    DoesNotFit,
+    NeedsMultipleCommands,
     /// The request had no effect, because the shard rejects primary locks of transactions whose [`TxnId::number`] is at
     /// most this value. That keeps an aborted transaction from taking its primary lock again.
     TxnNumberTooLow(u64),
@@ -325,15 +325,15 @@ pub enum TxnReply {
     /// The number of keys, from the start of the request, that were written and unlocked.
     KeysSettled(usize),
     /// The transaction is committed, and these writes may not have been applied yet.
-    Committed(Settlements),
+    Committed(KeysToUnlock),
     /// The primary lock does not exist and can no longer be created: the transaction has been aborted or has finished.
     NoPrimaryLock,
     /// The program was evaluated and committed, and the coordinator must still write and unlock the previously locked
     /// keys. A primary lock exists only if the transaction writes any of those keys.
-    EvaluatedAndCommitted(ProgramResult, Settlements),
+    EvaluatedAndCommitted(ProgramResult, KeysToUnlock),
     /// Whether the transaction has committed, or `None` if the leader no longer knows. The transaction cannot commit
     /// after this response.
-    Outcome(Option<bool>),
+    CommitStatus(Option<bool>),
     /// An earlier request with the same id was already executed, as with [`TxnReply::AlreadyExecuted`]. Contains whether
     /// its conditions held, and its stored results.
     AlreadyExecutedWithResults(bool, StoredTxnResults),
@@ -352,9 +352,9 @@ impl TxnReply {
 
 /// A transaction that has held locks in one shard for longer than it should need.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LongLock {
+pub struct LongHeldLock {
     /// The transaction that holds the locks.
-    pub id: TxnId,
+    pub txn_id: TxnId,
     /// The shard that contains the locked keys.
     pub shard: ShardId,
     /// How long the shard's leader has known about the locks.

@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use super::{
-    Activity, Body, ClusterKnowledge, ConsistentSnapshotStep, DataReply, DataRequest, DiskReply, Forward, Forwarded,
-    JoinReply, KEYS_MAX, LeaderlessReplica, MemberInfo, Op, OperatorCommand, Poll, PollOutcome, ProphetReply,
+    StoreActivityReport, Body, ClusterKnowledge, ConsistentSnapshotStep, DataReply, DataRequest, DiskReply, ForwardEnvelope, ForwardedRequest,
+    JoinReply, PROGRAM_KEYS_MAX, LeaderlessReplica, MemberInfo, Op, OperatorCommand, WatchPoll, PollOutcome, ProphetReply,
     ProphetRequest, REDIS_TXN_KEYS_MAX, RaftMessage, RangeOp, RemovalNotice, Request, Response, RestoreQueryReply,
     ShardHeartbeat, ShardStep, StoreHeartbeatResponse, StoreInfo, TxnOp,
 };
@@ -17,10 +17,10 @@ use crate::types::{Epoch, KeyRange, Shard, ShardRoute};
 
 /// Exclusive upper bound for ids, counters and sizes. No legitimate value reaches it, since ids and counters grow by
 /// one and sizes are limited by the disk. Adding a few values below the bound cannot overflow.
-const NUMBER_MAX: u64 = 1 << 56;
+const ID_OR_COUNTER_MAX: u64 = 1 << 56;
 /// Maximum total size of a node's name, addresses and labels, in bytes. Limited because Prophet sends these strings for
 /// all nodes to every store.
-const TEXT_BYTES_MAX: usize = 16 << 10;
+const NODE_INFO_BYTES_MAX: usize = 16 << 10;
 
 impl Body {
     /// Returns whether the message is internally consistent, and so is safe to pass to a state machine.
@@ -32,7 +32,7 @@ impl Body {
                 from.as_deref().is_none_or(is_valid_member_with_id) && is_valid_raft_message(message)
             }
             Body::MemberAnnouncement { from, .. } => is_valid_member_with_id(from),
-            Body::SnapshotChunk(chunk) => is_valid_raft_message(&chunk.head),
+            Body::SnapshotChunk(chunk) => is_valid_raft_message(&chunk.raft_message),
             Body::Removed(removal) => is_valid_removal(removal),
             Body::Addresses(store) => is_valid_store(store),
             Body::RequestAddresses | Body::Fullness(_) | Body::MemberReplaced(_) => true,
@@ -61,16 +61,16 @@ impl Body {
                 | Request::IsTxnActive(_)
                 | Request::Disk(_)
                 | Request::TopUsage
-                | Request::ShardLoad
+                | Request::RequestCountsByShard
                 | Request::WallClock
                 | Request::Telemetry(_)
                 | Request::Etcd(_)
-                | Request::LongLocks => true,
+                | Request::LongHeldLocks => true,
                 Request::ConsistentSnapshot(
                     _,
-                    ConsistentSnapshotStep::Page { range, .. }
-                    | ConsistentSnapshotStep::ReversePage { range, .. }
-                    | ConsistentSnapshotStep::KeysPage { range, .. },
+                    ConsistentSnapshotStep::ReadPage { range, .. }
+                    | ConsistentSnapshotStep::ReadReversePage { range, .. }
+                    | ConsistentSnapshotStep::ReadKeysPage { range, .. },
                 ) => range.end.is_empty() || range.start <= range.end,
                 Request::ConsistentSnapshot(
                     _,
@@ -89,7 +89,7 @@ impl Body {
                 Response::Data(_) | Response::Disk(_) | Response::Top(..) | Response::Etcd(_) => true,
                 Response::Telemetry(_)
                 | Response::HasPolicyVersion(_)
-                | Response::Stalled
+                | Response::StoreStalled
                 | Response::ShardLoad(..) => true,
                 Response::WallClock(..) => true,
                 Response::Restore(reply) => is_valid_restore_reply(reply),
@@ -100,7 +100,7 @@ impl Body {
                 | Response::RequesterDeclaredLost
                 | Response::KnowsWatchTokenIssuer(_) => true,
                 Response::HealthReport(health_report) => health_report.store.iter().all(|store| {
-                    store.led_shards.iter().all(is_valid_shard_heartbeat) && store.leaderless.iter().all(is_valid_shard)
+                    store.led_shards.iter().all(is_valid_shard_heartbeat) && store.leaderless_shards.iter().all(is_valid_shard)
                 }),
                 Response::Pong | Response::NotForwarded | Response::NoResponse | Response::Traffic(_) => true,
                 Response::ScanCursor(_)
@@ -115,7 +115,7 @@ impl Body {
                         && !matches!(&polled.outcome, PollOutcome::NotServedHere(Some(route)) if !is_valid_route(route))
                 }),
                 Response::Inventory(found) => {
-                    found.replicas.iter().all(is_valid_shard) && is_valid_knowledge(&found.knowledge)
+                    found.replicas.iter().all(is_valid_shard) && is_valid_cluster_knowledge(&found.knowledge)
                 }
                 Response::Routes { routes, stores } => {
                     routes.iter().all(is_valid_route) && stores.iter().all(is_valid_store)
@@ -134,7 +134,7 @@ impl Shard {
 
 /// Returns whether an id, counter or size is within the plausible range.
 fn is_plausible_number(number: u64) -> bool {
-    number < NUMBER_MAX
+    number < ID_OR_COUNTER_MAX
 }
 
 /// Returns whether `id` is a valid assigned id. Zero means "not yet known".
@@ -150,17 +150,17 @@ fn is_valid_range(range: &KeyRange) -> bool {
     range.end.is_empty() || range.start < range.end
 }
 
-fn is_valid_forward(Forward { request, .. }: &Forward) -> bool {
+fn is_valid_forward(ForwardEnvelope { request, .. }: &ForwardEnvelope) -> bool {
     match request {
-        Forwarded::Ping | Forwarded::KnowsWatchTokenIssuer(_) | Forwarded::Etcd(_) => true,
-        Forwarded::Data(request) => is_valid_data_request(request),
-        Forwarded::Prophet(request) => is_valid_prophet_request(request),
-        Forwarded::Poll(request) => is_valid_poll(request),
+        ForwardedRequest::Ping | ForwardedRequest::KnowsWatchTokenIssuer(_) | ForwardedRequest::Etcd(_) => true,
+        ForwardedRequest::Data(request) => is_valid_data_request(request),
+        ForwardedRequest::Prophet(request) => is_valid_prophet_request(request),
+        ForwardedRequest::Poll(request) => is_valid_poll(request),
     }
 }
 
-fn is_valid_poll(Poll { spans, .. }: &Poll) -> bool {
-    spans.len() <= Poll::SPANS_MAX && spans.iter().all(|span| is_valid_range(&span.range))
+fn is_valid_poll(WatchPoll { spans, .. }: &WatchPoll) -> bool {
+    spans.len() <= WatchPoll::SPANS_MAX && spans.iter().all(|span| is_valid_range(&span.range))
 }
 
 fn is_valid_data_request(DataRequest { epoch, op, .. }: &DataRequest) -> bool {
@@ -175,7 +175,7 @@ fn is_valid_op(op: &Op) -> bool {
         Op::Range(op) => match &**op {
             RangeOp::List { range, .. } | RangeOp::Delete(range) => is_valid_range(range),
             RangeOp::CheckUnchanged(span) => is_valid_range(&span.range),
-            RangeOp::Merge(_) | RangeOp::Absorb { .. } => true,
+            RangeOp::Merge(_) | RangeOp::AbsorbRightNeighbour { .. } => true,
             RangeOp::RaiseGeneration { generation, .. } => *generation <= RangeOp::KEY_VERSION_GENERATION_MAX,
         },
         _ => true,
@@ -190,14 +190,14 @@ fn is_valid_txn_op(op: &TxnOp) -> bool {
     match op {
         TxnOp::Run(..) => op.keys().next().is_some(),
         TxnOp::RunSteps(program) => !program.then.is_empty() && program.otherwise.is_empty(),
-        TxnOp::Read(_) | TxnOp::ReadWithTime(_) | TxnOp::Lock(_) | TxnOp::Settle(..) | TxnOp::RemovePrimaryLocks(_) => {
-            are_keys_valid(KEYS_MAX)
+        TxnOp::Read(_) | TxnOp::ReadWithUnixTime(_) | TxnOp::Lock(_) | TxnOp::Settle(..) | TxnOp::RemovePrimaryLocks(_) => {
+            are_keys_valid(PROGRAM_KEYS_MAX)
         }
-        TxnOp::SettleMany(keys) => op.keys().is_sorted() && (1..=KEYS_MAX).contains(&keys.len()),
+        TxnOp::SettleMany(keys) => op.keys().is_sorted() && (1..=PROGRAM_KEYS_MAX).contains(&keys.len()),
         TxnOp::Decide(owner, _) => are_keys_valid(REDIS_TXN_KEYS_MAX) && op.keys().all(|key| *key != owner.primary),
         TxnOp::Resolve(owner) | TxnOp::QueryOutcomeOrAbort(owner, _) => is_plausible_number(owner.id.number),
         TxnOp::Commit(owner, program, locked) => {
-            let keys = program.sorted_uses();
+            let keys = program.sorted_key_accesses();
             // In the program's sorted keys, those that are already locked must all be at the start or at the end. The
             // keys that this command locks then form one contiguous run between them.
             let is_same = |((key, _), (locked, _)): &(&(&Bytes, _), &(Bytes, _))| *key == locked;
@@ -236,13 +236,13 @@ fn is_valid_removal(RemovalNotice { shard, replica, epoch }: &RemovalNotice) -> 
     is_assigned_id(shard.0) && is_assigned_id(replica.0) && is_valid_epoch(*epoch)
 }
 
-fn is_valid_shard_order(OperatorCommand { conf_ver, step, .. }: &OperatorCommand) -> bool {
+fn is_valid_operator_command(OperatorCommand { conf_ver, step, .. }: &OperatorCommand) -> bool {
     let (ShardStep::PutPeer(peer) | ShardStep::Remove(peer) | ShardStep::TransferLeader(peer)) = step;
     is_plausible_number(*conf_ver) && is_assigned_id(peer.replica.0)
 }
 
 fn is_valid_store(store: &StoreInfo) -> bool {
-    let StoreInfo { id, capacity, available, shard_count, leader_count, labels, .. } = store;
+    let StoreInfo { id, disk_capacity_bytes: capacity, available_disk_bytes: available, shard_count, leader_count, labels, .. } = store;
     let texts = [&store.name, &store.raft_address, &store.client_address];
     let texts = texts.into_iter().chain(labels.iter().flat_map(|(name, value)| [name, value]));
     let texts = texts.chain(if let super::EtcdPort::ServedAt(url) = &store.etcd_port { Some(url) } else { None });
@@ -262,20 +262,20 @@ fn is_valid_member_with_id(info: &MemberInfo) -> bool {
 
 /// Returns whether the total length of `texts` is within [`TEXT_BYTES_MAX`].
 fn are_within_text_limit<'a>(texts: impl IntoIterator<Item = &'a String>) -> bool {
-    texts.into_iter().map(String::len).sum::<usize>() <= TEXT_BYTES_MAX
+    texts.into_iter().map(String::len).sum::<usize>() <= NODE_INFO_BYTES_MAX
 }
 
 fn is_valid_shard_heartbeat(heartbeat: &ShardHeartbeat) -> bool {
-    is_valid_route(&heartbeat.route) && is_plausible_number(heartbeat.size)
+    is_valid_route(&heartbeat.route) && is_plausible_number(heartbeat.size_bytes)
 }
 
-fn is_valid_knowledge(ClusterKnowledge { stores, shards, members, policy, .. }: &ClusterKnowledge) -> bool {
+fn is_valid_cluster_knowledge(ClusterKnowledge { stores, shards, members, policy, .. }: &ClusterKnowledge) -> bool {
     let are_stores_valid = stores.iter().all(|store| is_assigned_id(store.id.0) && is_valid_store(store));
     let are_members_valid = members.iter().all(is_valid_member_with_id);
     are_stores_valid
         && are_members_valid
         && shards.iter().all(is_valid_shard)
-        && policy.as_ref().is_none_or(|policy| is_plausible_number(policy.stamp))
+        && policy.as_ref().is_none_or(|policy| is_plausible_number(policy.version))
 }
 
 fn is_valid_restore_reply(reply: &RestoreQueryReply) -> bool {
@@ -284,23 +284,23 @@ fn is_valid_restore_reply(reply: &RestoreQueryReply) -> bool {
         RestoreQueryReply::Waiting(report) => {
             report.querying_stores.iter().chain([&report.store]).all(is_valid_store)
                 && report.replicas.iter().all(is_valid_shard)
-                && report.member.iter().all(|(info, _)| is_valid_member(info))
-                && is_valid_knowledge(&report.knowledge)
+                && report.prophet_member.iter().all(|(info, _)| is_valid_member(info))
+                && is_valid_cluster_knowledge(&report.cluster_knowledge)
                 && is_plausible_number(report.last_allocated_id)
         }
         RestoreQueryReply::PlanDecided(_, plan) => {
-            is_valid_member_with_id(&plan.survivor) && is_valid_knowledge(&plan.knowledge)
+            is_valid_member_with_id(&plan.survivor) && is_valid_cluster_knowledge(&plan.cluster_knowledge)
         }
     }
 }
 
 fn are_valid_leaderless_replicas(replicas: &[LeaderlessReplica]) -> bool {
-    replicas.len() <= LeaderlessReplica::MAX
+    replicas.len() <= LeaderlessReplica::PER_HEARTBEAT_MAX
         && replicas.iter().all(|replica| is_valid_shard(&replica.shard) && is_assigned_id(replica.replica.0))
 }
 
 fn is_valid_store_orders(orders: &StoreHeartbeatResponse) -> bool {
-    let recovered = orders.recover.iter().flat_map(|recovery| &recovery.new_shards);
+    let recovered = orders.recoveries_to_run.iter().flat_map(|recovery| &recovery.new_shards);
     let mut shards = orders.shards_to_create.iter().chain(recovered);
     orders.stores.iter().all(is_valid_store) && orders.members.iter().all(is_valid_member) && shards.all(is_valid_shard)
 }
@@ -309,23 +309,23 @@ fn is_valid_prophet_request(request: &ProphetRequest) -> bool {
     match request {
         ProphetRequest::Register(info) => is_valid_store(info),
         ProphetRequest::StoreHeartbeat(heartbeat) => {
-            is_valid_store(&heartbeat.info) && are_valid_leaderless_replicas(&heartbeat.leaderless)
+            is_valid_store(&heartbeat.info) && are_valid_leaderless_replicas(&heartbeat.leaderless_replicas)
         }
         ProphetRequest::StoreHeartbeatWithOrphans(heartbeat, orphaned_ranges) => {
             is_valid_store(&heartbeat.info)
-                && are_valid_leaderless_replicas(&heartbeat.leaderless)
+                && are_valid_leaderless_replicas(&heartbeat.leaderless_replicas)
                 && are_valid_leaderless_replicas(orphaned_ranges)
         }
         ProphetRequest::ShardHeartbeats { heartbeats, .. } => heartbeats.iter().all(is_valid_shard_heartbeat),
-        ProphetRequest::CatchUpAndBecomeSoleMember { knowledge, .. } => is_valid_knowledge(knowledge),
+        ProphetRequest::CatchUpAndBecomeSoleMember { knowledge, .. } => is_valid_cluster_knowledge(knowledge),
         ProphetRequest::SlowStores(Some(condition)) => {
             condition.delay_by_cause.iter().all(|delay| is_plausible_number(delay.as_secs()))
         }
-        ProphetRequest::Activity(activity) => {
-            let Activity { requests, sampled_keys: samples, idle_shards, .. } = &**activity;
+        ProphetRequest::ReportStoreActivity(activity) => {
+            let StoreActivityReport { request_count: requests, sampled_keys: samples, idle_shards, .. } = &**activity;
             is_plausible_number(*requests)
-                && samples.len() <= Activity::SAMPLES_MAX
-                && idle_shards.len() <= Activity::IDLE_SHARDS_MAX
+                && samples.len() <= StoreActivityReport::SAMPLES_MAX
+                && idle_shards.len() <= StoreActivityReport::IDLE_SHARDS_MAX
         }
         _ => true,
     }
@@ -334,7 +334,7 @@ fn is_valid_prophet_request(request: &ProphetRequest) -> bool {
 fn is_valid_prophet_reply(reply: &ProphetReply) -> bool {
     match reply {
         ProphetReply::StoreHeartbeat(orders) => is_valid_store_orders(orders),
-        ProphetReply::StoreWithServedOrphans(orders, served) => {
+        ProphetReply::StoreHeartbeatWithServedOrphans(orders, served) => {
             is_valid_store_orders(orders) && served.iter().all(|keys| is_valid_range(&keys.range))
         }
         ProphetReply::Cluster { routes, stores, members, .. } => {
@@ -342,9 +342,9 @@ fn is_valid_prophet_reply(reply: &ProphetReply) -> bool {
                 && stores.iter().all(is_valid_store)
                 && members.iter().all(is_valid_member)
         }
-        ProphetReply::Shards { orders, .. } => orders.iter().all(is_valid_shard_order),
-        ProphetReply::ClusterKnowledge(knowledge) => is_valid_knowledge(knowledge),
-        ProphetReply::Removed(removals) => removals.iter().all(is_valid_removal),
+        ProphetReply::Shards { orders, .. } => orders.iter().all(is_valid_operator_command),
+        ProphetReply::ClusterKnowledge(knowledge) => is_valid_cluster_knowledge(knowledge),
+        ProphetReply::RemovedReplicas(removals) => removals.iter().all(is_valid_removal),
         ProphetReply::SplitIds { shard, replicas } => {
             is_assigned_id(shard.0) && replicas.iter().all(|replica| is_assigned_id(replica.0))
         }

@@ -13,7 +13,7 @@ use crate::types::{KeyRange, ShardRoute};
 
 /// A position in the change history: a key range, and the revision up to which its changes are known.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Span {
+pub struct RevisionSpan {
     /// The key range.
     pub range: KeyRange,
     /// The revision up to which the sender knows all changes in the range.
@@ -23,21 +23,21 @@ pub struct Span {
 /// A long poll for the changes to watched key ranges, each after a given revision. The store responds as soon as it has
 /// an update for any of them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Poll {
+pub struct WatchPoll {
     /// The watched key ranges, each with the revision after which changes are requested. There are at most
     /// [`Poll::SPANS_MAX`], and they may overlap.
-    pub spans: Vec<Span>,
+    pub spans: Vec<RevisionSpan>,
     /// How long the store waits for changes before it responds without any. The wait may be up to one tick longer. With
     /// zero, the store responds immediately.
-    pub wait: Duration,
+    pub wait_timeout: Duration,
     /// Approximate limit on the size of the keys and values in the response, in bytes. The changes of one revision are
     /// never split.
-    pub bytes_max: u32,
+    pub response_bytes_max: u32,
     /// Whether a follower may also serve the poll, although it may lag behind the leader.
     pub allows_followers: bool,
 }
 
-impl Poll {
+impl WatchPoll {
     /// Maximum number of watched ranges in one long-poll request.
     pub const SPANS_MAX: usize = 4096;
 }
@@ -47,7 +47,7 @@ impl Poll {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SpanUpdate {
     /// The index in [`Poll::spans`] of the watched range that this result belongs to.
-    pub span: u32,
+    pub span_index: u32,
     /// The part of the watched range that this result covers.
     pub range: KeyRange,
     /// The changes in `range`, or the reason why the store cannot return them.

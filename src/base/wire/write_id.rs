@@ -12,42 +12,42 @@ use crate::tagged::Tagged;
 /// The separator between a key and the bucket number in the key of an overflow bucket (an extra row for the key's write
 /// ids). A shard cannot be split between a key and its buckets, so the leading zeros keep other keys from sorting in
 /// between, even tuples whose next element is a small binary number.
-const BUCKET_INFIX: &[u8] = b"\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0!ids.";
+const BUCKET_KEY_SEPARATOR: &[u8] = b"\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0!ids.";
 /// The number of hexadecimal digits that number the overflow buckets (extra rows for write ids) of a key.
-const BUCKET_DIGITS: usize = 3;
+const BUCKET_NUMBER_HEX_DIGITS: usize = 3;
 
 /// The id that a write shares with its retries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WriteId {
     /// A hash of the request, and of the name or sequence number that the client gave it.
-    pub(crate) hash: [u8; 16],
-    pub(crate) scope: Scope,
+    pub(crate) request_hash: [u8; 16],
+    pub(crate) scope: DeduplicationScope,
     /// Whether the shard stores the transaction's results for retries. See [`Self::with_stored_results`].
     pub(crate) stores_txn_results: bool,
     /// Whether the id may be stored in an extra row when the written key's own row holds too many ids. See
     /// [`Self::with_overflow_allowed`].
-    pub(crate) may_spill: bool,
+    pub(crate) may_use_overflow_bucket: bool,
     /// A hash of the `Idempotency-Key` alone. See [`Self::with_name`].
     pub(crate) idempotency_key_hash: Option<[u8; 8]>,
 }
 
-crate::tagged_fields!(WriteId { untagged: [hash, scope, stores_txn_results, may_spill], 2 => idempotency_key_hash });
+crate::tagged_fields!(WriteId { untagged: [request_hash, scope, stores_txn_results, may_use_overflow_bucket], 2 => idempotency_key_hash });
 
 /// The namespace within which a write id identifies retries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Scope {
+pub(crate) enum DeduplicationScope {
     /// An `Idempotency-Key` that is not tied to a user.
     #[default]
     AnyUser,
     /// An `Idempotency-Key` of the user whose name has this hash.
     User(u64),
     /// A sequence number in a client session.
-    Session(Sequence),
+    Session(SessionSequence),
 }
 
 /// The position of a write in a client session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Sequence {
+pub struct SessionSequence {
     /// A hash of the user's name, which keeps users from accessing each other's sessions.
     pub user: u64,
     /// A hash of the session's name.
@@ -56,56 +56,56 @@ pub struct Sequence {
     pub number: u64,
 }
 
-impl Sequence {
+impl SessionSequence {
     /// Creates the position of write `number` in the session named `session` of `user`.
-    pub fn new(user: &str, session: &[u8], number: u64) -> Sequence {
+    pub fn new(user: &str, session: &[u8], number: u64) -> SessionSequence {
         let session = NonZeroU64::new(xxh3_64(session)).unwrap_or(NonZeroU64::MIN);
-        Sequence { user: xxh3_64(user.as_bytes()), session, number }
+        SessionSequence { user: xxh3_64(user.as_bytes()), session, number }
     }
 
     /// Returns this session and sequence number with an anonymous user, as a node computes them if it knows no users or
     /// requires no tokens.
-    pub fn anonymous(self) -> Sequence {
-        Sequence { user: xxh3_64(b""), ..self }
+    pub fn anonymous(self) -> SessionSequence {
+        SessionSequence { user: xxh3_64(b""), ..self }
     }
 }
 
 impl WriteId {
     /// The number of bytes by which the key of an overflow bucket (an extra row for write ids) is longer than the key
     /// that it belongs to.
-    pub const BUCKET_BYTES: usize = BUCKET_INFIX.len() + BUCKET_DIGITS;
+    pub const BUCKET_BYTES: usize = BUCKET_KEY_SEPARATOR.len() + BUCKET_NUMBER_HEX_DIGITS;
 
     #[inline]
-    pub(crate) fn with_scope(hash: [u8; 16], scope: Scope) -> WriteId {
-        WriteId { hash, scope, ..WriteId::blank() }
+    pub(crate) fn with_scope(hash: [u8; 16], scope: DeduplicationScope) -> WriteId {
+        WriteId { request_hash: hash, scope, ..WriteId::blank() }
     }
 
     /// Returns this `Idempotency-Key` id scoped to `user`. A session id already has a user and is returned unchanged.
     /// The hash stays the same, so that [`Self::is_same_write`] still matches an attempt without a user.
     pub fn scoped_to_user(self, user: &str) -> WriteId {
         match self.scope {
-            Scope::AnyUser => WriteId { scope: Scope::User(xxh3_64(user.as_bytes())), ..self },
-            Scope::User(_) | Scope::Session(_) => self,
+            DeduplicationScope::AnyUser => WriteId { scope: DeduplicationScope::User(xxh3_64(user.as_bytes())), ..self },
+            DeduplicationScope::User(_) | DeduplicationScope::Session(_) => self,
         }
     }
 
     /// Returns the hash of the user name passed to [`Self::scoped_to_user`], if the id is scoped to a user.
     pub fn user_hash(self) -> Option<u64> {
-        if let Scope::User(user) = self.scope { Some(user) } else { None }
+        if let DeduplicationScope::User(user) = self.scope { Some(user) } else { None }
     }
 
     /// Returns whether two `Idempotency-Key` ids are attempts of the same write. An attempt without a user matches any
     /// user. An attempt lacks its user if the node that received it requires no tokens, or has not yet learned of the
     /// first user or of the cluster version.
     pub fn is_same_write(self, other: WriteId) -> bool {
-        self.hash == other.hash && self.may_share_user(other)
+        self.request_hash == other.request_hash && self.may_share_user(other)
     }
 
     /// Returns whether two ids belong to different requests with the same `Idempotency-Key`.
     pub fn conflicts_with(self, other: WriteId) -> bool {
         self.has_idempotency_key_hash()
             && self.idempotency_key_hash == other.idempotency_key_hash
-            && self.hash != other.hash
+            && self.request_hash != other.request_hash
             && self.may_share_user(other)
     }
 
@@ -116,12 +116,12 @@ impl WriteId {
 
     /// Adds a hash of the `Idempotency-Key` that this id was derived from, so that a shard can reject a different
     /// request that reuses the key. Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
-    pub fn with_name(self, name: &[u8]) -> WriteId {
+    pub fn with_idempotency_key(self, name: &[u8]) -> WriteId {
         WriteId { idempotency_key_hash: Some(xxh3_64(name).to_be_bytes()), ..self }
     }
 
     /// Returns this id without the hash of its `Idempotency-Key`, which is the form that earlier cluster versions use.
-    pub fn without_name(self) -> WriteId {
+    pub fn without_idempotency_key(self) -> WriteId {
         WriteId { idempotency_key_hash: None, ..self }
     }
 
@@ -131,10 +131,10 @@ impl WriteId {
     }
 
     /// Creates the id of `request` at the given position in a client session. The shard tracks such ids per session.
-    pub fn in_session(sequence: Sequence, request: &impl Serialize) -> WriteId {
+    pub fn in_session(sequence: SessionSequence, request: &impl Serialize) -> WriteId {
         // Hash without the user: two nodes may disagree about a client's user, but a retry must get the same hash.
         let hash = xxh3_128(&encode(&(sequence.anonymous(), request))).to_be_bytes();
-        WriteId::with_scope(hash, Scope::Session(sequence))
+        WriteId::with_scope(hash, DeduplicationScope::Session(sequence))
     }
 
     /// Sets whether the shard must store the results of the [`super::TxnOp::Run`] with this id, to return them to a
@@ -145,19 +145,19 @@ impl WriteId {
     }
 
     /// Returns whether the shard must store the transaction's results for retries.
-    pub fn keeps_results(self) -> bool {
+    pub fn stores_txn_results(self) -> bool {
         self.stores_txn_results
     }
 
     /// Sets whether the id may be stored in an overflow [bucket](Self::bucket) when the written key's own row holds too
     /// many ids. Has no effect on an id in a client session, which is not stored with the key.
     pub fn with_overflow_allowed(self, may_spill: bool) -> WriteId {
-        WriteId { may_spill: may_spill && self.is_stored_in_key_row(), ..self }
+        WriteId { may_use_overflow_bucket: may_spill && self.is_stored_in_key_row(), ..self }
     }
 
     /// Returns whether the id may be stored in an overflow [bucket](Self::bucket).
     pub fn may_use_overflow_bucket(self) -> bool {
-        self.may_spill
+        self.may_use_overflow_bucket
     }
 
     /// Returns the key of the overflow bucket for this id: an internal row that records writes to `key` when the key's
@@ -165,42 +165,42 @@ impl WriteId {
     ///
     /// The hash of the `Idempotency-Key` selects the bucket, so that a different request that reuses the key finds the
     /// first one and is rejected. If the id lacks that hash, the hash of the request selects the bucket.
-    pub fn bucket(self, key: &[u8]) -> Bytes {
-        let hash = self.idempotency_key_hash.as_ref().map_or(&self.hash[..], |name| name);
+    pub fn overflow_bucket_key(self, key: &[u8]) -> Bytes {
+        let hash = self.idempotency_key_hash.as_ref().map_or(&self.request_hash[..], |name| name);
         let number = u16::from_be_bytes([hash[0], hash[1]]) >> 4;
-        [key, BUCKET_INFIX, format!("{number:03x}").as_bytes()].concat().into()
+        [key, BUCKET_KEY_SEPARATOR, format!("{number:03x}").as_bytes()].concat().into()
     }
 
     /// Returns the key of the last overflow [bucket](Self::bucket) of `key`, in sort order.
-    pub fn last_bucket(key: &[u8]) -> Bytes {
-        WriteId::with_scope([u8::MAX; 16], Scope::AnyUser).bucket(key)
+    pub fn last_overflow_bucket_key(key: &[u8]) -> Bytes {
+        WriteId::with_scope([u8::MAX; 16], DeduplicationScope::AnyUser).overflow_bucket_key(key)
     }
 
     /// Returns the keys that a shard boundary at `position` would separate from some of their overflow buckets (extra
     /// rows for their write ids), shortest first.
     #[doc(hidden)]
-    pub fn keys_separated_by(position: &[u8]) -> impl Iterator<Item = &[u8]> {
-        let last = WriteId::last_bucket(&[]);
+    pub fn keys_split_from_buckets(position: &[u8]) -> impl Iterator<Item = &[u8]> {
+        let last = WriteId::last_overflow_bucket_key(&[]);
         (0..position.len()).filter(move |end| position[*end..] <= *last).map(|end| &position[..end])
     }
 
     /// Returns whether `key` has the form of an overflow [bucket](Self::bucket)'s key.
-    pub fn is_bucket(key: &[u8]) -> bool {
-        key.len().checked_sub(BUCKET_DIGITS).is_some_and(|end| key[..end].ends_with(BUCKET_INFIX))
+    pub fn is_overflow_bucket_key(key: &[u8]) -> bool {
+        key.len().checked_sub(BUCKET_NUMBER_HEX_DIGITS).is_some_and(|end| key[..end].ends_with(BUCKET_KEY_SEPARATOR))
     }
 
     /// Returns the id's hash, which differs from that of any other write to the same key.
     pub fn bytes(self) -> [u8; 16] {
-        self.hash
+        self.request_hash
     }
 
     /// Returns the write's position in its client session, or `None` for an `Idempotency-Key`.
-    pub fn sequence(self) -> Option<Sequence> {
-        if let Scope::Session(sequence) = self.scope { Some(sequence) } else { None }
+    pub fn session_sequence(self) -> Option<SessionSequence> {
+        if let DeduplicationScope::Session(sequence) = self.scope { Some(sequence) } else { None }
     }
 
     /// Returns whether the id is recorded in the row of the written key. If so, even a delete leaves a row behind.
     pub fn is_stored_in_key_row(self) -> bool {
-        self.sequence().is_none()
+        self.session_sequence().is_none()
     }
 }

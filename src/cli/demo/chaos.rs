@@ -11,16 +11,16 @@ use anyhow::{Context as _, Result};
 use matrixkv_base::types::Rng;
 use matrixkv_client::{
     api::keys::{Pair, Read},
-    http::{Answer, Connection, RequestError, ask_one},
+    http::{Answer, Connection, RequestError, send_to_node},
 };
-use matrixkv_ctl::get_path;
+use matrixkv_ctl::get_request_path;
 use matrixkv_env::{Platform, real::RealEnv};
 use serde_json::json;
 
-use super::{HTTP_PORT, NODES, Node, find_etcd_port, wait_until_ready};
+use super::{HTTP_PORT, NODE_COUNT, Node, find_etcd_port, wait_until_ready};
 
 /// The number of distinct keys. It is small, to keep the number of shards low.
-const KEYS: usize = 50;
+const WORKLOAD_KEY_COUNT: usize = 50;
 /// The client's pause after each write and read.
 const THINK_TIME: Duration = Duration::from_millis(5);
 /// The delay between a node's recovery and the next kill.
@@ -39,7 +39,7 @@ struct ExpectedValues {
 impl ExpectedValues {
     /// Returns whether a read may return `found`. Observing a write with an unknown outcome confirms it, so the key may
     /// not revert afterwards.
-    fn allows(&mut self, found: Option<u64>) -> bool {
+    fn accept_read_value(&mut self, found: Option<u64>) -> bool {
         let unknown = self.unknown_outcome_values.iter().position(|value| Some(*value) == found);
         if let Some(unknown) = unknown {
             self.acknowledged = Some(self.unknown_outcome_values.remove(unknown));
@@ -51,22 +51,22 @@ impl ExpectedValues {
 /// The counters of the chaos client.
 #[derive(Default)]
 pub(super) struct ChaosStats {
-    written: u64,
+    acknowledged_writes: u64,
     /// The highest latency of an acknowledged write.
-    slowest: Duration,
+    write_latency_max: Duration,
     keys_read: u64,
-    lost: u64,
+    lost_writes: u64,
 }
 
 impl ChaosStats {
     pub fn has_lost_writes(&self) -> bool {
-        self.lost > 0
+        self.lost_writes > 0
     }
 }
 
 impl fmt::Display for ChaosStats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let ChaosStats { written, slowest, keys_read: read, lost } = self;
+        let ChaosStats { acknowledged_writes: written, write_latency_max: slowest, keys_read: read, lost_writes: lost } = self;
         write!(
             f,
             "{written} writes acknowledged, the slowest in {slowest:.1?}; {read} reads checked, {lost} writes lost"
@@ -94,7 +94,7 @@ async fn kill_and_restart(mut rng: Rng, nodes: &mut [Node], dir: &Path, stats: &
     let print_line = |what: String| println!("{:>5} s  {what:<30} {}", began.elapsed().as_secs(), lock(stats));
     loop {
         tokio::time::sleep(KILL_INTERVAL).await;
-        let victim = rng.below(u64::from(NODES)) as usize;
+        let victim = rng.below(u64::from(NODE_COUNT)) as usize;
         nodes[victim].child.kill().await.with_context(|| format!("node{victim} cannot be killed"))?;
         print_line(format!("node{victim} is killed"));
         tokio::time::sleep(Duration::from_secs(rng.between(DOWNTIME_SECONDS.0, DOWNTIME_SECONDS.1))).await;
@@ -107,14 +107,14 @@ async fn kill_and_restart(mut rng: Rng, nodes: &mut [Node], dir: &Path, stats: &
 /// Repeatedly writes a random key and checks another, each through a random node.
 async fn write_and_read(env: &Platform, stats: &Mutex<ChaosStats>) {
     let mut rng = env.rng();
-    let mut keys = vec![ExpectedValues::default(); KEYS];
+    let mut keys = vec![ExpectedValues::default(); WORKLOAD_KEY_COUNT];
     // Use a random key prefix, since the data directories may hold keys from an earlier demo.
     let run = rng.below(1 << 20);
     let name = |key: usize| format!("chaos-{run}-{key}");
-    let mut connections: Vec<Option<Connection>> = (0..NODES).map(|_| None).collect();
+    let mut connections: Vec<Option<Connection>> = (0..NODE_COUNT).map(|_| None).collect();
     for value in 1..=u64::MAX {
-        let key = rng.below(KEYS as u64) as usize;
-        let node = rng.below(u64::from(NODES)) as usize;
+        let key = rng.below(WORKLOAD_KEY_COUNT as u64) as usize;
+        let node = rng.below(u64::from(NODE_COUNT)) as usize;
         let body = json!(Pair { key: &name(key), value: &value.to_string() }).to_string();
         let began = Instant::now();
         let written = send_request(env, &mut connections, node, "POST", "/set", &body).await;
@@ -122,23 +122,23 @@ async fn write_and_read(env: &Platform, stats: &Mutex<ChaosStats>) {
             Ok(Answer { status: 200, .. }) => {
                 keys[key].acknowledged = Some(value);
                 let mut stats = lock(stats);
-                stats.written += 1;
-                stats.slowest = stats.slowest.max(began.elapsed());
+                stats.acknowledged_writes += 1;
+                stats.write_latency_max = stats.write_latency_max.max(began.elapsed());
             }
             Ok(Answer { status: 504, .. }) | Err(RequestError::Lost(_)) => keys[key].unknown_outcome_values.push(value),
             // The write certainly had no effect.
             Ok(_) | Err(RequestError::NotSent(_)) => {}
         }
-        let key = rng.below(KEYS as u64) as usize;
-        let node = rng.below(u64::from(NODES)) as usize;
+        let key = rng.below(WORKLOAD_KEY_COUNT as u64) as usize;
+        let node = rng.below(u64::from(NODE_COUNT)) as usize;
         if let Ok(Answer { status: 200, body, .. }) =
-            send_request(env, &mut connections, node, "GET", &get_path(&name(key)), "").await
+            send_request(env, &mut connections, node, "GET", &get_request_path(&name(key)), "").await
         {
             let found = serde_json::from_slice::<Read>(&body).ok().and_then(|read| read.value.parse().ok());
             lock(stats).keys_read += 1;
-            if !keys[key].allows(found) {
+            if !keys[key].accept_read_value(found) {
                 println!("LOST: {} is {found:?}, and should be {:?}", name(key), keys[key]);
-                lock(stats).lost += 1;
+                lock(stats).lost_writes += 1;
             }
         }
         tokio::time::sleep(THINK_TIME).await;
@@ -154,7 +154,7 @@ async fn send_request(
     body: &str,
 ) -> Result<Answer, RequestError> {
     let address = format!("127.0.0.1:{}", usize::from(HTTP_PORT) + node);
-    ask_one(env, &mut connections[node], &address, method, path, None, body.as_bytes()).await
+    send_to_node(env, &mut connections[node], &address, method, path, None, body.as_bytes()).await
 }
 
 #[cfg(test)]
@@ -164,8 +164,8 @@ mod tests {
     #[test]
     fn an_old_value_is_a_lost_write_unless_its_outcome_was_unknown() {
         let mut known = ExpectedValues { acknowledged: Some(7), unknown_outcome_values: vec![5] };
-        assert!(known.allows(Some(7)) && !known.allows(Some(6)) && !known.allows(None));
-        assert!(known.allows(Some(5)) && known.allows(Some(5)) && !known.allows(Some(7)));
-        assert!(ExpectedValues::default().allows(None));
+        assert!(known.accept_read_value(Some(7)) && !known.accept_read_value(Some(6)) && !known.accept_read_value(None));
+        assert!(known.accept_read_value(Some(5)) && known.accept_read_value(Some(5)) && !known.accept_read_value(Some(7)));
+        assert!(ExpectedValues::default().accept_read_value(None));
     }
 }

@@ -21,7 +21,7 @@ mod converged;
 mod redis_port;
 
 /// The number of nodes. All but the last are also members of Prophet.
-const NODES: u16 = 4;
+const NODE_COUNT: u16 = 4;
 /// The default number of replicas per shard.
 const REPLICAS: usize = 3;
 const HTTP_PORT: u16 = 8080;
@@ -69,7 +69,7 @@ async fn run(args: DemoArgs) -> Result<()> {
         None => (std::env::temp_dir().join(format!("matrixkv-demo-{}", std::process::id())), true),
     };
     let mut nodes = Vec::new();
-    for number in 0..NODES {
+    for number in 0..NODE_COUNT {
         nodes.push(Node::start(&dir, number, find_etcd_port(number))?);
     }
     let outcome = supervise(&mut nodes, &dir, args.chaos).await;
@@ -82,9 +82,9 @@ async fn run(args: DemoArgs) -> Result<()> {
 
 /// Fails if any required port is in use, before any node is started.
 fn check_ports() -> Result<()> {
-    let http = (0..NODES).map(|number| HTTP_PORT + number);
+    let http = (0..NODE_COUNT).map(|number| HTTP_PORT + number);
     let inner =
-        (0..NODES).flat_map(|number| (1..=REDIS_PORT_OFFSET).map(move |port| INTERNAL_PORT_BASE + 10 * number + port));
+        (0..NODE_COUNT).flat_map(|number| (1..=REDIS_PORT_OFFSET).map(move |port| INTERNAL_PORT_BASE + 10 * number + port));
     for port in http.chain(inner) {
         std::net::TcpListener::bind(("127.0.0.1", port))
             .with_context(|| format!("127.0.0.1:{port} cannot be bound"))?;
@@ -108,7 +108,7 @@ struct Node {
     number: u16,
     etcd_port: Option<u16>,
     child: Child,
-    program: PathBuf,
+    executable_path: PathBuf,
     /// The shell command with which the user can restart the node.
     command: String,
     has_exited: bool,
@@ -143,7 +143,7 @@ impl Node {
             .spawn()
             .with_context(|| format!("cannot start node{number}"))?;
         let command = format!("{} {}", program.display(), arguments.join(" "));
-        Ok(Node { number, etcd_port, child, program: program.to_owned(), command, has_exited: false })
+        Ok(Node { number, etcd_port, child, executable_path: program.to_owned(), command, has_exited: false })
     }
 
     fn pid(&self) -> u32 {
@@ -168,13 +168,13 @@ impl Node {
 /// Waits until the cluster can survive the loss of a node, prints commands to try, and then monitors the nodes until a
 /// signal arrives.
 async fn supervise(nodes: &mut [Node], dir: &Path, is_chaos: bool) -> Result<()> {
-    println!("starting {NODES} nodes; data, configurations and logs are in {}", dir.display());
+    println!("starting {NODE_COUNT} nodes; data, configurations and logs are in {}", dir.display());
     tokio::select! {
         biased;
         () = next_signal() => return Ok(()),
         served = wait_until_ready(nodes, dir) => served?,
     }
-    print_instructions(nodes, redis_port::open().await);
+    print_instructions(nodes, redis_port::start_proxy().await);
     if is_chaos {
         return run_chaos(nodes, dir).await;
     }
@@ -218,7 +218,7 @@ async fn wait_until_ready(nodes: &mut [Node], dir: &Path) -> Result<()> {
             }
         }
         if waiting.is_none() {
-            let members = usize::from(NODES - 1);
+            let members = usize::from(NODE_COUNT - 1);
             waiting = converged::check_fault_tolerant(&env, &nodes[0].address(), REPLICAS, members).await.err();
         }
         let Some(reason) = waiting else { return Ok(()) };
@@ -263,7 +263,7 @@ fn print_instructions(nodes: &[Node], has_usual_redis_port: bool) {
          {build}Ctrl-C stops the cluster.",
         first = first.address(),
         second = second.address(),
-        binary = first.program.display(),
+        binary = first.executable_path.display(),
         last = last.address(),
         pid = first.pid(),
         again = first.command,
@@ -302,7 +302,7 @@ async fn stop(nodes: &mut [Node]) {
 fn config_text(dir: &Path, number: u16, etcd_port: Option<u16>) -> String {
     let port = |offset: u16| INTERNAL_PORT_BASE + 10 * number + offset;
     let data = dir.join(format!("node{number}"));
-    let member = if number < NODES - 1 {
+    let member = if number < NODE_COUNT - 1 {
         let join = if number == 0 { String::new() } else { format!("http://127.0.0.1:{}", INTERNAL_PORT_BASE + 5) };
         format!(
             "prophet-node = true\nrpc-addr = \"127.0.0.1:{}\"\n\n[prophet.embed-etcd]\njoin = \"{join}\"\n\
@@ -313,7 +313,7 @@ fn config_text(dir: &Path, number: u16, etcd_port: Option<u16>) -> String {
         )
     } else {
         let urls: Vec<_> =
-            (0..NODES - 1).map(|i| format!("http://127.0.0.1:{}", INTERNAL_PORT_BASE + 10 * i + 4)).collect();
+            (0..NODE_COUNT - 1).map(|i| format!("http://127.0.0.1:{}", INTERNAL_PORT_BASE + 10 * i + 4)).collect();
         format!("external-etcd = {urls:?}\n")
     };
     let etcd = etcd_port.map_or(String::new(), |port| format!("[etcd]\naddr = \"127.0.0.1:{port}\"\n\n"));

@@ -26,7 +26,7 @@ pub(super) struct InterfaceAddress {
 pub(super) fn addresses() -> io::Result<Vec<InterfaceAddress>> {
     let socket = route_socket()?;
     let mut veths = Vec::new();
-    for message in dump(&socket, RouteNetlinkMessage::GetLink(LinkMessage::default()))? {
+    for message in request_netlink_dump(&socket, RouteNetlinkMessage::GetLink(LinkMessage::default()))? {
         if let RouteNetlinkMessage::NewLink(link) = message
             && is_veth(&link)
         {
@@ -34,9 +34,9 @@ pub(super) fn addresses() -> io::Result<Vec<InterfaceAddress>> {
         }
     }
     let mut addresses = Vec::new();
-    for message in dump(&socket, RouteNetlinkMessage::GetAddress(AddressMessage::default()))? {
+    for message in request_netlink_dump(&socket, RouteNetlinkMessage::GetAddress(AddressMessage::default()))? {
         if let RouteNetlinkMessage::NewAddress(address) = message
-            && let Some(network) = network(&address)
+            && let Some(network) = local_network_of(&address)
         {
             addresses.push(InterfaceAddress { network, is_veth: veths.contains(&address.header.index) });
         }
@@ -52,7 +52,7 @@ fn is_veth(link: &LinkMessage) -> bool {
 
 /// Returns the local address and prefix length from `message`. On a point-to-point link, `Address` is the remote end
 /// and `Local` is ours. On other links, IPv6 reports only `Address`.
-fn network(message: &AddressMessage) -> Option<IpNet> {
+fn local_network_of(message: &AddressMessage) -> Option<IpNet> {
     let mut own = None;
     for attribute in &message.attributes {
         match attribute {
@@ -65,7 +65,7 @@ fn network(message: &AddressMessage) -> Option<IpNet> {
 }
 
 /// Sends `request`, and collects all messages of the response.
-fn dump(socket: &OwnedFd, request: RouteNetlinkMessage) -> io::Result<Vec<RouteNetlinkMessage>> {
+fn request_netlink_dump(socket: &OwnedFd, request: RouteNetlinkMessage) -> io::Result<Vec<RouteNetlinkMessage>> {
     let mut request = NetlinkMessage::new(NetlinkHeader::default(), request.into());
     request.header.flags = NLM_F_DUMP | NLM_F_REQUEST;
     let mut bytes = Vec::new();

@@ -36,7 +36,7 @@ pub struct PortSecurity {
 /// Loads the node's secret or certificates, and completes `config` from the secret. Fails if untrusted clients could
 /// reach the data. `config.http_address` must be set.
 pub async fn secure_ports(config: &mut Config) -> Result<PortSecurity> {
-    let tls = read_tls(config)?;
+    let tls = load_tls_config(config)?;
     let security = &config.security;
     if tls.is_some() && (security.client_cert_auth || security.token_auth) {
         return Ok(PortSecurity { tls, ..PortSecurity::default() });
@@ -104,7 +104,7 @@ async fn check_peers(config: &Config, callers: &TrustedCallers) -> Result<()> {
 
 /// Loads the TLS configuration of a node that has a secret or certificates. If the secret has an admin token, its hash
 /// is stored in `config`.
-pub fn read_tls(config: &mut Config) -> Result<Option<Tls>> {
+pub fn load_tls_config(config: &mut Config) -> Result<Option<Tls>> {
     if let Some(path) = config.security.secret_path.clone() {
         if let Some(token) = Secret::read(&path)?.token {
             let hash = digest(&SHA256, token.as_bytes());

@@ -20,7 +20,7 @@ const INTERFACES_MAX_AGE: Duration = Duration::from_millis(100);
 /// How long `ctl status` reports a rejected address.
 const REFUSAL_MAX_AGE: Duration = Duration::from_mins(10);
 /// The maximum number of rejected addresses that are remembered for `ctl status`.
-const REFUSALS_MAX: usize = 32;
+const REMEMBERED_REFUSALS_MAX: usize = 32;
 
 /// The addresses that may connect without TLS: this machine, `security.trusted-networks`, and, in our image, the
 /// container's own networks.
@@ -90,7 +90,7 @@ impl TrustedCallers {
     fn record_refusal(&self, caller: IpAddr) {
         let mut refusals = self.refusals.lock().expect("lock poisoned");
         refusals.retain(|known, at| *known != caller && at.elapsed() < REFUSAL_MAX_AGE);
-        if is_private(caller) && refusals.len() < REFUSALS_MAX {
+        if is_private(caller) && refusals.len() < REMEMBERED_REFUSALS_MAX {
             refusals.insert(caller, Instant::now());
         }
     }

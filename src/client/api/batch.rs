@@ -21,31 +21,31 @@ pub struct Part<'a> {
     /// The operation to perform.
     pub op: PartKind,
     /// The key.
-    pub key: Option<Text<'a>>,
+    pub key: Option<BorrowedJsonString<'a>>,
     /// The key in base64, instead of `key`.
-    pub key_base64: Option<Text<'a>>,
+    pub key_base64: Option<BorrowedJsonString<'a>>,
     /// The value that `set` writes.
-    pub value: Option<Text<'a>>,
+    pub value: Option<BorrowedJsonString<'a>>,
     /// The value in base64, instead of `value`.
-    pub value_base64: Option<Text<'a>>,
+    pub value_base64: Option<BorrowedJsonString<'a>>,
     /// The TTL of `set`, such as `30s`.
-    pub ttl: Option<Text<'a>>,
+    pub ttl: Option<BorrowedJsonString<'a>>,
     /// The version that the key must have for a write to happen, or `*` for any version.
     #[serde(default, deserialize_with = "not_null")]
-    pub if_match: Option<Text<'a>>,
+    pub if_match: Option<BorrowedJsonString<'a>>,
     /// `*` if a write may only happen when the key does not exist.
     #[serde(default, deserialize_with = "not_null")]
-    pub if_none_match: Option<Text<'a>>,
+    pub if_none_match: Option<BorrowedJsonString<'a>>,
     /// The client session and sequence number of a write, as in the `Client-Session` header.
-    pub client_session: Option<Text<'a>>,
+    pub client_session: Option<BorrowedJsonString<'a>>,
     /// A random ID that makes a write safe to retry, as in the `Idempotency-Key` header.
-    pub idempotency_key: Option<Text<'a>>,
+    pub idempotency_key: Option<BorrowedJsonString<'a>>,
 }
 
 /// Deserializes an optional field, but rejects an explicit null. A client that copies the version of a missing key
 /// would send null, which would silently make its write unconditional.
-fn not_null<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Text<'de>>, D::Error> {
-    Text::deserialize(deserializer).map(Some)
+fn deserialize_non_null<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<BorrowedJsonString<'de>>, D::Error> {
+    BorrowedJsonString::deserialize(deserializer).map(Some)
 }
 
 /// The kind of operation on one line of a batch.
@@ -69,35 +69,35 @@ pub struct PartResponse<'a> {
     /// The HTTP status that `/kv/KEY` would have returned.
     pub status: u16,
     /// The version of the key, if it exists.
-    pub version: Option<Text<'a>>,
+    pub version: Option<BorrowedJsonString<'a>>,
     /// The value that `get` read, if it is UTF-8.
-    pub value: Option<Text<'a>>,
+    pub value: Option<BorrowedJsonString<'a>>,
     /// The value in base64, if it is not UTF-8.
-    pub value_base64: Option<Text<'a>>,
+    pub value_base64: Option<BorrowedJsonString<'a>>,
     /// The key's `Route-Hint` header, if the batch requested hints and another node leads the key's shard.
-    pub route_hint: Option<Text<'a>>,
+    pub route_hint: Option<BorrowedJsonString<'a>>,
 }
 
 /// A JSON string that borrows from the input unless it contains escapes. serde never borrows for a plain `Option<Cow>`.
 #[derive(Clone, Debug)]
-pub struct Text<'a>(pub Cow<'a, str>);
+pub struct BorrowedJsonString<'a>(pub Cow<'a, str>);
 
-impl<'de: 'a, 'a> Deserialize<'de> for Text<'a> {
+impl<'de: 'a, 'a> Deserialize<'de> for BorrowedJsonString<'a> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct Visitor;
         impl<'de> de::Visitor<'de> for Visitor {
-            type Value = Text<'de>;
+            type Value = BorrowedJsonString<'de>;
 
             fn expecting(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
                 out.write_str("a string")
             }
 
-            fn visit_borrowed_str<E>(self, text: &'de str) -> Result<Text<'de>, E> {
-                Ok(Text(text.into()))
+            fn visit_borrowed_str<E>(self, text: &'de str) -> Result<BorrowedJsonString<'de>, E> {
+                Ok(BorrowedJsonString(text.into()))
             }
 
-            fn visit_str<E>(self, text: &str) -> Result<Text<'de>, E> {
-                Ok(Text(text.to_owned().into()))
+            fn visit_str<E>(self, text: &str) -> Result<BorrowedJsonString<'de>, E> {
+                Ok(BorrowedJsonString(text.to_owned().into()))
             }
         }
         deserializer.deserialize_str(Visitor)
@@ -115,7 +115,7 @@ fn count_escapes(bytes: &[u8]) -> usize {
 }
 
 /// Returns an upper bound on the bytes that [`append_field`] appends for this field.
-pub fn field_bytes_max(name: &str, bytes: &[u8]) -> usize {
+pub fn encoded_field_bytes_max(name: &str, bytes: &[u8]) -> usize {
     let as_text = bytes.len() + count_escapes(bytes) * r"u0000".len();
     let content = if str::from_utf8(bytes).is_ok() { as_text } else { bytes.len().div_ceil(3) * 4 };
     FIELD_OVERHEAD_BYTES + name.len() + content
@@ -156,11 +156,11 @@ mod tests {
                 let mut json = Vec::from(r#"{"op":"set""#);
                 let before = json.len();
                 append_field(&mut json, "value", &bytes);
-                prop_assert!(json.len() - before <= field_bytes_max("value", &bytes) && !json.contains(&b'\n'));
+                prop_assert!(json.len() - before <= encoded_field_bytes_max("value", &bytes) && !json.contains(&b'\n'));
                 json.push(b'}');
                 let part: Part = serde_json::from_slice(&json).unwrap();
-                let decoded = part.value_base64.map(|Text(text)| BASE64_STANDARD.decode(&*text).unwrap());
-                prop_assert_eq!(part.value.map(|Text(text)| text.as_bytes().to_vec()).or(decoded), Some(bytes));
+                let decoded = part.value_base64.map(|BorrowedJsonString(text)| BASE64_STANDARD.decode(&*text).unwrap());
+                prop_assert_eq!(part.value.map(|BorrowedJsonString(text)| text.as_bytes().to_vec()).or(decoded), Some(bytes));
             }
         }
     }

@@ -271,7 +271,7 @@ impl EscapedRange {
 /// Returns the request path for the export page that starts at the escaped key `from`. `view` identifies the
 /// point-in-time view that a store keeps pinned between pages. It comes from the previous page, and is `None` only for
 /// the first page and for pages of a consistent snapshot.
-pub fn path(from: &str, view: Option<&str>, bytes_max: u32) -> String {
+pub fn page_request_path(from: &str, view: Option<&str>, bytes_max: u32) -> String {
     format!("{}&from={}", path_without_key(view, bytes_max), utf8_percent_encode(from, NON_ALPHANUMERIC))
 }
 
@@ -287,7 +287,7 @@ pub fn snapshot_parameter(cut: &str) -> String {
 }
 
 impl From<ExportedPage> for Page {
-    fn from(ExportedPage { rows, end, next, ttl_base_unix_millis: stamp, .. }: ExportedPage) -> Page {
+    fn from(ExportedPage { rows, end, next_page_cursor: next, ttl_base_unix_millis: stamp, .. }: ExportedPage) -> Page {
         let lines = rows.iter().map(|(key, value)| format!("{}\t{}\n", escape(key), escape(value)));
         let next = next.map(|(from, PinnedViewId { store, incarnation, number })| Next {
             from: escape(&from),

@@ -11,7 +11,7 @@ use serde::{
 };
 
 /// The maximum length of each list in a transaction, which is enough to both read and write each of its keys.
-pub const ENTRIES_MAX: usize = 2048;
+pub const TXN_LIST_LEN_MAX: usize = 2048;
 
 /// Conditions and steps on up to 1,024 keys. The transaction takes effect atomically.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -170,7 +170,7 @@ impl Transaction {
         // Validating all the UTF-8 up front is faster than once per string, but reports no line. So invalid input takes
         // the slow path.
         let read = str::from_utf8(json).map_or_else(|_| serde_json::from_slice(json), serde_json::from_str);
-        read.map(|Object(transaction)| transaction)
+        read.map(|JsonObjectOnly(transaction)| transaction)
     }
 }
 
@@ -199,9 +199,9 @@ impl fmt::Display for StepKind {
 
 /// A wrapper that deserializes `T` only from a JSON object. By default, serde would also accept an array of field
 /// values.
-struct Object<T>(T);
+struct JsonObjectOnly<T>(T);
 
-impl<'de, T: Deserialize<'de>> Deserialize<'de> for Object<T> {
+impl<'de, T: Deserialize<'de>> Deserialize<'de> for JsonObjectOnly<T> {
     fn deserialize<D: Deserializer<'de>>(reader: D) -> Result<Self, D::Error> {
         struct Fields<T>(PhantomData<T>);
 
@@ -217,13 +217,13 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for Object<T> {
             }
         }
 
-        reader.deserialize_map(Fields(PhantomData)).map(Object)
+        reader.deserialize_map(Fields(PhantomData)).map(JsonObjectOnly)
     }
 }
 
 /// Deserializes a list of objects. Fails beyond [`ENTRIES_MAX`] entries, since an entry takes many times more memory
 /// than its JSON.
-fn entries<'de, D: Deserializer<'de>, T: Deserialize<'de>>(reader: D) -> Result<Vec<T>, D::Error> {
+fn deserialize_bounded_list<'de, D: Deserializer<'de>, T: Deserialize<'de>>(reader: D) -> Result<Vec<T>, D::Error> {
     struct Entries<T>(PhantomData<T>);
 
     impl<'de, T: Deserialize<'de>> Visitor<'de> for Entries<T> {
@@ -235,9 +235,9 @@ fn entries<'de, D: Deserializer<'de>, T: Deserialize<'de>>(reader: D) -> Result<
 
         fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Vec<T>, A::Error> {
             let mut entries = Vec::new();
-            while let Some(Object(entry)) = list.next_element()? {
-                if entries.len() == ENTRIES_MAX {
-                    return Err(A::Error::custom(format!("a list has more than {ENTRIES_MAX} entries")));
+            while let Some(JsonObjectOnly(entry)) = list.next_element()? {
+                if entries.len() == TXN_LIST_LEN_MAX {
+                    return Err(A::Error::custom(format!("a list has more than {TXN_LIST_LEN_MAX} entries")));
                 }
                 entries.push(entry);
             }

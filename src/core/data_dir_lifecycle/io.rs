@@ -15,9 +15,9 @@ use crate::{
 /// A single-use permission to rename or delete files. Only a [`DataDirLifecycle`](super::DataDirLifecycle) can create
 /// one.
 #[derive(Debug)]
-pub struct FilePermit<T>(pub(super) T);
+pub struct FileChangePermit<T>(pub(super) T);
 
-impl<T> Deref for FilePermit<T> {
+impl<T> Deref for FileChangePermit<T> {
     type Target = T;
 
     fn deref(&self) -> &T {
@@ -29,20 +29,20 @@ impl<T> Deref for FilePermit<T> {
 #[derive(Debug)]
 pub struct AbandonFilesPermit {
     /// The message of the error that revealed the corruption.
-    pub message: String,
+    pub error_message: String,
 }
 
 /// The permission to quarantine the files of both engines by renaming them to `damaged-N.*`.
 #[derive(Debug)]
-pub struct QuarantineFiles;
+pub struct QuarantineFilesPermit;
 
 /// The permission to delete the corruption marker `store.damaged`.
 #[derive(Debug)]
-pub struct ClearMarker;
+pub struct ClearMarkerPermit;
 
 /// The permission to delete quarantined files.
 #[derive(Debug)]
-pub struct RemoveQuarantined {
+pub struct RemoveQuarantinedPermit {
     /// The id of the cluster that has all data of the quarantined files. Files that belong to any other cluster must be
     /// kept.
     pub cluster: ClusterId,
@@ -50,9 +50,9 @@ pub struct RemoveQuarantined {
 
 /// The permission to restore quarantined files in place of the current ones, which are renamed to `displaced-N.*`.
 #[derive(Debug)]
-pub struct UnquarantineFiles {
+pub struct UnquarantineFilesPermit {
     /// The `N` in `damaged-N.*`, which identifies the set of quarantined files.
-    pub number: u32,
+    pub file_set_number: u32,
 }
 
 /// The next action that the node must perform on its data directory. An action completes with [`Event::Done`] unless it
@@ -60,7 +60,7 @@ pub struct UnquarantineFiles {
 #[derive(Debug)]
 pub enum Action {
     /// Open the engines. Completes with [`Event::EnginesOpened`] or [`Event::OpenFailed`].
-    Open,
+    OpenEngines,
     /// Wait until the store is running.
     AwaitStore,
     /// Do nothing until a read fails, which is reported as [`Event::ReadFailed`].
@@ -78,17 +78,17 @@ pub enum Action {
     /// Poll all nodes for their health. Completes with [`Event::Surveyed`].
     SurveyCluster,
     /// Have all stores read all their data. Completes with [`Event::StoresVerified`].
-    Verify,
+    VerifyAllStores,
     /// Write the corruption marker to `store.damaged`.
     SaveMarker(CorruptionMarker),
     /// Delete the corruption marker file `store.damaged`.
-    ClearMarker(FilePermit<ClearMarker>),
+    ClearMarker(FileChangePermit<ClearMarkerPermit>),
     /// Give up the corrupt data files, so that the next start quarantines them and joins as a new store.
-    AbandonFiles(FilePermit<AbandonFilesPermit>),
+    AbandonFiles(FileChangePermit<AbandonFilesPermit>),
     /// Quarantine the data files by renaming them.
-    QuarantineFiles(FilePermit<QuarantineFiles>),
+    QuarantineFiles(FileChangePermit<QuarantineFilesPermit>),
     /// Delete the quarantined files.
-    RemoveQuarantined(FilePermit<RemoveQuarantined>),
+    RemoveQuarantined(FileChangePermit<RemoveQuarantinedPermit>),
     /// Stop the node, which then exits or restarts as the [`Exit`] specifies.
     Exit(Exit),
 }
@@ -123,7 +123,7 @@ pub enum Exit {
 #[derive(Clone, Debug)]
 pub enum Event {
     /// An action that has no result has completed.
-    Done,
+    ActionCompleted,
     /// The engines are open. Carries the contents of the corruption marker file, if the node hit read errors before its
     /// restart.
     EnginesOpened(Option<CorruptionMarker>),
@@ -161,7 +161,7 @@ pub struct DataDirStatus {
     pub is_abandoned: bool,
     /// Whether the file `store.peers` exists. It lists the other nodes, and its presence means that the cluster is set
     /// up to survive the loss of this node.
-    pub has_peers: bool,
+    pub has_peers_file: bool,
     /// Whether quarantined files (`damaged-N.*`) exist.
     pub has_quarantined_files: bool,
     /// Whether a storage engine has hit an error since the node started.

@@ -9,9 +9,9 @@ use crate::{
 };
 
 /// The number of node starts or file checks that must hit a read error before it counts as persistent.
-pub(super) const PERSISTENT_ERROR_COUNT: usize = 3;
+pub(super) const PERSISTENT_READ_ERROR_THRESHOLD: usize = 3;
 /// The maximum number of read errors that the corruption marker file keeps.
-const ERRORS_MAX: usize = 256;
+const RECORDED_READ_ERRORS_MAX: usize = 256;
 /// The factor by which the number of neighbouring replicas that stop applying entries
 /// ([`CorruptionMarker::neighbour_witness_count`]) grows with each additional corrupt shard.
 const WITNESS_RADIUS_GROWTH: usize = 8;
@@ -22,7 +22,7 @@ pub struct FileFault {
     /// The error message.
     pub message: String,
     /// The kind of failure, which determines whether it proves corruption.
-    pub fault: ReadFault,
+    pub kind: ReadFault,
     /// Whether the failed block contained only zeros.
     pub is_zeroed: bool,
     /// The shard that the store was processing when it hit the error, if any.
@@ -34,7 +34,7 @@ impl FileFault {
     pub fn parse(line: &str) -> FileFault {
         Self::parse_structured(line).unwrap_or_else(|| {
             let (fault, is_zeroed, shard) = parse_old_corruption_marker(line);
-            FileFault { message: line.into(), fault, is_zeroed, shard }
+            FileFault { message: line.into(), kind: fault, is_zeroed, shard }
         })
     }
 
@@ -45,7 +45,7 @@ impl FileFault {
         let field = |name| fields.split(' ').find_map(|field| field.strip_prefix(name));
         Some(FileFault {
             message: message.into(),
-            fault: if field("proven=")?.parse().ok()? { ReadFault::WrongBytes } else { ReadFault::Unreadable },
+            kind: if field("proven=")?.parse().ok()? { ReadFault::WrongBytes } else { ReadFault::Unreadable },
             is_zeroed: field("zeroed=")?.parse().ok()?,
             shard: field("shard=").map(str::parse).transpose().ok()?.map(ShardId),
         })
@@ -53,7 +53,7 @@ impl FileFault {
 
     /// Formats the error as a line of `store.damaged`.
     fn text(&self) -> String {
-        let is_proven = self.fault == ReadFault::WrongBytes;
+        let is_proven = self.kind == ReadFault::WrongBytes;
         let shard = self.shard.map_or_else(String::new, |shard| format!(" shard={}", shard.0));
         format!("[proven={is_proven} zeroed={}{shard}] {}", self.is_zeroed, self.message)
     }
@@ -87,7 +87,7 @@ impl CorruptionMarker {
         // Keep a few repeats of an error, since their number shows that it is persistent, but not so many that they
         // evict the errors of other shards.
         let (same, others): (Vec<_>, Vec<_>) = std::iter::once(&last).chain(&self.0).partition(|fault| **fault == last);
-        same.into_iter().take(PERSISTENT_ERROR_COUNT).chain(others).take(ERRORS_MAX).cloned().collect()
+        same.into_iter().take(PERSISTENT_READ_ERROR_THRESHOLD).chain(others).take(RECORDED_READ_ERRORS_MAX).cloned().collect()
     }
 
     /// Returns how many times the node has exited or restarted because of a read error, as far as the marker records.
@@ -98,7 +98,7 @@ impl CorruptionMarker {
     /// Returns whether corruption is proven, meaning that the node has read wrong bytes and not only hit I/O errors. An
     /// empty corruption marker file counts as proof.
     pub(super) fn proves_corruption(&self) -> bool {
-        self.0.is_empty() || self.0.iter().any(|line| line.fault == ReadFault::WrongBytes)
+        self.0.is_empty() || self.0.iter().any(|line| line.kind == ReadFault::WrongBytes)
     }
 
     /// Returns the shards that the store was processing when it hit the recorded errors.
@@ -110,7 +110,7 @@ impl CorruptionMarker {
     /// entries along with that shard's replica. A corrupt page can hold the rows of many adjacent shards, and
     /// discovering them one by one would cost a restart each.
     pub fn neighbour_witness_count(&self) -> usize {
-        let proven = self.0.iter().filter(|line| line.fault == ReadFault::WrongBytes);
+        let proven = self.0.iter().filter(|line| line.kind == ReadFault::WrongBytes);
         let shards: BTreeSet<_> = proven.filter_map(|line| line.shard).collect();
         WITNESS_RADIUS_GROWTH.saturating_pow(shards.len().saturating_sub(1) as u32) - 1
     }
@@ -136,20 +136,20 @@ mod tests {
         for (fault, is_zeroed, shard) in
             [(ReadFault::WrongBytes, true, None), (ReadFault::Unreadable, false, Some(ShardId(2)))]
         {
-            let written = FileFault { message: "any words".into(), fault, is_zeroed, shard };
+            let written = FileFault { message: "any words".into(), kind: fault, is_zeroed, shard };
             assert_eq!(FileFault::parse(&written.text()), written);
         }
         let older = FileFault::parse("block 7 of the file has only zeros: the disk is damaged, in a turn of shard-2");
-        assert_eq!((older.fault, older.is_zeroed, older.shard), (ReadFault::WrongBytes, true, Some(ShardId(2))));
+        assert_eq!((older.kind, older.is_zeroed, older.shard), (ReadFault::WrongBytes, true, Some(ShardId(2))));
         let older = FileFault::parse("Input/output error (os error 5)");
-        assert_eq!((older.fault, older.is_zeroed, older.shard), (ReadFault::Unreadable, false, None));
+        assert_eq!((older.kind, older.is_zeroed, older.shard), (ReadFault::Unreadable, false, None));
     }
 
     #[test]
     fn witness_radius_grows_with_each_corrupt_shard() {
         let neighbours = |fault, shards: &[u64]| {
             let line =
-                |id: &u64| FileFault { message: String::new(), fault, is_zeroed: false, shard: Some(ShardId(*id)) };
+                |id: &u64| FileFault { message: String::new(), kind: fault, is_zeroed: false, shard: Some(ShardId(*id)) };
             CorruptionMarker::from_iter(shards.iter().map(line)).neighbour_witness_count()
         };
         assert_eq!(neighbours(ReadFault::WrongBytes, &[4, 4]), 0);
@@ -160,7 +160,7 @@ mod tests {
 
     #[test]
     fn witnesses_need_wrong_bytes_or_repeated_read_errors() {
-        let line = |fault| FileFault { message: format!("{fault:?}"), fault, is_zeroed: false, shard: None };
+        let line = |fault| FileFault { message: format!("{fault:?}"), kind: fault, is_zeroed: false, shard: None };
         let error = || line(ReadFault::Unreadable);
         let wrong = || line(ReadFault::WrongBytes);
         let once = CorruptionMarker::default().with_error(error());
@@ -174,6 +174,6 @@ mod tests {
                 && once.with_error(wrong()).proves_corruption()
         );
         let often = (0..1000).fold(once, |marker, _| marker.with_error(wrong()));
-        assert_eq!((often.failed_runs(), often.last_error()), (PERSISTENT_ERROR_COUNT + 1, "WrongBytes"));
+        assert_eq!((often.failed_runs(), often.last_error()), (PERSISTENT_READ_ERROR_THRESHOLD + 1, "WrongBytes"));
     }
 }

@@ -54,11 +54,11 @@ use std::{collections::BTreeSet, time::Duration};
 
 use matrixkv_base::backoff::Backoff;
 
-use self::marker::PERSISTENT_ERROR_COUNT;
+use self::marker::PERSISTENT_READ_ERROR_THRESHOLD;
 pub use self::{
     io::{
-        AbandonFilesPermit, Action, ClearMarker, DataDirReport, DataDirStatus, Event, Exit, FilePermit,
-        QuarantineFiles, RemoveQuarantined, UnquarantineFiles,
+        AbandonFilesPermit, Action, ClearMarkerPermit, DataDirReport, DataDirStatus, Event, Exit, FileChangePermit,
+        QuarantineFilesPermit, RemoveQuarantinedPermit, UnquarantineFilesPermit,
     },
     marker::{CorruptionMarker, FileFault},
     survey::ClusterSurvey,
@@ -80,7 +80,7 @@ pub const BACKOFF_MAX: Duration = Duration::from_secs(600);
 const OPEN_RETRY_DELAYS_SECS: [u64; 4] = [1, 2, 4, 8];
 /// The number of times that a node with a failed storage engine checks whether the cluster can do without its files,
 /// before it restarts with them instead. The retries give its shards time to elect new leaders.
-const ATTEMPTS_BEFORE_RESTART: usize = 4;
+const REDUNDANCY_CHECKS_BEFORE_RESTART: usize = 4;
 
 // The reasons for keeping quarantined files, as shown to the administrator.
 const KEEP_REASON_AFTER_RECOVERY: &str = "they may have the only copy of writes that `ctl recover` has lost";
@@ -122,7 +122,7 @@ pub enum DataDirState {
     /// The quarantined files are being deleted.
     Removing,
     /// The quarantined files are kept until an administrator deletes them.
-    KeepingQuarantined,
+    KeepingQuarantinedFiles,
 }
 
 /// The reason why a node wants to abandon its files.
@@ -131,7 +131,7 @@ pub enum AbandonCause {
     /// The files cannot be opened because of I/O errors, so the node is not running.
     Unreadable,
     /// Rereading the data files has confirmed the errors that the corruption marker file recorded before the restart.
-    ConfirmedByRereading,
+    CorruptionConfirmedByReread,
     /// A storage engine has failed since the node started.
     EngineFailed {
         /// The remaining attempts to abandon the files before the node restarts.
@@ -213,11 +213,11 @@ impl DataDirLifecycle {
     /// files](Action::changes_files).
     pub fn step(&mut self, now: Instant, event: Event, local: &DataDirStatus) -> Action {
         match (self.state, event) {
-            (DataDirState::Closed, Event::Done) => {
+            (DataDirState::Closed, Event::ActionCompleted) => {
                 self.state = DataDirState::Opening { failures: 0 };
-                if local.is_abandoned { Action::QuarantineFiles(FilePermit(QuarantineFiles)) } else { Action::Open }
+                if local.is_abandoned { Action::QuarantineFiles(FileChangePermit(QuarantineFilesPermit)) } else { Action::OpenEngines }
             }
-            (DataDirState::Opening { .. }, Event::Done) => Action::Open,
+            (DataDirState::Opening { .. }, Event::ActionCompleted) => Action::OpenEngines,
             (DataDirState::Opening { failures }, Event::OpenFailed { fault, message }) => {
                 self.on_open_failed(failures, fault, message, local)
             }
@@ -226,25 +226,25 @@ impl DataDirLifecycle {
                 (self.state, self.marker) = (DataDirState::Starting, marker);
                 Action::AwaitStore
             }
-            (DataDirState::Starting, Event::Done) => self.on_store_started(local),
+            (DataDirState::Starting, Event::ActionCompleted) => self.on_store_started(local),
             (_, Event::ReadFailed { fault, message, line }) => self.on_read_failed(fault, message, line, local),
-            (DataDirState::Corrupt(fault), Event::Done) => self.on_marker_saved(fault),
-            (DataDirState::Restarting, Event::Done) => self.restart(),
-            (DataDirState::Suspect { failed_checks }, Event::Done) => {
+            (DataDirState::Corrupt(fault), Event::ActionCompleted) => self.on_marker_saved(fault),
+            (DataDirState::Restarting, Event::ActionCompleted) => self.restart_action(),
+            (DataDirState::Suspect { failed_checks }, Event::ActionCompleted) => {
                 self.poll_suspect_files(now, failed_checks, local)
             }
             (DataDirState::Suspect { failed_checks }, Event::Rechecked(fault)) => {
                 self.on_rechecked(now, failed_checks, fault, local)
             }
-            (DataDirState::ClearingMarker, Event::Done) => self.on_marker_cleared(local),
+            (DataDirState::ClearingMarker, Event::ActionCompleted) => self.on_marker_cleared(local),
             (DataDirState::Leaving(cause, phase), event) => self.step_leaving(now, cause, phase, event),
-            (DataDirState::Abandoned, Event::Done) => {
+            (DataDirState::Abandoned, Event::ActionCompleted) => {
                 Action::Exit(Exit::RestartToQuarantineFiles(self.error_message.clone()))
             }
             (DataDirState::Refilling(phase), event) => self.step_refilling(now, phase, event, local),
-            (DataDirState::Removing, Event::Done) => self.keep_quarantined(UNKNOWN_CLUSTER_KEEP_REASON, local),
-            (DataDirState::KeepingQuarantined, Event::Done) if local.has_quarantined_files => Action::WaitPollInterval,
-            (DataDirState::KeepingQuarantined, Event::Done) => self.mark_files_healthy(local),
+            (DataDirState::Removing, Event::ActionCompleted) => self.keep_quarantined_files(UNKNOWN_CLUSTER_KEEP_REASON, local),
+            (DataDirState::KeepingQuarantinedFiles, Event::ActionCompleted) if local.has_quarantined_files => Action::WaitPollInterval,
+            (DataDirState::KeepingQuarantinedFiles, Event::ActionCompleted) => self.mark_files_healthy(local),
             (state, event) => unreachable!("unexpected event {event:?} in state {state:?}"),
         }
     }
@@ -279,7 +279,7 @@ impl DataDirLifecycle {
         &self,
         number: u32,
         evidence: &UnquarantineEvidence,
-    ) -> Result<FilePermit<UnquarantineFiles>, Rejection> {
+    ) -> Result<FileChangePermit<UnquarantineFilesPermit>, Rejection> {
         assert_eq!(
             self.state,
             DataDirState::Opening { failures: 0 },
@@ -287,7 +287,7 @@ impl DataDirLifecycle {
         );
         let rejection = evidence.reason_store_cannot_rejoin().or_else(|| evidence.reason_files_may_be_stale());
         planted!(ReuseQuarantinedFilesUnchecked, let rejection = None);
-        rejection.map(Rejection).map_or(Ok(FilePermit(UnquarantineFiles { number })), Err)
+        rejection.map(Rejection).map_or(Ok(FileChangePermit(UnquarantineFilesPermit { file_set_number: number })), Err)
     }
 
     fn on_open_failed(&mut self, failures: usize, fault: ReadFault, message: String, local: &DataDirStatus) -> Action {
@@ -301,7 +301,7 @@ impl DataDirLifecycle {
             self.state = DataDirState::Opening { failures: failures + 1 };
             return Action::Sleep(pause);
         }
-        if !local.has_peers {
+        if !local.has_peers_file {
             return Action::Exit(Exit::DiskError(message));
         }
         self.error_message = message;
@@ -346,7 +346,7 @@ impl DataDirLifecycle {
             "only the first read error since startup may be reported"
         );
         // Without other replicas, abandoning the files would lose the data, so the administrator must decide.
-        if !local.has_peers {
+        if !local.has_peers_file {
             return Action::Exit(Exit::DiskError(message));
         }
         // Write the corruption marker file before anything else, because after a restart the node must know which shard
@@ -362,7 +362,7 @@ impl DataDirLifecycle {
     fn on_marker_saved(&mut self, fault: ReadFault) -> Action {
         let runs = self.marker.as_ref().expect("the corruption marker was just saved").failed_runs();
         planted!(TreatReadErrorAsCorruption, let fault = ReadFault::WrongBytes);
-        if fault == ReadFault::Unreadable && runs < PERSISTENT_ERROR_COUNT {
+        if fault == ReadFault::Unreadable && runs < PERSISTENT_READ_ERROR_THRESHOLD {
             log::error!(error = self.error_message, "failed to read a data file; this node starts again to reread it");
             self.state = DataDirState::Restarting;
             // Wait longer if the error has occurred before, to give it more time to clear.
@@ -372,10 +372,10 @@ impl DataDirLifecycle {
             error = self.error_message,
             "a data file is corrupt; this node will replace its files as soon as the cluster can do without it"
         );
-        self.try_to_abandon_files(AbandonCause::EngineFailed { attempts_left: ATTEMPTS_BEFORE_RESTART })
+        self.try_to_abandon_files(AbandonCause::EngineFailed { attempts_left: REDUNDANCY_CHECKS_BEFORE_RESTART })
     }
 
-    fn restart(&self) -> Action {
+    fn restart_action(&self) -> Action {
         Action::Exit(Exit::Restart(self.error_message.clone()))
     }
 
@@ -418,10 +418,10 @@ impl DataDirLifecycle {
                     "reread all data files without errors; clearing the corruption marker"
                 );
                 self.state = DataDirState::ClearingMarker;
-                return Action::ClearMarker(FilePermit(ClearMarker));
+                return Action::ClearMarker(FileChangePermit(ClearMarkerPermit));
             }
-            Some(ReadFault::Unreadable) => PERSISTENT_ERROR_COUNT.min(failed_checks + 1),
-            Some(ReadFault::WrongBytes) => PERSISTENT_ERROR_COUNT,
+            Some(ReadFault::Unreadable) => PERSISTENT_READ_ERROR_THRESHOLD.min(failed_checks + 1),
+            Some(ReadFault::WrongBytes) => PERSISTENT_READ_ERROR_THRESHOLD,
         };
         self.recheck_retry.postpone(now);
         self.state = DataDirState::Suspect { failed_checks };
@@ -438,10 +438,10 @@ impl DataDirLifecycle {
     }
 
     fn abandon_files_if_corrupt(&mut self, now: Instant, failed_checks: usize, local: &DataDirStatus) -> Action {
-        if failed_checks < PERSISTENT_ERROR_COUNT || now < self.verification_retry.next_attempt_at || !local.has_peers {
+        if failed_checks < PERSISTENT_READ_ERROR_THRESHOLD || now < self.verification_retry.next_attempt_at || !local.has_peers_file {
             return Action::WaitPollInterval;
         }
-        self.try_to_abandon_files(AbandonCause::ConfirmedByRereading)
+        self.try_to_abandon_files(AbandonCause::CorruptionConfirmedByReread)
     }
 
     fn try_to_abandon_files(&mut self, cause: AbandonCause) -> Action {
@@ -452,20 +452,20 @@ impl DataDirLifecycle {
 
     fn step_leaving(&mut self, now: Instant, cause: AbandonCause, phase: RedundancyCheckPhase, event: Event) -> Action {
         let reason = match (phase, event) {
-            (RedundancyCheckPhase::WaitingToRetry, Event::Done)
+            (RedundancyCheckPhase::WaitingToRetry, Event::ActionCompleted)
                 if cause == (AbandonCause::EngineFailed { attempts_left: 0 }) =>
             {
-                probe!(Refills, "a node starts again with its damaged files, since the cluster needs it");
-                return self.restart();
+                probe!(QuarantineRecovery, "a node starts again with its damaged files, since the cluster needs it");
+                return self.restart_action();
             }
-            (RedundancyCheckPhase::WaitingToRetry, Event::Done) => return self.try_to_abandon_files(cause),
+            (RedundancyCheckPhase::WaitingToRetry, Event::ActionCompleted) => return self.try_to_abandon_files(cause),
             (RedundancyCheckPhase::Surveying, Event::Surveyed(survey)) => match survey.can_spare_node() {
                 // Have the other stores read all their data first, because their replicas may have corruption that no
                 // read has detected yet.
                 Ok(()) => {
                     log::info!("waiting for the other stores to verify their data");
                     self.state = DataDirState::Leaving(cause, RedundancyCheckPhase::Verifying);
-                    return Action::Verify;
+                    return Action::VerifyAllStores;
                 }
                 Err(reason) => reason,
             },
@@ -486,23 +486,23 @@ impl DataDirLifecycle {
             }
             (phase, event) => unreachable!("unexpected event {event:?} in phase {phase:?}"),
         };
-        self.keep_files(now, cause, phase, reason.0)
+        self.postpone_abandoning_files(now, cause, phase, reason.0)
     }
 
     /// Keeps the files for now, because `reason` stopped the attempt to abandon them in `phase`.
-    fn keep_files(&mut self, now: Instant, cause: AbandonCause, phase: RedundancyCheckPhase, reason: String) -> Action {
+    fn postpone_abandoning_files(&mut self, now: Instant, cause: AbandonCause, phase: RedundancyCheckPhase, reason: String) -> Action {
         match cause {
             AbandonCause::Unreadable => {
                 log::error!(reason, "this node keeps the files that it cannot read, since the cluster may need them");
-                return self.restart();
+                return self.restart_action();
             }
-            AbandonCause::ConfirmedByRereading => {
+            AbandonCause::CorruptionConfirmedByReread => {
                 log::debug!(reason, "keeping the corrupt data files for now");
                 if phase != RedundancyCheckPhase::Surveying {
                     self.verification_retry.postpone(now);
                 }
                 // While the files are kept, continue to recheck them, because the read error may still go away.
-                self.state = DataDirState::Suspect { failed_checks: PERSISTENT_ERROR_COUNT };
+                self.state = DataDirState::Suspect { failed_checks: PERSISTENT_READ_ERROR_THRESHOLD };
             }
             AbandonCause::EngineFailed { attempts_left } => {
                 log::warn!(reason, "keeping the corrupt data files for now");
@@ -518,7 +518,7 @@ impl DataDirLifecycle {
 
     fn abandon_files(&mut self) -> Action {
         (self.state, self.reason_to_keep_files) = (DataDirState::Abandoned, None);
-        Action::AbandonFiles(FilePermit(AbandonFilesPermit { message: self.error_message.clone() }))
+        Action::AbandonFiles(FileChangePermit(AbandonFilesPermit { error_message: self.error_message.clone() }))
     }
 
     fn step_refilling(
@@ -530,21 +530,21 @@ impl DataDirLifecycle {
     ) -> Action {
         let (phase, action) = match (phase, event) {
             // An administrator has deleted the quarantined files.
-            (RedundancyCheckPhase::WaitingToRetry, Event::Done) if !local.has_quarantined_files => {
+            (RedundancyCheckPhase::WaitingToRetry, Event::ActionCompleted) if !local.has_quarantined_files => {
                 return self.mark_files_healthy(local);
             }
-            (RedundancyCheckPhase::WaitingToRetry, Event::Done)
+            (RedundancyCheckPhase::WaitingToRetry, Event::ActionCompleted)
                 if local.has_failed_engine || now < self.verification_retry.next_attempt_at =>
             {
                 (RedundancyCheckPhase::WaitingToRetry, Action::WaitPollInterval)
             }
-            (RedundancyCheckPhase::WaitingToRetry, Event::Done) => {
+            (RedundancyCheckPhase::WaitingToRetry, Event::ActionCompleted) => {
                 (RedundancyCheckPhase::Surveying, Action::SurveyCluster)
             }
             (RedundancyCheckPhase::Surveying, Event::Surveyed(survey))
                 if survey.are_quarantined_files_unneeded(local.is_short_of_space) =>
             {
-                (RedundancyCheckPhase::Verifying, Action::Verify)
+                (RedundancyCheckPhase::Verifying, Action::VerifyAllStores)
             }
             (RedundancyCheckPhase::Surveying, Event::Surveyed(_)) => {
                 (RedundancyCheckPhase::WaitingToRetry, Action::WaitPollInterval)
@@ -554,7 +554,7 @@ impl DataDirLifecycle {
                 (RedundancyCheckPhase::Confirming, Action::SurveyCluster)
             }
             (RedundancyCheckPhase::Verifying, Event::StoresVerified(Err(_))) => {
-                probe!(Refills, "a verification fails before files that were set aside are removed");
+                probe!(QuarantineRecovery, "a verification fails before files that were set aside are removed");
                 self.verification_retry.postpone(now);
                 (RedundancyCheckPhase::WaitingToRetry, Action::WaitPollInterval)
             }
@@ -562,7 +562,7 @@ impl DataDirLifecycle {
                 if survey.are_quarantined_files_unneeded(local.is_short_of_space)
                     && survey.ensure_all_verified(&self.verified_stores).is_ok()
                 {
-                    return self.remove_quarantined(&survey, local);
+                    return self.remove_quarantined_files(&survey, local);
                 }
                 self.verification_retry.postpone(now);
                 (RedundancyCheckPhase::WaitingToRetry, Action::WaitPollInterval)
@@ -576,22 +576,22 @@ impl DataDirLifecycle {
     /// Deletes the quarantined files, unless the cluster has ever been recovered from a quorum loss, since they may
     /// then hold the only copy of lost writes. `survey` was taken after [`Action::Verify`], so it also reveals a
     /// recovery that happened in the meantime.
-    fn remove_quarantined(&mut self, survey: &ClusterSurvey, local: &DataDirStatus) -> Action {
+    fn remove_quarantined_files(&mut self, survey: &ClusterSurvey, local: &DataDirStatus) -> Action {
         planted!(RemoveFilesAfterRecovery, let survey = &ClusterSurvey { was_recovered: false, ..survey.clone() });
         if survey.was_recovered {
-            return self.keep_quarantined(KEEP_REASON_AFTER_RECOVERY, local);
+            return self.keep_quarantined_files(KEEP_REASON_AFTER_RECOVERY, local);
         }
         self.state = DataDirState::Removing;
-        Action::RemoveQuarantined(FilePermit(RemoveQuarantined { cluster: survey.cluster }))
+        Action::RemoveQuarantined(FileChangePermit(RemoveQuarantinedPermit { cluster: survey.cluster }))
     }
 
     /// Keeps any remaining quarantined files until an administrator deletes them, and reports `reason`.
-    fn keep_quarantined(&mut self, reason: &str, local: &DataDirStatus) -> Action {
+    fn keep_quarantined_files(&mut self, reason: &str, local: &DataDirStatus) -> Action {
         if !local.has_quarantined_files {
             return self.mark_files_healthy(local);
         }
         log::warn!(reason, "keeping the quarantined files until an administrator removes them");
-        (self.state, self.reason_to_keep_files) = (DataDirState::KeepingQuarantined, Some(reason.into()));
+        (self.state, self.reason_to_keep_files) = (DataDirState::KeepingQuarantinedFiles, Some(reason.into()));
         Action::WaitPollInterval
     }
 }

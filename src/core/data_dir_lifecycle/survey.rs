@@ -20,7 +20,7 @@ pub struct ClusterSurvey {
     /// The reason why a shard or Prophet would lose its quorum without this node.
     pub quorum_loss_reason: Option<String>,
     /// The disk reports of the other stores that responded.
-    pub other_disks: Vec<DiskReport>,
+    pub peer_disk_reports: Vec<DiskReport>,
     /// Whether all shards are fully replicated, and no node has a problem.
     pub is_healthy: bool,
     /// Whether the cluster serves all keys.
@@ -43,7 +43,7 @@ impl ClusterSurvey {
             cluster,
             incomplete_reason: diagnosis.require_prophet().err().map(|reason| reason.0).or(unreported),
             quorum_loss_reason,
-            other_disks: diagnosis.disks().filter(|report| report.store != own).cloned().collect(),
+            peer_disk_reports: diagnosis.disks().filter(|report| report.store != own).cloned().collect(),
             is_healthy: health.is_healthy(),
             serves_all_keys: health.replicas > 0
                 && health.problems.iter().all(|problem| problem.severity != Severity::Outage),
@@ -63,13 +63,13 @@ impl ClusterSurvey {
             return Err(Rejection(reason.clone()));
         }
         if let Some(other) =
-            self.other_disks.iter().find(|other| other.is_quarantine_pending || other.corrupt_values > 0)
+            self.peer_disk_reports.iter().find(|other| other.is_quarantine_pending || other.corrupt_values > 0)
         {
             return Err(Rejection(format!("{} also has corrupt data, and must be repaired first", other.store)));
         }
         // A store with a corrupt file cannot verify its rows, and each shard needs at least one verified replica.
         // Counting this store, three such stores could hold all replicas of a shard.
-        if self.other_disks.iter().filter(|other| other.corrupt_file.is_some()).count() + 1 >= REDUNDANT_VOTERS_MIN {
+        if self.peer_disk_reports.iter().filter(|other| other.corrupt_file.is_some()).count() + 1 >= REDUNDANT_VOTERS_MIN {
             return Err("two other stores have corrupt files too".into());
         }
         Ok(())
@@ -87,7 +87,7 @@ impl ClusterSurvey {
     /// Checks that every other store without a corrupt file is in `verified`, the stores that have read all their data.
     /// The verification skips stores that are down when it starts, and such a store may have returned since.
     pub(super) fn ensure_all_verified(&self, verified: &BTreeSet<StoreId>) -> Result<(), Rejection> {
-        let mut healthy = self.other_disks.iter().filter(|other| other.corrupt_file.is_none());
+        let mut healthy = self.peer_disk_reports.iter().filter(|other| other.corrupt_file.is_none());
         match healthy.find(|other| !verified.contains(&other.store)) {
             Some(other) => Err(Rejection(format!("{} has not read all its data", other.store))),
             None => Ok(()),

@@ -15,7 +15,7 @@ pub struct UnquarantineEvidence {
     /// Whether another node reports that the store was given up or removed.
     pub is_store_lost_or_removed: bool,
     /// A description of the store or Prophet member that has replaced the quarantined one, if any.
-    pub successor: Option<String>,
+    pub replacement_description: Option<String>,
     /// The name and response of every other node in the cluster.
     pub peer_responses: Vec<(String, PeerResponse)>,
 }
@@ -40,7 +40,7 @@ impl UnquarantineEvidence {
         if self.is_store_lost_or_removed {
             return Some(format!("{} was given up or removed, and its shards have gone on without it", self.store));
         }
-        if let Some(successor) = &self.successor {
+        if let Some(successor) = &self.replacement_description {
             return Some(format!(
                 "{successor} has taken the place of the store in these files, so they must not run again"
             ));

@@ -10,11 +10,11 @@ use super::{
     key::{Key, end_bound},
     memtable::layers::{self, key_of},
     row_hash,
-    tree::flushed::FromStored,
-    value_log::pointer::PREFIX_BYTES,
+    tree::flushed::FromStoredValue,
+    value_log::pointer::INLINE_VALUE_PREFIX_BYTES,
     wal::{
         record::{BatchChanges, EntryPosition},
-        references::{REFERENCED_ROW_BYTES_MIN, References},
+        references::{REFERENCED_ROW_BYTES_MIN, RaftEntryReferences},
     },
 };
 use crate::{probe::probe, types::Order};
@@ -25,7 +25,7 @@ enum SyncUrgency {
     /// The commit needs no sync, see [`Batch::skip_sync`].
     None,
     /// The commit needs a sync, but the state machine need not wait for it, see [`Batch::defer_sync`].
-    Soon,
+    Deferred,
     /// The changes must be durable before the state machine takes another input.
     Now,
 }
@@ -33,7 +33,7 @@ enum SyncUrgency {
 /// A point to which a [`Batch`] can be rolled back.
 #[derive(Clone, Copy)]
 pub(crate) struct Savepoint {
-    changes: usize,
+    change_count: usize,
     bytes: u64,
     urgency: SyncUrgency,
 }
@@ -48,7 +48,7 @@ pub struct Batch {
     /// [`Batch::begin_undo_scope`].
     totals_before_undo_scope: Option<(u64, SyncUrgency)>,
     /// The undo log of the current scope: the table and index of each changed row, and the change that it replaced.
-    undo: Vec<(Table, usize, Option<Option<Bytes>>)>,
+    undo_log: Vec<(Table, usize, Option<Option<Bytes>>)>,
     /// The position in the raft entry at which the command that is being applied ends. The WAL uses it to find the
     /// command's value in that entry.
     command_end_in_entry: Option<EntryPosition>,
@@ -57,26 +57,26 @@ pub struct Batch {
     command_bytes_after_part: u32,
     /// For each long row, the position in its raft entry at which the command that wrote it ends. The commit uses these
     /// hints to find the value in that entry, so that the WAL stores it only once.
-    wal_reference_hints: References,
+    wal_reference_hints: RaftEntryReferences,
     /// False only if no row has a separately stored header ([`Table::Headers`] is empty in both the view and this
     /// batch), which lets reads skip that table.
-    may_have_headers: bool,
+    may_have_separate_headers: bool,
 }
 
 impl Batch {
     /// Creates an empty batch on top of `view`.
     pub fn new(view: View) -> Batch {
         Batch {
-            may_have_headers: view.may_have_separate_headers(),
+            may_have_separate_headers: view.may_have_separate_headers(),
             view,
             changes: BatchChanges::new(),
             bytes: 0,
             urgency: SyncUrgency::None,
             totals_before_undo_scope: None,
-            undo: Vec::new(),
+            undo_log: Vec::new(),
             command_end_in_entry: None,
             command_bytes_after_part: 0,
-            wal_reference_hints: References::new(),
+            wal_reference_hints: RaftEntryReferences::new(),
         }
     }
 
@@ -114,7 +114,7 @@ impl Batch {
     /// Lets the state machine continue while the changes made so far are being synced. Only their acknowledgement waits
     /// for the sync.
     pub fn defer_sync(&mut self) {
-        self.urgency = SyncUrgency::Soon;
+        self.urgency = SyncUrgency::Deferred;
     }
 
     /// Lets the commit skip its sync. A power failure may then lose the changes made so far, so they must be
@@ -135,8 +135,8 @@ impl Batch {
     }
 
     #[inline]
-    fn get_as<T: FromStored>(&self, table: Table, key: &[u8]) -> Result<Option<T>, EngineError> {
-        if self.may_have_headers
+    fn get_as<T: FromStoredValue>(&self, table: Table, key: &[u8]) -> Result<Option<T>, EngineError> {
+        if self.may_have_separate_headers
             && let Some(row) = self.get_with_header(table, key)?
         {
             return Ok(Some(row));
@@ -146,7 +146,7 @@ impl Batch {
 
     /// Returns the row of `key` with its header replaced by the update in [`Table::Headers`], or `None` if that table
     /// has no update for the key. See [`headers::read_with_header`].
-    fn get_with_header<T: FromStored>(&self, table: Table, key: &[u8]) -> Result<Option<T>, EngineError> {
+    fn get_with_header<T: FromStoredValue>(&self, table: Table, key: &[u8]) -> Result<Option<T>, EngineError> {
         if table == Table::Data {
             headers::read_with_header(key, |table, key| self.get_raw(table, key))
         } else {
@@ -156,7 +156,7 @@ impl Batch {
 
     /// Returns the row as it is stored in `table`, without applying a header update from [`Table::Headers`].
     #[inline]
-    fn get_raw<T: FromStored>(&self, table: Table, key: &[u8]) -> Result<Option<T>, EngineError> {
+    fn get_raw<T: FromStoredValue>(&self, table: Table, key: &[u8]) -> Result<Option<T>, EngineError> {
         match self.changes.get(&table).and_then(|changes| changes.get(key)) {
             Some(change) => Ok(change.clone().map(T::from)),
             None => self.view.get_raw(table, key),
@@ -171,7 +171,7 @@ impl Batch {
     /// Writes a row that is known not to exist. If the row is deleted before the next flush, neither change reaches
     /// redb.
     pub fn put_new(&mut self, table: Table, key: &[u8], value: Bytes) {
-        self.record_change(table, Key::with_new_flag(key, self.view.has_value_log()), Some(value));
+        self.record_change(table, Key::with_new_row_flag(key, self.view.has_value_log()), Some(value));
     }
 
     /// Declares that the following writes come from a command in the raft entry with this [`log_key`](super::log_key),
@@ -179,13 +179,13 @@ impl Batch {
     /// in that command, instead of a second copy.
     pub fn set_source_command(&mut self, entry: [u8; 16], bytes_after: usize) {
         self.command_end_in_entry =
-            self.view.has_value_log().then_some(EntryPosition { entry, bytes_after: bytes_after as u32 });
+            self.view.has_value_log().then_some(EntryPosition { entry_key: entry, bytes_to_entry_end: bytes_after as u32 });
         self.command_bytes_after_part = 0;
     }
 
     /// Declares that the following writes come from a part of the command given to [`Self::set_source_command`].
     /// `later_bytes` is the number of bytes of the command after that part, and may be a slight underestimate.
-    pub(crate) fn set_source_command_part(&mut self, later_bytes: usize) {
+    pub(crate) fn set_remaining_command_bytes(&mut self, later_bytes: usize) {
         self.command_bytes_after_part = later_bytes as u32;
     }
 
@@ -197,7 +197,7 @@ impl Batch {
         if let Some(command) = self.command_end_in_entry.filter(|_| is_long) {
             self.wal_reference_hints.push((
                 index,
-                EntryPosition { bytes_after: command.bytes_after + self.command_bytes_after_part, ..command },
+                EntryPosition { bytes_to_entry_end: command.bytes_to_entry_end + self.command_bytes_after_part, ..command },
             ));
         }
     }
@@ -214,10 +214,10 @@ impl Batch {
         let hash = row_hash(key, &row);
         self.record_change(
             Table::Headers,
-            Key::with_new_flag(key, is_new),
+            Key::with_new_row_flag(key, is_new),
             Some(HeaderUpdate::encode(&row, value_bytes, hash)),
         );
-        self.may_have_headers = true;
+        self.may_have_separate_headers = true;
     }
 
     /// Writes a row in which only the header has changed, like [`Self::put_header`], for a header that may stay
@@ -228,7 +228,7 @@ impl Batch {
         // keeps. A raft snapshot delivers the value joined with the new header, so replicas may store the same value
         // under different headers. To repair a corrupt value from another replica's copy, a replica needs its own
         // header, and only the pointer keeps that intact.
-        let is_short = |row_bytes: usize| row_bytes <= value_bytes + PREFIX_BYTES;
+        let is_short = |row_bytes: usize| row_bytes <= value_bytes + INLINE_VALUE_PREFIX_BYTES;
         let are_short = is_short(row.len()) && stored.as_ref().is_some_and(|stored| is_short(stored.bytes()));
         if are_short && self.view.has_current_format() && !is_same_row(stored, key, &row) {
             probe!(Engine, "a row gets a new head that lasts, and keeps its long value");
@@ -252,7 +252,7 @@ impl Batch {
     /// header that does not exist is harmless.
     #[inline]
     fn may_have_header(&self, key: &[u8]) -> bool {
-        self.may_have_headers && !matches!(self.get_raw::<Bytes>(Table::Headers, key), Ok(None))
+        self.may_have_separate_headers && !matches!(self.get_raw::<Bytes>(Table::Headers, key), Ok(None))
     }
 
     /// Removes a row, if it exists.
@@ -268,7 +268,7 @@ impl Batch {
         self.bytes += (key.len() + value.as_ref().map_or(0, Bytes::len)) as u64;
         self.urgency = SyncUrgency::Now;
         let (index, replaced) = self.changes.entry(table).or_default().insert(key, value);
-        self.undo.extend(self.totals_before_undo_scope.map(|_| (table, index, replaced)));
+        self.undo_log.extend(self.totals_before_undo_scope.map(|_| (table, index, replaced)));
         index
     }
 
@@ -283,22 +283,22 @@ impl Batch {
         let (bytes, urgency) = self.totals_before_undo_scope.take().expect("an undo scope is open");
         if is_kept {
             self.urgency = self.urgency.max(urgency);
-            return self.undo.clear();
+            return self.undo_log.clear();
         }
-        self.roll_back(Savepoint { changes: 0, bytes, urgency });
+        self.roll_back(Savepoint { change_count: 0, bytes, urgency });
     }
 
     /// Returns a savepoint within the current undo scope.
     #[inline]
     pub(crate) fn savepoint(&self) -> Savepoint {
-        Savepoint { changes: self.undo.len(), bytes: self.bytes, urgency: self.urgency }
+        Savepoint { change_count: self.undo_log.len(), bytes: self.bytes, urgency: self.urgency }
     }
 
     /// Rolls back the changes made since `to`, which must be a [`Self::savepoint`] of the current undo scope.
     pub(crate) fn roll_back(&mut self, to: Savepoint) {
         (self.bytes, self.urgency) = (to.bytes, to.urgency);
-        for (table, index, replaced) in self.undo.drain(to.changes..).rev() {
-            self.changes.entry(table).or_default().restore(index, replaced);
+        for (table, index, replaced) in self.undo_log.drain(to.change_count..).rev() {
+            self.changes.entry(table).or_default().undo_change(index, replaced);
         }
         self.changes.retain(|_, changes| changes.len() > 0);
     }
@@ -324,7 +324,7 @@ impl Batch {
         self.scan_as(table, start, end)
     }
 
-    fn scan_as<T: FromStored>(
+    fn scan_as<T: FromStoredValue>(
         &self,
         table: Table,
         start: &[u8],
@@ -353,7 +353,7 @@ impl Batch {
             }
         });
         Ok(stored.map(move |row| match row {
-            Ok((key, row)) if self.may_have_headers => {
+            Ok((key, row)) if self.may_have_separate_headers => {
                 self.get_with_header(table, &key).map(|joined| (key, joined.unwrap_or(row)))
             }
             row => row,
@@ -363,9 +363,9 @@ impl Batch {
     /// Merges the changes of `other` into this batch. Both batches must have the same view and change different rows.
     pub fn merge(&mut self, other: Batch) {
         self.bytes += other.bytes;
-        self.may_have_headers |= other.may_have_headers;
+        self.may_have_separate_headers |= other.may_have_separate_headers;
         self.urgency = self.urgency.max(other.urgency);
-        layers::add(&mut self.changes, other.changes);
+        layers::merge_into_layer(&mut self.changes, other.changes);
     }
 
     pub(super) fn changes(&self) -> &BatchChanges {
@@ -373,7 +373,7 @@ impl Batch {
     }
 
     /// Returns the changes, and the hints from which the WAL builds its [references](super::wal::references).
-    pub(super) fn into_changes(self) -> (BatchChanges, References) {
+    pub(super) fn into_changes(self) -> (BatchChanges, RaftEntryReferences) {
         (self.changes, self.wal_reference_hints)
     }
 }

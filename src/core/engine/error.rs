@@ -79,7 +79,7 @@ fn format_advice(found: u64) -> &'static str {
 }
 
 impl EngineError {
-    pub(super) fn disk(error: impl Into<redb::Error>) -> Self {
+    pub(super) fn from_redb(error: impl Into<redb::Error>) -> Self {
         match error.into() {
             redb::Error::Io(error) => Self::io(&error),
             error @ redb::Error::Corrupted(_) => Self::corruption(error),

@@ -28,10 +28,10 @@ use crate::{
 
 /// The number of consecutive hollow rows (deleted keys that only keep write ids) at which a scan reports their range,
 /// so that later scans seek past it. A seek costs about as much as reading this many rows.
-const GAP_ROWS_MIN: Threshold<usize> = threshold!("gap-rows", 16);
+const DELETED_ROWS_PER_GAP_MIN: Threshold<usize> = threshold!("gap-rows", 16);
 /// Maximum number of gaps (ranges of deleted keys that scans skip) that an engine keeps, and of newly reported gaps
 /// that wait to be added to the next view.
-const GAPS_MAX: Threshold<usize> = threshold!("gaps", 1024);
+const DELETED_KEY_GAPS_MAX: Threshold<usize> = threshold!("gaps", 1024);
 
 /// The first bytes of a hollow row, which is the row of a deleted key: it has neither a value nor a lock, and only
 /// keeps the ids of recent writes to deduplicate retries.
@@ -41,41 +41,41 @@ struct DeletedKeyGap {
     range: KeyRange,
     /// The sequence number of the last scan report that created or extended this range of deleted keys. The range with
     /// the lowest number is evicted first.
-    last_report_number: u64,
+    last_scan_report_number: u64,
 }
 
 /// A range of deleted keys that a scan has found, together with the version of the flushed tables that the scan read.
-struct GapReport(KeyRange, Weak<FlushedTables>);
+struct DeletedKeyGapReport(KeyRange, Weak<FlushedTables>);
 
 /// The known gaps (ranges that contain only deleted keys) as of one commit. Cheap to clone.
 #[derive(Clone, Default)]
-pub(super) struct Gaps {
+pub(super) struct DeletedKeyGaps {
     /// The ranges that contain only deleted keys, sorted by key. They do not overlap, and none is unbounded.
-    known: Arc<Vec<Arc<DeletedKeyGap>>>,
+    known_gaps: Arc<Vec<Arc<DeletedKeyGap>>>,
     /// The number of ranges of deleted keys that scans have reported, and that have been merged into `known` so far.
     merged_report_count: u64,
     /// Ranges of deleted keys that scans have reported, and that are not yet merged into `known`. All clones share this
     /// list.
-    reports: Arc<Mutex<Vec<GapReport>>>,
+    reports: Arc<Mutex<Vec<DeletedKeyGapReport>>>,
 }
 
-impl Gaps {
-    fn reports(&self) -> MutexGuard<'_, Vec<GapReport>> {
+impl DeletedKeyGaps {
+    fn lock_gap_reports(&self) -> MutexGuard<'_, Vec<DeletedKeyGapReport>> {
         self.reports.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub fn has_pending_gap_reports(&self) -> bool {
-        !self.reports().is_empty()
+        !self.lock_gap_reports().is_empty()
     }
 
     /// Returns the indices in `known` of the gaps (ranges of deleted keys) that overlap `start..end`.
     fn overlapping_indices(&self, start: &[u8], end: &[u8]) -> std::ops::Range<usize> {
-        let first = self.known.partition_point(|gap| *gap.range.end <= *start);
-        first..first + self.known[first..].partition_point(|gap| end.is_empty() || *gap.range.start < *end)
+        let first = self.known_gaps.partition_point(|gap| *gap.range.end <= *start);
+        first..first + self.known_gaps[first..].partition_point(|gap| end.is_empty() || *gap.range.start < *end)
     }
 
     fn overlapping(&self, start: &[u8], end: &[u8]) -> impl DoubleEndedIterator<Item = &KeyRange> + use<'_> {
-        self.known[self.overlapping_indices(start, end)].iter().map(|gap| &gap.range)
+        self.known_gaps[self.overlapping_indices(start, end)].iter().map(|gap| &gap.range)
     }
 
     /// Returns the subranges of `start..end` that lie outside all gaps (ranges of deleted keys), in `order`. Each
@@ -86,7 +86,7 @@ impl Gaps {
         start: &'a [u8],
         end: &'a [u8],
     ) -> impl Iterator<Item = [&'a [u8]; 2]> {
-        let gaps = &self.known[self.overlapping_indices(start, end)];
+        let gaps = &self.known_gaps[self.overlapping_indices(start, end)];
         let mut parts = (0..=gaps.len()).map(move |nth| {
             let start = gaps[..nth].last().map_or(start, |before| &before.range.end);
             (start, gaps.get(nth).map(|after| &after.range.start[..]))
@@ -102,12 +102,12 @@ impl Gaps {
     /// writes again.
     #[inline]
     pub fn on_commit(&mut self, changes: &BatchChanges) {
-        if self.known.is_empty() {
+        if self.known_gaps.is_empty() {
             return;
         }
         for table in [Table::Data, Table::Headers] {
             for (key, row) in changes.get(&table).into_iter().flat_map(|rows| rows.iter()) {
-                if may_be_visible(table, row.as_deref()) {
+                if may_make_key_visible(table, row.as_deref()) {
                     self.exclude_key(key);
                 }
             }
@@ -116,45 +116,45 @@ impl Gaps {
 
     /// Removes `key` from the gap (range of deleted keys) that contains it, if any, by splitting that gap.
     fn exclude_key(&mut self, key: &[u8]) {
-        let index = self.known.partition_point(|gap| *gap.range.end <= *key);
-        let Some(gap) = self.known.get(index).filter(|gap| gap.range.contains(key)).cloned() else { return };
+        let index = self.known_gaps.partition_point(|gap| *gap.range.end <= *key);
+        let Some(gap) = self.known_gaps.get(index).filter(|gap| gap.range.contains(key)).cloned() else { return };
         probe!(Reads, "a key is written again among deleted keys that scans seek past");
         let parts = gap.range.subtract(vec![KeyRange::of_key(key)]);
         let parts = parts
             .into_iter()
-            .map(|range| Arc::new(DeletedKeyGap { range, last_report_number: gap.last_report_number }));
-        Arc::make_mut(&mut self.known).splice(index..=index, parts);
+            .map(|range| Arc::new(DeletedKeyGap { range, last_scan_report_number: gap.last_scan_report_number }));
+        Arc::make_mut(&mut self.known_gaps).splice(index..=index, parts);
         self.evict_oldest();
     }
 
     /// Evicts the least recently reported gaps (ranges of deleted keys) until at most [`GAPS_MAX`] remain.
     fn evict_oldest(&mut self) {
-        while self.known.len() > GAPS_MAX.get() {
-            let oldest = (0..self.known.len())
-                .min_by_key(|index| self.known[*index].last_report_number)
+        while self.known_gaps.len() > DELETED_KEY_GAPS_MAX.get() {
+            let oldest = (0..self.known_gaps.len())
+                .min_by_key(|index| self.known_gaps[*index].last_scan_report_number)
                 .expect("the list of gaps is not empty");
-            Arc::make_mut(&mut self.known).remove(oldest);
+            Arc::make_mut(&mut self.known_gaps).remove(oldest);
         }
     }
 
     /// Adds the gaps (ranges of deleted keys) that scans have reported to the known ones. `tables` and `layers` are the
     /// engine's current state. Keys that were written again in `layers` are excluded from the new gaps.
-    pub fn apply_reports(&mut self, tables: &Arc<FlushedTables>, layers: &[Arc<Layer>]) {
-        let reports = std::mem::take(&mut *self.reports());
+    pub fn merge_reported_gaps(&mut self, tables: &Arc<FlushedTables>, layers: &[Arc<Layer>]) {
+        let reports = std::mem::take(&mut *self.lock_gap_reports());
         // Drop reports from scans that began before the last flush. Keys may have been written since such a scan, and
         // the memtable layers no longer show them all. The next scan will report the range again.
-        for GapReport(range, _) in reports.into_iter().filter(|report| report.1.as_ptr() == Arc::as_ptr(tables)) {
+        for DeletedKeyGapReport(range, _) in reports.into_iter().filter(|report| report.1.as_ptr() == Arc::as_ptr(tables)) {
             let unknown = range.subtract(self.overlapping(&range.start, &range.end).cloned().collect());
             let indices = self.overlapping_indices(&range.start, &range.end);
             let mut merged = range;
-            for gap in &self.known[indices.clone()] {
+            for gap in &self.known_gaps[indices.clone()] {
                 merged.start = merged.start.min(gap.range.start.clone());
                 merged.end = merged.end.max(gap.range.end.clone());
             }
             self.merged_report_count += 1;
-            Arc::make_mut(&mut self.known).splice(
+            Arc::make_mut(&mut self.known_gaps).splice(
                 indices,
-                [Arc::new(DeletedKeyGap { range: merged, last_report_number: self.merged_report_count })],
+                [Arc::new(DeletedKeyGap { range: merged, last_scan_report_number: self.merged_report_count })],
             );
             for KeyRange { start, end } in &unknown {
                 self.exclude_written_keys(layers, (Bound::Included(start), end_bound(end)));
@@ -167,7 +167,7 @@ impl Gaps {
     fn exclude_written_keys(&mut self, layers: &[Arc<Layer>], bounds: (Bound<&[u8]>, Bound<&[u8]>)) {
         for table in [Table::Data, Table::Headers] {
             for (key, _) in layers.iter().filter_map(|layer| layer.get(&table)).flat_map(|rows| rows.range(bounds)) {
-                if may_be_visible(table, layers::find(layers, table, key).and_then(Option::as_deref)) {
+                if may_make_key_visible(table, layers::find(layers, table, key).and_then(Option::as_deref)) {
                     self.exclude_key(key);
                 }
             }
@@ -177,14 +177,14 @@ impl Gaps {
 
 /// Returns whether this change may make its key visible to reads. That is the case if it writes a header, or any row
 /// other than the tombstone of a deleted key.
-fn may_be_visible(table: Table, row: Option<&[u8]>) -> bool {
+fn may_make_key_visible(table: Table, row: Option<&[u8]>) -> bool {
     row.is_some_and(|row| table == Table::Headers || !row.starts_with(&TOMBSTONE_ROW_PREFIX))
 }
 
 /// Observes a scan over [`View::ranges_outside_gaps`](super::View::ranges_outside_gaps), and reports long stretches of
 /// deleted keys as new gaps. The scan must pass it every row.
-pub(crate) struct GapFinder<'a> {
-    gaps: &'a Gaps,
+pub(crate) struct DeletedKeyGapFinder<'a> {
+    gaps: &'a DeletedKeyGaps,
     tables: &'a Arc<FlushedTables>,
     order: Order,
     /// The scan position just past the last row that had a value or a lock, or the position at which the scan began.
@@ -196,15 +196,15 @@ pub(crate) struct GapFinder<'a> {
     tombstone_rows: usize,
 }
 
-impl<'a> GapFinder<'a> {
+impl<'a> DeletedKeyGapFinder<'a> {
     pub(super) fn new(
-        gaps: &'a Gaps,
+        gaps: &'a DeletedKeyGaps,
         tables: &'a Arc<FlushedTables>,
         order: Order,
         range: [&[u8]; 2],
-    ) -> GapFinder<'a> {
+    ) -> DeletedKeyGapFinder<'a> {
         let scan_position = range[usize::from(order == Order::Descending)].to_vec();
-        GapFinder {
+        DeletedKeyGapFinder {
             gaps,
             tables,
             order,
@@ -238,7 +238,7 @@ impl<'a> GapFinder<'a> {
     /// at its ends, because a queue writes its new jobs there, and each job would split the gap.
     #[inline]
     fn report_gap_if_long(&mut self) {
-        if std::mem::take(&mut self.tombstone_rows) < GAP_ROWS_MIN.get() {
+        if std::mem::take(&mut self.tombstone_rows) < DELETED_ROWS_PER_GAP_MIN.get() {
             return;
         }
         let gaps = self.gaps;
@@ -257,9 +257,9 @@ impl<'a> GapFinder<'a> {
                 KeyRange { start: self.last_tombstone_key.clone(), end: skipped.map_or(hollow_end, within) }
             }
         };
-        let mut reports = gaps.reports();
-        if reports.len() < GAPS_MAX.get() {
-            reports.push(GapReport(range, Arc::downgrade(self.tables)));
+        let mut reports = gaps.lock_gap_reports();
+        if reports.len() < DELETED_KEY_GAPS_MAX.get() {
+            reports.push(DeletedKeyGapReport(range, Arc::downgrade(self.tables)));
         }
     }
 

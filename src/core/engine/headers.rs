@@ -15,7 +15,7 @@
 
 use bytes::Bytes;
 
-use super::{EngineError, Table, ValueSummary, tree::flushed::FromStored};
+use super::{EngineError, Table, ValueSummary, tree::flushed::FromStoredValue};
 use crate::threshold::{Threshold, threshold};
 
 /// Minimum value size for which a changed header is stored separately. Rewriting a shorter value costs less than a
@@ -24,10 +24,10 @@ pub(super) const SEPARATE_HEADER_VALUE_BYTES_MIN: Threshold<usize> = threshold!(
 /// The minimum value size at which a long-lived change to a row's header, such as a new TTL, is stored separately from
 /// the value. It is high because a separate header is costly to flush: it goes straight to the B-tree instead of
 /// waiting in a sorted run, and so may dirty a page of its own.
-pub(crate) const LONG_LIVED_VALUE_BYTES_MIN: Threshold<usize> = threshold!("lasting-head-value-bytes", 2048);
+pub(crate) const LONG_LIVED_HEADER_VALUE_BYTES_MIN: Threshold<usize> = threshold!("lasting-head-value-bytes", 2048);
 
 /// Flag set in the encoded value length if a hash follows it.
-const HAS_HASH: u32 = 1 << 31;
+const HAS_HASH_FLAG: u32 = 1 << 31;
 
 /// A decoded row of [`Table::Headers`]: a header that supersedes the one stored with the value.
 pub(super) struct HeaderUpdate<'a> {
@@ -39,15 +39,15 @@ pub(super) struct HeaderUpdate<'a> {
 impl HeaderUpdate<'_> {
     /// Encodes the header of `row` for [`Table::Headers`]. The header is everything but the last `value_bytes` bytes.
     pub fn encode(row: &[u8], value_bytes: usize, hash: u64) -> Bytes {
-        let length = value_bytes as u32 | HAS_HASH;
+        let length = value_bytes as u32 | HAS_HASH_FLAG;
         [&length.to_le_bytes()[..], &hash.to_le_bytes(), &row[..row.len() - value_bytes]].concat().into()
     }
 
     pub fn parse(stored: &[u8]) -> Option<HeaderUpdate<'_>> {
         let (length, rest) = stored.split_first_chunk()?;
         let length = u32::from_le_bytes(*length);
-        let value_bytes = (length & !HAS_HASH) as usize;
-        if length & HAS_HASH == 0 {
+        let value_bytes = (length & !HAS_HASH_FLAG) as usize;
+        if length & HAS_HASH_FLAG == 0 {
             return Some(HeaderUpdate { value_bytes, hash: None, header: rest });
         }
         let (hash, header) = rest.split_first_chunk()?;
@@ -57,30 +57,30 @@ impl HeaderUpdate<'_> {
     /// Returns the summary of the row that results from joining this header with the stored value. The value is not
     /// read, so any of its bytes in the summary's prefix are zeros. Returns `None` for a header written before format
     /// 15, which has no hash.
-    pub fn summary(&self) -> Option<ValueSummary> {
+    pub fn value_summary(&self) -> Option<ValueSummary> {
         let prefix = std::array::from_fn(|at| self.header.get(at).copied().unwrap_or(0));
         Some(ValueSummary { prefix, bytes: self.header.len() + self.value_bytes, hash: self.hash? })
     }
 
     /// Returns this header followed by the value at the end of `row`, or `None` if `row` is too short.
-    fn replace_header_of(&self, row: &[u8]) -> Option<Bytes> {
+    fn replace_row_header(&self, row: &[u8]) -> Option<Bytes> {
         Some([self.header, &row[row.len().checked_sub(self.value_bytes)?..]].concat().into())
     }
 }
 
 /// Returns the row of `key` with its header replaced by the update in [`Table::Headers`], or `None` if that table has
 /// no update for the key. `stored` reads a raw row from a table.
-pub(super) fn read_with_header<T: FromStored>(
+pub(super) fn read_with_header<T: FromStoredValue>(
     key: &[u8],
     stored: impl Fn(Table, &[u8]) -> Result<Option<Bytes>, EngineError>,
 ) -> Result<Option<T>, EngineError> {
     let Some(header) = stored(Table::Headers, key)? else { return Ok(None) };
     let corruption_error = || EngineError::CorruptRow("the updated header of a row does not match its value".into());
     let header = HeaderUpdate::parse(&header).ok_or_else(corruption_error)?;
-    if let Some(row) = header.summary().and_then(T::from_summary) {
+    if let Some(row) = header.value_summary().and_then(T::from_summary) {
         return Ok(Some(row));
     }
     Ok(Some(
-        stored(Table::Data, key)?.and_then(|row| header.replace_header_of(&row)).ok_or_else(corruption_error)?.into(),
+        stored(Table::Data, key)?.and_then(|row| header.replace_row_header(&row)).ok_or_else(corruption_error)?.into(),
     ))
 }

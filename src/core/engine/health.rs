@@ -15,14 +15,14 @@ use super::{EngineError, value_log::pointer::ValuePointer};
 
 /// The number of groups of rows for which a flush keeps prefetching B-tree leaves after one cache miss. It is more than
 /// one because the flush also writes small tables that are mostly cached, and these must not switch prefetching off.
-const PREFETCHES_AFTER_MISS: u64 = 32;
+const PREFETCHES_AFTER_CACHE_MISS: u64 = 32;
 
 /// The first disk error of an engine, and what its reads have observed: cache misses, deleted rows and corrupt values.
 #[derive(Debug, Default)]
 pub struct DiskHealth {
     /// The first disk error. redb swallows errors when it closes a file or writes pages early, so every commit checks
     /// this field.
-    error: OnceLock<EngineError>,
+    first_error: OnceLock<EngineError>,
     /// A countdown that is reset on every page cache miss, see [`DiskHealth::take_recent_miss`].
     recent_cache_miss_countdown: AtomicU64,
     /// The number of deleted rows that scans have skipped since this count last triggered a flush.
@@ -33,24 +33,24 @@ pub struct DiskHealth {
 impl DiskHealth {
     /// Returns the first disk error, if there was one.
     pub fn error(&self) -> Option<&EngineError> {
-        self.error.get()
+        self.first_error.get()
     }
 
     /// Records that a redb page was not cached.
     pub fn record_cache_miss(&self) {
-        self.recent_cache_miss_countdown.store(PREFETCHES_AFTER_MISS, Ordering::Relaxed);
+        self.recent_cache_miss_countdown.store(PREFETCHES_AFTER_CACHE_MISS, Ordering::Relaxed);
     }
 
     /// Returns whether a page cache miss occurred recently, that is, within the last [`PREFETCHES_AFTER_MISS`] calls of
     /// this method.
-    pub fn take_recent_miss(&self) -> bool {
+    pub fn take_recent_cache_miss(&self) -> bool {
         self.recent_cache_miss_countdown
             .try_update(Ordering::Relaxed, Ordering::Relaxed, |remaining| remaining.checked_sub(1))
             .is_ok()
     }
 
     /// Fails with the first disk error, if there was one.
-    pub fn check(&self) -> Result<(), EngineError> {
+    pub fn ensure_no_disk_error(&self) -> Result<(), EngineError> {
         self.error().cloned().map_or(Ok(()), Err)
     }
 
@@ -58,7 +58,7 @@ impl DiskHealth {
     pub fn record_error(&self, error: EngineError) {
         // Turn everything but a corrupt file into a disk error. The recorded error is fatal, and callers would mistake
         // a corrupt row or value for a recoverable error.
-        self.error.get_or_init(|| match error {
+        self.first_error.get_or_init(|| match error {
             EngineError::CorruptFile(..) => error,
             other => EngineError::Disk(other.to_string()),
         });

@@ -29,7 +29,7 @@ impl Key {
     }
 
     /// Creates a key with the given `is_new_row` flag, which states that the row does not exist yet.
-    pub fn with_new_flag(bytes: &[u8], is_new: bool) -> Key {
+    pub fn with_new_row_flag(bytes: &[u8], is_new: bool) -> Key {
         Key { bytes: SortKey::new(bytes), is_new_row: is_new }
     }
 }

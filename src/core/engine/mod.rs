@@ -48,17 +48,17 @@ pub use batch::Batch;
 pub use blocking_mode::BlockingMode;
 pub use error::{CacheMiss, EngineError, FailedRead};
 pub use handle::Engine;
-pub(crate) use headers::LONG_LIVED_VALUE_BYTES_MIN;
+pub(crate) use headers::LONG_LIVED_HEADER_VALUE_BYTES_MIN;
 pub use health::CORRUPT_VALUES_MAX;
 pub use prefetch::{PrefetchDepth, Prefetcher};
-pub use reclaim::{Reclaimer, shrink::ShrinkJob, usage::LiveBytes};
+pub use reclaim::{Reclaimer, shrink::ShrinkJob, usage::LiveDataSize};
 pub use repair::{
     CorruptValue,
     salvage::Salvage,
-    scrub::BlockCheck,
+    scrub::BlockCheckResult,
     search::{ValueId, ValueSearch},
 };
-pub use table_keys::{group_key, log_key, shard_of, stage_key};
+pub use table_keys::{group_key, log_key, shard_of, staged_row_key};
 pub(crate) use table_keys::{group_key_array, log_key_array};
 pub use tables::Table;
 pub use tree::index::FlaggedKeys;
@@ -82,10 +82,10 @@ const REDB_ONLY_FORMAT_VERSION: u64 = 11;
 pub(crate) const OLD_LAYOUT_FORMAT: u64 = 6;
 
 /// The default size of a WAL segment, in bytes.
-const SEGMENT_BYTES: usize = 1 << 20;
+const DEFAULT_WAL_SEGMENT_BYTES: usize = 1 << 20;
 
 /// The default limit on the number of rows in one flush.
-const SEGMENT_ROWS: usize = 2048;
+const DEFAULT_ROWS_PER_FLUSH: usize = 2048;
 
 /// Cache sizes and flush limits with which an engine is opened.
 #[derive(Clone, Copy, Debug)]
@@ -111,12 +111,12 @@ pub struct EngineOptions {
 impl EngineOptions {
     /// Returns the cache size for the copy made by a rewrite. A small cache suffices, because a rewrite inserts rows in
     /// key order and rarely revisits a page.
-    fn copy_cache_bytes(&self) -> usize {
+    fn rewrite_cache_bytes(&self) -> usize {
         self.cache_bytes / 16
     }
 
     fn file_cache_bytes(&self) -> usize {
-        self.cache_bytes - self.copy_cache_bytes()
+        self.cache_bytes - self.rewrite_cache_bytes()
     }
 }
 
@@ -124,9 +124,9 @@ impl Default for EngineOptions {
     fn default() -> EngineOptions {
         EngineOptions {
             cache_bytes: CACHE_BYTES,
-            segment_bytes: SEGMENT_BYTES,
-            segment_rows: SEGMENT_ROWS,
-            sorted_run_bytes_max: 2 * SEGMENT_BYTES,
+            segment_bytes: DEFAULT_WAL_SEGMENT_BYTES,
+            segment_rows: DEFAULT_ROWS_PER_FLUSH,
+            sorted_run_bytes_max: 2 * DEFAULT_WAL_SEGMENT_BYTES,
             checkpoint_on_open: false,
         }
     }

@@ -14,11 +14,11 @@ use crate::types::Order;
 /// Maximum number of value log reads that are in flight together.
 const CONCURRENT_VALUE_READS: usize = 64;
 /// Limit on the bytes that one prefetch of keys reads from the value log. The last value may exceed it.
-const VALUE_BYTES_MAX: usize = 2 << 20;
+const PREFETCH_VALUE_BYTES_MAX: usize = 2 << 20;
 
 /// The highest flags byte (the first byte of a row) for which the row's header holds only a version and possibly a TTL.
 /// Such a header usually fits in the value pointer, so reading it needs no access to the value log.
-const SHORT_HEADER_FLAGS_MAX: u8 = 1;
+const SHORT_HEADER_KIND_MAX: u8 = 1;
 
 /// How much of a row a prefetch must load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -26,7 +26,7 @@ pub enum PrefetchDepth {
     /// Only the row's header. The value log is read only if the header is longer than the prefix kept in the B-tree.
     Header,
     /// The whole row, including its value.
-    Value,
+    WholeRow,
 }
 
 /// Loads the flushed rows of a view into the caches. Its methods block on the disk and discard what they read. A
@@ -51,7 +51,7 @@ impl Prefetcher {
         // After a cache miss on a separately stored header, the read also needs the row's value, so prefetch from the
         // data table too.
         let table = if table == Table::Headers { Table::Data } else { table };
-        keys.retain(|key| table != Table::Data || self.0.deferred.find(&Key::new(key)).is_none());
+        keys.retain(|key| table != Table::Data || self.0.deferred_rows.find(&Key::new(key)).is_none());
         // A single key needs no batched prefetch: the lookup below is the cheapest way to load one leaf.
         if keys.len() > 1 {
             self.0.btree_table(table).prefetch(keys)?;
@@ -59,8 +59,8 @@ impl Prefetcher {
         let mut pointers = Vec::new();
         let mut bytes = 0;
         for (key, depth) in wanted {
-            let Some(pointer) = self.0.pointer(table, &Key::new(key))? else { continue };
-            if bytes < VALUE_BYTES_MAX && self.needs_value(key, &pointer, *depth)? {
+            let Some(pointer) = self.0.value_log_pointer(table, &Key::new(key))? else { continue };
+            if bytes < PREFETCH_VALUE_BYTES_MAX && self.needs_value(key, &pointer, *depth)? {
                 bytes += pointer.bytes as usize;
                 pointers.push(pointer);
             }
@@ -108,7 +108,7 @@ impl Prefetcher {
                     pointer.bytes as usize
                 }
             };
-            bytes += key.len() + if depth == PrefetchDepth::Value { value_bytes } else { 0 };
+            bytes += key.len() + if depth == PrefetchDepth::WholeRow { value_bytes } else { 0 };
             if bytes > bytes_max {
                 break;
             }
@@ -131,10 +131,10 @@ impl Prefetcher {
         let newer_header =
             if self.0.header_count > Some(0) { self.0.btree_table(Table::Headers).get(key)? } else { None };
         let summary = match newer_header {
-            Some(header) => HeaderUpdate::parse(header.value()).and_then(|header| header.summary()),
+            Some(header) => HeaderUpdate::parse(header.value()).and_then(|header| header.value_summary()),
             None => Some(pointer.summary()),
         };
-        Ok(depth == PrefetchDepth::Value || summary.is_none_or(|summary| summary.prefix[0] > SHORT_HEADER_FLAGS_MAX))
+        Ok(depth == PrefetchDepth::WholeRow || summary.is_none_or(|summary| summary.prefix[0] > SHORT_HEADER_KIND_MAX))
     }
 
     fn prefetch_values(&self, pointers: &[ValuePointer]) -> Result<(), EngineError> {

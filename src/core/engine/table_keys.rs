@@ -31,6 +31,6 @@ pub(crate) fn log_key_array(shard: ShardId, index: u64) -> [u8; 16] {
 
 /// Returns the key under which a row of an incoming raft snapshot is staged. The rows of one snapshot are adjacent and
 /// sorted by key.
-pub fn stage_key(stage: u64, key: &[u8]) -> Vec<u8> {
+pub fn staged_row_key(stage: u64, key: &[u8]) -> Vec<u8> {
     [&stage.to_be_bytes(), key].concat()
 }

@@ -39,7 +39,7 @@ impl Table {
     pub(super) const ALL_IN_WAL: &[Table] = <Self as strum::VariantArray>::VARIANTS;
 
     /// Returns whether this table's long values go to the value log, if the file has one.
-    pub(super) fn has_long_values(self) -> bool {
+    pub(super) fn uses_value_log(self) -> bool {
         matches!(self, Table::Data | Table::Stage)
     }
 

@@ -6,12 +6,12 @@ use bytes::Bytes;
 
 use super::{
     EngineError, Prefetcher, RowPreview, Table,
-    gaps::{GapFinder, Gaps},
+    gaps::{DeletedKeyGapFinder, DeletedKeyGaps},
     headers,
     key::{Key, end_bound},
     memtable::layers::{self, Layer, MergedScan},
     tree::{
-        flushed::{FlushedTables, FromStored, VerifiedValue},
+        flushed::{FlushedTables, FromStoredValue, VerifiedValue},
         index::{self, FlaggedKeys},
         read_ahead::ReadAhead,
     },
@@ -37,11 +37,11 @@ struct ViewInner {
     /// False if [`Table::Headers`] is empty, which is the common case. Reads and writes then skip a lookup in that
     /// table.
     may_have_headers: bool,
-    deleted_ranges: Gaps,
+    deleted_ranges: DeletedKeyGaps,
 }
 
 impl View {
-    pub(super) fn new(tables: Arc<FlushedTables>, layers: Vec<Arc<Layer>>, gaps: Gaps) -> View {
+    pub(super) fn new(tables: Arc<FlushedTables>, layers: Vec<Arc<Layer>>, gaps: DeletedKeyGaps) -> View {
         let has_headers = |layer: &Arc<Layer>| layer.get(&Table::Headers).is_some_and(|headers| headers.len() > 0);
         let may_have_headers = tables.header_count > Some(0) || layers.iter().any(has_headers);
         View(Arc::new(ViewInner { tables, layers, may_have_headers, deleted_ranges: gaps }))
@@ -57,7 +57,7 @@ impl View {
     }
 
     pub(super) fn has_current_format(&self) -> bool {
-        self.0.tables.has_full_layout
+        self.0.tables.has_latest_format
     }
 
     /// Returns whether scans have reported ranges of deleted keys that this view does not know. A new view would let
@@ -67,8 +67,8 @@ impl View {
     }
 
     /// Returns a [`GapFinder`] that detects ranges of deleted keys during a scan of `range` in `order`.
-    pub(crate) fn gap_finder(&self, order: Order, range: [&[u8]; 2]) -> GapFinder<'_> {
-        GapFinder::new(&self.0.deleted_ranges, &self.0.tables, order, range)
+    pub(crate) fn gap_finder(&self, order: Order, range: [&[u8]; 2]) -> DeletedKeyGapFinder<'_> {
+        DeletedKeyGapFinder::new(&self.0.deleted_ranges, &self.0.tables, order, range)
     }
 
     /// Splits a range of [`Table::Data`] around the known [gaps](super::gaps) (ranges of deleted keys), and returns the
@@ -98,7 +98,7 @@ impl View {
     }
 
     #[inline]
-    fn get_as<T: FromStored>(&self, table: Table, key: &[u8]) -> Result<Option<T>, EngineError> {
+    fn get_as<T: FromStoredValue>(&self, table: Table, key: &[u8]) -> Result<Option<T>, EngineError> {
         if self.0.may_have_headers
             && let Some(row) = self.get_with_header(table, key)?
         {
@@ -109,7 +109,7 @@ impl View {
 
     /// Returns the row of `key` with its header replaced by the update in [`Table::Headers`], or `None` if that table
     /// has no update for the key. See [`headers::read_with_header`].
-    fn get_with_header<T: FromStored>(&self, table: Table, key: &[u8]) -> Result<Option<T>, EngineError> {
+    fn get_with_header<T: FromStoredValue>(&self, table: Table, key: &[u8]) -> Result<Option<T>, EngineError> {
         if table == Table::Data {
             headers::read_with_header(key, |table, key| self.get_raw(table, key))
         } else {
@@ -119,7 +119,7 @@ impl View {
 
     /// Returns the row as it is stored in `table`, without applying a header update from [`Table::Headers`].
     #[inline]
-    pub(super) fn get_raw<T: FromStored>(&self, table: Table, key: &[u8]) -> Result<Option<T>, EngineError> {
+    pub(super) fn get_raw<T: FromStoredValue>(&self, table: Table, key: &[u8]) -> Result<Option<T>, EngineError> {
         match layers::find(&self.0.layers, table, key) {
             Some(change) => Ok(change.clone().map(T::from)),
             None => self.0.tables.get(table, &Key::new(key)),
@@ -140,7 +140,7 @@ impl View {
             for table in [Table::Data, Table::Headers] {
                 let Some(rows) = layer.get(&table) else { continue };
                 let is_flagged = |row: &[u8]| table == Table::Headers || index::has_row_metadata(row);
-                let rows = rows.range((Bound::Included(start), end_bound(found.end())));
+                let rows = rows.range((Bound::Included(start), end_bound(found.search_end_key())));
                 found.add(rows.map(|(key, row)| (&key[..], row.as_deref().is_some_and(is_flagged))));
             }
         }
@@ -168,7 +168,7 @@ impl View {
         end: &[u8],
     ) -> Result<impl Iterator<Item = Result<(Vec<u8>, Bytes), EngineError>> + use<>, EngineError> {
         let rows = self.scan_raw(order, table, start, end)?;
-        Ok(self.with_headers(table, ReadAhead::new(rows, self.0.tables.clone(), table)))
+        Ok(self.with_updated_row_headers(table, ReadAhead::new(rows, self.0.tables.clone(), table)))
     }
 
     /// Scans like [`Self::scan`], but does not read the value log: values stored there are returned as summaries.
@@ -205,19 +205,19 @@ impl View {
             .map(|row| row.map(|(key, VerifiedValue(value))| (key, value))))
     }
 
-    fn scan_as<T: FromStored>(
+    fn scan_as<T: FromStoredValue>(
         &self,
         order: Order,
         table: Table,
         start: &[u8],
         end: &[u8],
     ) -> Result<impl Iterator<Item = Result<(Vec<u8>, T), EngineError>> + use<T>, EngineError> {
-        Ok(self.with_headers(table, self.scan_raw(order, table, start, end)?))
+        Ok(self.with_updated_row_headers(table, self.scan_raw(order, table, start, end)?))
     }
 
     /// Applies the header updates from [`Table::Headers`] to the stored `rows`, and counts each row in
     /// [`rows_scanned`].
-    fn with_headers<T: FromStored, I: Iterator<Item = Result<(Vec<u8>, T), EngineError>>>(
+    fn with_updated_row_headers<T: FromStoredValue, I: Iterator<Item = Result<(Vec<u8>, T), EngineError>>>(
         &self,
         table: Table,
         rows: I,
@@ -231,7 +231,7 @@ impl View {
         })
     }
 
-    pub(super) fn scan_raw<T: FromStored>(
+    pub(super) fn scan_raw<T: FromStoredValue>(
         &self,
         order: Order,
         table: Table,

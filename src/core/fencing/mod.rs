@@ -34,7 +34,7 @@ pub use crate::stored::saved_versions::SavedVersions;
 use crate::{
     log, planted,
     probe::probe,
-    stored::handshake::{HandshakeMessage, challenge_call_id, proof, request_challenge},
+    stored::handshake::{HandshakeMessage, challenge_call_id, challenge_response, request_challenge},
     types::{CallId, DataDirVersion, Incarnation, Instant, NodeToken, StoreId},
     wire::{Body, Response},
 };
@@ -43,7 +43,7 @@ use crate::{
 const HANDSHAKE_INTERVAL: Duration = Duration::from_millis(100);
 /// The minimum interval between handshake attempts with a peer that has rejected this node's data directory as stale or
 /// removed. It exceeds a round trip, so that two nodes do not trigger each other's handshakes forever.
-const OBJECTOR_HANDSHAKE_INTERVAL: Duration = Duration::from_secs(1);
+const REJECTING_PEER_HANDSHAKE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a peer must keep sending messages without completing the handshake before it is reported as ignored.
 const IGNORED_PEER_REPORT_DELAY: Duration = Duration::from_secs(3);
 /// If a peer sends nothing for this long, the time that it has spent waiting for the handshake is reset. The peer was
@@ -62,7 +62,7 @@ pub struct LocalDataDir {
     pub node: NodeToken,
     /// The data directory's versions, oldest first: one for each start of the node, with the number of batches stored
     /// by then. The last one belongs to the current run.
-    pub versions: Vec<DataDirVersion>,
+    pub version_history: Vec<DataDirVersion>,
     /// The value of the setting `disown-incarnation`, with which an administrator overrides the check for stale copies.
     /// Runs of the node up to this number may be missing from the data directory, even if a peer remembers them.
     pub disown_incarnation: u64,
@@ -78,7 +78,7 @@ pub struct Caller {
     /// Identifies the sender's current run.
     pub incarnation: Incarnation,
     /// The number of durable batches in the sender's data directory.
-    pub durable_batches: u64,
+    pub durable_batch_count: u64,
 }
 
 /// What this node's address book knows about the sender of a message.
@@ -88,7 +88,7 @@ pub struct CallerStatus {
     pub is_removed_or_lost: bool,
     /// Whether this node learned of the caller from Prophet or from one of its own replicas. The caller's
     /// self-introduction does not count.
-    pub is_known: bool,
+    pub is_known_to_cluster: bool,
 }
 
 /// What to do with an incoming message.
@@ -145,7 +145,7 @@ enum HandshakeVerdict {
 impl HandshakeVerdict {
     /// Records that the peer accepts this node's data directory, unless the peer has already rejected it. A rejection
     /// is final, because the acceptance may be a delayed message that was sent before the rejection.
-    fn accept(&mut self) {
+    fn record_acceptance(&mut self) {
         if *self == HandshakeVerdict::Unknown {
             *self = HandshakeVerdict::Accepts;
         }
@@ -180,7 +180,7 @@ impl HandshakeState {
         self.store = store;
     }
 
-    fn waited(&self) -> Duration {
+    fn pending_duration(&self) -> Duration {
         self.pending_since.map_or(Duration::ZERO, |since| self.last_message_at.since(since))
     }
 
@@ -200,7 +200,7 @@ impl HandshakeState {
 
 /// Decides which peers' messages to accept during one run of a node, and whether the node itself is fenced.
 pub struct Fencing {
-    local: LocalDataDir,
+    local_data_dir: LocalDataDir,
     incarnation: Incarnation,
     state: FencingState,
     handshakes: BTreeMap<(NodeToken, Incarnation), HandshakeState>,
@@ -210,8 +210,8 @@ impl Fencing {
     /// Starts from the state that the node `saved` before its restart. `fence_reason` is the reason why the node was
     /// barred from the cluster then, or `None` if it was not, or if `disown-incarnation` overrides that reason.
     pub fn new(local: LocalDataDir, saved: &SavedVersions, fence_reason: Option<FenceReason>) -> Fencing {
-        let incarnation = local.versions.last().expect("data directory has no version").incarnation;
-        Fencing { local, incarnation, state: FencingState::new(saved, fence_reason), handshakes: BTreeMap::new() }
+        let incarnation = local.version_history.last().expect("data directory has no version").incarnation;
+        Fencing { local_data_dir: local, incarnation, state: FencingState::new(saved, fence_reason), handshakes: BTreeMap::new() }
     }
 
     /// Returns whether a message can take the fast path: it is not a handshake message, and its sender has completed
@@ -221,7 +221,7 @@ impl Fencing {
         let peer = self.handshakes.get(&(caller.node, caller.incarnation));
         peer.is_some_and(|peer| peer.pending_since.is_none())
             && self.state.fence_reason.is_none()
-            && HandshakeMessage::read(body, caller.node, self.local.node).is_none()
+            && HandshakeMessage::read(body, caller.node, self.local_data_dir.node).is_none()
             && (self.is_self(caller) || self.state.record_durable_batches(caller))
     }
 
@@ -251,7 +251,7 @@ impl Fencing {
         peer: &mut HandshakeState,
     ) -> FencingDecision {
         probe!(Fencing, status.is_removed_or_lost, "a store that is gone calls a node that knows it");
-        let handshake = HandshakeMessage::read(body, caller.node, self.local.node);
+        let handshake = HandshakeMessage::read(body, caller.node, self.local_data_dir.node);
         let mut decision = match handshake {
             Some(handshake) => self.on_handshake(caller, status, handshake, peer),
             None => FencingDecision::default(),
@@ -259,12 +259,12 @@ impl Fencing {
         // Do not wait for the peer to accept this node's data directory if that check is unnecessary. A directory in
         // its first run cannot be a stale copy, and a caller without a store may be a tool that does not take part in
         // handshakes.
-        if self.local.versions.len() == 1 || caller.store.is_none() || self.is_self(caller) {
-            peer.verdict.accept();
+        if self.local_data_dir.version_history.len() == 1 || caller.store.is_none() || self.is_self(caller) {
+            peer.verdict.record_acceptance();
         }
         let is_trusted = self.trusts(caller, status, peer);
         if let HandshakeVerdict::Rejects(fence_reason) = peer.verdict
-            && must_obey_objection(status, is_trusted)
+            && must_exit_on_peer_objection(status, is_trusted)
         {
             self.state.fence_reason = Some(fence_reason);
             return FencingDecision { disposition: Disposition::Exit(fence_reason), ..FencingDecision::default() };
@@ -282,7 +282,7 @@ impl Fencing {
             return decision;
         }
         if decision.is_admitted && is_trusted && !self.is_self(caller) {
-            self.state.remember(caller);
+            self.state.record_data_dir_version(caller);
         }
         if decision.is_admitted {
             decision.disposition = Disposition::Deliver;
@@ -307,8 +307,8 @@ impl Fencing {
                 peer.record_objection(FenceReason::StaleCopy(version.incarnation));
             }
             HandshakeMessage::Challenge { version, is_awaited } => {
-                peer.verdict.accept();
-                decision.replies.extend(version.map(proof));
+                peer.verdict.record_acceptance();
+                decision.replies.extend(version.map(challenge_response));
                 // Deliver the response to a pending call even before its sender has completed the handshake. Otherwise
                 // two nodes could wait for each other forever.
                 if is_awaited {
@@ -318,11 +318,11 @@ impl Fencing {
             HandshakeMessage::StoreRemoved => {
                 peer.record_objection(FenceReason::RemovedOrDeclaredLost(self.incarnation))
             }
-            HandshakeMessage::Proof(version) if version == self.state.version(caller.node) => {
+            HandshakeMessage::ChallengeResponse(version) if version == self.state.version(caller.node) => {
                 probe!(Fencing, "a restarted node proves that its folder continues the last one");
                 peer.proven_version = version;
             }
-            HandshakeMessage::Proof(_) | HandshakeMessage::Misdirected => {}
+            HandshakeMessage::ChallengeResponse(_) | HandshakeMessage::WrongRecipient => {}
         }
         decision
     }
@@ -336,7 +336,7 @@ impl Fencing {
         peer: &mut HandshakeState,
         decision: &mut FencingDecision,
     ) {
-        let interval = if peer.has_peer_objected() { OBJECTOR_HANDSHAKE_INTERVAL } else { HANDSHAKE_INTERVAL };
+        let interval = if peer.has_peer_objected() { REJECTING_PEER_HANDSHAKE_INTERVAL } else { HANDSHAKE_INTERVAL };
         if peer.last_handshake_at.is_some_and(|at| peer.last_message_at.since(at) < interval) {
             return;
         }
@@ -352,7 +352,7 @@ impl Fencing {
             _ if status.is_removed_or_lost => IgnoreReason::RemovedOrDeclaredLost,
             _ => IgnoreReason::HandshakeIncomplete,
         };
-        if peer.waited() > IGNORED_PEER_REPORT_DELAY && peer.last_reported_reason.replace(reason) != Some(reason) {
+        if peer.pending_duration() > IGNORED_PEER_REPORT_DELAY && peer.last_reported_reason.replace(reason) != Some(reason) {
             probe!(
                 Fencing,
                 reason == IgnoreReason::RejectsOurDataDir,
@@ -373,7 +373,7 @@ impl Fencing {
 
     #[inline]
     fn is_self(&self, caller: &Caller) -> bool {
-        (caller.node, caller.incarnation) == (self.local.node, self.incarnation)
+        (caller.node, caller.incarnation) == (self.local_data_dir.node, self.incarnation)
     }
 
     /// Returns whether this node accepts the caller's data directory: its store was not removed or declared lost, and
@@ -385,11 +385,11 @@ impl Fencing {
     /// Returns whether this node's data directory lacks write batches of `remembered`, the version of it that a peer
     /// has seen, unless an administrator has overridden that with `disown-incarnation`.
     fn is_older_than_remembered(&self, remembered: DataDirVersion) -> bool {
-        if contains_version(&self.local.versions, remembered) {
+        if contains_version(&self.local_data_dir.version_history, remembered) {
             return false;
         }
         let is_disowned =
-            FenceReason::StaleCopy(remembered.incarnation).incarnation_to_override() <= self.local.disown_incarnation;
+            FenceReason::StaleCopy(remembered.incarnation).disown_incarnation_min() <= self.local_data_dir.disown_incarnation;
         if is_disowned {
             log::warn!(incarnation = %remembered.incarnation, "a peer takes this data directory for an old copy; continuing because disown-incarnation is set");
         }
@@ -410,7 +410,7 @@ impl Fencing {
 
     /// Bars this node from the cluster after Prophet itself has reported that its store was removed or declared lost.
     /// An earlier fencing reason is kept.
-    pub fn fence_as_given_up(&mut self) {
+    pub fn fence_as_removed_or_lost(&mut self) {
         self.state.fence_reason.get_or_insert(FenceReason::RemovedOrDeclaredLost(self.incarnation));
     }
 
@@ -432,6 +432,6 @@ impl Fencing {
 /// Returns whether this node must exit when the peer `objector` reports that the node's data directory is a stale copy
 /// or was declared lost. One trusted peer is enough, because a sole surviving node must be able to stop two returning
 /// nodes that were declared lost.
-fn must_obey_objection(objector: &CallerStatus, is_trusted: bool) -> bool {
-    objector.is_known && !objector.is_removed_or_lost && is_trusted
+fn must_exit_on_peer_objection(objector: &CallerStatus, is_trusted: bool) -> bool {
+    objector.is_known_to_cluster && !objector.is_removed_or_lost && is_trusted
 }

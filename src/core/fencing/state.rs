@@ -12,7 +12,7 @@ use crate::{
 
 /// The maximum number of peer data directories whose versions are remembered. Peers beyond this limit are ignored,
 /// because forgetting a directory to make room would let its stale copies go undetected.
-const DATA_DIRS_MAX: usize = 65_536;
+const TRACKED_DATA_DIRS_MAX: usize = 65_536;
 
 /// The reason why this node's data directory is fenced off from the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,7 +28,7 @@ impl FenceReason {
     /// Returns the reason why the node was fenced before its restart, if it persisted one. `last_run` identifies the
     /// node's last run on this data directory.
     pub fn from_saved(versions: &SavedVersions, last_run: Incarnation) -> Option<FenceReason> {
-        Some(match versions.refusal? {
+        Some(match versions.fence_reason? {
             SavedRefusal::StaleCopy(incarnation) => FenceReason::StaleCopy(incarnation),
             // Release 0.1.5 did not record in which run the node learned that its store was removed. It must have been
             // the last run, since a node that has learned this never starts on the same data directory again.
@@ -37,12 +37,12 @@ impl FenceReason {
     }
 
     /// Returns the lowest value of `disown-incarnation` that overrides this fencing reason.
-    pub fn incarnation_to_override(self) -> u64 {
+    pub fn disown_incarnation_min(self) -> u64 {
         let (FenceReason::StaleCopy(incarnation) | FenceReason::RemovedOrDeclaredLost(incarnation)) = self;
         incarnation.number().into()
     }
 
-    fn to_saved(self) -> SavedRefusal {
+    fn to_saved_refusal(self) -> SavedRefusal {
         match self {
             FenceReason::StaleCopy(incarnation) => SavedRefusal::StaleCopy(incarnation),
             FenceReason::RemovedOrDeclaredLost(notified) => SavedRefusal::StoreRemoved(Some(notified)),
@@ -55,24 +55,24 @@ impl FenceReason {
 pub(super) struct FencingState {
     /// The last version (run of the node and number of durable batches) at which each peer's data directory took part
     /// in the cluster.
-    last_versions: BTreeMap<NodeToken, DataDirVersion>,
+    last_data_dir_versions: BTreeMap<NodeToken, DataDirVersion>,
     pub fence_reason: Option<FenceReason>,
 }
 
 impl FencingState {
     pub fn new(saved: &SavedVersions, fence_reason: Option<FenceReason>) -> FencingState {
-        FencingState { last_versions: saved.data_dirs.clone(), fence_reason }
+        FencingState { last_data_dir_versions: saved.data_dirs.clone(), fence_reason }
     }
 
     pub fn version(&self, node: NodeToken) -> Option<DataDirVersion> {
-        self.last_versions.get(&node).copied()
+        self.last_data_dir_versions.get(&node).copied()
     }
 
     /// Returns whether the caller's data directory contains everything that this node remembers of it. `proven` is the
     /// version that the caller has proved it holds.
     pub fn trusts(&self, caller: &Caller, proven: Option<DataDirVersion>) -> bool {
         match self.version(caller.node) {
-            None => self.last_versions.len() < DATA_DIRS_MAX,
+            None => self.last_data_dir_versions.len() < TRACKED_DATA_DIRS_MAX,
             // A caller that has restarted is trusted only if the data directory version that it proved in the handshake
             // equals the remembered one. A late message from its previous run may have advanced the remembered version
             // since this node sent its challenge, and the proof does not cover that newer version.
@@ -84,27 +84,27 @@ impl FencingState {
     /// is from the caller's current run.
     #[inline]
     pub fn record_durable_batches(&mut self, caller: &Caller) -> bool {
-        let last = self.last_versions.get_mut(&caller.node).filter(|last| last.incarnation == caller.incarnation);
+        let last = self.last_data_dir_versions.get_mut(&caller.node).filter(|last| last.incarnation == caller.incarnation);
         let Some(last) = last else { return false };
-        last.batch = last.batch.max(caller.durable_batches);
+        last.batch_count = last.batch_count.max(caller.durable_batch_count);
         true
     }
 
     /// Records the current version of the caller's data directory. The caller must have completed the handshake, and be
     /// [trusted](Self::trusts).
-    pub fn remember(&mut self, caller: &Caller) {
+    pub fn record_data_dir_version(&mut self, caller: &Caller) {
         // Do not add an entry for a node that has no store id, because there is no limit on the number of such nodes.
-        let is_kept = !caller.store.is_none() || self.last_versions.contains_key(&caller.node);
+        let is_kept = !caller.store.is_none() || self.last_data_dir_versions.contains_key(&caller.node);
         if !self.record_durable_batches(caller) && is_kept {
-            let version = DataDirVersion { incarnation: caller.incarnation, batch: caller.durable_batches };
-            self.last_versions.insert(caller.node, version);
+            let version = DataDirVersion { incarnation: caller.incarnation, batch_count: caller.durable_batch_count };
+            self.last_data_dir_versions.insert(caller.node, version);
         }
     }
 
     pub fn to_saved(&self) -> SavedVersions {
         let mut data_dirs = BTreeMap::new();
-        data_dirs.extend(self.last_versions.iter().map(|(node, version)| (*node, *version)));
-        planted!(RoundSavedVersions, data_dirs.values_mut().for_each(|version| version.batch -= version.batch % 256));
-        SavedVersions { data_dirs, refusal: self.fence_reason.map(FenceReason::to_saved) }
+        data_dirs.extend(self.last_data_dir_versions.iter().map(|(node, version)| (*node, *version)));
+        planted!(RoundSavedVersions, data_dirs.values_mut().for_each(|version| version.batch_count -= version.batch_count % 256));
+        SavedVersions { data_dirs, fence_reason: self.fence_reason.map(FenceReason::to_saved_refusal) }
     }
 }

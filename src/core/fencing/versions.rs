@@ -4,7 +4,7 @@
 use crate::{planted, types::DataDirVersion};
 
 /// The maximum number of versions in a data directory's history.
-const VERSIONS_MAX: usize = 4096;
+const DATA_DIR_VERSIONS_MAX: usize = 4096;
 
 /// Returns whether a data directory with the history `versions` contains everything that was durable at the version
 /// `remembered`, which a peer has seen.
@@ -13,7 +13,7 @@ pub fn contains_version(versions: &[DataDirVersion], remembered: DataDirVersion)
     // If the remembered version is no longer in `versions` because it was evicted, return false. Otherwise a stale copy
     // of the data directory would pass this check after enough restarts.
     let position = versions.iter().position(|version| version.incarnation == remembered.incarnation);
-    position.is_some_and(|index| versions.get(index + 1).is_none_or(|next| remembered.batch <= next.batch))
+    position.is_some_and(|index| versions.get(index + 1).is_none_or(|next| remembered.batch_count <= next.batch_count))
 }
 
 /// Appends a version to a data directory's history. If the history is full, the run that wrote the fewest batches is
@@ -21,11 +21,11 @@ pub fn contains_version(versions: &[DataDirVersion], remembered: DataDirVersion)
 /// run instead would let a crash loop push out the last run that the peers do remember.
 pub fn append_version(versions: &mut Vec<DataDirVersion>, version: DataDirVersion) {
     versions.push(version);
-    if versions.len() <= VERSIONS_MAX {
+    if versions.len() <= DATA_DIR_VERSIONS_MAX {
         return;
     }
-    let batches = |index: &usize| versions[index + 1].batch.saturating_sub(versions[*index].batch);
-    let shortest = (0..VERSIONS_MAX / 2).min_by_key(batches).expect("a full history is not empty");
+    let batches = |index: &usize| versions[index + 1].batch_count.saturating_sub(versions[*index].batch_count);
+    let shortest = (0..DATA_DIR_VERSIONS_MAX / 2).min_by_key(batches).expect("a full history is not empty");
     // Evict the run at index `shortest` by merging it with the next run. The merged entry keeps the evicted run's
     // starting batch number, because that number also marks where the preceding run ended.
     versions[shortest].incarnation = versions.remove(shortest + 1).incarnation;
@@ -37,7 +37,7 @@ mod tests {
     use crate::types::Incarnation;
 
     fn version(incarnation: u64, batch: u64) -> DataDirVersion {
-        DataDirVersion { incarnation: Incarnation(incarnation), batch }
+        DataDirVersion { incarnation: Incarnation(incarnation), batch_count: batch }
     }
 
     #[test]
@@ -60,10 +60,10 @@ mod tests {
     fn crash_loop_does_not_break_stale_copy_detection() {
         // The first run wrote 1,000 batches to this data directory, and each failed start adds two more.
         let mut versions = vec![version(1, 0)];
-        for start in 0..VERSIONS_MAX as u64 + 300 {
+        for start in 0..DATA_DIR_VERSIONS_MAX as u64 + 300 {
             append_version(&mut versions, version(2 + start, 1000 + 2 * start));
         }
-        assert_eq!(versions.len(), VERSIONS_MAX);
+        assert_eq!(versions.len(), DATA_DIR_VERSIONS_MAX);
         assert!(contains_version(&versions, version(1, 1000)));
         assert!(!contains_version(&versions, version(1, 1001)));
         assert!(!contains_version(&versions, version(99 << 32 | 2, 0)), "the original has started once more");

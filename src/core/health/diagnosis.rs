@@ -15,7 +15,7 @@ use crate::{
     planted,
     types::{KeyRange, ShardId, ShardRoute, StoreId, abbreviate_key},
     wire::{
-        DiskReport, Health, HealthNote, HotKey, LeaderlessReplica, LongLock, Problem, ProblemCode, Severity, StoreInfo,
+        DiskReport, Health, HealthNote, HotKey, LeaderlessReplica, LongHeldLock, Problem, ProblemCode, Severity, StoreInfo,
     },
 };
 
@@ -26,13 +26,13 @@ const UNABBREVIATED_KEY_BYTES_MAX: usize = 72;
 pub struct Diagnosis {
     pub(super) poll: HealthPoll,
     pub(super) shards: BTreeMap<ShardId, ObservedShard>,
-    long_locks: Vec<LongLock>,
+    long_locks: Vec<LongHeldLock>,
     /// Keys that receive most of the requests to a busy shard, hottest first.
     pub hot_keys: Vec<HotKey>,
     /// When the last backup completed, in Unix seconds, if Prophet reported one.
-    pub last_backup: Option<u64>,
+    pub last_backup_unix_secs: Option<u64>,
     /// The latest restore point of a continuous backup, in Unix seconds, if Prophet reported one.
-    pub last_restore_point: Option<u64>,
+    pub last_restore_point_unix_secs: Option<u64>,
     /// The orphaned ranges (rows kept from former replicas) of each store.
     pub orphaned_replicas: Vec<(StoreInfo, Vec<LeaderlessReplica>)>,
 }
@@ -45,8 +45,8 @@ impl HealthPoll {
             poll: self,
             long_locks: Vec::new(),
             hot_keys: Vec::new(),
-            last_backup: None,
-            last_restore_point: None,
+            last_backup_unix_secs: None,
+            last_restore_point_unix_secs: None,
             orphaned_replicas: Vec::new(),
         }
     }
@@ -86,13 +86,13 @@ impl Diagnosis {
     }
 
     /// Records the locks that transactions have held for too long.
-    pub fn add_long_locks(&mut self, locks: Vec<LongLock>) {
+    pub fn add_long_locks(&mut self, locks: Vec<LongHeldLock>) {
         self.long_locks = locks;
     }
 
     /// Returns the cluster's health summary and its problems.
     pub fn health(&self) -> Health {
-        let mut health = self.observed().health_with(self.poll.findings(&self.shards));
+        let mut health = self.summarize_cluster().health_with_findings(self.poll.findings(&self.shards));
         // A node that is waiting for a restore talks to no other node. All other problems are symptoms of that
         // isolation and their advice would mislead, so report only the pending restore.
         if let Some(reason) = self.poll.node_reports().iter().find_map(|node| node.note(HealthNote::RestorePending)) {
@@ -133,7 +133,7 @@ impl Diagnosis {
         let shards: BTreeSet<ShardId> = self.long_locks.iter().map(|lock| lock.shard).collect();
         let shards: Vec<_> = shards.iter().map(ShardId::to_string).collect();
         let shards = format_list(&shards);
-        let store = oldest.id.store;
+        let store = oldest.txn_id.store;
         Some(Problem {
             code: ProblemCode::LongLocks,
             severity: Severity::Outage,
@@ -216,12 +216,12 @@ impl Diagnosis {
 
     /// Returns the disk reports of the stores.
     pub fn disks(&self) -> impl Iterator<Item = &DiskReport> {
-        self.poll.disks.values()
+        self.poll.disk_reports.values()
     }
 
     /// Returns the stores that responded to the health poll but sent no disk report.
     pub fn stores_without_disk_report(&self) -> impl Iterator<Item = StoreId> {
-        let is_unknown = |store: &StoreId| self.poll.has_responded(*store) && !self.poll.disks.contains_key(store);
+        let is_unknown = |store: &StoreId| self.poll.has_responded(*store) && !self.poll.disk_reports.contains_key(store);
         self.poll.stores.keys().copied().filter(is_unknown)
     }
 
@@ -240,7 +240,7 @@ impl Diagnosis {
 
     /// Returns the size in bytes of the keys and values of each shard whose leader responded.
     pub fn shard_sizes(&self) -> impl Iterator<Item = (ShardId, u64)> {
-        self.shards.iter().filter_map(|(shard, observed)| Some((*shard, observed.size?)))
+        self.shards.iter().filter_map(|(shard, observed)| Some((*shard, observed.size_bytes?)))
     }
 
     /// Returns the reasons why `node`, given by name or store id, must not be stopped now. The list is empty if
@@ -251,7 +251,7 @@ impl Diagnosis {
         let numbered = stores().find(|info| Some(info.id) == number).map(|info| info.name.as_str());
         let name = if stores().any(|info| info.name == node) { node } else { numbered.unwrap_or(node) };
         let own_stores: Vec<StoreId> = stores().filter(|info| info.name == name).map(|info| info.id).collect();
-        let is_member = self.poll.members.iter().any(|(member, ..)| member.name == name);
+        let is_member = self.poll.prophet_members.iter().any(|(member, ..)| member.name == name);
         if own_stores.is_empty() && !is_member {
             return None;
         }
@@ -274,7 +274,7 @@ impl Diagnosis {
                 format_list(&degraded_shards)
             ));
         }
-        let others = self.poll.members.iter();
+        let others = self.poll.prophet_members.iter();
         let others =
             others.filter(|(member, status, _)| member.name != name && *status == MemberPollStatus::Participating);
         // The remaining members must reach each other to elect a leader. Prophet's followers exchange no messages that
@@ -282,7 +282,7 @@ impl Diagnosis {
         let others =
             others.filter_map(|(member, ..)| stores().find(|info| info.node == member.node)).map(|info| info.id);
         let remaining = self.poll.max_reachable_votes(&others.collect::<Vec<_>>(), false);
-        let member_count = self.poll.members.len();
+        let member_count = self.poll.prophet_members.len();
         if is_member && 2 * remaining <= member_count {
             blockers.push(format!(
                 "without {name}, Prophet has {remaining} of its {member_count} members, and needs most of them"
@@ -299,8 +299,8 @@ impl Diagnosis {
 
     /// Summarises the health poll: the state of each store and Prophet member, and the number of shards with each kind
     /// of problem.
-    fn observed(&self) -> ObservedCluster {
-        let HealthPoll { leader, settings, .. } = &self.poll;
+    fn summarize_cluster(&self) -> ObservedCluster {
+        let HealthPoll { prophet_leader: leader, settings, .. } = &self.poll;
         let mut shards = ShardCounts::new(settings.as_ref().map_or(0, |settings| settings.max_replicas));
         let mut replicas: BTreeMap<StoreId, u64> = BTreeMap::new();
         for ObservedShard { shard, has_leader, unhealthy_stores, failed_stores, .. } in self.shards.values() {
@@ -318,9 +318,9 @@ impl Diagnosis {
             let health_report = self.poll.store_report(*id);
             let silence = info.heartbeat_age_ms.map(Duration::from_millis);
             let available =
-                health_report.and_then(|health_report| health_report.available).unwrap_or(info.available.max(1));
+                health_report.and_then(|health_report| health_report.available_disk_bytes).unwrap_or(info.available_disk_bytes.max(1));
             let store = ObservedStore {
-                info: StoreInfo { available, ..info.clone() },
+                info: StoreInfo { available_disk_bytes: available, ..info.clone() },
                 responsiveness: if self.poll.has_responded(*id) {
                     Responsiveness::Responsive
                 } else {
@@ -331,7 +331,7 @@ impl Diagnosis {
             };
             (*id, store)
         });
-        let members = self.poll.members.iter().map(|(member, answer, silence)| {
+        let members = self.poll.prophet_members.iter().map(|(member, answer, silence)| {
             // A node that restarted with an empty data directory responds under the name of its former Prophet member.
             // That member is lost, so the response must not count for it.
             let is_successor = |(_, answer): &(_, PollResponse)| {
@@ -343,7 +343,7 @@ impl Diagnosis {
         });
         let down_time = settings.as_ref().map(ClusterSettings::down_time).unwrap_or_default();
         ObservedCluster {
-            leader: leader.clone(),
+            prophet_leader: leader.clone(),
             stores: stores.collect(),
             members: members.collect(),
             shards,

@@ -89,7 +89,7 @@ pub enum ProphetLeaderStatus {
 /// The state of a cluster as observed by one of its nodes.
 pub struct ObservedCluster {
     /// The status of Prophet's leader.
-    pub leader: ProphetLeaderStatus,
+    pub prophet_leader: ProphetLeaderStatus,
     /// All stores that have not been removed.
     pub stores: BTreeMap<StoreId, ObservedStore>,
     /// The name of each voter in Prophet's group, and whether it is responding.
@@ -119,7 +119,7 @@ struct PollFindings {
 struct AffectedShards {
     count: usize,
     /// The first affected shard, which messages give as an example.
-    first: Option<ShardId>,
+    example_shard: Option<ShardId>,
     /// The stores on which these shards have a voter that is down or unhealthy.
     missing_stores: BTreeSet<StoreId>,
 }
@@ -144,7 +144,7 @@ impl ShardCounts {
     }
 
     /// Counts one shard. `serves` returns whether a replica is healthy.
-    pub fn add(&mut self, shard: &Shard, has_leader: bool, serves: impl Fn(&Peer) -> bool) {
+    pub fn count_shard(&mut self, shard: &Shard, has_leader: bool, serves: impl Fn(&Peer) -> bool) {
         self.count_shard_by_replica_health(shard, has_leader, serves, |_| true);
     }
 
@@ -177,7 +177,7 @@ impl ShardCounts {
             return;
         };
         affected.count += 1;
-        affected.first.get_or_insert(shard.id);
+        affected.example_shard.get_or_insert(shard.id);
         affected.missing_stores.extend(missing);
     }
 }
@@ -185,10 +185,10 @@ impl ShardCounts {
 impl ObservedCluster {
     /// Returns the cluster's health summary and its problems, most urgent first.
     pub fn health(&self) -> Health {
-        self.health_with(PollFindings::default())
+        self.health_with_findings(PollFindings::default())
     }
 
-    fn health_with(
+    fn health_with_findings(
         &self,
         PollFindings { connection_errors, stores_with_new_data_dir: new_data_dirs, prophet_error, problems: more }: PollFindings,
     ) -> Health {
@@ -239,15 +239,15 @@ impl ObservedCluster {
     }
 
     /// Returns the store that has replaced the unresponsive `store`, if its node now runs with another data directory.
-    fn successor(&self, store: StoreId) -> Option<&ObservedStore> {
+    fn replacement_store(&self, store: StoreId) -> Option<&ObservedStore> {
         let old = self.stores.get(&store).filter(|old| old.responsiveness != Responsiveness::Responsive)?;
         self.usable_stores().find(|new| new.info.name_and_address() == old.info.name_and_address())
     }
 
     /// Returns the section of the manual to follow if the unresponsive nodes have lost their disks.
-    fn disaster_procedure(&self) -> &'static str {
+    fn recovery_manual_section(&self) -> &'static str {
         let is_silent = |(_, responsiveness): &(String, Responsiveness)| *responsiveness != Responsiveness::Responsive;
-        if matches!(self.leader, ProphetLeaderStatus::Unresponsive(_))
+        if matches!(self.prophet_leader, ProphetLeaderStatus::Unresponsive(_))
             && !self.members.is_empty()
             && self.members.iter().all(is_silent)
         {
@@ -268,11 +268,11 @@ impl ObservedCluster {
         // A store that is missing from `self.stores` was declared lost, provided that the list came from Prophet.
         // Without Prophet, it may just be a new store that this node does not know yet.
         let is_declared_lost =
-            |store| !matches!(self.leader, ProphetLeaderStatus::Unresponsive(_)) && !self.stores.contains_key(store);
+            |store| !matches!(self.prophet_leader, ProphetLeaderStatus::Unresponsive(_)) && !self.stores.contains_key(store);
         // Check `stores_with_new_data_dir` too: without Prophet, a node with a new data directory cannot register as a store, so
         // `successor` would not find it.
-        let has_new_data_dir = |store: &StoreId| self.successor(*store).is_some() || new_data_dirs.contains(store);
-        let procedure = self.disaster_procedure();
+        let has_new_data_dir = |store: &StoreId| self.replacement_store(*store).is_some() || new_data_dirs.contains(store);
+        let procedure = self.recovery_manual_section();
         let recover;
         let (under_way, remedy) = if missing_stores.iter().any(is_declared_lost) {
             (
@@ -284,7 +284,7 @@ impl ObservedCluster {
             let numbers = missing_stores.iter().map(|store| store.0.to_string()).collect::<Vec<_>>().join(" ");
             // Without Prophet, this node's cached routes may be stale, so any other unresponsive store may have newer
             // replicas. Advise starting those stores before a recovery.
-            let is_stale = matches!(self.leader, ProphetLeaderStatus::Unresponsive(_));
+            let is_stale = matches!(self.prophet_leader, ProphetLeaderStatus::Unresponsive(_));
             let others = self.stores.iter().filter(|(id, store)| {
                 store.responsiveness != Responsiveness::Responsive && !missing_stores.contains(id)
             });
@@ -293,7 +293,7 @@ impl ObservedCluster {
                 true => String::new(),
                 false => format!("first start {}, which may have newer replicas. Then ", self.store_names(&others)),
             };
-            let take_back = match missing_stores.iter().any(|store| self.successor(*store).is_none()) {
+            let take_back = match missing_stores.iter().any(|store| self.replacement_store(*store).is_none()) {
                 true => ". First try `matrixkv take-back` on files that were set aside, which loses no write",
                 false => "",
             };
@@ -321,7 +321,7 @@ impl ObservedCluster {
     }
 
     fn leaderless_problem(&self) -> Option<Problem> {
-        let AffectedShards { count, first, .. } = &self.shards.leaderless;
+        let AffectedShards { count, example_shard: first, .. } = &self.shards.leaderless;
         first.map(|first| Problem {
             code: ProblemCode::ShardsLeaderless,
             severity: Severity::Outage,
@@ -333,7 +333,7 @@ impl ObservedCluster {
     }
 
     fn prophet_problem(&self, cause: Option<String>) -> Option<Problem> {
-        let silence = match self.leader {
+        let silence = match self.prophet_leader {
             ProphetLeaderStatus::Active { .. } => return None,
             ProphetLeaderStatus::WarmingUp => {
                 return Some(Problem {
@@ -355,7 +355,7 @@ impl ObservedCluster {
             let lost = silent.len();
             let all = self.members.len();
             let remedy =
-                format!("start these nodes again; if their disks are lost, follow {}", self.disaster_procedure());
+                format!("start these nodes again; if their disks are lost, follow {}", self.recovery_manual_section());
             (format!(": {lost} of its {all} members do not answer: {}", format_list(&silent)), remedy)
         } else {
             (", although most of its members do".into(), "if it lasts, look into the logs of its members".into())
@@ -379,7 +379,7 @@ impl ObservedCluster {
         };
         let is_awaited =
             |store: &StoreId| self.stores.get(store).is_some_and(|store| store.info.state == StoreState::Up);
-        let under_way = match &self.leader {
+        let under_way = match &self.prophet_leader {
             ProphetLeaderStatus::Active { repairs: 1.., .. } => "Prophet is making new ones".into(),
             ProphetLeaderStatus::Active { blocked: Some((shard, reason)), .. } => {
                 format!("Prophet cannot repair {shard}: {reason}")
@@ -423,14 +423,14 @@ impl ObservedCluster {
         let Responsiveness::Unresponsive(silence) = store.responsiveness else { return None };
         let replicas = store.replicas;
         let name = store.info.full_name();
-        let replaced = match self.leader {
+        let replaced = match self.prophet_leader {
             ProphetLeaderStatus::WarmingUp | ProphetLeaderStatus::Unresponsive(_) => NO_REPAIRS_MESSAGE.into(),
             _ if self.shards.unavailable.missing_stores.contains(&store.info.id) => {
                 format!("its replicas are replaced only in shards that have a majority, with {replicas} left")
             }
             _ => format!("its replicas are being replaced, with {replicas} left"),
         };
-        if let Some(new) = self.successor(store.info.id) {
+        if let Some(new) = self.replacement_store(store.info.id) {
             return (replicas > 0).then(|| Problem {
                 code: ProblemCode::NodeReplaced,
                 severity: Severity::Risk,
@@ -440,7 +440,7 @@ impl ObservedCluster {
                 remedy: String::new(),
             });
         }
-        let (severity, under_way) = match (&self.leader, store.info.state) {
+        let (severity, under_way) = match (&self.prophet_leader, store.info.state) {
             (ProphetLeaderStatus::Unresponsive(_), _) if replicas == 0 => {
                 (Severity::Notice, "this node knows of no replica there, but only Prophet would know of all".into())
             }
@@ -451,7 +451,7 @@ impl ObservedCluster {
         };
         // Do not suggest a drain while one of the store's shards has no quorum, since it could never finish.
         let removal_advice = if self.shards.unavailable.missing_stores.contains(&store.info.id) {
-            format!("follow {}", self.disaster_procedure())
+            format!("follow {}", self.recovery_manual_section())
         } else {
             format!("{}, as in \"A node is lost\" in docs/disasters.md", self.removal_steps(store))
         };
@@ -485,7 +485,7 @@ impl ObservedCluster {
     fn member_problem(&self, name: &str, responsiveness: Responsiveness) -> Option<Problem> {
         let Responsiveness::Unresponsive(silence) = responsiveness else { return None };
         // If Prophet has no leader, `prophet_problem` already lists the unresponsive members.
-        if matches!(self.leader, ProphetLeaderStatus::Unresponsive(_)) {
+        if matches!(self.prophet_leader, ProphetLeaderStatus::Unresponsive(_)) {
             return None;
         }
         let responsive =
@@ -517,7 +517,7 @@ impl ObservedCluster {
     }
 
     fn disk_full_problem(&self, ObservedStore { info, responsiveness, .. }: &ObservedStore) -> Option<Problem> {
-        let is_full = |info: &StoreInfo| info.capacity > 0 && info.available == 0;
+        let is_full = |info: &StoreInfo| info.disk_capacity_bytes > 0 && info.available_disk_bytes == 0;
         (*responsiveness == Responsiveness::Responsive && is_full(info)).then(|| {
             let with_space = self.usable_stores().filter(|store| !is_full(&store.info)).count();
 let wanted = self.shards.wanted_replicas;
@@ -611,7 +611,7 @@ mod tests {
 
     /// Builds a cluster of four stores, in which node0 to node2 are Prophet members and host the replicas of two
     /// shards.
-    fn observed(contacts: [Responsiveness; 4], leader: ProphetLeaderStatus) -> ObservedCluster {
+    fn observed_cluster(contacts: [Responsiveness; 4], leader: ProphetLeaderStatus) -> ObservedCluster {
         let stores: BTreeMap<_, _> =
             (0..4).map(|node| (StoreId(node + 1), store(node, contacts[node as usize]))).collect();
         let members = (0..3).map(|node| (format!("node{node}"), contacts[node])).collect();
@@ -624,9 +624,9 @@ mod tests {
                 epoch: Epoch { conf_ver: 1, version: 1 },
                 peers: peers.collect(),
             };
-            shards.add(&shard, true, |peer| stores[&peer.store].responsiveness == Responsiveness::Responsive);
+            shards.count_shard(&shard, true, |peer| stores[&peer.store].responsiveness == Responsiveness::Responsive);
         }
-        ObservedCluster { leader, stores, members, shards, down_time: Duration::from_secs(60) }
+        ObservedCluster { prophet_leader: leader, stores, members, shards, down_time: Duration::from_secs(60) }
     }
 
     pub(super) fn store(node: u64, responsiveness: Responsiveness) -> ObservedStore {
@@ -637,11 +637,11 @@ mod tests {
             name: format!("node{node}"),
             raft_address: String::new(),
             client_address: String::new(),
-            build: ClusterVersion::BUILD,
+            supported_cluster_version: ClusterVersion::BUILD,
             data_dir_version: ClusterVersion::BUILD,
             labels: Vec::new(),
-            capacity: 100,
-            available: 50,
+            disk_capacity_bytes: 100,
+            available_disk_bytes: 50,
             shard_count: 2,
             leader_count: 0,
             heartbeat_ms: 1000,
@@ -662,13 +662,13 @@ mod tests {
 
     #[test]
     fn cluster_without_problems_is_healthy() {
-        let health = observed([Responsiveness::Responsive; 4], active_leader()).health();
+        let health = observed_cluster([Responsiveness::Responsive; 4], active_leader()).health();
         assert_eq!((health.stores, health.shards, health.replicas, findings(&health)), (4, 2, 3, vec![]));
     }
 
     #[test]
     fn one_unresponsive_node_is_a_risk() {
-        let health = observed(
+        let health = observed_cluster(
             [Responsiveness::Responsive, UNRESPONSIVE(9), Responsiveness::Responsive, Responsiveness::Responsive],
             active_leader(),
         )
@@ -686,7 +686,7 @@ mod tests {
     #[test]
     fn quorum_loss_is_listed_first() {
         let leader = ProphetLeaderStatus::Unresponsive(Some(Duration::from_secs(3)));
-        let health = observed(
+        let health = observed_cluster(
             [UNRESPONSIVE(9), UNRESPONSIVE(3), Responsiveness::Responsive, Responsiveness::Responsive],
             leader,
         )
@@ -701,7 +701,7 @@ mod tests {
 
     #[test]
     fn advises_against_starting_lost_stores() {
-        let mut cluster = observed(
+        let mut cluster = observed_cluster(
             [UNRESPONSIVE(9), UNRESPONSIVE(9), Responsiveness::Responsive, Responsiveness::Responsive],
             active_leader(),
         );
@@ -712,7 +712,7 @@ mod tests {
 
     #[test]
     fn a_majority_on_replaced_disks_needs_a_recovery() {
-        let mut cluster = observed(
+        let mut cluster = observed_cluster(
             [UNRESPONSIVE(9), UNRESPONSIVE(9), Responsiveness::Responsive, Responsiveness::Responsive],
             active_leader(),
         );
@@ -728,21 +728,21 @@ mod tests {
 
     #[test]
     fn new_data_dirs_need_recovery_even_without_prophet() {
-        let cluster = observed(
+        let cluster = observed_cluster(
             [UNRESPONSIVE(9), UNRESPONSIVE(9), Responsiveness::Responsive, Responsiveness::Responsive],
             ProphetLeaderStatus::Unresponsive(None),
         );
         let new_data_dirs = [1, 2].map(StoreId).into();
         let problems = cluster
-            .health_with(PollFindings { stores_with_new_data_dir: new_data_dirs, ..PollFindings::default() })
+            .health_with_findings(PollFindings { stores_with_new_data_dir: new_data_dirs, ..PollFindings::default() })
             .problems;
         assert!(problems[0].remedy.contains("as damaged, `matrixkv ctl recover 1 2`"), "{problems:?}");
     }
 
     #[test]
     fn no_drain_is_advised_while_all_disks_are_full() {
-        let mut cluster = observed([Responsiveness::Responsive; 4], active_leader());
-        cluster.stores.values_mut().for_each(|store| store.info.available = 0);
+        let mut cluster = observed_cluster([Responsiveness::Responsive; 4], active_leader());
+        cluster.stores.values_mut().for_each(|store| store.info.available_disk_bytes = 0);
         let Problem { action_under_way: under_way, remedy, .. } = &cluster.health().problems[0];
         assert!(under_way.starts_with("no store has space") && !remedy.contains("drain"));
     }
@@ -750,15 +750,15 @@ mod tests {
     #[test]
     fn a_drain_is_advised_only_if_other_stores_can_take_all_replicas() {
         for (full, is_advised) in [(1, true), (2, false)] {
-            let mut cluster = observed([Responsiveness::Responsive; 4], active_leader());
-            cluster.stores.values_mut().take(full).for_each(|store| store.info.available = 0);
+            let mut cluster = observed_cluster([Responsiveness::Responsive; 4], active_leader());
+            cluster.stores.values_mut().take(full).for_each(|store| store.info.available_disk_bytes = 0);
             assert_eq!(cluster.health().problems[0].remedy.contains("drain"), is_advised);
         }
     }
 
     #[test]
     fn unresponsive_empty_store_is_only_a_notice() {
-        let health = observed(
+        let health = observed_cluster(
             [Responsiveness::Responsive, Responsiveness::Responsive, Responsiveness::Responsive, UNRESPONSIVE(99)],
             active_leader(),
         )
@@ -775,7 +775,7 @@ mod tests {
             let steps = silent.remedy.split_once("come back, ").unwrap().1;
             steps.strip_suffix(r#", as in "A node is lost" in docs/disasters.md"#).unwrap().to_owned()
         };
-        let mut cluster = observed(
+        let mut cluster = observed_cluster(
             [UNRESPONSIVE(9), Responsiveness::Responsive, Responsiveness::Responsive, Responsiveness::Responsive],
             active_leader(),
         );
@@ -795,7 +795,7 @@ mod tests {
             ),
             ([UNRESPONSIVE(9), UNRESPONSIVE(9), UNRESPONSIVE(9), Responsiveness::Responsive], "Most disks are lost"),
         ] {
-            let problems = observed(contacts, ProphetLeaderStatus::Unresponsive(None)).health().problems;
+            let problems = observed_cluster(contacts, ProphetLeaderStatus::Unresponsive(None)).health().problems;
             for code in [ProblemCode::ShardsUnavailable, ProblemCode::NoProphet, ProblemCode::NodeSilent] {
                 let Problem { remedy, .. } = problems.iter().find(|problem| problem.code == code).unwrap();
                 assert!(remedy.contains(procedure) && !remedy.contains("drain"), "{remedy}");
@@ -805,16 +805,16 @@ mod tests {
 
     #[test]
     fn full_disk_is_reported() {
-        let mut cluster = observed([Responsiveness::Responsive; 4], active_leader());
-        cluster.stores.get_mut(&StoreId(2)).unwrap().info.available = 0;
+        let mut cluster = observed_cluster([Responsiveness::Responsive; 4], active_leader());
+        cluster.stores.get_mut(&StoreId(2)).unwrap().info.available_disk_bytes = 0;
         let what = "node1 (store-2) takes no writes: only the reserve of its disk is left";
         assert_eq!(findings(&cluster.health()), [(Severity::Risk, what)]);
     }
 
     #[test]
     fn nodes_with_an_older_build_are_reported() {
-        let mut cluster = observed([Responsiveness::Responsive; 4], active_leader());
-        cluster.stores.get_mut(&StoreId(2)).unwrap().info.build = ClusterVersion(ClusterVersion::BUILD.0 + 1);
+        let mut cluster = observed_cluster([Responsiveness::Responsive; 4], active_leader());
+        cluster.stores.get_mut(&StoreId(2)).unwrap().info.supported_cluster_version = ClusterVersion(ClusterVersion::BUILD.0 + 1);
         let what = "the upgrade to a newer build waits for node0 (store-1), node2 (store-3) and node3 (store-4)";
         assert_eq!(findings(&cluster.health()), [(Severity::Notice, what)]);
     }

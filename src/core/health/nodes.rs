@@ -16,11 +16,11 @@ use crate::{
 };
 
 /// How long before its expiry a certificate is reported.
-const CERTIFICATE_WARNING: Duration = Duration::from_secs(14 * 86_400);
+const CERTIFICATE_EXPIRY_WARNING_PERIOD: Duration = Duration::from_secs(14 * 86_400);
 
 const NETWORK_HELP: &str = "check its advertised addresses, its certificate and the network between these nodes";
 
-fn problem(code: ProblemCode, severity: Severity, what: String, remedy: &str) -> Problem {
+fn new_problem(code: ProblemCode, severity: Severity, what: String, remedy: &str) -> Problem {
     Problem { code, severity, what, since_ms: None, action_under_way: String::new(), remedy: remedy.into() }
 }
 
@@ -33,14 +33,14 @@ impl HealthPoll {
         problems.extend(self.member_problems(&nodes));
         problems.extend(nodes.iter().filter_map(|node| certificate_problem(node)));
         problems.extend(self.disk_problems());
-        problems.extend(self.single_point_problem());
-        problems.extend(note_problems(&nodes));
+        problems.extend(self.single_point_of_failure_problem());
+        problems.extend(problems_from_health_notes(&nodes));
         problems.extend(self.placement_problems(shards));
         let causes = self.stores.iter().filter_map(|(id, (info, _))| {
-            let (address, reason) = self.unreachable.iter().find(|(address, _)| *address == info.client_address)?;
+            let (address, reason) = self.unreachable_addresses.iter().find(|(address, _)| *address == info.client_address)?;
             Some((*id, format!("{address}: {reason}")))
         });
-        let replaced = self.stores.iter().filter(|(_, (info, _))| self.new_data_dirs.contains(&info.client_address));
+        let replaced = self.stores.iter().filter(|(_, (info, _))| self.addresses_with_new_data_dir.contains(&info.client_address));
         let new_data_dirs = replaced.map(|(id, _)| *id).collect();
         PollFindings {
             connection_errors: causes.collect(),
@@ -70,7 +70,7 @@ impl HealthPoll {
         }
         let stores = self.stores.values().map(|(info, _)| info).filter(|info| self.has_responded(info.id));
         let stores = stores.flat_map(|info| [(&info.name, &info.raft_address), (&info.name, &info.client_address)]);
-        let members = self.members.iter().filter(|(_, status, _)| *status != MemberPollStatus::NoResponse);
+        let members = self.prophet_members.iter().filter(|(_, status, _)| *status != MemberPollStatus::NoResponse);
         let members =
             members.flat_map(|(info, ..)| [(&info.name, &info.peer_address), (&info.name, &info.rpc_address)]);
         // Skip a node that has returned with a new data directory. Its failed connections are expected, because each
@@ -88,7 +88,7 @@ impl HealthPoll {
                 } else {
                     NETWORK_HELP
                 };
-                Some(problem(ProblemCode::LinkBroken, Severity::Risk, what, remedy))
+                Some(new_problem(ProblemCode::LinkBroken, Severity::Risk, what, remedy))
             });
         unreached.collect()
     }
@@ -115,7 +115,7 @@ impl HealthPoll {
             (!others.is_empty())
                 .then(|| format!("{} does not hear {}", self.store_name(health_report.id), format_list(&others)))
         });
-        broken_links.map(|what| problem(ProblemCode::LinkBroken, Severity::Risk, what, NETWORK_HELP))
+        broken_links.map(|what| new_problem(ProblemCode::LinkBroken, Severity::Risk, what, NETWORK_HELP))
     }
 
     fn store_name(&self, store: StoreId) -> String {
@@ -125,14 +125,14 @@ impl HealthPoll {
     /// Reports running Prophet nodes that do not contribute to its quorum: voters out of contact with the leader, and
     /// nodes that are still joining.
     fn member_problems(&self, nodes: &[&HealthReport]) -> Vec<Problem> {
-        if matches!(self.leader, ProphetLeaderStatus::Unresponsive(_)) {
+        if matches!(self.prophet_leader, ProphetLeaderStatus::Unresponsive(_)) {
             return Vec::new();
         }
-        let disconnected = self.members.iter().filter(|(_, status, _)| *status == MemberPollStatus::Disconnected).map(
+        let disconnected = self.prophet_members.iter().filter(|(_, status, _)| *status == MemberPollStatus::Disconnected).map(
             |(member, ..)| {
                 let what =
                     format!("{}, a member of Prophet, runs and is not in touch with Prophet's leader", member.name);
-                problem(
+                new_problem(
                     ProblemCode::MemberApart,
                     Severity::Risk,
                     what,
@@ -140,10 +140,10 @@ impl HealthPoll {
                 )
             },
         );
-        let is_voter = |node: &HealthReport| self.members.iter().any(|(member, ..)| member.node == node.node);
-        let severity = if self.members.len() < REDUNDANT_VOTERS_MIN { Severity::Risk } else { Severity::Notice };
+        let is_voter = |node: &HealthReport| self.prophet_members.iter().any(|(member, ..)| member.node == node.node);
+        let severity = if self.prophet_members.len() < REDUNDANT_VOTERS_MIN { Severity::Risk } else { Severity::Notice };
         let joining = nodes.iter().filter(|node| node.runs_prophet && !is_voter(node)).map(|node| {
-            problem(
+            new_problem(
                 ProblemCode::MemberJoining,
                 severity,
                 format!("{} is joining Prophet, and has no vote yet", node.name),
@@ -154,9 +154,9 @@ impl HealthPoll {
     }
 
     /// Reports a single point of failure that results from the administrator's configuration.
-    fn single_point_problem(&self) -> Option<Problem> {
+    fn single_point_of_failure_problem(&self) -> Option<Problem> {
         let replicas = self.settings.as_ref()?.max_replicas;
-        let members = self.members.len();
+        let members = self.prophet_members.len();
         let (what, remedy) = if replicas < REDUNDANT_VOTERS_MIN {
             (format!("max-replicas is {replicas}, so the loss of one node stops its shards"), String::new())
         } else if members < REDUNDANT_VOTERS_MIN && self.stores.len() >= REDUNDANT_VOTERS_MIN {
@@ -167,14 +167,14 @@ impl HealthPoll {
         } else {
             return None;
         };
-        Some(problem(ProblemCode::SinglePoint, Severity::Notice, what, &remedy))
+        Some(new_problem(ProblemCode::SinglePoint, Severity::Notice, what, &remedy))
     }
 
     /// Returns advice on adding a Prophet member: a suitable node, and the peer list to restart it with.
     fn add_member_advice(&self) -> String {
         let host = |address: &str| address.rsplit_once(':').map_or(address, |(host, _)| host).to_owned();
-        let mut peers: Vec<_> = self.members.iter().map(|(member, ..)| host(&member.peer_address)).collect();
-        let is_member = |name: &str| self.members.iter().any(|(member, ..)| member.name == name);
+        let mut peers: Vec<_> = self.prophet_members.iter().map(|(member, ..)| host(&member.peer_address)).collect();
+        let is_member = |name: &str| self.prophet_members.iter().any(|(member, ..)| member.name == name);
         let mut stores = self.stores.values().map(|(info, _)| info);
         let Some(store) =
             stores.rfind(|info| self.has_responded(info.id) && info.state == StoreState::Up && !is_member(&info.name))
@@ -193,12 +193,12 @@ impl HealthPoll {
 
 fn certificate_problem(HealthReport { name, certificate_expires_in, .. }: &HealthReport) -> Option<Problem> {
     let (severity, expiry_text) =
-        match certificate_expires_in.filter(|remaining| *remaining < CERTIFICATE_WARNING)?.as_secs() {
+        match certificate_expires_in.filter(|remaining| *remaining < CERTIFICATE_EXPIRY_WARNING_PERIOD)?.as_secs() {
             0 => (Severity::Risk, "has expired".to_owned()),
             remaining @ ..172_800 => (Severity::Notice, format!("expires in {} minutes", remaining / 60)),
             remaining => (Severity::Notice, format!("expires in {} days", remaining / 86_400)),
         };
-    Some(problem(
+    Some(new_problem(
         ProblemCode::Certificate,
         severity,
         format!("the certificate of {name} {expiry_text}"),
@@ -207,15 +207,15 @@ fn certificate_problem(HealthReport { name, certificate_expires_in, .. }: &Healt
 }
 
 /// Converts the notes that nodes report about themselves into problems. Nodes with an identical note share one problem.
-fn note_problems(nodes: &[&HealthReport]) -> Vec<Problem> {
+fn problems_from_health_notes(nodes: &[&HealthReport]) -> Vec<Problem> {
     let mut problems = Vec::new();
     for note in [
         HealthNote::NoWritesYet,
         HealthNote::ShuttingDown,
-        HealthNote::VolatileData,
+        HealthNote::DataDirNotPersistent,
         HealthNote::OtherClusters,
         HealthNote::IgnoresOtherStores,
-        HealthNote::SuspectConfig,
+        HealthNote::LikelyMisconfiguration,
     ] {
         let mut by_text: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
         for node in nodes {
@@ -226,35 +226,35 @@ fn note_problems(nodes: &[&HealthReport]) -> Vec<Problem> {
         for (text, names) in by_text {
             let names = format_list(&Vec::from_iter(names));
             problems.push(match note {
-                HealthNote::NoWritesYet => problem(
+                HealthNote::NoWritesYet => new_problem(
                     ProblemCode::NoWritesYet,
                     Severity::Risk,
                     format!("writes through {names} are refused: {text}"),
                     "if it lasts, start all peers, and see the other problems",
                 ),
                 HealthNote::ShuttingDown => {
-                    problem(ProblemCode::Stopping, Severity::Risk, format!("a shutdown has begun on {names}"), "")
+                    new_problem(ProblemCode::Stopping, Severity::Risk, format!("a shutdown has begun on {names}"), "")
                 }
-                HealthNote::VolatileData => problem(
+                HealthNote::DataDirNotPersistent => new_problem(
                     ProblemCode::VolatileData,
                     Severity::Notice,
                     format!("the data folder of {names} {text}"),
                     "to keep the data, give dir-data a disk or a named volume, one node after the other",
                 ),
-                HealthNote::OtherClusters => problem(
+                HealthNote::OtherClusters => new_problem(
                     ProblemCode::OtherClusters,
                     Severity::Risk,
                     format!("on {names}: {text}"),
                     MULTIPLE_CLUSTERS_HELP,
                 ),
-                HealthNote::IgnoresOtherStores => problem(
+                HealthNote::IgnoresOtherStores => new_problem(
                     ProblemCode::FolderIgnored,
                     Severity::Risk,
                     format!("ignored by {names}: {text}"),
                     IGNORED_NODE_HELP,
                 ),
-                HealthNote::SuspectConfig => {
-                    problem(ProblemCode::Configuration, Severity::Notice, format!("on {names}: {text}"), "")
+                HealthNote::LikelyMisconfiguration => {
+                    new_problem(ProblemCode::Configuration, Severity::Notice, format!("on {names}: {text}"), "")
                 }
                 HealthNote::ProtectedMode
                 | HealthNote::NotRejoined

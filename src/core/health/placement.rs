@@ -37,7 +37,7 @@ impl HealthPoll {
             SlowCause::Disk => "look for other programs that use its disk, or replace the disk",
             SlowCause::Network => "check its link, unless the node is meant to be distant",
         };
-        let probation = slow.probation.as_secs().max(1);
+        let probation = slow.remaining_probation.as_secs().max(1);
         Some(Problem {
             since_ms: Some(slow.slow_for.as_millis() as u64),
             action_under_way: format!("leaders stay away from it until it has been quick for {probation} s more"),

@@ -34,7 +34,7 @@ pub enum MemberPollStatus {
 /// The responses of all nodes to one health poll, with the cluster metadata needed to interpret them.
 pub struct HealthPoll {
     /// The status of Prophet's leader.
-    pub leader: ProphetLeaderStatus,
+    pub prophet_leader: ProphetLeaderStatus,
     /// The reason why Prophet did not respond, or `None` if it did.
     pub prophet_error: Option<String>,
     /// The settings of the cluster, if they are known.
@@ -42,15 +42,15 @@ pub struct HealthPoll {
     /// All stores that have not been removed, each with its response.
     pub stores: BTreeMap<StoreId, (StoreInfo, PollResponse)>,
     /// The voters of Prophet's group, each with its status and the time since the leader last heard from it.
-    pub members: Vec<(MemberInfo, MemberPollStatus, Option<Duration>)>,
+    pub prophet_members: Vec<(MemberInfo, MemberPollStatus, Option<Duration>)>,
     /// The shard routes, as Prophet or the node that runs the health poll knew them beforehand.
     pub routes: Vec<ShardRoute>,
     /// The addresses that the polling node cannot reach, each with the error.
-    pub unreachable: Vec<(String, String)>,
+    pub unreachable_addresses: Vec<(String, String)>,
     /// The unreachable addresses at which a node runs with a new data directory that has not registered as a store yet.
-    pub new_data_dirs: Vec<String>,
+    pub addresses_with_new_data_dir: Vec<String>,
     /// The disk report of each store that sent one.
-    pub disks: BTreeMap<StoreId, DiskReport>,
+    pub disk_reports: BTreeMap<StoreId, DiskReport>,
     /// The stores that Prophet has marked slow.
     pub slow_stores: Vec<SlowStore>,
 }

@@ -20,14 +20,14 @@ impl Diagnosis {
             return Some("this node does not know all shards yet".into());
         }
         let blockers: Vec<_> =
-            self.shards.values().filter_map(|observed| Some((observed, self.shard_blocker(observed, own)?))).collect();
+            self.shards.values().filter_map(|observed| Some((observed, self.shard_rejoin_blocker(observed, own)?))).collect();
         if let Some((first, reason)) = blockers.first() {
             let count = blockers.len();
             let all = self.shards.len();
             let id = first.shard.id;
             return Some(format!("{count} of {all} shards lack a replica because of this node; {id} {reason}"));
         }
-        self.prophet_blocker(own).or_else(|| self.connectivity_blocker(own))
+        self.prophet_rejoin_blocker(own).or_else(|| self.connectivity_rejoin_blocker(own))
     }
 
     /// Returns the stores other than `store` that responded.
@@ -57,7 +57,7 @@ impl Diagnosis {
 
     /// Returns the reason why the shard `observed` lacks a healthy replica, if the cause is this node, whose store is
     /// `own`.
-    fn shard_blocker(&self, observed: &ObservedShard, own: &StoreInfo) -> Option<&'static str> {
+    fn shard_rejoin_blocker(&self, observed: &ObservedShard, own: &StoreInfo) -> Option<&'static str> {
         // Recognise this node's earlier stores by name or by address, since a restarted container may have changed
         // either one.
         let is_same_node = |info: &StoreInfo| info.name == own.name || info.raft_address == own.raft_address;
@@ -82,23 +82,23 @@ impl Diagnosis {
         (2 * (voters - observed.failed_stores.len()) > voters).then_some("has not elected a leader yet")
     }
 
-    fn own_report(&self, own: &StoreInfo) -> Option<&HealthReport> {
+    fn own_health_report(&self, own: &StoreInfo) -> Option<&HealthReport> {
         self.poll.node_reports().into_iter().find(|node| node.node == own.node)
     }
 
     /// Returns a reason if the node of `own` runs Prophet, but is not yet a voter in contact with its leader.
-    fn prophet_blocker(&self, own: &StoreInfo) -> Option<String> {
+    fn prophet_rejoin_blocker(&self, own: &StoreInfo) -> Option<String> {
         let is_wanted =
-            self.own_report(own)?.runs_prophet && !matches!(self.poll.leader, ProphetLeaderStatus::Unresponsive(_));
-        let mut members = self.poll.members.iter();
+            self.own_health_report(own)?.runs_prophet && !matches!(self.poll.prophet_leader, ProphetLeaderStatus::Unresponsive(_));
+        let mut members = self.poll.prophet_members.iter();
         let participates =
             members.any(|(member, status, _)| member.node == own.node && *status == MemberPollStatus::Participating);
         (is_wanted && !participates).then(|| "this node does not vote in Prophet yet".into())
     }
 
     /// Returns a reason if a running peer cannot reach the node of `own`, or has not responded to it.
-    fn connectivity_blocker(&self, own: &StoreInfo) -> Option<String> {
-        let member = self.poll.members.iter().map(|(member, ..)| member).find(|member| member.node == own.node);
+    fn connectivity_rejoin_blocker(&self, own: &StoreInfo) -> Option<String> {
+        let member = self.poll.prophet_members.iter().map(|(member, ..)| member).find(|member| member.node == own.node);
         let of_member = member.into_iter().flat_map(|member| [&member.peer_address, &member.rpc_address]);
         let addresses: Vec<_> = [&own.raft_address, &own.client_address].into_iter().chain(of_member).collect();
         for node in self.poll.node_reports() {
@@ -109,11 +109,11 @@ impl Diagnosis {
         // A peer whose heartbeats reach Prophet is running, even if this node cannot reach it. A new Prophet leader has
         // no heartbeats yet, so until they arrive, a peer counts as dead if this node cannot connect to it.
         let is_dead = |info: &StoreInfo| {
-            let is_unreachable = self.poll.unreachable.iter().any(|(address, _)| *address == info.client_address);
+            let is_unreachable = self.poll.unreachable_addresses.iter().any(|(address, _)| *address == info.client_address);
             let has_successor =
                 self.stores().any(|new| new.name_and_address() == info.name_and_address() && new.id > info.id);
             let is_unheard = info.is_silent() || info.heartbeat_age_ms.is_none() && is_unreachable;
-            is_unheard || has_successor || matches!(self.poll.leader, ProphetLeaderStatus::Unresponsive(_))
+            is_unheard || has_successor || matches!(self.poll.prophet_leader, ProphetLeaderStatus::Unresponsive(_))
         };
         let slow = self.stores().find(|info| !self.poll.has_responded(info.id) && !is_dead(info))?;
         Some(format!("{} runs, and has not answered this node", slow.name))
@@ -129,7 +129,7 @@ mod tests {
         wire::StoreHealthReport,
     };
 
-    const OWN: StoreId = StoreId(1);
+    const OWN_STORE: StoreId = StoreId(1);
 
     /// Builds a poll of three responding stores, of which the last two host the only shard.
     fn healthy_poll() -> HealthPoll {
@@ -149,10 +149,10 @@ mod tests {
             let store = Some(StoreHealthReport {
                 id,
                 led_shards,
-                leaderless,
+                leaderless_shards: leaderless,
                 quarantined,
                 neighbour_reachability: neighbours,
-                available: None,
+                available_disk_bytes: None,
             });
             let node = HealthReport { name, node, store, ..HealthReport::default() };
             (id, (info, PollResponse::Report(Box::new(node))))
@@ -160,16 +160,16 @@ mod tests {
         let peers = [2, 3].map(|id| Peer { replica: ReplicaId(id), store: StoreId(id), role: PeerRole::Voter }).into();
         let shard = Shard { id: ShardId(9), range: KeyRange::all(), epoch: Epoch::default(), peers };
         HealthPoll {
-            leader: ProphetLeaderStatus::Active { repairs: 0, blocked: None },
+            prophet_leader: ProphetLeaderStatus::Active { repairs: 0, blocked: None },
             prophet_error: None,
             settings: None,
             stores: (0..3).map(response).collect(),
-            members: Vec::new(),
+            prophet_members: Vec::new(),
             routes: vec![ShardRoute { shard, leader: None, term: 1 }],
-            unreachable: Vec::new(),
-            disks: Default::default(),
+            unreachable_addresses: Vec::new(),
+            disk_reports: Default::default(),
             slow_stores: Vec::new(),
-            new_data_dirs: vec![],
+            addresses_with_new_data_dir: vec![],
         }
     }
 
@@ -177,11 +177,11 @@ mod tests {
     /// store's info.
     fn blocker_with_dead_peer(change: impl Fn(&mut StoreInfo)) -> String {
         let mut poll = healthy_poll();
-        poll.unreachable.push(("client2".into(), "refused".into()));
+        poll.unreachable_addresses.push(("client2".into(), "refused".into()));
         let (info, response) = poll.stores.get_mut(&StoreId(3)).unwrap();
         *response = PollResponse::NoResponse;
         change(info);
-        poll.diagnose().rejoin_blocker(OWN).unwrap_or_default()
+        poll.diagnose().rejoin_blocker(OWN_STORE).unwrap_or_default()
     }
 
     #[test]
@@ -203,9 +203,9 @@ mod tests {
             let mut poll = healthy_poll();
             for ((_, response), note) in poll.stores.values_mut().skip(1).zip(notes) {
                 let PollResponse::Report(node) = response else { unreachable!() };
-                node.notes.push(note.entry(""));
+                node.notes.push(note.with_message(""));
             }
-            poll.diagnose().must_serve_before_rejoin(OWN)
+            poll.diagnose().must_serve_before_rejoin(OWN_STORE)
         };
         assert!(!serves_early(&[HealthNote::NotRejoined]));
         assert!(serves_early(&[HealthNote::NotRejoined, HealthNote::NotRejoined]));

@@ -35,7 +35,7 @@ pub(super) struct ObservedShard {
     /// The stores in `unhealthy_stores` whose replica is quarantined, or that no node can reach.
     pub failed_stores: Vec<StoreId>,
     /// The size of the shard's keys and values in bytes, if its leader responded.
-    pub size: Option<u64>,
+    pub size_bytes: Option<u64>,
 }
 
 impl ObservedShard {
@@ -97,14 +97,14 @@ impl HealthPoll {
             *known = if known.epoch.is_older_than(shard.epoch) { shard } else { known };
         }
         // A shard that has had no leader since it was split off is known only to its own replicas.
-        for shard in self.store_reports().flat_map(|health_report| &health_report.leaderless) {
+        for shard in self.store_reports().flat_map(|health_report| &health_report.leaderless_shards) {
             let has_its_keys =
                 |known: &&Shard| known.range.overlaps(&shard.range) && known.epoch.version >= shard.epoch.version;
             if !newest.contains_key(&shard.id) && !newest.values().any(has_its_keys) {
                 newest.insert(shard.id, shard);
             }
         }
-        for merged in merged_away(newest.values().copied().collect()) {
+        for merged in merged_away_shards(newest.values().copied().collect()) {
             newest.remove(&merged);
         }
         newest
@@ -118,7 +118,7 @@ impl HealthPoll {
     ) -> ObservedShard {
         let is_leaderless = |peer: &Peer| {
             let own = self.store_report(peer.store);
-            own.is_some_and(|own| own.leaderless.binary_search_by_key(&shard.id, |shard| shard.id).is_ok())
+            own.is_some_and(|own| own.leaderless_shards.binary_search_by_key(&shard.id, |shard| shard.id).is_ok())
         };
         let is_lost = |peer: &Peer| match self.store_report(peer.store) {
             Some(own) => own.quarantined.binary_search(&shard.id).is_ok(),
@@ -130,7 +130,7 @@ impl HealthPoll {
         let follows = |peer: &Peer| {
             !is_leaderless(peer)
                 && self.can_replicate(peer.store, shard.id)
-                && leader.is_none_or(|heartbeat| heartbeat.caught_up.contains(&peer.replica))
+                && leader.is_none_or(|heartbeat| heartbeat.caught_up_replicas.contains(&peer.replica))
         };
         let missing = shard.voters().filter(|peer| !self.has_responded(peer.store) || is_lost(peer) || !follows(peer));
         ObservedShard {
@@ -139,14 +139,14 @@ impl HealthPoll {
             leader: leader.and_then(|heartbeat| Some((heartbeat.route.leader?, heartbeat.route.term))),
             unhealthy_stores: missing.map(|peer| peer.store).collect(),
             failed_stores: shard.voters().filter(|peer| is_lost(peer)).map(|peer| peer.store).collect(),
-            size: leader.map(|heartbeat| heartbeat.size),
+            size_bytes: leader.map(|heartbeat| heartbeat.size_bytes),
         }
     }
 }
 
 /// Returns the shards that were merged away: those whose first key lies in another shard with a higher epoch version. A
 /// split never takes a shard's first key, so only a merge can have moved it.
-fn merged_away(mut shards: Vec<&Shard>) -> Vec<ShardId> {
+fn merged_away_shards(mut shards: Vec<&Shard>) -> Vec<ShardId> {
     shards.sort_by_key(|shard| (&shard.range.start, Reverse(shard.epoch.version)));
     let mut enclosing: Vec<&Shard> = Vec::new();
     shards.retain(|shard| {
@@ -174,21 +174,21 @@ mod tests {
         let peers = (1..4).map(|id| peer(id, PeerRole::Voter)).chain(learners).collect();
         let shard = Shard { id: ShardId(9), range: KeyRange::all(), epoch: Epoch::default(), peers };
         let unhealthy_stores = missing.iter().copied().map(StoreId).collect();
-        ObservedShard { shard, has_leader: true, leader: None, size: None, unhealthy_stores, failed_stores: Vec::new() }
+        ObservedShard { shard, has_leader: true, leader: None, size_bytes: None, unhealthy_stores, failed_stores: Vec::new() }
     }
 
     fn empty_poll() -> HealthPoll {
         HealthPoll {
-            leader: ProphetLeaderStatus::Active { repairs: 0, blocked: None },
+            prophet_leader: ProphetLeaderStatus::Active { repairs: 0, blocked: None },
             prophet_error: None,
             settings: None,
             stores: BTreeMap::new(),
-            members: Vec::new(),
+            prophet_members: Vec::new(),
             routes: Vec::new(),
-            unreachable: Vec::new(),
-            disks: BTreeMap::new(),
+            unreachable_addresses: Vec::new(),
+            disk_reports: BTreeMap::new(),
             slow_stores: Vec::new(),
-            new_data_dirs: vec![],
+            addresses_with_new_data_dir: vec![],
         }
     }
 
@@ -224,10 +224,10 @@ mod tests {
         let own = StoreHealthReport {
             id,
             led_shards: vec![],
-            leaderless: vec![],
+            leaderless_shards: vec![],
             quarantined: vec![],
             neighbour_reachability: neighbours,
-            available: None,
+            available_disk_bytes: None,
         };
         let health_report = HealthReport {
             name: info.name.clone(),

@@ -15,7 +15,7 @@ impl ObservedCluster {
             // A store first reports its data directory's cluster version in a heartbeat, not at registration. Only a
             // heartbeat carries the disk capacity, so a nonzero capacity shows that the version is known.
             let has_old_data_dir =
-                store.info.data_dir_version < newest && store.info.capacity > 0 && !is_holding_back_upgrade(store);
+                store.info.data_dir_version < newest && store.info.disk_capacity_bytes > 0 && !is_holding_back_upgrade(store);
             store.info.newest_supported_version() < newest
                 || store.responsiveness != Responsiveness::Responsive && has_old_data_dir
         };
@@ -47,5 +47,5 @@ impl ObservedCluster {
 }
 
 fn is_holding_back_upgrade(store: &ObservedStore) -> bool {
-    store.info.held_build.is_some()
+    store.info.unreported_cluster_version.is_some()
 }

@@ -27,8 +27,8 @@ use crate::{
     config::{ClusterSettings, MERGE_AFTER_IF_MISSING, SPLIT_LOAD_IF_MISSING},
     engine::{
         EngineError, OLD_LAYOUT_FORMAT, Table, View, group_key,
-        old_layout::{self, Convert, FileToMigrate, Rows},
-        stage_key,
+        old_layout::{self, RowConverter, FileToMigrate, Rows},
+        staged_row_key,
     },
     env::Disk,
     types::{
@@ -42,10 +42,10 @@ use crate::{
 const CODEC_VERSION: u8 = 5;
 
 /// The version assigned to every key that format 6 wrote. All later writes get a higher version.
-pub(crate) const KEY_VERSION: u64 = 1;
+pub(crate) const MIGRATED_KEY_VERSION: u64 = 1;
 
 /// The header prepended to each migrated value: the tag of a plain row, followed by [`KEY_VERSION`].
-const ROW_HEADER: [u8; 2] = [0, KEY_VERSION as u8];
+const ROW_HEADER: [u8; 2] = [0, MIGRATED_KEY_VERSION as u8];
 
 /// The key prefix of a marker row in Prophet's metadata, which exists while the members' cluster settings may differ.
 pub(crate) const UNSYNCED_SETTINGS_KEY_PREFIX: u8 = b'f';
@@ -55,7 +55,7 @@ pub(crate) const UNSYNCED_SETTINGS_KEY_PREFIX: u8 = b'f';
 pub const CLUSTER_VERSION: ClusterVersion = ClusterVersion(7);
 
 /// The default heartbeat interval in milliseconds, assumed for a migrated store until its next heartbeat.
-const HEARTBEAT_MS: u64 = 10_000;
+const DEFAULT_HEARTBEAT_INTERVAL_MS: u64 = 10_000;
 
 type Row = (Vec<u8>, Vec<u8>);
 
@@ -71,7 +71,7 @@ pub enum FileKind {
 impl FileKind {
     /// Describes a Prophet member's file. Format 6 did not store the cluster settings, so they are taken from the
     /// node's configuration. Settings that were added later get the values that apply when a stored row omits them.
-    pub fn prophet(configured: &ClusterSettings) -> FileKind {
+    pub fn for_prophet_member(configured: &ClusterSettings) -> FileKind {
         let mut settings = configured.clone();
         settings.merge_after = MERGE_AFTER_IF_MISSING;
         settings.split_load = SPLIT_LOAD_IF_MISSING;
@@ -83,7 +83,7 @@ impl FileKind {
 
 /// A file to migrate.
 #[derive(Clone, Debug)]
-pub struct DataFile {
+pub struct MigrationSourceFile {
     /// The file's name in the data directory.
     pub name: &'static str,
     /// The kind of data in the file.
@@ -99,11 +99,11 @@ pub fn needs_migration(error: &EngineError) -> bool {
 
 /// Migrates each of `files` in `data_dir` that exists and is in format 6. The caller must hold the data directory's
 /// lock. This function blocks, so call it through `Platform::offload`.
-pub fn migrate(disk: &dyn Disk, data_dir: &Path, files: &[DataFile]) -> Result<(), EngineError> {
+pub fn migrate(disk: &dyn Disk, data_dir: &Path, files: &[MigrationSourceFile]) -> Result<(), EngineError> {
     let parts = files.iter().map(|file| FileToMigrate {
         name: file.name,
         converter: &file.content,
-        segment_bytes: file.segment_bytes,
+        wal_segment_bytes: file.segment_bytes,
     });
     old_layout::copy_files(disk, data_dir, &parts.collect::<Vec<_>>())
 }
@@ -133,8 +133,8 @@ struct OldStore {
     raft_address: String,
     client_address: String,
     labels: Vec<(String, String)>,
-    capacity: u64,
-    available: u64,
+    disk_capacity_bytes: u64,
+    available_disk_bytes: u64,
     shard_count: u64,
     leader_count: u64,
     state: OldStoreState,
@@ -202,14 +202,14 @@ impl From<OldStore> for StoreInfo {
             name: old.raft_address.clone(),
             raft_address: old.raft_address,
             client_address: old.client_address,
-            build: CLUSTER_VERSION,
+            supported_cluster_version: CLUSTER_VERSION,
             data_dir_version: CLUSTER_VERSION,
             labels: old.labels,
-            capacity: old.capacity,
-            available: old.available,
+            disk_capacity_bytes: old.disk_capacity_bytes,
+            available_disk_bytes: old.available_disk_bytes,
             shard_count: old.shard_count,
             leader_count: old.leader_count,
-            heartbeat_ms: HEARTBEAT_MS,
+            heartbeat_ms: DEFAULT_HEARTBEAT_INTERVAL_MS,
             state: old.state.into(),
             heartbeat_age_ms: old.heartbeat_age_ms,
             ..StoreInfo::default()
@@ -230,9 +230,9 @@ pub(crate) fn convert_prophet_command(old: &[u8]) -> Result<Vec<u8>, CodecError>
     })
 }
 
-impl Convert for FileKind {
-    fn rows<'a>(&'a self, old: &'a View, table: Table) -> Result<Rows<'a>, EngineError> {
-        Converter { old, file_kind: self }.rows(table)
+impl RowConverter for FileKind {
+    fn converted_rows<'a>(&'a self, old: &'a View, table: Table) -> Result<Rows<'a>, EngineError> {
+        Converter { old_file_view: old, file_kind: self }.rows(table)
     }
 }
 
@@ -240,14 +240,14 @@ impl Convert for FileKind {
 #[derive(Clone, Copy)]
 struct Converter<'a> {
     /// A view of the file in format 6.
-    old: &'a View,
+    old_file_view: &'a View,
     file_kind: &'a FileKind,
 }
 
 impl<'a> Converter<'a> {
     /// Returns the rows of `table`, converted to the current format.
     fn rows(self, table: Table) -> Result<Rows<'a>, EngineError> {
-        let converted = self.old.scan(table, &[], &[])?.map(move |row| {
+        let converted = self.old_file_view.scan(table, &[], &[])?.map(move |row| {
             let (key, old) = row?;
             match self.convert(table, &key, &old) {
                 Err(EngineError::CorruptRow(_)) => Ok((key, old.to_vec())),
@@ -255,7 +255,7 @@ impl<'a> Converter<'a> {
             }
         });
         let added = match (table, self.file_kind) {
-            (Table::Data, FileKind::Prophet(_)) if self.has_metadata()? => Some(local_settings_row()),
+            (Table::Data, FileKind::Prophet(_)) if self.has_prophet_metadata()? => Some(local_settings_row()),
             // Store an empty user list. The node then knows that there are no users, and can serve before it has
             // reached Prophet.
             (Table::Meta, FileKind::Store) if self.is_registered()? => {
@@ -269,13 +269,13 @@ impl<'a> Converter<'a> {
     /// Returns whether the node has registered as a store. Only a registered node can assume that its cluster has no
     /// users: an unregistered one may still join a cluster that has some.
     fn is_registered(&self) -> Result<bool, EngineError> {
-        let row = self.old.get(Table::Meta, b"node")?;
+        let row = self.old_file_view.get(Table::Meta, b"node")?;
         Ok(row.is_some_and(|row| decode(&row).is_ok_and(|(_, _, _, store, ..): OldNodeRecord| !store.is_none())))
     }
 
     /// Returns whether this Prophet member has metadata. It has none while it waits for its first raft snapshot.
-    fn has_metadata(&self) -> Result<bool, EngineError> {
-        let row = self.old.get(Table::Group, &group_key(ShardId::METADATA))?;
+    fn has_prophet_metadata(&self) -> Result<bool, EngineError> {
+        let row = self.old_file_view.get(Table::Group, &group_key(ShardId::METADATA))?;
         Ok(row.is_some_and(|row| decode(&row).is_ok_and(|(.., machine): OldGroupRow| !machine.is_empty())))
     }
 
@@ -292,7 +292,7 @@ impl<'a> Converter<'a> {
             // here, and rows that fail to decode are copied unchanged.
             (Table::Garbage, _) => encode(&decode::<KeyRange>(old)?),
             (Table::Group, _) => self.convert_group(decode(old)?)?,
-            (Table::Install, _) => self.convert_installation(decode(old)?)?,
+            (Table::Install, _) => self.convert_snapshot_install(decode(old)?)?,
             (Table::Meta, _) => match key {
                 b"node" => convert_node_record(old)?,
                 b"book" => convert_address_book(old)?,
@@ -328,7 +328,7 @@ impl<'a> Converter<'a> {
         let mut row: OldShard = decode(old)?;
         row.stats.1 = row.stats.1.wrapping_add(checksum_delta(&row.shard.range)?);
         row.prepared_split = row.prepared_split.map(|(key, shard, _)| (key, shard, OldShardStats::default()));
-        Ok(encode(&(row, KEY_VERSION)))
+        Ok(encode(&(row, MIGRATED_KEY_VERSION)))
     }
 
     fn convert_metadata(&self, old: &[u8], settings: &ClusterSettings) -> Result<Vec<u8>, EngineError> {
@@ -341,13 +341,13 @@ impl<'a> Converter<'a> {
 
     /// Converts the record of a partly installed raft snapshot. Its rows are in the staging table, and once the old
     /// rows have been deleted, some may already be in the data table.
-    fn convert_installation(&self, (mut head, id, stage, is_cleared): OldInstallation) -> Result<Vec<u8>, EngineError> {
+    fn convert_snapshot_install(&self, (mut head, id, stage, is_cleared): OldInstallation) -> Result<Vec<u8>, EngineError> {
         let corrupt_row = |error: protobuf::ProtobufError| EngineError::CorruptRow(error.to_string());
         let mut message = Message::parse_from_bytes(&head.message).map_err(corrupt_row)?;
         let (rolling, old): (u64, Vec<u8>) = decode(&message.get_snapshot().data)?;
         let machine = self.convert_shard(&old, |range| {
-            let start = stage_key(stage, &[]);
-            let staged = self.checksum_delta(Table::Stage, &start, &stage_key(stage + 1, &[]), start.len())?;
+            let start = staged_row_key(stage, &[]);
+            let staged = self.checksum_delta(Table::Stage, &start, &staged_row_key(stage + 1, &[]), start.len())?;
             let moved = if is_cleared { self.checksum_delta(Table::Data, &range.start, &range.end, 0)? } else { 0 };
             Ok(staged.wrapping_add(moved))
         })?;
@@ -360,7 +360,7 @@ impl<'a> Converter<'a> {
     /// at byte `key_offset`. Recomputing the sum instead of adjusting it would hide an existing mismatch between a
     /// replica's rows and its stats.
     fn checksum_delta(&self, table: Table, start: &[u8], end: &[u8], key_offset: usize) -> Result<u64, EngineError> {
-        self.old.scan(table, start, end)?.try_fold(0u64, |sum, row| {
+        self.old_file_view.scan(table, start, end)?.try_fold(0u64, |sum, row| {
             let (key, old) = row?;
             let new = self.convert(table, &key, &old)?;
             let key = &key[key_offset..];

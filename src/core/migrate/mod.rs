@@ -35,9 +35,9 @@ use crate::{
 
 /// The first cluster version in which every change of Prophet's policy (users, settings and drains) allocates an id,
 /// which serves as the policy's version stamp.
-const POLICY_STAMPS_SINCE: ClusterVersion = ClusterVersion(7);
+const POLICY_STAMP_VERSION_MIN: ClusterVersion = ClusterVersion(7);
 /// The first cluster version whose data directories support a restore from volume snapshots.
-const VOLUME_RESTORE_SINCE: ClusterVersion = ClusterVersion(16);
+const VOLUME_RESTORE_VERSION_MIN: ClusterVersion = ClusterVersion(16);
 
 /// The reason why a node refuses to migrate its data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -50,7 +50,7 @@ pub enum MigrationRefusal {
     UpgradeHeld(ClusterVersion),
     /// `restored` is set, but the data directory is too old for a restore from volume snapshots.
     #[error(
-        "it has {0}, and `restored` needs {VOLUME_RESTORE_SINCE}; remove the key. If the nodes were restored from snapshots of running \
+        "it has {0}, and `restored` needs {VOLUME_RESTORE_VERSION_MIN}; remove the key. If the nodes were restored from snapshots of running \
          volumes, keep all of them: start only the newest snapshot of a member of Prophet, and give the others up with \
          `matrixkv ctl recover`, see docs/upgrades.md"
     )]
@@ -73,7 +73,7 @@ pub fn check_start(config: &Config, version: ClusterVersion, is_restore: bool) -
     if is_pre_migration(version) && config.hold_upgrade {
         return Err(MigrationRefusal::UpgradeHeld(version));
     }
-    if version < VOLUME_RESTORE_SINCE && is_restore {
+    if version < VOLUME_RESTORE_VERSION_MIN && is_restore {
         return Err(MigrationRefusal::RestoreUnsupported(version));
     }
     Ok(())
@@ -91,21 +91,21 @@ pub fn upgrade_file_format(engine: &Engine, disk: &dyn Disk, path: &Path) -> Res
 /// The check uses each store's build rather than its data directory version, which a new store reports only in its
 /// first heartbeat.
 pub fn must_lock_out_old_builds<'a>(stores: impl IntoIterator<Item = &'a StoreInfo>) -> bool {
-    stores.into_iter().any(|store| !store.state.is_gone() && is_pre_migration(store.build))
+    stores.into_iter().any(|store| !store.state.is_lost_or_removed() && is_pre_migration(store.supported_cluster_version))
 }
 
 /// Returns the updated store rows that let Prophet raise the version of an old cluster. Every store in use is marked as
 /// migrated, since a store that is down can only rejoin by migrating. Its `build` is left unchanged for
 /// [`must_lock_out_old_builds`].
 pub fn migrated_stores<'a>(stores: impl IntoIterator<Item = &'a StoreInfo>) -> Vec<StoreInfo> {
-    let old = stores.into_iter().filter(|store| !store.state.is_gone() && is_pre_migration(store.data_dir_version));
+    let old = stores.into_iter().filter(|store| !store.state.is_lost_or_removed() && is_pre_migration(store.data_dir_version));
     old.map(|store| StoreInfo { data_dir_version: ClusterVersion::OLDEST, ..store.clone() }).collect()
 }
 
 /// Returns whether a policy change allocates an id in metadata at `version`. One Prophet member may have applied such a
 /// command with its old build while another applies it with this one, and both must end up with the same id counter.
 pub fn policy_changes_allocate_ids(version: ClusterVersion) -> bool {
-    version >= POLICY_STAMPS_SINCE
+    version >= POLICY_STAMP_VERSION_MIN
 }
 
 /// Parses a line that a release before 0.1.7 wrote to `store.damaged`, which contains only an error message. Returns

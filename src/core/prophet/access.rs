@@ -37,7 +37,7 @@ pub(super) enum JoinDecision {
 
 /// Returns the ids of the data directories of all Prophet members, and of all stores that are not lost or removed.
 fn known_nodes(meta: &MetaMachine) -> BTreeSet<NodeToken> {
-    let stores = meta.stores().values().filter(|store| !store.state.is_gone()).map(|store| store.node);
+    let stores = meta.stores().values().filter(|store| !store.state.is_lost_or_removed()).map(|store| store.node);
     stores.chain(meta.members().into_iter().map(|member| member.node)).collect()
 }
 
@@ -76,7 +76,7 @@ impl Prophet {
                 )));
             }
             let is_node_joining = self
-                .pending
+                .pending_requests
                 .values()
                 .any(|request| matches!(request, PendingRequest::Register(_) | PendingRequest::Join(..)));
             if is_node_joining || !self.group.has_applied_own_term() {
@@ -95,7 +95,7 @@ impl Prophet {
         // early must be able to remove it. The exception does not apply if a first administrator is configured: the
         // restore then needs no temporary user, and an empty user list would make Prophet recreate that administrator
         // with its original token, undoing any token rotation.
-        if name != User::RESTORE_ADMIN || self.config.first_admin.is_some() {
+        if name != User::RESTORE_ADMIN || self.config.first_admin_token_hash.is_some() {
             let pending = self.pending_user_changes();
             if !self.group.has_applied_own_term() || pending > 0 && users.len() <= pending + 1 {
                 return Some(ProphetReply::RetryLater("another change of the users may be under way".into()));
@@ -112,7 +112,7 @@ impl Prophet {
 
     /// Proposes the first administrator if this member leads a cluster without users.
     pub(super) fn add_first_admin(&mut self) {
-        let Some(token_hash) = self.config.first_admin else { return };
+        let Some(token_hash) = self.config.first_admin_token_hash else { return };
         let lacks_users = self.meta().is_some_and(|meta| meta.users().is_empty()) && !self.is_migrating();
         if !lacks_users || !self.group.has_applied_own_term() || self.pending_user_changes() > 0 {
             return;
@@ -129,6 +129,6 @@ impl Prophet {
     }
 
     fn pending_user_changes(&self) -> usize {
-        self.pending.values().filter(|request| matches!(request, PendingRequest::UserChange(_))).count()
+        self.pending_requests.values().filter(|request| matches!(request, PendingRequest::UserChange(_))).count()
     }
 }

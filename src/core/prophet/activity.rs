@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::{
     types::{Instant, KeyRange, ShardId, StoreId},
-    wire::{Activity, HotKey, SplitOrMergeCommand},
+    wire::{StoreActivityReport, HotKey, SplitOrMergeCommand},
 };
 
 /// Maximum number of hot keys in one response.
@@ -14,11 +14,11 @@ const HOT_KEYS_MAX: usize = 16;
 
 /// Request rates across the cluster, estimated from the key samples that stores report.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Traffic {
+pub(super) struct ClusterRequestRates {
     /// The latest report of each store that has samples, with its arrival time.
-    pub reports: BTreeMap<StoreId, (Activity, Instant)>,
+    pub reports: BTreeMap<StoreId, (StoreActivityReport, Instant)>,
     /// When load-based scheduling next evaluates the stores' request samples.
-    pub next_round: Instant,
+    pub next_load_check_at: Instant,
     /// Requests per second of each busy shard, which is one whose rate reaches a fixed fraction of `split-load`.
     pub busy_shard_request_rates: BTreeMap<ShardId, f64>,
     /// When each shard was last busy.
@@ -41,10 +41,10 @@ pub(super) struct SplitCandidate {
     pub chosen_at: Instant,
     /// Consecutive rounds of load-based scheduling in which the shard exceeded `split-load`, including the round that
     /// chose the key.
-    pub hot_rounds: u32,
+    pub consecutive_busy_rounds: u32,
 }
 
-impl Traffic {
+impl ClusterRequestRates {
     pub fn is_busy(&self, shard: ShardId) -> bool {
         self.busy_shard_request_rates.contains_key(&shard)
     }
@@ -71,10 +71,10 @@ impl Traffic {
 
     /// Returns the fraction (0 to 0.5) of the shard's requests that fell on the less busy side of `candidate` since it
     /// was chosen. Returns `None` until such requests are reported.
-    pub fn smaller_side_fraction(&self, shard: ShardId, candidate: &SplitCandidate) -> Option<f64> {
+    pub fn lighter_side_load_fraction(&self, shard: ShardId, candidate: &SplitCandidate) -> Option<f64> {
         let mut left = 0.0_f64;
         let mut right = 0.0;
-        for (report, _) in self.reports.values().filter(|(report, at)| at.since(candidate.chosen_at) >= report.window) {
+        for (report, _) in self.reports.values().filter(|(report, at)| at.since(candidate.chosen_at) >= report.measurement_period) {
             for (_, key) in report.sampled_keys.iter().filter(|(sampled, _)| *sampled == shard) {
                 let side = if *key < candidate.key { &mut left } else { &mut right };
                 *side += request_rate_per_sample(report);
@@ -85,7 +85,7 @@ impl Traffic {
 }
 
 /// Returns the requests per second that one sample of the report represents.
-fn request_rate_per_sample(Activity { window, requests, sampled_keys: samples, .. }: &Activity) -> f64 {
+fn request_rate_per_sample(StoreActivityReport { measurement_period: window, request_count: requests, sampled_keys: samples, .. }: &StoreActivityReport) -> f64 {
     *requests as f64 / window.as_secs_f64().max(0.001) / samples.len() as f64
 }
 
@@ -99,14 +99,14 @@ pub(super) struct MergeTracker {
     pub pending_metadata_drops: BTreeMap<ShardId, Instant>,
     /// Shards that were dropped from the metadata as merged, but whose leader still sends heartbeats. Each has its key
     /// range and the time of its last heartbeat.
-    pub merged_but_reporting: BTreeMap<ShardId, (KeyRange, Instant)>,
+    pub merged_shards_still_reporting: BTreeMap<ShardId, (KeyRange, Instant)>,
 }
 
 impl MergeTracker {
     /// Whether a shard that was dropped as merged, and that overlaps `range`, has sent a heartbeat since `since`. Such
     /// a shard still has its rows, and is trying to merge them into its neighbour.
     pub fn has_merged_shard_reported_in(&self, range: &KeyRange, since: Instant) -> bool {
-        self.merged_but_reporting
+        self.merged_shards_still_reporting
             .values()
             .any(|(dropped_range, heard_at)| *heard_at >= since && dropped_range.overlaps(range))
     }

@@ -44,7 +44,7 @@ impl Prophet {
     /// Returns this member with its configured addresses, or `None` if it has no metadata entry yet.
     pub(super) fn own_info(&self) -> Option<MemberInfo> {
         let mut own = self.meta()?.member(self.group.replica())?.clone();
-        if let Some(addresses) = self.config.addresses.clone() {
+        if let Some(addresses) = self.config.own_addresses.clone() {
             [own.peer_address, own.client_url, own.rpc_address] = addresses;
         }
         Some(own)
@@ -61,19 +61,19 @@ impl Prophet {
         });
         if let Some(member) = moved {
             probe!(Fencing, "a member of Prophet has moved to other addresses");
-            self.propose(PendingRequest::Internal, &Command::UpdateMemberAddresses(member));
+            self.propose(PendingRequest::InternalProposal, &Command::UpdateMemberAddresses(member));
         }
     }
 
     /// Announces this member's addresses to the configured `join_addresses`, once per election timeout while it knows
     /// no leader.
     pub(super) fn announce_if_leaderless(&mut self) {
-        let is_due = self.ticks.is_multiple_of(self.config.group.election_ticks as u64);
+        let is_due = self.ticks.is_multiple_of(self.config.raft_group.election_ticks as u64);
         if !is_due || !self.group.status().leader.is_none() {
             return;
         }
         let Some(own) = self.own_info() else { return };
-        let announcements = self.config.join_addresses.iter().map(|address| Send::Announce {
+        let announcements = self.config.join_addresses.iter().map(|address| Send::AnnounceAddresses {
             address: address.clone(),
             from: Box::new(own.clone()),
             is_forwarded: false,
@@ -96,7 +96,7 @@ impl Prophet {
             return;
         }
         if let Some(address) = self.member(leader).map(|leader| leader.peer_address.clone()) {
-            self.next_ready.send_before_commit.push(Send::Announce { address, from, is_forwarded: true });
+            self.next_ready.send_before_commit.push(Send::AnnounceAddresses { address, from, is_forwarded: true });
         }
     }
 }

@@ -27,8 +27,8 @@ impl Prophet {
             let later = || ProphetReply::RetryLater("Prophet's leader is new and waits for heartbeats".into());
             return Some(self.unallocated_id_error(request).map_or_else(later, ProphetReply::Refused));
         }
-        if let AdminRequest::GiveUp(store) = request
-            && let Some(reason) = self.reason_to_delay_give_up(store)
+        if let AdminRequest::DeclareStoreLost(store) = request
+            && let Some(reason) = self.reason_to_delay_declaring_lost(store)
         {
             return Some(ProphetReply::RetryLater(reason));
         }
@@ -53,8 +53,8 @@ impl Prophet {
             AdminRequest::Undrain(store) => self.check_undrain(store).map(|()| Some((store, StoreState::Up))),
             AdminRequest::RemoveStore(store) if self.known_store_state(store) == Ok(StoreState::Removed) => Ok(None),
             AdminRequest::RemoveStore(store) => self.check_removal(store).map(|()| Some((store, StoreState::Removed))),
-            AdminRequest::GiveUp(store) if self.is_store_gone(store) => Ok(None),
-            AdminRequest::GiveUp(store) => self.check_may_declare_lost(store).map(|()| Some((store, StoreState::Lost))),
+            AdminRequest::DeclareStoreLost(store) if self.is_store_gone(store) => Ok(None),
+            AdminRequest::DeclareStoreLost(store) => self.check_may_declare_lost(store).map(|()| Some((store, StoreState::Lost))),
             AdminRequest::RemoveMember(_) => unreachable!("RemoveMember is handled above"),
         };
         match result {
@@ -65,10 +65,10 @@ impl Prophet {
                     // Cancel the store's operators: their learners may exist already, and must not be promoted before
                     // the removal is applied.
                     let shards: Vec<_> =
-                        self.leader.view().operators.involving(store).map(|(shard, _)| shard).collect();
+                        self.leader_state.view().operators.involving(store).map(|(shard, _)| shard).collect();
                     planted!(PromoteOnRemovedStore, let shards = Vec::new());
                     for shard in shards {
-                        self.leader.view_mut().operators.cancel(shard, "its store is being removed", self.now);
+                        self.leader_state.view_mut().operators.cancel(shard, "its store is being removed", self.now);
                     }
                 }
                 self.propose_for_admin(ticket, &Command::SetStoreState { store, state })
@@ -109,7 +109,7 @@ impl Prophet {
             RemoveStore(store) => self.known_store_state(store) == Ok(StoreState::Draining),
             // Never make the client retry `GiveUp`, which declares a store lost. The command was rejected because the
             // store is alive, and a retry would succeed as soon as that store misses a few heartbeats.
-            Drain(_) | Undrain(_) | GiveUp(_) | RemoveMember(_) => false,
+            Drain(_) | Undrain(_) | DeclareStoreLost(_) | RemoveMember(_) => false,
         };
         if is_transient { ProphetReply::RetryLater(reason) } else { ProphetReply::Refused(reason) }
     }
@@ -117,9 +117,9 @@ impl Prophet {
     /// Records that the id `shard` was allocated for a split, so that an admin command for that shard is retried rather
     /// than rejected until the shard reports.
     pub(super) fn record_split_shard_id(&mut self, shard: ShardId) {
-        self.leader.view_mut().allocated_split_ids.insert(shard, self.now);
-        if self.leader.view().allocated_split_ids.len() > SPLIT_IDS_MAX {
-            self.leader.view_mut().allocated_split_ids.pop_first();
+        self.leader_state.view_mut().allocated_split_ids.insert(shard, self.now);
+        if self.leader_state.view().allocated_split_ids.len() > SPLIT_IDS_MAX {
+            self.leader_state.view_mut().allocated_split_ids.pop_first();
         }
     }
 
@@ -127,11 +127,11 @@ impl Prophet {
     /// yet.
     pub(super) fn reason_to_await_heartbeat(&self, shard: ShardId) -> Option<String> {
         let meta = self.meta()?;
-        if self.leader.view().shards.contains_key(&shard) || meta.start_key_of_dropped_shard(shard).is_some() {
+        if self.leader_state.view().shards.contains_key(&shard) || meta.start_key_of_dropped_shard(shard).is_some() {
             return None;
         }
         let is_new = self
-            .leader
+            .leader_state
             .view()
             .allocated_split_ids
             .get(&shard)
@@ -142,7 +142,7 @@ impl Prophet {
     /// Whether an operator is promoting the shard's learner on `store`, or is adding one there at an administrator's
     /// request.
     fn is_being_added(&self, shard: ShardId, store: StoreId) -> bool {
-        let Some(operator) = self.leader.view().operators.get(shard) else { return false };
+        let Some(operator) = self.leader_state.view().operators.get(shard) else { return false };
         let peer = operator.incoming_peer().filter(|peer| peer.store == store);
         peer.is_some_and(|peer| peer.role == PeerRole::Voter || operator.kind == OperatorKind::Admin)
     }
@@ -168,14 +168,14 @@ impl Prophet {
             | Drain(store)
             | Undrain(store)
             | RemoveStore(store)
-            | GiveUp(store) => (store.0 >= next_id).then(|| format!("there is no {store}")),
+            | DeclareStoreLost(store) => (store.0 >= next_id).then(|| format!("there is no {store}")),
             RemoveMember(_) => None,
         }
     }
 
     fn last_heartbeat(&self, shard: ShardId) -> Result<&ShardHeartbeat, Rejection> {
         let known = self.meta().is_some_and(|meta| meta.shards().contains_key(&shard));
-        match self.leader.view().shards.get(&shard) {
+        match self.leader_state.view().shards.get(&shard) {
             Some(heartbeat) => Ok(heartbeat),
             None if known => Err(Rejection(format!("{shard} has no leader that Prophet knows of"))),
             None => Err(Rejection(format!("there is no {shard}"))),
@@ -189,8 +189,8 @@ impl Prophet {
 
     /// Whether the shard has a voter on `store` that is unresponsive to Prophet or to the shard's leader.
     fn is_voter_unresponsive(&self, shard: ShardId, store: StoreId) -> bool {
-        self.leader.view().shards.get(&shard).is_some_and(|heartbeat| {
-            let is_down = |peer: &Peer| heartbeat.silence(peer.replica).is_some();
+        self.leader_state.view().shards.get(&shard).is_some_and(|heartbeat| {
+            let is_down = |peer: &Peer| heartbeat.unresponsive_duration(peer.replica).is_some();
             heartbeat
                 .route
                 .shard
@@ -254,7 +254,7 @@ impl Prophet {
             return Err(Rejection(format!("without the replica on {store}, too few voters of {shard} are in service")));
         }
         let draft = OperatorDraft {
-            remove: Some(peer.replica),
+            replica_to_remove: Some(peer.replica),
             ..OperatorDraft::new(OperatorKind::Admin, "an administrator asked for it")
         };
         self.start_operator(shard, draft).map(|()| None)
@@ -306,8 +306,8 @@ impl Prophet {
 
     /// Returns the reason why a request to declare `store` lost must be retried later, if any: this Prophet leader is
     /// new, and is still waiting for the store's first heartbeat.
-    fn reason_to_delay_give_up(&self, store: StoreId) -> Option<String> {
-        let is_new = !self.leader.view().stores.contains_key(&store) && self.may_be_running(store);
+    fn reason_to_delay_declaring_lost(&self, store: StoreId) -> Option<String> {
+        let is_new = !self.leader_state.view().stores.contains_key(&store) && self.may_be_running(store);
         is_new.then(|| format!("Prophet's leader is new and waits for a heartbeat of {}", self.store_name(store)))
     }
 
@@ -323,7 +323,7 @@ impl Prophet {
             return Ok(());
         }
         let name = self.store_name(store);
-        let silence = self.leader.view().time_since_heartbeat(store, self.now);
+        let silence = self.leader_state.view().time_since_heartbeat(store, self.now);
         Err(Rejection(format!(
             "{name} sent a heartbeat {silence:.1?} ago: drain it if it lives, or wait until it counts as silent"
         )))
@@ -338,7 +338,7 @@ impl Prophet {
             ("leadership", OperatorKind::BalanceLeaders, scheduler::leaders::explain_no_move(cluster, heartbeat)),
             ("replica", OperatorKind::BalanceShards, scheduler::shards::explain_no_move(cluster, heartbeat)),
         ];
-        let reasons = reasons.into_iter().map(|(what, kind, reason)| match cluster.limit_reached(kind) {
+        let reasons = reasons.into_iter().map(|(what, kind, reason)| match cluster.exhausted_limit_name(kind) {
             Some(limit) => format!("no {what} is moved for balance: {limit} operators are under way"),
             None => format!("its {what}, as far as balance goes: {reason}"),
         });
@@ -350,22 +350,22 @@ impl Prophet {
         let heartbeat = match self.last_heartbeat(shard) {
             Ok(heartbeat) => heartbeat,
             Err(reason) => {
-                let blocked = self.leader.view().blocked_repairs.get(&shard).ok_or(reason)?;
+                let blocked = self.leader_state.view().blocked_repairs.get(&shard).ok_or(reason)?;
                 return Ok(vec![format!("nothing can be done: {blocked}")]);
             }
         };
         let leader = heartbeat.route.leader.map_or_else(|| "no replica".into(), |leader| self.store_name(leader.store));
-        let size = indicatif::HumanBytes(heartbeat.size);
+        let size = indicatif::HumanBytes(heartbeat.size_bytes);
         let mut lines = vec![format!("{shard} has {size}, by its last heartbeat, which came from {leader}")];
-        if let Some(operator) = self.leader.view().operators.get(shard) {
+        if let Some(operator) = self.leader_state.view().operators.get(shard) {
             let info = operator.describe(shard, 0);
             let next = &info.steps[operator.steps_done.min(info.steps.len() - 1)];
             lines.push(format!("operator {} ({}): {} is next", info.kind, info.reason, next));
         }
-        if let Some(reason) = self.leader.view().blocked_repairs.get(&shard) {
+        if let Some(reason) = self.leader_state.view().blocked_repairs.get(&shard) {
             lines.push(format!("nothing can be done: {reason}"));
         }
-        for (replica, silent) in &heartbeat.down {
+        for (replica, silent) in &heartbeat.down_replicas {
             lines.push(format!("{replica} has been silent for {silent:.1?}"));
         }
         let cluster = self.scheduling_view().ok_or("Prophet has no metadata yet")?;

@@ -55,7 +55,7 @@ pub(super) enum LeaderPenalty {
     /// The store has a corrupt file. A read that hits a corrupt page would make the node exit.
     Corrupt,
     /// The store's free space is down to its `disk-reserve`, so it rejects writes.
-    Full,
+    DiskFull,
 }
 
 impl LeaderPenalty {
@@ -67,7 +67,7 @@ impl LeaderPenalty {
             LeaderPenalty::Slow => format!("{store} is slow"),
             LeaderPenalty::Avoided => format!("{store} is named in avoid-leaders"),
             LeaderPenalty::Corrupt => format!("{store} has a damaged file"),
-            LeaderPenalty::Full => format!("the disk of {store} is full"),
+            LeaderPenalty::DiskFull => format!("the disk of {store} is full"),
         }
     }
 }
@@ -81,7 +81,7 @@ pub struct Cluster<'a> {
     pub stores: &'a BTreeMap<StoreId, StoreInfo>,
     /// The number of distinct locations among the Up stores: element `n` counts them by the first `n` location labels.
     /// The counts only let placement skip needless searches, so the slice may be empty.
-    pub location_counts: &'a [usize],
+    pub location_counts_by_depth: &'a [usize],
     /// The lowest voter count of any shard, while replicas are being rebuilt after a restore from volume snapshots.
     /// Shards with this few voters may get a replica even on a store above `low-space-ratio`: the restore destroyed all
     /// but one replica of each shard, and the disks had room for those replicas before.
@@ -110,7 +110,7 @@ impl Cluster<'_> {
     }
 
     /// Returns the name of the setting whose limit prevents starting another operator of this kind, if any.
-    pub fn limit_reached(&self, kind: OperatorKind) -> Option<&'static str> {
+    pub fn exhausted_limit_name(&self, kind: OperatorKind) -> Option<&'static str> {
         let running = |kinds: &[OperatorKind]| kinds.iter().map(|kind| self.view.operators.count(*kind)).sum::<u64>();
         let (key, limit, running) = match kind {
             OperatorKind::Repair => ("replica-schedule-limit", self.settings.repair_limit, running(&[kind])),
@@ -127,7 +127,7 @@ impl Cluster<'_> {
     /// If the limit for `kind` is reached, returns a message that explains why the operator needed for `reason` cannot
     /// start.
     pub fn blocked_by_limit(&self, kind: OperatorKind, reason: &str) -> Option<String> {
-        self.limit_reached(kind).map(|limit| format!("{reason}; {limit} operators are under way"))
+        self.exhausted_limit_name(kind).map(|limit| format!("{reason}; {limit} operators are under way"))
     }
 
     /// Returns the reason why `peer` must be replaced, if any.
@@ -143,7 +143,7 @@ impl Cluster<'_> {
                 Some(format!("{replica} on {store} is quarantined"))
             }
             StoreState::Up => heartbeat
-                .silence(replica)
+                .unresponsive_duration(replica)
                 .filter(|silent| *silent >= self.settings.max_peer_down_time)
                 .map(|silent| format!("{replica} on {store} has been silent for {silent:.1?}")),
         }
@@ -152,10 +152,10 @@ impl Cluster<'_> {
     /// Returns the space level that the store would have with the free bytes computed by `free`. A store that has not
     /// reported its capacity counts as empty.
     fn space_level_with_free(&self, store: StoreId, free: impl FnOnce(&ReportedStore, u64) -> u64) -> SpaceLevel {
-        let Some(report) = self.view.stores.get(&store).filter(|report| report.info.capacity > 0) else {
+        let Some(report) = self.view.stores.get(&store).filter(|report| report.info.disk_capacity_bytes > 0) else {
             return SpaceLevel::Ample;
         };
-        let StoreInfo { capacity, available, .. } = report.info;
+        let StoreInfo { disk_capacity_bytes: capacity, available_disk_bytes: available, .. } = report.info;
         match 1.0 - free(report, available.min(capacity)) as f64 / capacity as f64 {
             used if used > self.settings.low_space_ratio => SpaceLevel::Full,
             used if used > self.settings.high_space_ratio => SpaceLevel::Tight,
@@ -171,7 +171,7 @@ impl Cluster<'_> {
     /// Returns the space level that the store would have after receiving its in-flight replicas and a new one of
     /// `bytes`.
     pub(super) fn space_level_after_add(&self, store: StoreId, bytes: u64) -> SpaceLevel {
-        self.space_level_with_free(store, |report, available| available.saturating_sub(needed_bytes(report, bytes)))
+        self.space_level_with_free(store, |report, available| available.saturating_sub(required_disk_bytes(report, bytes)))
     }
 
     /// Whether the store will still be full after reclaiming the space of replicas that are being removed or were just
@@ -194,7 +194,7 @@ impl Cluster<'_> {
     /// ones excluded.
     pub fn load_score(&self, store: StoreId) -> f64 {
         let load = self.view.load(store);
-        let current = (load.replicas as f64 + load.bytes as f64 / self.average_replica_bytes()) / 2.0;
+        let current = (load.replicas as f64 + load.replica_bytes as f64 / self.average_replica_bytes()) / 2.0;
         // Count a moving replica as at least average-sized, since a small one may grow before it arrives.
         let weight = |shard| self.replica_weight(self.view.shard_size(shard)).max(1.0);
         let incoming: f64 = self.view.operators.incoming_shards(store).map(weight).sum();
@@ -215,14 +215,14 @@ impl Cluster<'_> {
 
     fn average_replica_bytes(&self) -> f64 {
         let total = self.view.total();
-        (total.bytes as f64 / total.replicas.max(1) as f64).max(1.0)
+        (total.replica_bytes as f64 / total.replicas.max(1) as f64).max(1.0)
     }
 
     /// Returns the labels that define failure domains for replica placement: those in `location-labels` or, if that is
     /// unset, the zone label, provided that all Up stores have it. Whether any label applies is derived from
     /// `location_counts`, which has more than one element only in that case.
     pub fn location_labels(&self) -> &[String] {
-        self.settings.placement_labels(self.location_counts.len() > 1)
+        self.settings.placement_labels(self.location_counts_by_depth.len() > 1)
     }
 
     /// Returns how far `store` is from the nearest of `others`: the number of location labels after their common
@@ -245,7 +245,7 @@ impl Cluster<'_> {
             return false;
         }
         let occupied: BTreeSet<Vec<_>> = others.map(|store| self.location_of(store).take(labels).collect()).collect();
-        self.location_counts.get(labels).is_none_or(|locations| occupied.len() < *locations)
+        self.location_counts_by_depth.get(labels).is_none_or(|locations| occupied.len() < *locations)
     }
 
     /// Returns the store's value for each location label.
@@ -283,7 +283,7 @@ impl Cluster<'_> {
             )));
         };
         let is_awaited = |store| {
-            self.isolation_level(store, remaining_stores()) > isolation && self.is_temporarily_busy(shard, store)
+            self.isolation_level(store, remaining_stores()) > isolation && self.can_accept_replica_soon(shard, store)
         };
         match blocked.into_iter().find(|(store, _)| is_awaited(*store)) {
             Some((store, reason)) => {
@@ -295,12 +295,12 @@ impl Cluster<'_> {
 
     /// Whether a store that cannot accept a replica of `shard` now will do so soon: once its in-flight replicas have
     /// arrived, or once a new Prophet leader has received its first heartbeat.
-    fn is_temporarily_busy(&self, shard: &Shard, store: StoreId) -> bool {
+    fn can_accept_replica_soon(&self, shard: &Shard, store: StoreId) -> bool {
         let Some(info) = self.stores.get(&store).filter(|_| self.could_host(shard, store)) else { return false };
         match self.view.stores.get(&store) {
             Some(report) => {
-                let is_receiving = self.target_blocker(store).is_some() && self.is_alive(store);
-                is_receiving && report.received_at.since(report.last_progress_at) <= STUCK_STORE_TIMEOUT
+                let is_receiving = self.move_target_blocker(store).is_some() && self.is_alive(store);
+                is_receiving && report.last_heartbeat_at.since(report.last_progress_at) <= STUCK_STORE_TIMEOUT
             }
             None => self.view.time_since_heartbeat(store, self.now) <= info.heartbeat_timeout(),
         }
@@ -317,19 +317,19 @@ impl Cluster<'_> {
     }
 
     /// Whether some store without a replica of `shard` is likely to accept one soon.
-    pub fn has_likely_target(&self, shard: &Shard) -> bool {
+    pub fn has_store_for_new_replica(&self, shard: &Shard) -> bool {
         self.stores.keys().any(|store| self.could_host(shard, *store))
     }
 
     /// Whether the store accepts writes, based on the free space that it last reported.
     pub fn accepts_writes(&self, store: StoreId) -> bool {
-        self.view.stores.get(&store).is_none_or(|report| report.info.capacity == 0 || report.info.available > 0)
+        self.view.stores.get(&store).is_none_or(|report| report.info.disk_capacity_bytes == 0 || report.info.available_disk_bytes > 0)
     }
 
     /// Returns the strongest reason not to place leaders on `store`.
     pub(super) fn leader_penalty(&self, store: StoreId) -> LeaderPenalty {
         match self.stores.get(&store) {
-            _ if !self.accepts_writes(store) => LeaderPenalty::Full,
+            _ if !self.accepts_writes(store) => LeaderPenalty::DiskFull,
             _ if self.view.slow_detector.has_corrupt_file(store) => LeaderPenalty::Corrupt,
             Some(info) if self.settings.avoid_leaders.contains(&info.name) => LeaderPenalty::Avoided,
             _ if self.view.slow_detector.slow_store(store, self.now).is_some() => LeaderPenalty::Slow,
@@ -362,10 +362,10 @@ impl Cluster<'_> {
             && voters < self.settings.max_replicas;
         planted!(RestoreOneReplica, let is_rebuilding = false);
         let fits = || {
-            let needed = |report: &ReportedStore| needed_bytes(report, self.view.shard_size(shard.id));
+            let needed = |report: &ReportedStore| required_disk_bytes(report, self.view.shard_size(shard.id));
             let report = self.view.stores.get(&store);
             report.is_some_and(|report| {
-                report.info.available.saturating_sub(needed(report)) > report.info.capacity / RESTORE_HEADROOM_DIVISOR
+                report.info.available_disk_bytes.saturating_sub(needed(report)) > report.info.disk_capacity_bytes / RESTORE_HEADROOM_DIVISOR
             })
         };
         !self.is_full(store) || is_rebuilding && fits()
@@ -376,7 +376,7 @@ impl Cluster<'_> {
         let is_sent = |shard: ShardId, peer: &Peer| {
             let heartbeat = self.view.shards.get(&shard);
             let counts = heartbeat
-                .is_none_or(|heartbeat| heartbeat.size >= bytes && !heartbeat.caught_up.contains(&peer.replica));
+                .is_none_or(|heartbeat| heartbeat.size_bytes >= bytes && !heartbeat.caught_up_replicas.contains(&peer.replica));
             peer.store == store && counts
         };
         let operators = self.view.operators.involving(store);
@@ -392,15 +392,15 @@ impl Cluster<'_> {
         if self.view.is_quarantined(shard.id, &Peer { replica: ReplicaId::NONE, store, role: PeerRole::Learner }) {
             return Some(format!("{store} has one that cannot be read, and has not destroyed it yet"));
         }
-        self.target_blocker_given_space(self.has_space_for(shard, store), store)
+        self.move_target_blocker_given_space(self.has_space_for(shard, store), store)
     }
 
     /// Returns the reason why balancing cannot move any replica to `store` now, if any.
-    pub fn target_blocker(&self, store: StoreId) -> Option<String> {
-        self.target_blocker_given_space(!self.is_full(store), store)
+    pub fn move_target_blocker(&self, store: StoreId) -> Option<String> {
+        self.move_target_blocker_given_space(!self.is_full(store), store)
     }
 
-    fn target_blocker_given_space(&self, has_space: bool, store: StoreId) -> Option<String> {
+    fn move_target_blocker_given_space(&self, has_space: bool, store: StoreId) -> Option<String> {
         let pending = self.view.load(store).pending_learners;
         let snapshots = self.count_incoming_snapshots(store, SMALL_SNAPSHOT_BYTES);
         let pending = pending.max(self.count_incoming_snapshots(store, 0));
@@ -420,7 +420,7 @@ impl Cluster<'_> {
 }
 
 /// Returns the disk space needed for a new replica of `bytes` plus the store's in-flight replicas.
-fn needed_bytes(report: &ReportedStore, bytes: u64) -> u64 {
+fn required_disk_bytes(report: &ReportedStore, bytes: u64) -> u64 {
     report.incoming_bytes.saturating_add(bytes).saturating_mul(SPACE_AMPLIFICATION)
 }
 

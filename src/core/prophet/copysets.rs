@@ -29,7 +29,7 @@ impl SharedShardCounts {
     }
 
     /// Returns the sum of the number of shards that `store` has in common with each of `others`.
-    pub fn affinity(&self, store: StoreId, others: &[StoreId]) -> i64 {
+    pub fn total_shards_shared_with(&self, store: StoreId, others: &[StoreId]) -> i64 {
         let shared = |other: &StoreId| self.0.get(&(store.min(*other), store.max(*other))).copied().unwrap_or(0);
         others.iter().map(shared).sum::<u64>() as i64
     }

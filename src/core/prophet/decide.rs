@@ -28,7 +28,7 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(600);
 const PATROL_BATCH_SIZE: Threshold<usize> = threshold!("patrolled-shards", 4096);
 /// Maximum number of shards with a blocked repair that are checked again when a store reports operator progress. The
 /// rest wait for the periodic check of all shards.
-const RECHECK_BATCH_SIZE: usize = 16;
+const BLOCKED_REPAIR_RECHECKS_MAX: usize = 16;
 /// Maximum number of operators that one scheduler starts per scheduling round.
 const OPERATORS_PER_CYCLE: Threshold<usize> = threshold!("started-operators", 64);
 /// Maximum number of recent decisions kept for administrators.
@@ -39,13 +39,13 @@ impl Prophet {
         let meta = self.meta()?;
         let settings = meta.settings();
         let stores = meta.stores();
-        let location_counts = meta.location_counts();
+        let location_counts = meta.location_counts_by_depth();
         Some(Cluster {
             settings,
             stores,
-            location_counts,
-            fewest_voters_during_restore: meta.is_restoring().then(|| self.leader.view().fewest_voters.max(1)),
-            view: self.leader.view(),
+            location_counts_by_depth: location_counts,
+            fewest_voters_during_restore: meta.is_restoring().then(|| self.leader_state.view().fewest_voters_during_restore.max(1)),
+            view: self.leader_state.view(),
             now: self.now,
         })
     }
@@ -53,20 +53,20 @@ impl Prophet {
     /// Whether this leader has heartbeats from most stores and shards, or has timed out waiting for them.
     pub(super) fn has_enough_heartbeats(&self) -> bool {
         let Some(meta) = self.meta() else { return false };
-        let is_expected = |store: &&StoreInfo| !store.state.is_gone() && store.state != StoreState::Down;
+        let is_expected = |store: &&StoreInfo| !store.state.is_lost_or_removed() && store.state != StoreState::Down;
         let stores = || meta.stores().values().filter(is_expected).count();
         let most = |reported: usize, all: usize| reported as f64 >= all as f64 * WARMUP_HEARTBEAT_FRACTION;
         // Count the stores last, because that iterates over all of them, and this function runs for every shard
         // heartbeat.
-        self.now.since(self.leader.view().leader_since) > self.warmup_timeout()
-            || most(self.leader.view().shards.len(), meta.shards().len())
-                && most(self.leader.view().stores.len(), stores())
+        self.now.since(self.leader_state.view().leader_since) > self.warmup_timeout()
+            || most(self.leader_state.view().shards.len(), meta.shards().len())
+                && most(self.leader_state.view().stores.len(), stores())
     }
 
     /// Advances the shard's operator, or runs the checkers to create one. Returns the operator step to send to the
     /// shard's leader, if any.
-    pub(super) fn advance_shard(&mut self, shard: ShardId) -> Option<OperatorCommand> {
-        let view = self.leader.view_mut();
+    pub(super) fn advance_shard_operator(&mut self, shard: ShardId) -> Option<OperatorCommand> {
+        let view = self.leader_state.view_mut();
         let heartbeat = view.shards.get(&shard)?;
         let admin_operator = view.operators.get(shard).filter(|operator| operator.kind == OperatorKind::Admin);
         let goal = admin_operator.and_then(|operator| operator.steps.last().copied());
@@ -89,16 +89,16 @@ impl Prophet {
     /// Returns the operator step to send to the leader of `shard` now. A step that is not safe yet stays marked as
     /// unsent, so that it goes out as soon as it becomes safe, without waiting for the shard's next heartbeat.
     fn take_operator_command(&mut self, shard: ShardId) -> Option<OperatorCommand> {
-        let order = self.next_safe_order(shard);
-        let is_withheld = order.is_none() && self.leader.view().operators.get(shard).is_some();
-        self.leader.get_mut().set_has_unsent_step(shard, is_withheld);
+        let order = self.next_safe_operator_command(shard);
+        let is_withheld = order.is_none() && self.leader_state.view().operators.get(shard).is_some();
+        self.leader_state.get_mut().set_has_unsent_step(shard, is_withheld);
         order
     }
 
     /// Returns the next step of the shard's operator as an order to the shard's leader, or `None` if there is none or
     /// it is unsafe to send now.
-    fn next_safe_order(&self, shard: ShardId) -> Option<OperatorCommand> {
-        let operator = self.leader.view().operators.get(shard)?;
+    fn next_safe_operator_command(&self, shard: ShardId) -> Option<OperatorCommand> {
+        let operator = self.leader_state.view().operators.get(shard)?;
         let order = operator.current_command(shard);
         (self.is_order_safe(&order) && !self.removes_live_voter_first(shard, operator)).then_some(order)
     }
@@ -107,7 +107,7 @@ impl Prophet {
     /// for admin operators.
     fn removes_live_voter_first(&self, shard: ShardId, operator: &Operator) -> bool {
         let ShardStep::Remove(leaving) = operator.current_command(shard).step else { return false };
-        let (Some(cluster), Some(heartbeat)) = (self.scheduling_view(), self.leader.view().shards.get(&shard)) else {
+        let (Some(cluster), Some(heartbeat)) = (self.scheduling_view(), self.leader_state.view().shards.get(&shard)) else {
             return false;
         };
         let is_down =
@@ -121,18 +121,18 @@ impl Prophet {
 
     /// Runs the checkers on a shard that has no operator, and starts an operator if one is needed.
     fn run_checkers(&mut self, shard: ShardId) {
-        if self.leader.view().operators.get(shard).is_some() {
+        if self.leader_state.view().operators.get(shard).is_some() {
             return;
         }
-        let (Some(cluster), Some(heartbeat)) = (self.scheduling_view(), self.leader.view().shards.get(&shard)) else {
+        let (Some(cluster), Some(heartbeat)) = (self.scheduling_view(), self.leader_state.view().shards.get(&shard)) else {
             return;
         };
-        if self.leader.get().recovery_round().is_some() && !self.has_surviving_quorum(&heartbeat.route.shard) {
+        if self.leader_state.get().recovery_round().is_some() && !self.has_surviving_quorum(&heartbeat.route.shard) {
             // The shard has lost its quorum, so it has no leader to execute an operator.
             return;
         }
-        let result = match replicas::check(&cluster, heartbeat) {
-            CheckResult::Healthy => location::check(&cluster, heartbeat),
+        let result = match replicas::check_replicas(&cluster, heartbeat) {
+            CheckResult::Healthy => location::check_replica_isolation(&cluster, heartbeat),
             result => result,
         };
         let blocked = match result {
@@ -144,21 +144,21 @@ impl Prophet {
             },
         };
         match blocked {
-            Some(reason) => drop(self.leader.view_mut().blocked_repairs.insert(shard, reason)),
-            None => drop(self.leader.view_mut().blocked_repairs.remove(&shard)),
+            Some(reason) => drop(self.leader_state.view_mut().blocked_repairs.insert(shard, reason)),
+            None => drop(self.leader_state.view_mut().blocked_repairs.remove(&shard)),
         }
     }
 
     /// Periodically checks every shard, like PD's patrol, spread over several calls if there are many. This is needed
     /// because shard heartbeats do not show that a store was lost or has come back.
     fn patrol(&mut self) {
-        if !self.leader.get().is_patrolling() {
-            if self.now < self.next_patrol {
+        if !self.leader_state.get().is_patrolling() {
+            if self.now < self.next_shard_patrol_at {
                 return;
             }
-            self.next_patrol = self.now + self.shard_heartbeat_interval();
+            self.next_shard_patrol_at = self.now + self.shard_heartbeat_interval();
         }
-        let batch = self.leader.get_mut().next_patrol_batch(PATROL_BATCH_SIZE.get());
+        let batch = self.leader_state.get_mut().next_patrol_batch(PATROL_BATCH_SIZE.get());
         batch.into_iter().for_each(|shard| self.run_checkers(shard));
     }
 
@@ -167,7 +167,7 @@ impl Prophet {
     /// shards](Self::patrol).
     pub(super) fn recheck_blocked(&mut self) {
         if self.has_enough_heartbeats() {
-            let blocked: Vec<_> = self.leader.view().blocked_repairs.keys().copied().take(RECHECK_BATCH_SIZE).collect();
+            let blocked: Vec<_> = self.leader_state.view().blocked_repairs.keys().copied().take(BLOCKED_REPAIR_RECHECKS_MAX).collect();
             blocked.into_iter().for_each(|shard| self.run_checkers(shard));
         }
     }
@@ -175,25 +175,25 @@ impl Prophet {
     /// Makes the [periodic check of all shards](Self::patrol) run in the next scheduling round. Called after proposing
     /// that a store is Down: the change is applied by then, so repairs can start.
     pub(super) fn patrol_soon(&mut self) {
-        self.next_patrol = self.next_patrol.min(self.now + SCHEDULE_INTERVAL);
+        self.next_shard_patrol_at = self.next_shard_patrol_at.min(self.now + SCHEDULE_INTERVAL);
     }
 
     /// Starts an operator from `draft`. Fails if the shard has not reported, no replica id is available, or the draft
     /// has no steps.
     pub(super) fn start_operator(&mut self, shard: ShardId, draft: OperatorDraft) -> Result<(), Rejection> {
         let heartbeat = self
-            .leader
+            .leader_state
             .view()
             .shards
             .get(&shard)
             .ok_or_else(|| Rejection(format!("{shard} has sent no heartbeat yet")))?;
         let known = heartbeat.route.shard.clone();
-        let size = heartbeat.size;
+        let size = heartbeat.size_bytes;
         let reason = draft.reason.clone();
         let new = match draft.add {
             Some(store) => {
-                let replica = ReplicaId(self.leader.get_mut().allocate_ids(1).ok_or("Prophet is allocating ids")?);
-                if let Some(report) = self.leader.view_mut().stores.get_mut(&store) {
+                let replica = ReplicaId(self.leader_state.get_mut().allocate_ids(1).ok_or("Prophet is allocating ids")?);
+                if let Some(report) = self.leader_state.view_mut().stores.get_mut(&store) {
                     report.incoming_bytes += size;
                 }
                 Some(Peer { replica, store, role: PeerRole::Learner })
@@ -207,7 +207,7 @@ impl Prophet {
         steps.extend(new.map(voter));
         steps.extend(peer(draft.promote).map(voter));
         steps.extend(peer(draft.transfer_to).map(ShardStep::TransferLeader));
-        steps.extend(peer(draft.remove).map(ShardStep::Remove));
+        steps.extend(peer(draft.replica_to_remove).map(ShardStep::Remove));
         if steps.is_empty() {
             return Err("the operator would have no steps".into());
         }
@@ -224,17 +224,17 @@ impl Prophet {
             step_started_at: created_at,
             conf_ver,
         };
-        self.leader.view_mut().blocked_repairs.remove(&shard);
-        self.leader.view_mut().operators.start(shard, operator, self.now);
-        self.leader.get_mut().set_has_unsent_step(shard, true);
+        self.leader_state.view_mut().blocked_repairs.remove(&shard);
+        self.leader_state.view_mut().operators.start(shard, operator, self.now);
+        self.leader_state.get_mut().set_has_unsent_step(shard, true);
         Ok(())
     }
 
     /// Logs a decision, and adds it to the list of recent decisions shown to administrators.
     pub(super) fn record_decision(&mut self, decision: String) {
         log::info!("Prophet: {decision}");
-        self.leader.view_mut().recent_scheduling_decisions.push_front((self.now, decision.clone()));
-        self.leader.view_mut().recent_scheduling_decisions.truncate(RECENT_DECISIONS_MAX);
+        self.leader_state.view_mut().recent_scheduling_decisions.push_front((self.now, decision.clone()));
+        self.leader_state.view_mut().recent_scheduling_decisions.truncate(RECENT_DECISIONS_MAX);
         self.log_decision(DecisionKind::Other, decision);
     }
 
@@ -250,12 +250,12 @@ impl Prophet {
     }
 
     /// Returns the operator steps that are still to be sent to the shards whose leader is on `store`.
-    pub(super) fn unsent_orders(&mut self, store: StoreId) -> Vec<OperatorCommand> {
+    pub(super) fn unsent_operator_commands(&mut self, store: StoreId) -> Vec<OperatorCommand> {
         let leads = |shard: &ShardId| {
-            let leader = self.leader.view().shards.get(shard).and_then(|heartbeat| heartbeat.route.leader);
+            let leader = self.leader_state.view().shards.get(shard).and_then(|heartbeat| heartbeat.route.leader);
             leader.is_some_and(|leader| leader.store == store)
         };
-        let shards: Vec<_> = self.leader.get().shards_with_unsent_step().filter(leads).collect();
+        let shards: Vec<_> = self.leader_state.get().shards_with_unsent_step().filter(leads).collect();
         shards.into_iter().filter_map(|shard| self.take_operator_command(shard)).collect()
     }
 
@@ -263,7 +263,7 @@ impl Prophet {
     /// balancing schedulers.
     pub(super) fn schedule(&mut self) {
         let unsafe_operators = self
-            .leader
+            .leader_state
             .view()
             .operators
             .running()
@@ -271,21 +271,21 @@ impl Prophet {
         for shard in unsafe_operators.map(|(shard, _)| *shard).collect::<Vec<_>>() {
             // The operator would remove a live voter while another voter is down. Cancelling it leaves the shard with a
             // surplus voter, and the replica checker then removes the one that is down.
-            self.leader.view_mut().operators.cancel(shard, "the store of another voter is down", self.now);
+            self.leader_state.view_mut().operators.cancel(shard, "the store of another voter is down", self.now);
         }
         let Some(meta) = self.group.machine() else { return };
         let in_use = |store| meta.stores().get(&store).is_some_and(|store| store.state == StoreState::Up);
-        let mut operators = std::mem::take(&mut self.leader.view_mut().operators);
+        let mut operators = std::mem::take(&mut self.leader_state.view_mut().operators);
         let catch_up = CATCH_UP_TIMEOUT.max(self.heartbeat_save_interval());
         let is_alive = |store| {
             planted!(WaitForSilentStore, return true);
-            self.leader.view().is_alive(store, self.now)
+            self.leader_state.view().is_alive(store, self.now)
         };
         operators.expire(self.now, catch_up, |shard, peer| match peer {
             peer if !in_use(peer.store) => Some("the target store is not in use any more"),
             // Match the quarantined replica by its exact id. A report without a readable id may concern an older
             // replica of the shard on the same store, and must not cancel the operator.
-            peer if self.leader.view().is_quarantined_by_id(shard, peer) => Some("its new replica is quarantined"),
+            peer if self.leader_state.view().is_quarantined_by_id(shard, peer) => Some("its new replica is quarantined"),
             // The target store has stopped sending heartbeats. The new replica holds nothing of value yet, so choose
             // another store instead of waiting.
             peer if !is_alive(peer.store) => Some("the target store is silent"),
@@ -294,33 +294,33 @@ impl Prophet {
             peer if self.is_replica_down(shard, peer.replica) => Some("its new replica is silent"),
             _ => None,
         });
-        self.leader.view_mut().operators = operators;
+        self.leader_state.view_mut().operators = operators;
         if !self.has_enough_heartbeats() {
             return;
         }
         self.patrol();
-        (0..scheduler::ALL.len()).for_each(|nth| self.run_scheduler(nth));
+        (0..scheduler::SCHEDULERS.len()).for_each(|nth| self.run_scheduler(nth));
     }
 
     /// Starts operators until the `nth` scheduler finds no more, or a limit is reached.
     fn run_scheduler(&mut self, nth: usize) {
-        let (kind, schedule) = scheduler::ALL[nth];
-        let mut scan = std::mem::take(self.leader.get_mut().scheduler_scan(nth));
+        let (kind, schedule) = scheduler::SCHEDULERS[nth];
+        let mut scan = std::mem::take(self.leader_state.get_mut().scheduler_scan(nth));
         scan.begin_round();
         for _ in 0..OPERATORS_PER_CYCLE.get() {
-            let cluster = self.scheduling_view().filter(|cluster| cluster.limit_reached(kind).is_none());
+            let cluster = self.scheduling_view().filter(|cluster| cluster.exhausted_limit_name(kind).is_none());
             let found = cluster.and_then(|cluster| schedule(&cluster, &mut scan));
             if found.is_none_or(|(shard, draft)| self.start_operator(shard, draft).is_err()) {
                 break;
             }
         }
-        *self.leader.get_mut().scheduler_scan(nth) = scan;
+        *self.leader_state.get_mut().scheduler_scan(nth) = scan;
     }
 
     /// Whether the shard's leader has had no response from `replica` for at least `max-peer-down-time`.
     fn is_replica_down(&self, shard: ShardId, replica: ReplicaId) -> bool {
         planted!(WaitForSilentReplica, return false);
-        let silent = self.leader.view().shards.get(&shard).and_then(|heartbeat| heartbeat.silence(replica));
+        let silent = self.leader_state.view().shards.get(&shard).and_then(|heartbeat| heartbeat.unresponsive_duration(replica));
         let down_time_max = self.meta().map(|meta| meta.settings().max_peer_down_time);
         silent.zip(down_time_max).is_some_and(|(silent, down_time_max)| silent >= down_time_max)
     }
@@ -331,12 +331,12 @@ impl Prophet {
         successors.iter().for_each(|(old, new)| self.retire_replaced_store(*old, *new));
         let Some(meta) = self.meta() else { return };
         let transitions = meta.stores().values().filter(|store| !successors.contains_key(&store.id)).filter_map(|store| {
-            let silence = self.leader.view().time_since_heartbeat(store.id, self.now);
+            let silence = self.leader_state.view().time_since_heartbeat(store.id, self.now);
             let is_down = silence > self.store_down_time(meta, store);
-            planted!(MarkDownFromSavedHeartbeat if !self.leader.view().stores.contains_key(&store.id), let is_down = true);
+            planted!(MarkDownFromSavedHeartbeat if !self.leader_state.view().stores.contains_key(&store.id), let is_down = true);
             match store.state {
                 StoreState::Up if is_down => Some((store.id, StoreState::Down, silence)),
-                StoreState::Down if self.leader.view().stores.contains_key(&store.id) && !is_down => {
+                StoreState::Down if self.leader_state.view().stores.contains_key(&store.id) && !is_down => {
                     Some((store.id, StoreState::Up, silence))
                 }
                 _ => None,
@@ -344,11 +344,11 @@ impl Prophet {
         });
         for (store, state, silence) in transitions.collect::<Vec<_>>() {
             probe!(Prophet, state == StoreState::Up, "a store that was down is back");
-            if self.propose(PendingRequest::Internal, &Command::SetStoreState { store, state }) {
+            if self.propose(PendingRequest::InternalProposal, &Command::SetStoreState { store, state }) {
                 if state == StoreState::Down {
                     probe!(Prophet, "Prophet holds a store for down");
                     self.patrol_soon();
-                    let led_for = self.now.since(self.leader.view().leader_since);
+                    let led_for = self.now.since(self.leader_state.view().leader_since);
                     self.next_ready.trace_events.push(TraceEvent::StoreDownProposed { store, led_for });
                 }
                 let reason = if state == StoreState::Up {

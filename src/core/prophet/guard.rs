@@ -34,11 +34,11 @@ impl Cluster<'_> {
         let is_quarantined = self.view.is_quarantined(heartbeat.route.shard.id, peer);
         let is_alive = self.is_alive(peer.store);
         planted!(CountSilentVoterAsLive, let is_alive = true);
-        if !is_in_use || is_quarantined || heartbeat.silence(peer.replica).is_some() {
+        if !is_in_use || is_quarantined || heartbeat.unresponsive_duration(peer.replica).is_some() {
             Liveness::Dead
         } else if !is_alive {
             Liveness::StoreUnresponsive
-        } else if !heartbeat.caught_up.contains(&peer.replica) {
+        } else if !heartbeat.caught_up_replicas.contains(&peer.replica) {
             Liveness::Lagging
         } else {
             Liveness::Live
@@ -67,7 +67,7 @@ impl Prophet {
         let (Some(meta), Some(cluster)) = (self.meta(), self.scheduling_view()) else { return false };
         match order.step {
             ShardStep::Remove(peer) => {
-                let heartbeat = self.leader.view().shards.get(&order.shard);
+                let heartbeat = self.leader_state.view().shards.get(&order.shard);
                 heartbeat.is_some_and(|heartbeat| cluster.may_remove(heartbeat, &peer))
             }
             ShardStep::PutPeer(peer) => {
@@ -88,7 +88,7 @@ impl Prophet {
     pub(super) fn check_store_removal(&self, store: StoreId) -> Result<(), Rejection> {
         let meta = self.meta().ok_or("Prophet has no metadata yet")?;
         let known = meta.shards().values().filter(|shard| shard.peer_on(store).is_some()).count() as u64;
-        let replicas = known.max(self.leader.view().load(store).replicas);
+        let replicas = known.max(self.leader_state.view().load(store).replicas);
         if replicas > 0 {
             return Err(Rejection(format!("{store} holds {replicas} replicas; drain it first")));
         }
@@ -118,7 +118,7 @@ impl Prophet {
 
     /// Whether the shard has reported a leader whose store is still sending heartbeats.
     fn has_live_leader(&self, shard: &Shard) -> bool {
-        let leader = self.leader.view().shards.get(&shard.id).and_then(|heartbeat| heartbeat.route.leader);
-        leader.is_some_and(|leader| self.leader.view().is_alive(leader.store, self.now))
+        let leader = self.leader_state.view().shards.get(&shard.id).and_then(|heartbeat| heartbeat.route.leader);
+        leader.is_some_and(|leader| self.leader_state.view().is_alive(leader.store, self.now))
     }
 }

@@ -18,11 +18,11 @@ impl Prophet {
             routes: self.routes(),
             stores: self.stores(),
             members: meta.members(),
-            silent_members: self.group.status().silent,
+            silent_members: self.group.status().unresponsive_replicas,
             settings: meta.settings().clone(),
             repairs_in_progress: self
                 .has_enough_heartbeats()
-                .then(|| self.leader.view().operators.count(OperatorKind::Repair)),
+                .then(|| self.leader_state.view().operators.count(OperatorKind::Repair)),
             first_unrepairable_shard: self.first_unrepairable_shard(),
         }
     }
@@ -35,7 +35,7 @@ impl Prophet {
             store.state == StoreState::Up && self.store_responsiveness(store.id) == Responsiveness::Responsive
         };
         let candidates: Vec<StoreId> = cluster.stores.values().filter(is_usable).map(|store| store.id).collect();
-        self.leader.view().blocked_repairs.keys().filter_map(|shard| self.leader.view().shards.get(shard)).find_map(
+        self.leader_state.view().blocked_repairs.keys().filter_map(|shard| self.leader_state.view().shards.get(shard)).find_map(
             |heartbeat| {
                 let shard = &heartbeat.route.shard;
                 let has_learner = shard.peers.iter().any(|peer| peer.role == PeerRole::Learner);
@@ -48,7 +48,7 @@ impl Prophet {
                 if can_be_repaired && cluster.settings.repair_limit > 0 {
                     return None;
                 }
-                let CheckResult::Blocked(reason) = replicas::check(&cluster, heartbeat) else { return None };
+                let CheckResult::Blocked(reason) = replicas::check_replicas(&cluster, heartbeat) else { return None };
                 Some((shard.id, reason))
             },
         )
@@ -57,7 +57,7 @@ impl Prophet {
     /// Returns whether the store's heartbeats are arriving. A new leader treats every store as if it had sent one at
     /// the election.
     pub(super) fn store_responsiveness(&self, store: StoreId) -> Responsiveness {
-        let silence = self.leader.view().time_since_heartbeat(store, self.now);
+        let silence = self.leader_state.view().time_since_heartbeat(store, self.now);
         let known = self.meta().and_then(|meta| meta.stores().get(&store));
         let is_silent = known.is_none_or(|known| silence > known.heartbeat_timeout());
         if is_silent { Responsiveness::Unresponsive(Some(silence)) } else { Responsiveness::Responsive }

@@ -8,10 +8,10 @@ impl Prophet {
         let Some(meta) = self.meta() else { return };
         let has_admin = meta.users().iter().any(|user| user.role == Role::Admin);
         assert!(has_admin || meta.users().is_empty(), "users exist, but none is an administrator");
-        if !self.leader.is_leader() {
+        if !self.leader_state.is_leader() {
             return;
         }
-        let leader = self.leader.get();
+        let leader = self.leader_state.get();
         assert!(self.group.is_leader(), "leader state exists although this member is not the leader");
         let ids = leader.reserved_ids();
         assert!(ids.end <= meta.next_id(), "reserved ids {ids:?} exceed the id counter {}", meta.next_id());
@@ -21,6 +21,6 @@ impl Prophet {
             ids.is_empty() || ids.start > shard.max(store),
             "reserved ids {ids:?} are not above the last shard id {shard} and store id {store}"
         );
-        self.leader.view().assert_invariants();
+        self.leader_state.view().assert_invariants();
     }
 }

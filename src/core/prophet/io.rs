@@ -87,7 +87,7 @@ pub enum Send {
     },
     /// An address announcement of a member that knows no leader. Sent to one of the configured `join_addresses`, or
     /// forwarded to the leader.
-    Announce {
+    AnnounceAddresses {
         /// The recipient's peer address.
         address: String,
         /// The announcing member, with its current addresses.
@@ -158,22 +158,22 @@ pub struct ProphetReady {
 #[derive(Clone, Debug)]
 pub struct ProphetConfig {
     /// The configuration of Prophet's raft group.
-    pub group: GroupConfig,
+    pub raft_group: GroupConfig,
     /// This member's peer address, client URL and RPC address. `None` keeps the addresses stored in the metadata.
-    pub addresses: Option<[String; 3]>,
+    pub own_addresses: Option<[String; 3]>,
     /// Peer addresses to which this member announces itself while it knows no leader.
     pub join_addresses: Vec<String>,
     /// The keys at which the first shard is split when it is created.
     pub initial_split_keys: Vec<Vec<u8>>,
     /// The configured interval between store heartbeats. Short down-time settings may lower the effective interval.
-    pub store_heartbeat: Duration,
+    pub store_heartbeat_interval: Duration,
     /// The configured interval between shard heartbeats. Short down-time settings may lower the effective interval.
-    pub shard_heartbeat: Duration,
+    pub shard_heartbeat_interval: Duration,
     /// Whether only the cluster's own nodes can reach the inter-node ports, either because of TLS or because the
     /// administrator has declared the network trusted.
     pub trusts_peers: bool,
     /// The token hash of the administrator that is created if the cluster has no users.
-    pub first_admin: Option<[u8; 32]>,
+    pub first_admin_token_hash: Option<[u8; 32]>,
 }
 
 impl ProphetConfig {
@@ -183,18 +183,18 @@ impl ProphetConfig {
             // Prophet always has heartbeats to handle, so its group never quiesces. The leader broadcasts each new
             // commit index immediately, because a follower that becomes leader responds from its applied state, which
             // should be fresh.
-            group: GroupConfig { quiesce_after_ticks: 0, broadcasts_commit: true, ..GroupConfig::new(config) },
-            addresses: config.prophet.prophet_node.then(|| {
+            raft_group: GroupConfig { quiesce_after_ticks: 0, broadcasts_commit: true, ..GroupConfig::new(config) },
+            own_addresses: config.prophet.prophet_node.then(|| {
                 let prophet = &config.prophet;
                 let client_url = prophet.embed_etcd.advertise_client_urls.clone();
                 [config.peer_address(), client_url, prophet.rpc_advertise_addr.clone()]
             }),
             join_addresses: config.join_addresses(),
             initial_split_keys: config.prophet.initial_split_keys.iter().map(|key| key.as_bytes().to_vec()).collect(),
-            store_heartbeat: config.replication.store_heartbeat_duration,
-            shard_heartbeat: config.replication.shard_heartbeat_duration,
+            store_heartbeat_interval: config.replication.store_heartbeat_duration,
+            shard_heartbeat_interval: config.replication.shard_heartbeat_duration,
             trusts_peers: config.security.trusts_peers(),
-            first_admin: config.security.first_admin,
+            first_admin_token_hash: config.security.first_admin,
         }
     }
 }

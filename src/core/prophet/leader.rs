@@ -12,12 +12,12 @@ use crate::types::{Instant, ShardId};
 pub(super) struct LeaderSlot(Option<LeaderState>);
 
 impl LeaderSlot {
-    pub fn begin(&mut self, leader: LeaderState) {
+    pub fn begin_leadership(&mut self, leader: LeaderState) {
         assert!(self.0.is_none(), "leader state of an earlier term was not cleared");
         self.0 = Some(leader);
     }
 
-    pub fn end(&mut self) {
+    pub fn end_leadership(&mut self) {
         self.0 = None;
     }
 
@@ -69,7 +69,7 @@ pub(super) struct LeaderState {
     /// The shard at which the patrol (the periodic check of all shards) resumes. `None` between patrols.
     patrol_cursor: Option<ShardId>,
     /// How far each balancing scheduler has got in its scan of the stores.
-    scheduler_scans: [scheduler::StoreScan; scheduler::ALL.len()],
+    scheduler_scans: [scheduler::StoreScanProgress; scheduler::SCHEDULERS.len()],
 }
 
 impl LeaderState {
@@ -119,7 +119,7 @@ impl LeaderState {
         }
     }
 
-    pub fn discard_ids(&mut self) {
+    pub fn discard_reserved_ids(&mut self) {
         self.reserved_ids = 0..0;
     }
 
@@ -169,7 +169,7 @@ impl LeaderState {
     }
 
     /// Returns how far the `nth` scheduler in [`scheduler::ALL`] has got in its scan of the stores.
-    pub fn scheduler_scan(&mut self, nth: usize) -> &mut scheduler::StoreScan {
+    pub fn scheduler_scan(&mut self, nth: usize) -> &mut scheduler::StoreScanProgress {
         &mut self.scheduler_scans[nth]
     }
 }

@@ -14,7 +14,7 @@ use super::{Prophet, activity::SplitCandidate, checker::OperatorDraft, operator:
 use crate::{
     probe::probe,
     types::{ShardId, StoreId},
-    wire::{Activity, HotKey, SplitOrMergeCommand},
+    wire::{StoreActivityReport, HotKey, SplitOrMergeCommand},
 };
 
 /// Number of consecutive heartbeat intervals that a shard must exceed `split-load` before it is split.
@@ -45,25 +45,25 @@ fn median_split_key(keys: &BTreeMap<Bytes, f64>, rate: f64) -> Option<Bytes> {
 impl Prophet {
     /// Records a store's report of request samples and idle shards. Returns the splits and merges that the store must
     /// start for the shards it leads.
-    pub(super) fn handle_activity(&mut self, mut activity: Activity) -> Vec<SplitOrMergeCommand> {
+    pub(super) fn handle_activity(&mut self, mut activity: StoreActivityReport) -> Vec<SplitOrMergeCommand> {
         let store = activity.store;
-        if !self.leader.view().stores.contains_key(&store) {
+        if !self.leader_state.view().stores.contains_key(&store) {
             return Vec::new();
         }
         let mut orders = self.order_merges(store, &std::mem::take(&mut activity.idle_shards));
         match activity.sampled_keys.is_empty() {
-            true => drop(self.leader.view_mut().traffic.reports.remove(&store)),
-            false => drop(self.leader.view_mut().traffic.reports.insert(store, (activity, self.now))),
+            true => drop(self.leader_state.view_mut().request_rates.reports.remove(&store)),
+            false => drop(self.leader_state.view_mut().request_rates.reports.insert(store, (activity, self.now))),
         }
-        let view = self.leader.view_mut();
+        let view = self.leader_state.view_mut();
         let leader = |shard| view.shards.get(&shard).and_then(|heartbeat| heartbeat.route.leader);
         let is_led = |order: &mut SplitOrMergeCommand| leader(order.shard).is_some_and(|leader| leader.store == store);
-        for order in view.traffic.pending_splits.extract_if(.., is_led).collect::<Vec<_>>() {
+        for order in view.request_rates.pending_splits.extract_if(.., is_led).collect::<Vec<_>>() {
             probe!(SplitsAndMerges, "Prophet orders a split by load");
             let rate =
-                self.leader.view().traffic.busy_shard_request_rates.get(&order.shard).copied().unwrap_or_default();
+                self.leader_state.view().request_rates.busy_shard_request_rates.get(&order.shard).copied().unwrap_or_default();
             self.record_decision(format!("{} is split by load: it receives {rate:.0} requests a second", order.shard));
-            self.leader.view_mut().traffic.split_candidates.remove(&order.shard);
+            self.leader_state.view_mut().request_rates.split_candidates.remove(&order.shard);
             orders.push(order);
         }
         orders
@@ -72,7 +72,7 @@ impl Prophet {
     /// Evaluates the activity reports once per shard heartbeat interval, to find hot shards to split and busy leaders
     /// to move.
     pub(super) fn schedule_by_load(&mut self) {
-        let Some(cluster) = self.scheduling_view().filter(|_| self.now >= self.leader.view().traffic.next_round) else {
+        let Some(cluster) = self.scheduling_view().filter(|_| self.now >= self.leader_state.view().request_rates.next_load_check_at) else {
             return;
         };
         let split_load = cluster.settings.split_load as f64;
@@ -80,10 +80,10 @@ impl Prophet {
         let now = self.now;
         let interval = self.shard_heartbeat_interval();
         let stores = cluster.usable_stores().count() as f64;
-        let view = self.leader.view_mut();
-        let traffic = &mut view.traffic;
-        traffic.next_round = now + interval;
-        traffic.reports.retain(|_, (report, at)| split_load > 0.0 && now.since(*at) <= report.window * 2);
+        let view = self.leader_state.view_mut();
+        let traffic = &mut view.request_rates;
+        traffic.next_load_check_at = now + interval;
+        traffic.reports.retain(|_, (report, at)| split_load > 0.0 && now.since(*at) <= report.measurement_period * 2);
         traffic.last_busy_at.retain(|_, at| now.since(*at) <= merge_after + interval * HOT_ROUNDS_BEFORE_SPLIT);
         let rates = traffic.key_rates();
         let mut was_hot = std::mem::take(&mut traffic.split_candidates);
@@ -112,15 +112,15 @@ impl Prophet {
                     key,
                     epoch_version: version,
                     chosen_at: now,
-                    hot_rounds: 0,
+                    consecutive_busy_rounds: 0,
                 })
             };
             let earlier = was_hot.remove(&shard).filter(|candidate| candidate.epoch_version == version);
             let Some(mut candidate) = earlier.or_else(choose) else { continue };
-            candidate.hot_rounds += 1;
-            if candidate.hot_rounds >= HOT_ROUNDS_BEFORE_SPLIT
+            candidate.consecutive_busy_rounds += 1;
+            if candidate.consecutive_busy_rounds >= HOT_ROUNDS_BEFORE_SPLIT
                 && rate * stores > total * HOT_SHARD_FACTOR
-                && let Some(fraction) = traffic.smaller_side_fraction(shard, &candidate)
+                && let Some(fraction) = traffic.lighter_side_load_fraction(shard, &candidate)
             {
                 if fraction < SPLIT_HALF_LOAD_FRACTION_MIN {
                     // The candidate split key no longer divides the load evenly enough, so drop it. The next round
@@ -129,7 +129,7 @@ impl Prophet {
                 }
                 traffic.pending_splits.push(SplitOrMergeCommand {
                     shard,
-                    version,
+                    epoch_version: version,
                     split_key: Some(candidate.key.clone()),
                 });
             }
@@ -146,19 +146,19 @@ impl Prophet {
     /// reflect a move with a delay.
     fn busy_leader_to_move(&self) -> Option<(ShardId, OperatorDraft)> {
         let cluster =
-            self.scheduling_view().filter(|cluster| cluster.limit_reached(OperatorKind::BalanceLeaders).is_none())?;
+            self.scheduling_view().filter(|cluster| cluster.exhausted_limit_name(OperatorKind::BalanceLeaders).is_none())?;
         let mut busy = Vec::new();
         let mut led: BTreeMap<StoreId, f64> = cluster.usable_stores().map(|store| (store, 0.0)).collect();
-        for (shard, rate) in &self.leader.view().traffic.busy_shard_request_rates {
+        for (shard, rate) in &self.leader_state.view().request_rates.busy_shard_request_rates {
             let heartbeat =
-                self.leader.view().shards.get(shard).filter(|_| self.leader.view().operators.get(*shard).is_none())?;
+                self.leader_state.view().shards.get(shard).filter(|_| self.leader_state.view().operators.get(*shard).is_none())?;
             let leader = heartbeat.route.leader?.store;
             *led.get_mut(&leader)? += rate;
             busy.push((heartbeat, leader, *rate));
         }
         busy.retain(|(heartbeat, ..)| scheduler::balance_blocker(&cluster, heartbeat).is_none());
         let moves = busy.iter().flat_map(|(heartbeat, source, rate)| {
-            let eligible = heartbeat.route.shard.voters().filter(|peer| heartbeat.caught_up.contains(&peer.replica));
+            let eligible = heartbeat.route.shard.voters().filter(|peer| heartbeat.caught_up_replicas.contains(&peer.replica));
             let eligible = eligible.filter(|peer| cluster.leader_move_blocker(*source, peer.store).is_none());
             eligible.filter_map(|peer| {
                 Some((led[source], led.get(&peer.store)? + *rate, heartbeat.route.shard.id, *source, peer))

@@ -19,7 +19,7 @@ use crate::{
 
 /// Maximum number of members in Prophet's group, far more than it needs. A limit is needed because any node may request
 /// to join.
-const MEMBERS_MAX: usize = 64;
+const PROPHET_MEMBERS_MAX: usize = 64;
 
 impl Prophet {
     pub(super) fn handle_join(&mut self, ticket: Ticket, request: JoinRequest) {
@@ -34,7 +34,7 @@ impl Prophet {
     }
 
     /// Validates a join request. Returns the response to send, or `None` if the node can be added now.
-    fn check_join(&mut self, JoinRequest { member, build }: &JoinRequest) -> Option<JoinReply> {
+    fn check_join(&mut self, JoinRequest { member, supported_cluster_version: build }: &JoinRequest) -> Option<JoinReply> {
         let Some(meta) = self.meta().filter(|_| self.group.is_leader()) else {
             return Some(JoinReply::NotLeader(self.leader_peer_address()));
         };
@@ -78,22 +78,22 @@ impl Prophet {
                 known.name, known.peer_address, known.name
             )));
         }
-        let is_full = members.len() >= MEMBERS_MAX;
-        is_full.then(|| JoinReply::Refused(format!("Prophet has {MEMBERS_MAX} members, which is the maximum")))
+        let is_full = members.len() >= PROPHET_MEMBERS_MAX;
+        is_full.then(|| JoinReply::Refused(format!("Prophet has {PROPHET_MEMBERS_MAX} members, which is the maximum")))
     }
 
     fn propose_member(&mut self, ticket: Ticket, member: MemberInfo) -> Result<(), Rejection> {
-        if self.leader.get().reserved_ids().is_empty() {
+        if self.leader_state.get().reserved_ids().is_empty() {
             self.refill_ids();
             return Err("Prophet is allocating ids".into());
         }
-        let member = MemberInfo { id: ReplicaId(self.leader.get().reserved_ids().start), voter: false, ..member };
+        let member = MemberInfo { id: ReplicaId(self.leader_state.get().reserved_ids().start), voter: false, ..member };
         self.last_proposal_token += 1;
         self.group
             .propose(self.last_proposal_token, &Command::PutMember(member.clone()))
             .map_err(|error| Rejection(error.to_string()))?;
-        self.leader.get_mut().allocate_ids(1);
-        self.pending.insert(self.last_proposal_token, PendingRequest::Join(ticket, member));
+        self.leader_state.get_mut().allocate_ids(1);
+        self.pending_requests.insert(self.last_proposal_token, PendingRequest::Join(ticket, member));
         Ok(())
     }
 
@@ -103,11 +103,11 @@ impl Prophet {
 
     /// Promotes one caught-up learner per call, since raft-rs allows only one pending membership change.
     pub(super) fn promote_members(&mut self) {
-        let caught_up = self.group.status().caught_up;
+        let caught_up = self.group.status().caught_up_replicas;
         let Some(meta) = self.meta() else { return };
         let learner = meta.members().into_iter().find(|member| !member.voter && caught_up.contains(&member.id));
         if let Some(learner) = learner {
-            self.propose(PendingRequest::Internal, &Command::PutMember(MemberInfo { voter: true, ..learner }));
+            self.propose(PendingRequest::InternalProposal, &Command::PutMember(MemberInfo { voter: true, ..learner }));
         }
     }
 

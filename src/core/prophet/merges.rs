@@ -23,7 +23,7 @@ const MERGING_SHARDS_MAX: Threshold<usize> = threshold!("merging-shards", 256);
 const MERGE_TIMEOUT_HEARTBEATS: u32 = 3;
 
 /// The id and first key of a shard that was merged away.
-type MergedShard = (ShardId, Vec<u8>);
+type MergedAwayShard = (ShardId, Vec<u8>);
 
 /// Whether the descriptor `newer` proves that `older` was merged away.
 fn has_absorbed(newer: &Shard, older: &Shard) -> bool {
@@ -36,7 +36,7 @@ fn has_absorbed(newer: &Shard, older: &Shard) -> bool {
 
 impl Prophet {
     /// Returns the known shards that the descriptor `shard` proves to have been merged away.
-    pub(super) fn absorbed_by(&self, shard: &Shard) -> Vec<MergedShard> {
+    pub(super) fn shards_merged_into(&self, shard: &Shard) -> Vec<MergedAwayShard> {
         let Some(meta) = self.meta() else { return Vec::new() };
         let merged = |other: &Shard| has_absorbed(shard, other).then(|| (other.id, other.range.start.clone()));
         let within = meta.shards_starting_in(&shard.range);
@@ -49,17 +49,17 @@ impl Prophet {
 
     /// Whether a reported shard was merged away. If the metadata does not record that yet, also appends the shard to
     /// `merged`.
-    pub(super) fn detect_merged(&mut self, shard: &Shard, merged: &mut Vec<MergedShard>) -> bool {
+    pub(super) fn detect_merged(&mut self, shard: &Shard, merged: &mut Vec<MergedAwayShard>) -> bool {
         let Some(meta) = self.meta() else { return false };
         if meta.start_key_of_dropped_shard(shard.id).is_some() {
             let now = self.now;
             let retention = self.warmup_timeout() * 10;
-            self.leader
+            self.leader_state
                 .view_mut()
                 .merges
-                .merged_but_reporting
+                .merged_shards_still_reporting
                 .retain(|_, (_, heard_at)| now.since(*heard_at) < retention);
-            self.leader.view_mut().merges.merged_but_reporting.insert(shard.id, (shard.range.clone(), now));
+            self.leader_state.view_mut().merges.merged_shards_still_reporting.insert(shard.id, (shard.range.clone(), now));
             return true;
         }
         let is_new = !meta.shards().contains_key(&shard.id);
@@ -87,7 +87,7 @@ impl Prophet {
         for LeaderlessReplica { shard, .. } in
             replicas.iter().filter(|replica| meta.start_key_of_dropped_shard(replica.shard.id).is_none())
         {
-            let absorbed = self.absorbed_by(shard);
+            let absorbed = self.shards_merged_into(shard);
             if !meta.shards().contains_key(&shard.id) && self.is_absorbed(shard) {
                 merged.push((shard.id, shard.range.start.clone()));
             } else if !absorbed.is_empty() && self.is_allocated(shard.id.0) {
@@ -96,19 +96,19 @@ impl Prophet {
             }
         }
         if !absorbers.is_empty() {
-            self.propose(PendingRequest::Internal, &Command::PutShards(absorbers));
+            self.propose(PendingRequest::InternalProposal, &Command::PutShards(absorbers));
         }
         self.drop_shards(merged);
     }
 
-    pub(super) fn drop_shards(&mut self, merged: Vec<MergedShard>) {
+    pub(super) fn drop_shards(&mut self, merged: Vec<MergedAwayShard>) {
         if !merged.is_empty() {
-            self.leader
+            self.leader_state
                 .view_mut()
                 .merges
                 .pending_metadata_drops
                 .extend(merged.iter().map(|(shard, _)| (*shard, self.now)));
-            self.propose(PendingRequest::Internal, &Command::DropShards(merged));
+            self.propose(PendingRequest::InternalProposal, &Command::DropShards(merged));
         }
     }
 
@@ -116,20 +116,20 @@ impl Prophet {
     /// entries are applied, and covers drops that a previous leader proposed too.
     pub(super) fn forget_merged_shards(&mut self) {
         let Some(meta) = self.group.machine() else { return };
-        let is_outdated = self.leader.view().shards.len() > meta.shards().len();
-        let reported = is_outdated.then(|| self.leader.view().shards.keys()).into_iter().flatten();
-        let candidates = self.leader.view().merges.pending_metadata_drops.keys().chain(reported).copied();
+        let is_outdated = self.leader_state.view().shards.len() > meta.shards().len();
+        let reported = is_outdated.then(|| self.leader_state.view().shards.keys()).into_iter().flatten();
+        let candidates = self.leader_state.view().merges.pending_metadata_drops.keys().chain(reported).copied();
         for shard in candidates.filter(|shard| meta.start_key_of_dropped_shard(*shard).is_some()).collect::<Vec<_>>() {
             probe!(SplitsAndMerges, "Prophet drops a shard that was merged");
-            self.leader.view_mut().forget_shard(shard, self.now);
-            self.leader.view_mut().merges.pending_metadata_drops.remove(&shard);
-            self.leader.view_mut().merges.requested_merges.retain(|_, (right, _)| *right != shard);
+            self.leader_state.view_mut().forget_shard(shard, self.now);
+            self.leader_state.view_mut().merges.pending_metadata_drops.remove(&shard);
+            self.leader_state.view_mut().merges.requested_merges.retain(|_, (right, _)| *right != shard);
         }
     }
 
     /// Returns the heartbeats of `right`'s left neighbour and of `right`, or the reason why the two cannot be merged
     /// now.
-    fn merge_pair(&self, right: &Shard) -> Result<(&ShardHeartbeat, &ShardHeartbeat), Rejection> {
+    fn merge_pair_heartbeats(&self, right: &Shard) -> Result<(&ShardHeartbeat, &ShardHeartbeat), Rejection> {
         let (meta, cluster) = self.meta().zip(self.scheduling_view()).ok_or("Prophet has not started")?;
         if !self.shards_queried_for_recovery().is_empty() {
             return Err("a recovery from lost stores is under way".into());
@@ -138,7 +138,7 @@ impl Prophet {
         let left = left.ok_or_else(|| Rejection(format!("the shard before {} has not reported yet", right.id)))?;
         let [left, right] = [left, right].map(|known| {
             let heartbeat =
-                self.leader.view().shards.get(&known.id).filter(|heartbeat| heartbeat.route.shard.epoch == known.epoch);
+                self.leader_state.view().shards.get(&known.id).filter(|heartbeat| heartbeat.route.shard.epoch == known.epoch);
             let heartbeat = heartbeat.ok_or_else(|| Rejection(format!("{} has not reported yet", known.id)))?;
             merge_blocker(&cluster, heartbeat)
                 .map_or(Ok(heartbeat), |reason| Err(Rejection(format!("{}: {reason}", known.id))))
@@ -157,10 +157,10 @@ impl Prophet {
             return ProphetReply::key_is_not_boundary(right.id);
         }
         let capacity = meta.settings().shard_capacity;
-        match self.merge_pair(right) {
-            Ok((left, right)) if right.size > 0 && left.size + right.size > capacity => ProphetReply::Refused(format!(
+        match self.merge_pair_heartbeats(right) {
+            Ok((left, right)) if right.size_bytes > 0 && left.size_bytes + right.size_bytes > capacity => ProphetReply::Refused(format!(
                 "both shards have {} bytes, so they would be split again: shard-capacity is {capacity}",
-                left.size + right.size
+                left.size_bytes + right.size_bytes
             )),
             Ok(_) => ProphetReply::Accepted,
             Err(Rejection(reason)) => ProphetReply::RetryLater(reason),
@@ -173,17 +173,17 @@ impl Prophet {
         let now = self.now;
         let interval = self.shard_heartbeat_interval();
         let timeout = interval * MERGE_TIMEOUT_HEARTBEATS;
-        self.leader.view_mut().merges.requested_merges.retain(|_, (_, since)| now.since(*since) < timeout);
-        self.leader.view_mut().merges.pending_metadata_drops.retain(|_, since| now.since(*since) < timeout * 10);
+        self.leader_state.view_mut().merges.requested_merges.retain(|_, (_, since)| now.since(*since) < timeout);
+        self.leader_state.view_mut().merges.pending_metadata_drops.retain(|_, since| now.since(*since) < timeout * 10);
         // A new Prophet leader merges nothing at first, because it does not know yet which shards are busy.
-        if !self.has_enough_heartbeats() || now.since(self.leader.view().leader_since) < timeout {
+        if !self.has_enough_heartbeats() || now.since(self.leader_state.view().leader_since) < timeout {
             return Vec::new();
         }
         let mut orders = Vec::new();
         for &(shard, version) in idle {
             let Some(left) = self.merge_target(store, shard, version, timeout) else { continue };
-            self.leader.view_mut().merges.requested_merges.extend([(left, (shard, now)), (shard, (shard, now))]);
-            orders.push(SplitOrMergeCommand { shard, version, split_key: None });
+            self.leader_state.view_mut().merges.requested_merges.extend([(left, (shard, now)), (shard, (shard, now))]);
+            orders.push(SplitOrMergeCommand { shard, epoch_version: version, split_key: None });
             self.log_decision(DecisionKind::Other, format!("{shard} is merged into {left}"));
         }
         if let Some(first) = orders.first() {
@@ -199,7 +199,7 @@ impl Prophet {
     /// Returns the left neighbour into which the idle `shard` should be merged now, if any.
     fn merge_target(&self, store: StoreId, shard: ShardId, version: u64, timeout: Duration) -> Option<ShardId> {
         let meta = self.meta()?;
-        let ordered = &self.leader.view().merges.requested_merges;
+        let ordered = &self.leader_state.view().merges.requested_merges;
         let settings = meta.settings();
         let known = meta.shards().get(&shard).filter(|known| known.epoch.version == version)?;
         // Never merge away a boundary from `initial_split_keys`. Prophet must check that itself, because shards created
@@ -209,13 +209,13 @@ impl Prophet {
         if ordered.len() >= MERGING_SHARDS_MAX.get() || settings.merge_after.is_zero() || is_initial {
             return None;
         }
-        let (left, right) = self.merge_pair(known).ok()?;
+        let (left, right) = self.merge_pair_heartbeats(known).ok()?;
         let is_free = |shard: ShardId| {
-            let idle_time = self.leader.view().traffic.time_since_busy(shard, self.now);
+            let idle_time = self.leader_state.view().request_rates.time_since_busy(shard, self.now);
             planted!(MergeBusy, let idle_time = Duration::MAX);
             !ordered.contains_key(&shard) && idle_time >= settings.merge_after.max(timeout)
         };
-        let fits = right.size == 0 || left.size + right.size <= settings.shard_capacity / 2;
+        let fits = right.size_bytes == 0 || left.size_bytes + right.size_bytes <= settings.shard_capacity / 2;
         let is_led = right.route.leader.is_some_and(|leader| leader.store == store);
         Some(left.route.shard.id).filter(|left| fits && is_led && is_free(*left) && is_free(shard))
     }
@@ -228,7 +228,7 @@ fn merge_blocker(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Option<String
         return Some("an operator is under way".into());
     }
     shard.peers.iter().find_map(|peer| {
-        let follows = peer.role == PeerRole::Voter && heartbeat.caught_up.contains(&peer.replica);
+        let follows = peer.role == PeerRole::Voter && heartbeat.caught_up_replicas.contains(&peer.replica);
         match cluster.replacement_reason(heartbeat, peer) {
             None if !cluster.is_alive(peer.store) => Some(format!("{} is silent", peer.store)),
             None if !cluster.accepts_writes(peer.store) => Some(format!("the disk of {} is full", peer.store)),

@@ -76,7 +76,7 @@ use crate::{
 /// steps down are discarded.
 const ID_BATCH_SIZE: Threshold<u64> = threshold!("reserved-ids", 1024);
 /// How often the leader persists the latest store heartbeats, in store heartbeat intervals.
-const HEARTBEATS_PER_SAVE: u32 = 6;
+const HEARTBEAT_INTERVALS_PER_SAVE: u32 = 6;
 /// How often the leader runs the schedulers and checks for unresponsive stores.
 const SCHEDULE_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -96,7 +96,7 @@ enum PendingRequest {
     /// Removes a member. The ticket is `Some` if an administrator requested the removal.
     RemoveMember(Option<Ticket>, MemberInfo),
     /// A proposal made by Prophet itself, which needs no response.
-    Internal,
+    InternalProposal,
 }
 
 /// One member of Prophet's raft group.
@@ -106,15 +106,15 @@ pub struct Prophet {
     config: ProphetConfig,
     rng: Rng,
     address_cache: addresses::MemberAddressCache,
-    leader: LeaderSlot,
+    leader_state: LeaderSlot,
     /// The requests that wait for a proposal or a leadership check, by the token that raft reports the outcome with.
-    pending: BTreeMap<u64, PendingRequest>,
+    pending_requests: BTreeMap<u64, PendingRequest>,
     /// The counter that gives each raft proposal or leadership check its token, the key in `pending`.
     last_proposal_token: u64,
     now: Instant,
     ticks: u64,
-    next_schedule: Instant,
-    next_patrol: Instant,
+    next_scheduling_at: Instant,
+    next_shard_patrol_at: Instant,
     /// Set while this member is rebuilding the group with itself as the only member, after a quorum loss or a restore.
     sole_member_recovery: Option<survivor::SoleMemberRecovery>,
     heartbeat_senders: survivor::HeartbeatSenders,
@@ -122,7 +122,7 @@ pub struct Prophet {
     /// The messages and trace events collected for the next [`Self::ready`].
     next_ready: ProphetReady,
     /// Whether `ready` has run the raft group since the last `advance`.
-    needs_advance: bool,
+    needs_raft_advance: bool,
 }
 
 impl Prophet {
@@ -140,7 +140,7 @@ impl Prophet {
     }
 
     /// Writes the initial state of a member that has joined the group and is waiting for its first raft snapshot.
-    pub fn write_joined(id: ReplicaId, batch: &mut Batch) {
+    pub fn write_new_member_state(id: ReplicaId, batch: &mut Batch) {
         Group::<MetaMachine>::write_uninitialised(ShardId::METADATA, id, 0, batch);
     }
 
@@ -160,38 +160,38 @@ impl Prophet {
         rng: Rng,
         view: &View,
     ) -> Result<Prophet, EngineError> {
-        let mut prophet = Prophet::open_idle(now, incarnation, config, rng, view)?;
+        let mut prophet = Prophet::open_without_campaign(now, incarnation, config, rng, view)?;
         prophet.group.campaign_if_sole_voter();
         Ok(prophet)
     }
 
     /// Opens the member without campaigning, even if it is the only voter, so that the persisted log stays unchanged.
-    pub fn open_idle(
+    pub fn open_without_campaign(
         now: Instant,
         incarnation: Incarnation,
         config: ProphetConfig,
         mut rng: Rng,
         view: &View,
     ) -> Result<Prophet, EngineError> {
-        let group = Group::open(ShardId::METADATA, incarnation, config.group.clone(), rng.fork(), 0, view)?;
+        let group = Group::open(ShardId::METADATA, incarnation, config.raft_group.clone(), rng.fork(), 0, view)?;
         Ok(Prophet {
             group,
             incarnation,
             config,
             rng,
             address_cache: addresses::MemberAddressCache::default(),
-            leader: LeaderSlot::default(),
-            pending: BTreeMap::new(),
+            leader_state: LeaderSlot::default(),
+            pending_requests: BTreeMap::new(),
             last_proposal_token: 1,
             now,
             ticks: 0,
-            next_schedule: Instant::default(),
-            next_patrol: Instant::default(),
+            next_scheduling_at: Instant::default(),
+            next_shard_patrol_at: Instant::default(),
             sole_member_recovery: None,
             heartbeat_senders: survivor::HeartbeatSenders::new(now),
             exit_reason: None,
             next_ready: ProphetReady::default(),
-            needs_advance: false,
+            needs_raft_advance: false,
         })
     }
 
@@ -249,11 +249,11 @@ impl Prophet {
             self.promote_members();
             self.refill_ids();
             self.save_heartbeats();
-            if self.now >= self.next_schedule {
-                self.next_schedule = self.now + SCHEDULE_INTERVAL;
+            if self.now >= self.next_scheduling_at {
+                self.next_scheduling_at = self.now + SCHEDULE_INTERVAL;
                 self.save_addresses();
                 self.update_store_states();
-                self.raise_version();
+                self.maybe_raise_cluster_version();
                 self.replicate_migrated_settings();
                 self.recover_shards();
                 self.update_slow_stores();
@@ -266,23 +266,23 @@ impl Prophet {
     /// Creates the [`LeaderState`] when this member becomes leader, and drops it when the member steps down.
     fn sync_leader_state(&mut self) {
         let leads = self.group.is_leader();
-        if self.leader.is_leader() == leads {
+        if self.leader_state.is_leader() == leads {
             return;
         }
         log::info!("this node {} Prophet", if leads { "leads" } else { "no longer leads" });
         if !leads {
             probe!(
                 Prophet,
-                self.leader.view().operators.running().next().is_some(),
+                self.leader_state.view().operators.running().next().is_some(),
                 "Prophet's leader steps down while operators run"
             );
-            self.leader.end();
+            self.leader_state.end_leadership();
             return;
         }
-        self.leader.begin(LeaderState::new(self.now, self.now + self.heartbeat_save_interval()));
+        self.leader_state.begin_leadership(LeaderState::new(self.now, self.now + self.heartbeat_save_interval()));
         planted!(GiveIdTwice, {
             let next = self.meta().map(MetaMachine::next_id);
-            self.leader
+            self.leader_state
                 .get_mut()
                 .finish_id_reservation(next.map(|next| next.saturating_sub(ID_BATCH_SIZE.get()).max(1)..next));
         });
@@ -290,28 +290,28 @@ impl Prophet {
     }
 
     fn refill_ids(&mut self) {
-        let needs_ids = self.leader.is_leader() && self.leader.get().needs_ids(ID_BATCH_SIZE.get() / 2);
+        let needs_ids = self.leader_state.is_leader() && self.leader_state.get().needs_ids(ID_BATCH_SIZE.get() / 2);
         if self.group.is_leader()
             && needs_ids
             && self.propose(PendingRequest::ReserveIds, &Command::ReserveIds { count: ID_BATCH_SIZE.get() })
         {
-            self.leader.get_mut().begin_id_reservation();
+            self.leader_state.get_mut().begin_id_reservation();
         }
     }
 
     fn heartbeat_save_interval(&self) -> Duration {
-        self.store_heartbeat_interval() * HEARTBEATS_PER_SAVE
+        self.store_heartbeat_interval() * HEARTBEAT_INTERVALS_PER_SAVE
     }
 
     /// Periodically persists the latest store heartbeats in the replicated metadata.
     fn save_heartbeats(&mut self) {
         let interval = self.heartbeat_save_interval();
-        if !self.leader.get_mut().take_due_heartbeat_save(self.now, interval) {
+        if !self.leader_state.get_mut().take_due_heartbeat_save(self.now, interval) {
             return;
         }
-        let heartbeats = self.leader.view_mut().take_unsaved_heartbeats();
+        let heartbeats = self.leader_state.view_mut().take_unsaved_heartbeats();
         if !heartbeats.is_empty() {
-            self.propose(PendingRequest::Internal, &Command::PutStores(heartbeats));
+            self.propose(PendingRequest::InternalProposal, &Command::PutStores(heartbeats));
         }
     }
 
@@ -319,7 +319,7 @@ impl Prophet {
         self.last_proposal_token += 1;
         let is_accepted = self.group.propose(self.last_proposal_token, command).is_ok();
         if is_accepted {
-            self.pending.insert(self.last_proposal_token, request);
+            self.pending_requests.insert(self.last_proposal_token, request);
         }
         is_accepted
     }
@@ -330,7 +330,7 @@ impl Prophet {
         self.last_proposal_token += 1;
         let is_accepted = self.group.read(self.last_proposal_token, false).is_ok();
         if is_accepted {
-            self.pending.insert(self.last_proposal_token, request);
+            self.pending_requests.insert(self.last_proposal_token, request);
         }
         is_accepted
     }
@@ -363,7 +363,7 @@ impl Prophet {
             return Ok(ProphetReady::default());
         }
         self.write_single_member_group(batch)?;
-        self.needs_advance = true;
+        self.needs_raft_advance = true;
         out.send_before_commit
             .extend(ready.send_before_commit.into_iter().filter_map(|message| self.address_message(message)));
         out.send_after_commit
@@ -371,15 +371,15 @@ impl Prophet {
         for (token, outcome) in ready.outcomes {
             out.send_after_commit.extend(self.on_proposal_outcome(token, outcome));
         }
-        out.send_after_commit.extend(ready.reads.into_iter().filter_map(|token| self.on_read_confirmed(token)));
+        out.send_after_commit.extend(ready.ready_reads.into_iter().filter_map(|token| self.on_read_confirmed(token)));
         out.send_after_commit.extend(ready.refused_reads.into_iter().filter_map(|token| self.on_read_refused(token)));
-        if self.leader.is_leader() {
+        if self.leader_state.is_leader() {
             self.forget_merged_shards();
         }
         out.trace_events.extend(ready.trace_events);
         out.trace_events.append(&mut self.next_ready.trace_events);
-        if self.leader.is_leader() {
-            out.trace_events.extend(self.leader.view_mut().operators.take_end_events());
+        if self.leader_state.is_leader() {
+            out.trace_events.extend(self.leader_state.view_mut().operators.take_end_events());
         }
         self.sync_leader_state();
         Ok(out)
@@ -387,7 +387,7 @@ impl Prophet {
 
     /// Reports that the batch of the last [`Self::ready`] is committed. Returns the messages that can now be sent.
     pub fn advance(&mut self) -> Vec<Send> {
-        if !std::mem::take(&mut self.needs_advance) {
+        if !std::mem::take(&mut self.needs_raft_advance) {
             return Vec::new();
         }
         let messages = self.group.advance();
@@ -405,9 +405,9 @@ impl Prophet {
     }
 
     fn on_proposal_outcome(&mut self, token: u64, outcome: Outcome<Reply>) -> Option<Send> {
-        let request = self.pending.remove(&token)?;
+        let request = self.pending_requests.remove(&token)?;
         match request {
-            PendingRequest::Internal
+            PendingRequest::InternalProposal
             | PendingRequest::UserChange(None)
             | PendingRequest::UnknownStore(..)
             | PendingRequest::PolicyRead(..) => None,
@@ -427,18 +427,18 @@ impl Prophet {
             }
             PendingRequest::ReserveIds => {
                 let ids = if let Outcome::Applied(Reply::Ids(ids)) = outcome { Some(ids) } else { None };
-                self.leader.try_get_mut()?.finish_id_reservation(ids);
+                self.leader_state.try_get_mut()?.finish_id_reservation(ids);
                 None
             }
             PendingRequest::Register(ticket) => {
-                if let Some(leader) = self.leader.try_get_mut() {
+                if let Some(leader) = self.leader_state.try_get_mut() {
                     // The registration has allocated ids above the block of ids that this leader has reserved, so
                     // discard the rest of that block. Ids must keep increasing, because stores recognise a stale
                     // replica by its id.
-                    leader.discard_ids();
+                    leader.discard_reserved_ids();
                     self.refill_ids();
-                    if let Outcome::Applied(Reply::Store(store)) = outcome {
-                        self.leader.view_mut().registered_at.insert(store, self.now);
+                    if let Outcome::Applied(Reply::StoreRegistered(store)) = outcome {
+                        self.leader_state.view_mut().registered_at.insert(store, self.now);
                     }
                 }
                 Some(Send::Reply { ticket, reply: self.register_reply(outcome) })
@@ -455,8 +455,8 @@ impl Prophet {
 
     /// Responds to the request that was waiting under `token`, once a quorum has confirmed the leadership.
     fn on_read_confirmed(&mut self, token: u64) -> Option<Send> {
-        let (ticket, reply) = match self.pending.remove(&token)? {
-            PendingRequest::UnknownStore(ticket, ..) if !self.leader.is_leader() => {
+        let (ticket, reply) = match self.pending_requests.remove(&token)? {
+            PendingRequest::UnknownStore(ticket, ..) if !self.leader_state.is_leader() => {
                 (ticket, ProphetReply::NotLeader(self.leader_rpc_address()))
             }
             PendingRequest::UnknownStore(ticket, node, heartbeat, orphaned_ranges) => {
@@ -470,7 +470,7 @@ impl Prophet {
 
     fn on_read_refused(&mut self, token: u64) -> Option<Send> {
         let (PendingRequest::UnknownStore(ticket, ..) | PendingRequest::PolicyRead(ticket, _)) =
-            self.pending.remove(&token)?
+            self.pending_requests.remove(&token)?
         else {
             return None;
         };
@@ -479,7 +479,7 @@ impl Prophet {
 
     fn register_reply(&self, outcome: Outcome<Reply>) -> ProphetReply {
         match (outcome, self.meta()) {
-            (Outcome::Applied(Reply::Store(store)), Some(meta)) if !self.is_migrating() => {
+            (Outcome::Applied(Reply::StoreRegistered(store)), Some(meta)) if !self.is_migrating() => {
                 ProphetReply::Registered { cluster: meta.cluster(), store, version: meta.version() }
             }
             (Outcome::Applied(Reply::Refused(reason)), _) => ProphetReply::Refused(reason),

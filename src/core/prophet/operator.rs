@@ -99,7 +99,7 @@ impl Operator {
     /// Advances past the steps that `heartbeat` shows as done, and returns the operator's progress.
     pub fn observe(&mut self, heartbeat: &ShardHeartbeat, now: Instant) -> OperatorProgress {
         let conf_ver = heartbeat.route.shard.epoch.conf_ver;
-        while let Some(step) = self.steps.get(self.steps_done).filter(|step| is_done(step, heartbeat)) {
+        while let Some(step) = self.steps.get(self.steps_done).filter(|step| is_step_done(step, heartbeat)) {
             self.conf_ver += u64::from(!matches!(step, ShardStep::TransferLeader(_)));
             self.steps_done += 1;
             self.step_started_at = now;
@@ -152,7 +152,7 @@ impl Operator {
     }
 }
 
-fn is_done(step: &ShardStep, heartbeat: &ShardHeartbeat) -> bool {
+fn is_step_done(step: &ShardStep, heartbeat: &ShardHeartbeat) -> bool {
     let current = |peer: &Peer| heartbeat.route.shard.peer(peer.replica).map(|peer| peer.role);
     match step {
         ShardStep::PutPeer(peer) if peer.role == PeerRole::Learner => current(peer).is_some(),
@@ -181,7 +181,7 @@ pub struct Operators {
     by_store: ShardsByStore,
     counts: BTreeMap<OperatorKind, u64>,
     /// The finished operators with their end times, newest first.
-    recent: VecDeque<(OperatorInfo, Instant)>,
+    recently_finished: VecDeque<(OperatorInfo, Instant)>,
     total_started: u64,
     /// Trace events for the operators that have ended since the last [`Self::take_end_events`].
     end_events: Vec<TraceEvent>,
@@ -269,11 +269,11 @@ impl Operators {
         self.end_events.push(TraceEvent::OperatorEnded { kind: operator.kind.name(), is_done });
         let outcome_text =
             reason.map_or_else(|| outcome.text().into(), |reason| format!("{}: {reason}", outcome.text()));
-        self.recent.push_front((
+        self.recently_finished.push_front((
             OperatorInfo { outcome: outcome_text, end: Some(outcome), ..operator.describe(shard, 0) },
             now,
         ));
-        self.recent.truncate(RECENT_OPERATORS_MAX);
+        self.recently_finished.truncate(RECENT_OPERATORS_MAX);
     }
 
     /// Cancels operators whose current step has timed out, and those whose new replica has failed. `failure_reason`
@@ -313,7 +313,7 @@ impl Operators {
     pub fn describe(&self, now: Instant) -> (Vec<OperatorInfo>, Vec<OperatorInfo>) {
         let age = |since| now.since(since).as_millis() as u64;
         let running = self.running.iter().map(|(shard, operator)| operator.describe(*shard, age(operator.created_at)));
-        let recent = self.recent.iter().map(|(operator, at)| OperatorInfo { age_ms: age(*at), ..operator.clone() });
+        let recent = self.recently_finished.iter().map(|(operator, at)| OperatorInfo { age_ms: age(*at), ..operator.clone() });
         (running.collect(), recent.collect())
     }
 }

@@ -6,7 +6,7 @@
 use super::{PendingRequest, Prophet, Ticket};
 use crate::{
     probe::probe,
-    raft::Status,
+    raft::ReplicaStatus,
     types::{NodeToken, TraceEvent, User},
     wire::{ProphetReply, ProphetRequest},
 };
@@ -56,12 +56,12 @@ impl Prophet {
             PolicyQuery::Users => ProphetReply::Users(Some(meta.users().to_vec())),
             // Send no policy to an unknown store. If that store was absent while Prophet recovered from a quorum loss,
             // its cached users may be newer than Prophet's, and must not be overwritten.
-            PolicyQuery::Policy(node) if meta.store_of(node).is_none_or(|store| store.state.is_gone()) => {
+            PolicyQuery::Policy(node) if meta.store_of(node).is_none_or(|store| store.state.is_lost_or_removed()) => {
                 return ProphetReply::Refused("this data directory has no active store".into());
             }
             PolicyQuery::Policy(_) => ProphetReply::Policy(Some(Box::new(meta.policy()))),
         };
-        let (Status { term, applied, .. }, hash) = (self.group.status(), User::hash_all(meta.users()));
+        let (ReplicaStatus { term, applied, .. }, hash) = (self.group.status(), User::hash_all(meta.users()));
         self.next_ready.trace_events.push(TraceEvent::UsersSent { term, applied, hash });
         reply
     }

@@ -19,7 +19,7 @@ use crate::{
 /// replace it. One timeout is enough if the address is the same too.
 const REPLACE_AFTER_ELECTION_TIMEOUTS: u32 = 3;
 /// Number of election timeouts after which a new leader has had a response from every running member.
-const LEADER_WARMUP_TIMEOUTS: u32 = 2;
+const LEADER_WARMUP_ELECTION_TIMEOUTS: u32 = 2;
 
 /// A cluster that has ever had this many stores is established: its Prophet members keep running even if another
 /// cluster sends them raft messages as its own members. In a smaller cluster the member exits, because that cluster was
@@ -38,7 +38,7 @@ impl Prophet {
             let reason =
                 format!("without {}, too few members of Prophet are in touch: it would lose its quorum", member.name);
             let is_warmed_up =
-                self.now.since(self.leader.view().leader_since) > self.election_timeout() * LEADER_WARMUP_TIMEOUTS;
+                self.now.since(self.leader_state.view().leader_since) > self.election_timeout() * LEADER_WARMUP_ELECTION_TIMEOUTS;
             return Some(if is_warmed_up { ProphetReply::Refused(reason) } else { ProphetReply::RetryLater(reason) });
         }
         if id == self.group.replica() {
@@ -56,7 +56,7 @@ impl Prophet {
     /// Handles a join request from a new data directory at `peer_address` that has the name of the member `known`.
     /// Proposes to remove the old member once it has been unresponsive long enough.
     pub(super) fn replace_lost_member(&mut self, known: &MemberInfo, peer_address: &str) -> JoinReply {
-        let silent = self.group.status().silent;
+        let silent = self.group.status().unresponsive_replicas;
         let silence = silent.iter().find(|(id, _)| *id == known.id).map_or(Duration::ZERO, |(_, silence)| *silence);
         // If the new node listens on the old member's address, the old member is unreachable rather than just slow, so
         // wait less.
@@ -131,7 +131,7 @@ impl Prophet {
     }
 
     fn election_timeout(&self) -> Duration {
-        self.config.group.tick * self.config.group.election_ticks as u32
+        self.config.raft_group.tick * self.config.raft_group.election_ticks as u32
     }
 
     /// Handles a message from the cluster `other`, which has a member at this node's address. That suggests that this

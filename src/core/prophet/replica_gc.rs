@@ -23,7 +23,7 @@ impl Prophet {
     /// Returns the parts of `range` that are served by a shard whose leader is alive and has reported since `since`,
     /// and whose data supersedes that of a replica at `epoch`.
     fn served_ranges(&self, range: &KeyRange, epoch: Epoch, since: Instant) -> Vec<KeyRange> {
-        let (Some(meta), view) = (self.meta(), self.leader.view()) else { return Vec::new() };
+        let (Some(meta), view) = (self.meta(), self.leader_state.view()) else { return Vec::new() };
         let first = meta.shard_of(&range.start).filter(|first| first.range.start < range.start);
         let served = first.into_iter().chain(meta.shards_starting_in(range)).filter_map(|owner| {
             let route = &view.shards.get(&owner.id)?.route;
@@ -37,7 +37,7 @@ impl Prophet {
     /// Returns the key ranges that `store` may delete from its orphaned ranges (rows kept from former replicas),
     /// because live shards serve those keys.
     pub(super) fn deletable_orphaned_ranges(&self, store: StoreId) -> Vec<OrphanedKeysServedElsewhere> {
-        let Some(ReportedStore { orphaned_ranges, received_at, .. }) = self.leader.view().stores.get(&store) else {
+        let Some(ReportedStore { orphaned_ranges, last_heartbeat_at: received_at, .. }) = self.leader_state.view().stores.get(&store) else {
             return Vec::new();
         };
         let mut served = Vec::new();
@@ -52,10 +52,10 @@ impl Prophet {
     /// unknown shards are never reported as removed.
     pub(super) fn removed_replicas(&self, node: NodeToken, queries: &[MembershipQuery]) -> Vec<RemovalNotice> {
         let store = self.meta().and_then(|meta| meta.store_of(node)).map(|store| store.id);
-        let report = store.and_then(|store| self.leader.view().stores.get(&store));
+        let report = store.and_then(|store| self.leader_state.view().stores.get(&store));
         let removal_for = |query: &MembershipQuery| {
             let MembershipQuery { shard, replica, conf_ver } = *query;
-            let led = self.leader.view().shards.get(&shard).map(|heartbeat| &heartbeat.route.shard);
+            let led = self.leader_state.view().shards.get(&shard).map(|heartbeat| &heartbeat.route.shard);
             if self.is_being_recovered(shard) {
                 // The recovery may need this replica's data.
                 return None;
@@ -88,7 +88,7 @@ impl Prophet {
     /// serve its keys. The replica's key range is taken from its store's `report`. If the report does not list it,
     /// `known` is used instead, a range that the replica is known to hold.
     fn may_destroy(&self, replica: ReplicaId, report: Option<&ReportedStore>, known: &KeyRange) -> bool {
-        let reported = report.and_then(|report| report.leaderless.iter().find(|own| own.replica == replica));
+        let reported = report.and_then(|report| report.leaderless_replicas.iter().find(|own| own.replica == replica));
         // When a store destroys a replica, it keeps the rows that no shard serves, but discards the unapplied log
         // entries. A restore must preserve the writes in those entries, so it keeps the replica until all of its keys
         // are served.
@@ -117,6 +117,6 @@ impl Prophet {
 
     /// Returns the most recently allocated id.
     fn last_allocated_id(&self) -> Option<ReplicaId> {
-        self.leader.get().reserved_ids().start.checked_sub(1).map(ReplicaId)
+        self.leader_state.get().reserved_ids().start.checked_sub(1).map(ReplicaId)
     }
 }

@@ -24,14 +24,14 @@ pub(super) const STORES_MAX: usize = 1024;
 impl Prophet {
     pub(super) fn handle_request(&mut self, ticket: Ticket, node: NodeToken, request: ProphetRequest) {
         let reply = match request {
-            ProphetRequest::LastLogPosition => Some(self.log_end_reply()),
+            ProphetRequest::LastLogPosition => Some(self.last_log_position_reply()),
             ProphetRequest::ContinueAlone(_) | ProphetRequest::Health => {
                 Some(ProphetReply::Refused("this request is no longer in use".into()))
             }
             ProphetRequest::CatchUpAndBecomeSoleMember { lost, knowledge } => {
                 self.recover_as_sole_member(ticket, &lost, knowledge)
             }
-            ProphetRequest::ClusterKnowledge => Some(self.knowledge_reply()),
+            ProphetRequest::ClusterKnowledge => Some(self.cluster_knowledge_reply()),
             request if self.may_serve(&request) => self.serve_as_leader(ticket, node, request),
             request => {
                 self.record_heartbeat_sender(node, request);
@@ -61,26 +61,26 @@ impl Prophet {
                 let orders = self.handle_shard_heartbeats(store, heartbeats);
                 ProphetReply::Shards {
                     orders,
-                    report_all: !self.has_enough_heartbeats() || self.leader.get().recovery_round().is_some(),
+                    report_all: !self.has_enough_heartbeats() || self.leader_state.get().recovery_round().is_some(),
                 }
             }
-            ProphetRequest::Activity(activity) => ProphetReply::SplitsAndMerges(self.handle_activity(*activity)),
-            ProphetRequest::MayMerge(key) => self.check_merge(&key),
-            ProphetRequest::HotKeys => ProphetReply::HotKeys(self.leader.view().traffic.hot_keys()),
+            ProphetRequest::ReportStoreActivity(activity) => ProphetReply::SplitsAndMerges(self.handle_activity(*activity)),
+            ProphetRequest::CheckMergeAllowed(key) => self.check_merge(&key),
+            ProphetRequest::HotKeys => ProphetReply::HotKeys(self.leader_state.view().request_rates.hot_keys()),
             ProphetRequest::SlowStores(condition) => self.handle_latency_report(condition),
             ProphetRequest::Cluster => self.cluster_reply(),
             ProphetRequest::SplitIds { shard, replicas } => self.allocate_split_ids(shard, replicas),
-            ProphetRequest::Membership(queries) => ProphetReply::Removed(self.removed_replicas(node, &queries)),
+            ProphetRequest::Membership(queries) => ProphetReply::RemovedReplicas(self.removed_replicas(node, &queries)),
             ProphetRequest::Settings | ProphetRequest::Users { .. } | ProphetRequest::Policy { .. } => {
                 return self.handle_policy_read(ticket, node, &request);
             }
             ProphetRequest::Operators => {
-                let (running, recent) = self.leader.view().operators.describe(self.now);
-                let decisions = self.leader.view().recent_scheduling_decisions.iter();
+                let (running, recent) = self.leader_state.view().operators.describe(self.now);
+                let decisions = self.leader_state.view().recent_scheduling_decisions.iter();
                 let decisions = decisions
-                    .map(|(at, what)| Decision { what: what.clone(), age_ms: self.now.since(*at).as_millis() as u64 });
+                    .map(|(at, what)| Decision { description: what.clone(), age_ms: self.now.since(*at).as_millis() as u64 });
                 let decisions = decisions.collect();
-                let total = self.leader.view().operators.total_started();
+                let total = self.leader_state.view().operators.total_started();
                 ProphetReply::Operators { running, recent, decisions, total }
             }
             ProphetRequest::Explain(shard) => match self.explain(shard) {
@@ -104,8 +104,8 @@ impl Prophet {
                 let command = Command::RaiseGeneration(generation);
                 return self.propose_if_supported(ClusterVersion::SAFE_DEFAULTS, ticket, &command);
             }
-            ProphetRequest::LastRestorePoint => ProphetReply::LastBackup(self.meta()?.last_restore_point()),
-            ProphetRequest::LastBackup => ProphetReply::LastBackup(self.meta()?.last_backup()),
+            ProphetRequest::LastRestorePoint => ProphetReply::LastBackup(self.meta()?.last_restore_point_unix_secs()),
+            ProphetRequest::LastBackup => ProphetReply::LastBackup(self.meta()?.last_backup_unix_secs()),
             ProphetRequest::HealthView => ProphetReply::HealthView(Box::new(self.health_view())),
             ProphetRequest::LastLogPosition
             | ProphetRequest::ContinueAlone(_)
@@ -175,7 +175,7 @@ impl Prophet {
                 "a new store is registering at the address of an existing store"
             );
         }
-        if meta.stores().values().filter(|store| !store.state.is_gone()).count() >= STORES_MAX {
+        if meta.stores().values().filter(|store| !store.state.is_lost_or_removed()).count() >= STORES_MAX {
             return Some(ProphetReply::Refused(format!("the cluster has {STORES_MAX} stores, which is the maximum")));
         }
         let Some(state) = self.initial_store_state(&info) else {
@@ -248,7 +248,7 @@ impl Prophet {
     ) -> ProphetReply {
         let info = heartbeat.info.clone();
         let last_incarnation = self
-            .leader
+            .leader_state
             .view()
             .stores
             .get(&info.id)
@@ -266,7 +266,7 @@ impl Prophet {
             StoreState::Lost => return ProphetReply::Refused(lost_store_message(&info)),
             StoreState::Up | StoreState::Down | StoreState::Draining => {}
         }
-        if let Some(reason) = build_too_old_error(info.build, version) {
+        if let Some(reason) = build_too_old_error(info.supported_cluster_version, version) {
             return ProphetReply::Refused(reason);
         }
         let has_changed = known.incarnation != info.incarnation
@@ -274,21 +274,21 @@ impl Prophet {
             || known.heartbeat_ms != info.heartbeat_ms
             || known.raft_address != info.raft_address
             || known.client_address != info.client_address
-            || (known.build, known.data_dir_version) != (info.build, info.data_dir_version);
+            || (known.supported_cluster_version, known.data_dir_version) != (info.supported_cluster_version, info.data_dir_version);
         let id = info.id;
-        let build = info.build;
-        self.detect_leaderless_merges(&heartbeat.leaderless);
+        let build = info.supported_cluster_version;
+        self.detect_leaderless_merges(&heartbeat.leaderless_replicas);
         // `deletable_orphaned_ranges` uses the store's previous heartbeat, so call it before recording the new one.
         let served = if orphaned_ranges.is_empty() { Vec::new() } else { self.deletable_orphaned_ranges(id) };
-        if self.leader.view_mut().record_store_heartbeat(self.now, heartbeat) {
+        if self.leader_state.view_mut().record_store_heartbeat(self.now, heartbeat) {
             // The store's quarantined replicas have changed. Check all shards immediately, so that those replicas are
             // replaced without delay.
-            self.next_patrol = self.now;
+            self.next_shard_patrol_at = self.now;
         }
-        self.leader.view_mut().stores.get_mut(&id).expect("the heartbeat was recorded above").orphaned_ranges =
+        self.leader_state.view_mut().stores.get_mut(&id).expect("the heartbeat was recorded above").orphaned_ranges =
             orphaned_ranges;
         if has_changed {
-            self.propose(PendingRequest::Internal, &Command::PutStores(vec![info]));
+            self.propose(PendingRequest::InternalProposal, &Command::PutStores(vec![info]));
         }
         let stores = self.stores();
         let members = self.members();
@@ -302,7 +302,7 @@ impl Prophet {
             stores,
             members,
             shards_to_create: create,
-            recover,
+            recoveries_to_run: recover,
             lost_quorum_shards,
             version,
             target_data_dir_version: data_dir_version,
@@ -311,15 +311,15 @@ impl Prophet {
         if served.is_empty() {
             ProphetReply::StoreHeartbeat(orders)
         } else {
-            ProphetReply::StoreWithServedOrphans(orders, served)
+            ProphetReply::StoreHeartbeatWithServedOrphans(orders, served)
         }
     }
 
     /// Returns the initial shards that `store` must create: those whose only replica belongs there, and that have not
     /// reported yet.
     fn shards_to_create(&self, store: StoreId) -> Vec<Shard> {
-        let new = self.meta().into_iter().flat_map(|meta| meta.new_shards(store));
-        new.filter(|shard| !self.leader.view().shards.contains_key(&shard.id)).cloned().collect()
+        let new = self.meta().into_iter().flat_map(|meta| meta.initial_shards_on(store));
+        new.filter(|shard| !self.leader_state.view().shards.contains_key(&shard.id)).cloned().collect()
     }
 
     fn handle_shard_heartbeats(&mut self, store: StoreId, heartbeats: Vec<ShardHeartbeat>) -> Vec<OperatorCommand> {
@@ -327,7 +327,7 @@ impl Prophet {
         let mut orders = Vec::new();
         let mut merged = Vec::new();
         let is_of_operator =
-            |heartbeat: &ShardHeartbeat| self.leader.view().operators.get(heartbeat.route.shard.id).is_some();
+            |heartbeat: &ShardHeartbeat| self.leader_state.view().operators.get(heartbeat.route.shard.id).is_some();
         let may_free_a_store = heartbeats.iter().any(is_of_operator);
         for heartbeat in heartbeats {
             let Shard { id, epoch, .. } = heartbeat.route.shard;
@@ -341,25 +341,25 @@ impl Prophet {
             // Ignore a heartbeat with a stale epoch, or from an unknown shard whose id was never allocated for a split.
             // If a new Prophet leader has merely not applied the allocation yet, it will accept a later heartbeat.
             let is_invalid = known.map_or(!self.is_allocated(id.0), |known| epoch.is_older_than(known));
-            if is_invalid || !self.leader.view_mut().record_shard_heartbeat(heartbeat) {
+            if is_invalid || !self.leader_state.view_mut().record_shard_heartbeat(heartbeat) {
                 probe!(Prophet, "Prophet gets an outdated heartbeat of a shard");
                 continue;
             }
-            self.leader.view_mut().shard_heartbeat_times.insert(id, self.now);
+            self.leader_state.view_mut().shard_heartbeat_times.insert(id, self.now);
             if known != Some(epoch) {
-                changed_shards.push(self.leader.view().shards[&id].route.shard.clone());
+                changed_shards.push(self.leader_state.view().shards[&id].route.shard.clone());
             }
-            merged.extend(self.absorbed_by(&self.leader.view().shards[&id].route.shard));
-            orders.extend(self.advance_shard(id));
+            merged.extend(self.shards_merged_into(&self.leader_state.view().shards[&id].route.shard));
+            orders.extend(self.advance_shard_operator(id));
         }
         if !changed_shards.is_empty() {
-            self.propose(PendingRequest::Internal, &Command::PutShards(changed_shards));
+            self.propose(PendingRequest::InternalProposal, &Command::PutShards(changed_shards));
         }
         self.drop_shards(merged);
         if may_free_a_store {
             self.recheck_blocked();
         }
-        orders.extend(self.unsent_orders(store));
+        orders.extend(self.unsent_operator_commands(store));
         orders
     }
 
@@ -367,7 +367,7 @@ impl Prophet {
     /// reservation.
     pub(super) fn is_allocated(&self, id: u64) -> bool {
         let next = self.meta().map_or(0, |meta| meta.next_id());
-        let ids = self.leader.get().reserved_ids();
+        let ids = self.leader_state.get().reserved_ids();
         id < if ids.is_empty() { next } else { ids.start }
     }
 
@@ -378,7 +378,7 @@ impl Prophet {
                 "{shard} has {replicas} replicas, but a split needs between 1 and {SPLIT_REPLICAS_MAX}"
             ));
         }
-        let Some(first) = self.leader.get_mut().allocate_ids(wanted) else {
+        let Some(first) = self.leader_state.get_mut().allocate_ids(wanted) else {
             self.refill_ids();
             return ProphetReply::RetryLater("Prophet is allocating ids".into());
         };
@@ -399,9 +399,9 @@ impl Prophet {
     pub(super) fn stores(&self) -> Vec<StoreInfo> {
         let known = self.meta().into_iter().flat_map(|meta| meta.stores().values());
         known
-            .map(|store| match self.leader.view().stores.get(&store.id) {
+            .map(|store| match self.leader_state.view().stores.get(&store.id) {
                 Some(report) => {
-                    let ago = self.now.since(report.received_at).as_millis() as u64;
+                    let ago = self.now.since(report.last_heartbeat_at).as_millis() as u64;
                     StoreInfo { heartbeat_age_ms: Some(ago), state: store.state, ..report.info.clone() }
                 }
                 None => store.clone(),
@@ -412,8 +412,8 @@ impl Prophet {
     pub(super) fn routes(&self) -> Vec<ShardRoute> {
         let meta = self.meta().expect("a leader that serves requests has metadata");
         // Hide leaders on dead stores, which cannot report that they have lost the leadership.
-        let is_alive = |leader: &Peer| self.leader.view().is_alive(leader.store, self.now);
-        let routes = meta.shards().values().map(|shard| match self.leader.view().shards.get(&shard.id) {
+        let is_alive = |leader: &Peer| self.leader_state.view().is_alive(leader.store, self.now);
+        let routes = meta.shards().values().map(|shard| match self.leader_state.view().shards.get(&shard.id) {
             Some(heartbeat) => {
                 ShardRoute { leader: heartbeat.route.leader.filter(is_alive), ..heartbeat.route.clone() }
             }
@@ -437,14 +437,14 @@ impl Prophet {
     /// Returns the quarantined replicas that are still members of their shards.
     fn quarantined_replicas(&self) -> Vec<ReplicaId> {
         let reasons = self
-            .leader
+            .leader_state
             .view()
             .stores
             .iter()
             .flat_map(|(store, report)| report.quarantined.iter().map(|(id, _)| (*store, *id)));
         let peers = reasons.filter_map(|(store, id)| {
-            let peer = self.leader.view().shards.get(&id)?.route.shard.peer_on(store)?;
-            self.leader.view().is_quarantined(id, peer).then_some(peer.replica)
+            let peer = self.leader_state.view().shards.get(&id)?.route.shard.peer_on(store)?;
+            self.leader_state.view().is_quarantined(id, peer).then_some(peer.replica)
         });
         peers.collect()
     }

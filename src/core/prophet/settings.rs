@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use super::{Command, MetaMachine, PendingRequest, Prophet, Ticket};
 use crate::{
-    config::HEARTBEATS_IN_DOWN_TIME,
+    config::HEARTBEATS_PER_DOWN_TIME_MIN,
     planted,
     types::StoreId,
     wire::{ProphetReply, StoreInfo, StoreState},
@@ -20,7 +20,7 @@ use crate::{
 impl Prophet {
     /// Changes one cluster setting. Returns `None` if the response is deferred until the proposal completes.
     pub(super) fn set_setting(&mut self, ticket: Ticket, key: String, value: String) -> Option<ProphetReply> {
-        if self.meta()?.has_unshared_settings() {
+        if self.meta()?.uses_config_file_settings() {
             return Some(ProphetReply::RetryLater("Prophet's members have not shared their settings yet".into()));
         }
         let settings = self.meta()?.settings();
@@ -40,27 +40,27 @@ impl Prophet {
 
     /// After a migration from data format 6, replicates the first leader's settings as the cluster settings.
     pub(super) fn replicate_migrated_settings(&mut self) {
-        let Some(meta) = self.meta().filter(|meta| meta.has_unshared_settings()) else { return };
-        self.propose(PendingRequest::Internal, &Command::InitializeSharedSettings(Box::new(meta.settings().clone())));
+        let Some(meta) = self.meta().filter(|meta| meta.uses_config_file_settings()) else { return };
+        self.propose(PendingRequest::InternalProposal, &Command::InitializeSharedSettings(Box::new(meta.settings().clone())));
     }
 
     /// Returns a store that may be alive but has not sent this new leader a heartbeat yet, if any.
     fn store_awaiting_first_heartbeat(&self) -> Option<StoreId> {
-        let meta = self.meta().filter(|_| self.now.since(self.leader.view().leader_since) <= self.warmup_timeout())?;
-        let mut used = meta.stores().values().filter(|store| store.state != StoreState::Down && !store.state.is_gone());
-        used.find(|store| !self.leader.view().stores.contains_key(&store.id)).map(|store| store.id)
+        let meta = self.meta().filter(|_| self.now.since(self.leader_state.view().leader_since) <= self.warmup_timeout())?;
+        let mut used = meta.stores().values().filter(|store| store.state != StoreState::Down && !store.state.is_lost_or_removed());
+        used.find(|store| !self.leader_state.view().stores.contains_key(&store.id)).map(|store| store.id)
     }
 
     /// Returns how long the store may go without a heartbeat before it is marked Down.
     pub(super) fn store_down_time(&self, meta: &MetaMachine, store: &StoreInfo) -> Duration {
         let announced_interval = self
-            .leader
+            .leader_state
             .view()
             .stores
             .get(&store.id)
             .map_or(store.heartbeat_interval(), |report| report.info.heartbeat_interval());
         planted!(IgnoreReportedHeartbeatInterval, let announced_interval = self.store_heartbeat_interval());
-        meta.settings().max_store_down_time.max(announced_interval.saturating_mul(HEARTBEATS_IN_DOWN_TIME))
+        meta.settings().max_store_down_time.max(announced_interval.saturating_mul(HEARTBEATS_PER_DOWN_TIME_MIN))
     }
 
     /// Returns the maximum time that a new leader waits for the first heartbeats.
@@ -70,12 +70,12 @@ impl Prophet {
 
     /// Returns the effective store heartbeat interval, assuming that stores are configured like this member.
     pub(super) fn store_heartbeat_interval(&self) -> Duration {
-        self.heartbeat_interval(self.config.store_heartbeat)
+        self.heartbeat_interval(self.config.store_heartbeat_interval)
     }
 
     /// Returns the effective shard heartbeat interval, assuming that stores are configured like this member.
     pub(super) fn shard_heartbeat_interval(&self) -> Duration {
-        self.heartbeat_interval(self.config.shard_heartbeat)
+        self.heartbeat_interval(self.config.shard_heartbeat_interval)
     }
 
     fn heartbeat_interval(&self, configured: Duration) -> Duration {

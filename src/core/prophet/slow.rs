@@ -19,9 +19,9 @@ impl Prophet {
         let is_known = |own: &NodeCondition| self.meta().is_some_and(|meta| meta.stores().contains_key(&own.store));
         planted!(IgnoreSlowStores, let condition = None);
         if let Some(condition) = condition.filter(is_known) {
-            self.leader.view_mut().slow_detector.record_report(condition, self.now);
+            self.leader_state.view_mut().slow_detector.record_report(condition, self.now);
         }
-        ProphetReply::SlowStores(self.leader.view().slow_detector.slow_stores(self.now))
+        ProphetReply::SlowStores(self.leader_state.view().slow_detector.slow_stores(self.now))
     }
 
     /// Re-evaluates which stores are slow, and transfers Prophet's own leadership if this node should not lead.
@@ -46,7 +46,7 @@ impl Prophet {
             };
             stores.push((info.id, preference));
         }
-        for (store, slow_mark) in self.leader.view_mut().slow_detector.evaluate(&stores, self.now) {
+        for (store, slow_mark) in self.leader_state.view_mut().slow_detector.evaluate(&stores, self.now) {
             probe!(Prophet, slow_mark.is_some(), "Prophet finds a slow store");
             let name = self.store_name(store);
             self.record_decision(match slow_mark {
@@ -69,19 +69,19 @@ impl Prophet {
         // Do not transfer right after an election. The previous leader may have stepped down so that it can be removed
         // from the group, and must not get the leadership back before that removal.
         let earliest_transfer = self
-            .leader
+            .leader_state
             .view()
             .slow_detector
             .next_transfer_at
-            .max(self.leader.view().leader_since + LEADER_TRANSFER_INTERVAL / 2);
-        planted!(TransferProphetLeaderAtOnce, let earliest_transfer = self.leader.view().slow_detector.next_transfer_at);
+            .max(self.leader_state.view().leader_since + LEADER_TRANSFER_INTERVAL / 2);
+        planted!(TransferProphetLeaderAtOnce, let earliest_transfer = self.leader_state.view().slow_detector.next_transfer_at);
         let Some((own, ..)) = own.filter(|_| self.now >= earliest_transfer) else { return };
         let voters = self.group.voters();
-        let fit = self.group.status().caught_up;
+        let fit = self.group.status().caught_up_replicas;
         let best = fit.into_iter().filter(|replica| voters.contains(replica)).filter_map(penalty_of).min();
         if let Some((_, _, successor)) = best.filter(|(other, ..)| *other < own && cluster.settings.leader_limit > 0) {
             probe!(Prophet, "Prophet's leader leaves a node that should not lead");
-            self.leader.view_mut().slow_detector.next_transfer_at = self.now + LEADER_TRANSFER_INTERVAL;
+            self.leader_state.view_mut().slow_detector.next_transfer_at = self.now + LEADER_TRANSFER_INTERVAL;
             self.group.transfer_leadership(successor);
         }
     }

@@ -15,23 +15,23 @@ use crate::{
 };
 
 /// How long a latency report stays valid. A store reports every second while it has something to report.
-const REPORT_TTL: Duration = Duration::from_secs(4);
+const LATENCY_REPORT_TTL: Duration = Duration::from_secs(4);
 /// How long a store's latency must exceed the limit before the store is marked slow. The delay gives all stores time to
 /// report a cluster-wide slowdown, so that the first to report is not singled out.
-const SUSPICION_PERIOD: Duration = Duration::from_secs(4);
+const SLOW_MARK_DELAY: Duration = Duration::from_secs(4);
 /// How long a slow store must be fast before the mark is cleared. Doubles with each relapse, up to
 /// `PROBATION_DOUBLINGS_MAX` times.
-const PROBATION: Duration = Duration::from_secs(30);
+const SLOW_STORE_PROBATION: Duration = Duration::from_secs(30);
 const PROBATION_DOUBLINGS_MAX: u32 = 6;
 /// After a store has not been slow for this long, its earlier slow periods no longer lengthen its [`PROBATION`].
-const RELAPSE_RESET_AFTER: Duration = Duration::from_secs(3600);
+const SLOW_HISTORY_RESET_AFTER: Duration = Duration::from_secs(3600);
 /// When the `prefer-leaders` setting decides where leaders are placed, round-trip times up to this value do not mark a
 /// store as slow. An administrator who sets that preference is assumed to accept the network latency that comes with
 /// it.
-const PREFERRED_ROUND_TRIP_MAX: Duration = Duration::from_millis(150);
+const PREFERRED_LEADER_RTT_MAX: Duration = Duration::from_millis(150);
 /// Fewer than half of the stores may be marked slow. At that limit, a further store replaces a marked one only if its
 /// latency is this many times higher. Prevents flapping between stores with similar latencies.
-const SLOW_STORE_REPLACEMENT_FACTOR: u32 = 2;
+const SLOW_STORE_HYSTERESIS_FACTOR: u32 = 2;
 
 /// The administrator's preference about placing leaders on a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,12 +48,12 @@ pub(super) enum LeaderPreference {
 type StorePreferences = [(StoreId, LeaderPreference)];
 
 /// The cause of a store's slowness, with the store's latency and the cluster's median latency.
-type Slowness = (SlowCause, (Duration, Duration));
+type SlowCauseAndLatencies = (SlowCause, (Duration, Duration));
 
 /// A store whose latency has exceeded the limit, and that is marked slow or may be marked soon.
 #[derive(Clone, Debug)]
-struct Suspect {
-    slowness: Slowness,
+struct SuspectedSlowStore {
+    slowness: SlowCauseAndLatencies,
     first_exceeded_at: Instant,
     last_exceeded_at: Instant,
     /// When the store was marked slow, or `None` while it is only suspected.
@@ -64,7 +64,7 @@ struct Suspect {
 #[derive(Clone, Debug, Default)]
 pub(super) struct SlowStoreDetector {
     reports: BTreeMap<StoreId, (NodeCondition, Instant)>,
-    suspects: BTreeMap<StoreId, Suspect>,
+    suspects: BTreeMap<StoreId, SuspectedSlowStore>,
     /// For each store, how often it was marked slow before, and when the last mark was cleared.
     slow_marking_history: BTreeMap<StoreId, (u32, Instant)>,
     /// The earliest time of the next attempt to transfer Prophet's own leadership.
@@ -86,11 +86,11 @@ impl SlowStoreDetector {
     }
 
     pub fn slow_store(&self, store: StoreId, now: Instant) -> Option<SlowStore> {
-        let Suspect { slowness: (cause, delays), last_exceeded_at, slow_since, .. } = *self.suspects.get(&store)?;
+        let SuspectedSlowStore { slowness: (cause, delays), last_exceeded_at, slow_since, .. } = *self.suspects.get(&store)?;
         let doublings =
             self.slow_marking_history.get(&store).map_or(0, |(count, _)| PROBATION_DOUBLINGS_MAX.min(*count));
-        let probation = (PROBATION * (1 << doublings)).saturating_sub(now.since(last_exceeded_at));
-        Some(SlowStore { store, cause, delays, slow_for: now.since(slow_since?), probation })
+        let probation = (SLOW_STORE_PROBATION * (1 << doublings)).saturating_sub(now.since(last_exceeded_at));
+        Some(SlowStore { store, cause, latency_and_peer_median: delays, slow_for: now.since(slow_since?), remaining_probation: probation })
     }
 
     pub fn slow_stores(&self, now: Instant) -> Vec<SlowStore> {
@@ -98,7 +98,7 @@ impl SlowStoreDetector {
     }
 
     /// Returns the stores whose latency currently exceeds the limit, each with the first cause found.
-    fn stores_over_limit(&self, stores: &StorePreferences) -> BTreeMap<StoreId, Slowness> {
+    fn stores_over_latency_limit(&self, stores: &StorePreferences) -> BTreeMap<StoreId, SlowCauseAndLatencies> {
         let mut found = BTreeMap::new();
         for (nth, cause) in SlowCause::ALL.into_iter().enumerate() {
             let delay =
@@ -114,10 +114,10 @@ impl SlowStoreDetector {
             for (store, preference) in stores {
                 let floor = match (cause, preference) {
                     (SlowCause::Network, LeaderPreference::Avoided) => continue,
-                    (SlowCause::Network, LeaderPreference::SetByPreferLeaders) => PREFERRED_ROUND_TRIP_MAX,
+                    (SlowCause::Network, LeaderPreference::SetByPreferLeaders) => PREFERRED_LEADER_RTT_MAX,
                     _ => cause.min_delay(),
                 };
-                let limit = floor.max(median_delay * NodeCondition::SLOW_FACTOR);
+                let limit = floor.max(median_delay * NodeCondition::SLOW_LATENCY_FACTOR);
                 // Hysteresis: halve the limit for a slow store, so that a latency near the limit does not cause
                 // flapping.
                 let is_slow = self.suspects.get(store).is_some_and(|suspect| suspect.slow_since.is_some());
@@ -132,19 +132,19 @@ impl SlowStoreDetector {
     /// Re-evaluates `stores`, which must be all Up stores. Returns the changes: `Some` for a store newly marked slow,
     /// and `None` for one whose mark was cleared.
     pub fn evaluate(&mut self, stores: &StorePreferences, now: Instant) -> Vec<(StoreId, Option<SlowStore>)> {
-        self.reports.retain(|_, (_, at)| now.since(*at) <= REPORT_TTL);
-        let found = self.stores_over_limit(stores);
+        self.reports.retain(|_, (_, at)| now.since(*at) <= LATENCY_REPORT_TTL);
+        let found = self.stores_over_latency_limit(stores);
         self.suspects.retain(|store, suspect| suspect.slow_since.is_some() || found.contains_key(store));
         self.slow_marking_history
-            .retain(|store, (_, at)| self.suspects.contains_key(store) || now.since(*at) < RELAPSE_RESET_AFTER);
+            .retain(|store, (_, at)| self.suspects.contains_key(store) || now.since(*at) < SLOW_HISTORY_RESET_AFTER);
         for (&store, &slowness) in &found {
-            let new = Suspect { slowness, first_exceeded_at: now, last_exceeded_at: now, slow_since: None };
+            let new = SuspectedSlowStore { slowness, first_exceeded_at: now, last_exceeded_at: now, slow_since: None };
             let suspect = self.suspects.entry(store).or_insert(new);
             (suspect.slowness, suspect.last_exceeded_at) = (slowness, now);
         }
         let is_avoided = |store| stores.contains(&(store, LeaderPreference::Avoided));
         let mut changes = Vec::new();
-        for SlowStore { store, cause, probation, .. } in self.slow_stores(now) {
+        for SlowStore { store, cause, remaining_probation: probation, .. } in self.slow_stores(now) {
             if probation.is_zero() || cause == SlowCause::Network && is_avoided(store) {
                 self.clear_slow_mark(store, now);
                 changes.push((store, None));
@@ -156,8 +156,8 @@ impl SlowStoreDetector {
             Some((_, (delay, _))) if !is_avoided(*store) => *delay,
             _ => Duration::ZERO,
         };
-        let is_due = |suspect: &Suspect| {
-            suspect.slow_since.is_none() && now.since(suspect.first_exceeded_at) >= SUSPICION_PERIOD
+        let is_due = |suspect: &SuspectedSlowStore| {
+            suspect.slow_since.is_none() && now.since(suspect.first_exceeded_at) >= SLOW_MARK_DELAY
         };
         let due = self.suspects.iter().filter(|(_, suspect)| is_due(suspect));
         let Some(worst) = due.map(|(store, _)| *store).max_by_key(leader_latency) else { return changes };
@@ -165,7 +165,7 @@ impl SlowStoreDetector {
         if 2 * (slow.len() + 1) >= stores.len() {
             let mildest = slow.iter().map(|slow| slow.store).min_by_key(leader_latency);
             let Some(mildest) = mildest
-                .filter(|mildest| leader_latency(mildest) * SLOW_STORE_REPLACEMENT_FACTOR < leader_latency(&worst))
+                .filter(|mildest| leader_latency(mildest) * SLOW_STORE_HYSTERESIS_FACTOR < leader_latency(&worst))
             else {
                 return changes;
             };

@@ -21,23 +21,23 @@ use crate::{
 impl Prophet {
     /// Maps each store whose node has restarted with another data directory to the store that the node now runs.
     pub(super) fn successor_stores(&self) -> BTreeMap<StoreId, StoreId> {
-        let in_use = || self.meta().into_iter().flat_map(|meta| meta.stores().values()).filter(|s| !s.state.is_gone());
+        let in_use = || self.meta().into_iter().flat_map(|meta| meta.stores().values()).filter(|s| !s.state.is_lost_or_removed());
         let mut latest: BTreeMap<_, &ReportedStore> = BTreeMap::new();
-        for report in in_use().filter_map(|store| self.leader.view().stores.get(&store.id)) {
+        for report in in_use().filter_map(|store| self.leader_state.view().stores.get(&store.id)) {
             let known = latest.entry(report.info.name_and_address()).or_insert(report);
-            *known = if known.received_at < report.received_at { report } else { known };
+            *known = if known.last_heartbeat_at < report.last_heartbeat_at { report } else { known };
         }
         let successor = |old: &StoreInfo| {
             let new = latest.get(&old.name_and_address()).filter(|new| new.info.id != old.id)?;
             // Require that the old store's heartbeats stopped before the new store's began. Otherwise these may be two
             // live nodes that were given the same name and address.
             let has_ended =
-                self.leader.view().stores.get(&old.id).is_none_or(|old| old.received_at < new.first_received_at);
+                self.leader_state.view().stores.get(&old.id).is_none_or(|old| old.last_heartbeat_at < new.first_heartbeat_at);
             // A store with a lower id can be the successor too, if the node has returned to an earlier data directory.
             // In that case wait until the other store has timed out, since the heartbeat from the earlier directory may
             // merely have been delayed.
             let has_timed_out = self.store_responsiveness(old.id) != Responsiveness::Responsive
-                && self.leader.view().is_alive(new.info.id, self.now);
+                && self.leader_state.view().is_alive(new.info.id, self.now);
             (has_ended && new.info.id > old.id || has_timed_out).then_some((old.id, new.info.id))
         };
         in_use().filter_map(successor).collect()
@@ -48,7 +48,7 @@ impl Prophet {
     /// registration, so a store that should be draining never receives a replica.
     pub(super) fn initial_store_state(&self, new: &StoreInfo) -> Option<StoreState> {
         let stores = self.meta()?.stores().values();
-        let earlier = stores.filter(|old| !old.state.is_gone() && old.name_and_address() == new.name_and_address());
+        let earlier = stores.filter(|old| !old.state.is_lost_or_removed() && old.name_and_address() == new.name_and_address());
         let successors = self.successor_stores();
         // Inherit the draining state from the node's most recent store, since the administrator's last `drain` or
         // `undrain` applied to that one.
@@ -56,7 +56,7 @@ impl Prophet {
             return Some(StoreState::Up);
         };
         if !self.group.has_applied_own_term()
-            || self.pending.values().any(|other| matches!(other, PendingRequest::Admin(_)))
+            || self.pending_requests.values().any(|other| matches!(other, PendingRequest::Admin(_)))
         {
             return None;
         }
@@ -70,7 +70,7 @@ impl Prophet {
         let Some(meta) = self.meta() else { return };
         let may_remove = || {
             self.store_responsiveness(old) != Responsiveness::Responsive
-                && self.leader.get().recovery_round().is_none()
+                && self.leader_state.get().recovery_round().is_none()
                 && self.check_store_removal(old).is_ok()
         };
         let state = match meta.stores()[&old].state {
@@ -78,7 +78,7 @@ impl Prophet {
             _ if may_remove() => StoreState::Removed,
             _ => return,
         };
-        if self.propose(PendingRequest::Internal, &Command::SetStoreState { store: old, state }) {
+        if self.propose(PendingRequest::InternalProposal, &Command::SetStoreState { store: old, state }) {
             probe!(
                 Bootstrap,
                 state == StoreState::Removed,

@@ -77,9 +77,9 @@ impl Prophet {
 
     /// Responds with what this member knows about the cluster, for rebuilding Prophet after a quorum loss: its metadata
     /// and, while it has no leader, the stores that sent it heartbeats.
-    pub(super) fn knowledge_reply(&self) -> ProphetReply {
+    pub(super) fn cluster_knowledge_reply(&self) -> ProphetReply {
         let Some((meta, own)) = self.meta().zip(self.own_info()) else { return ProphetReply::NotLeader(None) };
-        let mut knowledge = meta.knowledge();
+        let mut knowledge = meta.export_cluster_knowledge();
         if self.group.leadership().0.is_none() {
             if self.now.since(self.heartbeat_senders.started_at) < self.store_discovery_time() {
                 return ProphetReply::RetryLater(format!(
@@ -101,7 +101,7 @@ impl Prophet {
     }
 
     /// Responds with the position of this member's last log entry, provided that it knows no leader.
-    pub(super) fn log_end_reply(&self) -> ProphetReply {
+    pub(super) fn last_log_position_reply(&self) -> ProphetReply {
         match self.group.leadership().0.is_none() && self.sole_member_recovery.is_none() {
             true => ProphetReply::LogEnd(self.group.last_log_position()),
             false => ProphetReply::RetryLater("Prophet has a leader".into()),
@@ -138,17 +138,17 @@ impl Prophet {
 
     /// Adds this member's state to the restore `report` of its data directory, if it has metadata. `own` has the
     /// member's current addresses.
-    pub fn report_for_restore(&self, own: MemberInfo, report: &mut RestoreReport) {
+    pub fn add_to_restore_report(&self, own: MemberInfo, report: &mut RestoreReport) {
         let Some(meta) = self.meta() else { return };
-        report.member = Some((MemberInfo { id: self.replica(), ..own }, self.group.last_log_position()));
-        report.knowledge.merge(ClusterKnowledge { shards: Vec::new(), members: Vec::new(), ..meta.knowledge() });
+        report.prophet_member = Some((MemberInfo { id: self.replica(), ..own }, self.group.last_log_position()));
+        report.cluster_knowledge.merge(ClusterKnowledge { shards: Vec::new(), members: Vec::new(), ..meta.export_cluster_knowledge() });
         report.last_allocated_id = report.last_allocated_id.max(meta.next_id());
     }
 
     /// Starts a member that was [opened idle](Self::open_idle). `node` identifies its data directory, and `plan` is the
     /// plan of that directory's last restore, if any.
-    pub fn resume(&mut self, node: NodeToken, plan: Option<&RestorePlan>) {
-        match plan.filter(|plan| self.replica().0 < plan.first_id()) {
+    pub fn resume_idle_member(&mut self, node: NodeToken, plan: Option<&RestorePlan>) {
+        match plan.filter(|plan| self.replica().0 < plan.first_allocated_id()) {
             None => self.group.campaign_if_sole_voter(),
             Some(plan) if plan.survivor.node == node => {
                 self.group.leave_and_commit_whole_log();
@@ -162,7 +162,7 @@ impl Prophet {
     pub(super) fn open_new_group(&mut self, view: &View) -> Result<(), EngineError> {
         let Some(SoleMemberRecovery::NewGroupWritten(ticket)) = self.sole_member_recovery else { return Ok(()) };
         self.sole_member_recovery = None;
-        let config = self.config.group.clone();
+        let config = self.config.raft_group.clone();
         let rng = self.rng.fork();
         self.group = Group::open(ShardId::METADATA, self.incarnation, config, rng, self.ticks, view)?;
         self.group.campaign_if_sole_voter();
@@ -183,7 +183,7 @@ impl Prophet {
                 // The member has no metadata entry if the log that it has just applied contained its own removal.
                 let Some(own) = self.own_info() else { return Ok(()) };
                 planted!(RecoverAlone, let knowledge = Box::<ClusterKnowledge>::default());
-                machine.merge_knowledge(*knowledge, batch)?;
+                machine.merge_cluster_knowledge(*knowledge, batch)?;
                 (MemberInfo { voter: true, ..own }, Some(ticket))
             }
             SoleMemberRecovery::Restoring(plan) => {

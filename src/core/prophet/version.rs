@@ -10,7 +10,7 @@ impl Prophet {
     /// of all stores support.
     pub(super) fn data_dir_version(&self) -> ClusterVersion {
         let Some(meta) = self.meta() else { return ClusterVersion::FIRST };
-        meta.lowest_version(|store| store.build).max(meta.version())
+        meta.lowest_version(|store| store.supported_cluster_version).max(meta.version())
     }
 
     /// Whether the metadata still has the cluster version of an older release. Until the version is raised, the leader
@@ -34,16 +34,16 @@ impl Prophet {
             return;
         }
         let stores = migrate::migrated_stores(meta.stores().values());
-        if self.propose(PendingRequest::Internal, &Command::PutStores(stores)) {
-            self.propose(PendingRequest::Internal, &Command::RaiseVersion);
+        if self.propose(PendingRequest::InternalProposal, &Command::PutStores(stores)) {
+            self.propose(PendingRequest::InternalProposal, &Command::RaiseVersion);
         }
     }
 
     /// Proposes to raise the cluster version once all data directories have the next version.
-    pub(super) fn raise_version(&mut self) {
+    pub(super) fn maybe_raise_cluster_version(&mut self) {
         let next = self.meta().and_then(MetaMachine::next_version);
         if let Some(version) = next
-            && self.propose(PendingRequest::Internal, &Command::RaiseVersion)
+            && self.propose(PendingRequest::InternalProposal, &Command::RaiseVersion)
         {
             probe!(Upgrades, "the version of the cluster rises");
             self.record_decision(format!("all nodes know {version}, and the cluster uses it from now on"));

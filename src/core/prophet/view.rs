@@ -6,7 +6,7 @@ use std::{
 };
 
 use super::{
-    activity::{MergeTracker, Traffic},
+    activity::{MergeTracker, ClusterRequestRates},
     by_store::ShardsByStore,
     copysets::SharedShardCounts,
     operator::Operators,
@@ -29,7 +29,7 @@ pub struct ReportedStore {
     /// The store's quarantined replicas, sorted. The replica id is zero if the store cannot read it.
     pub quarantined: Vec<(ShardId, ReplicaId)>,
     /// The store's replicas that have data but know no leader, sorted.
-    pub leaderless: Vec<LeaderlessReplica>,
+    pub leaderless_replicas: Vec<LeaderlessReplica>,
     /// The orphaned ranges (rows kept from former replicas) of the store, sorted by key.
     pub orphaned_ranges: Vec<LeaderlessReplica>,
     /// Shards that Prophet asked about for a recovery, and for which the store has no data.
@@ -45,9 +45,9 @@ pub struct ReportedStore {
     /// The decrease in free bytes since the previous heartbeat.
     pub(super) disk_usage_growth_bytes: u64,
     /// When the heartbeat arrived.
-    pub received_at: Instant,
+    pub last_heartbeat_at: Instant,
     /// When the first heartbeat since the store's last restart arrived.
-    pub(super) first_received_at: Instant,
+    pub(super) first_heartbeat_at: Instant,
     /// Whether this heartbeat has been proposed for saving in the replicated metadata.
     is_persisted: bool,
 }
@@ -58,15 +58,15 @@ pub(super) struct ReclaimableSpace {
     pub bytes: u64,
     /// The time after which Prophet no longer expects the store to free `bytes`. A deadline is needed because new
     /// writes may use the freed space before any heartbeat shows it as free.
-    until: Instant,
+    estimate_expires_at: Instant,
 }
 
 impl ReportedStore {
     /// Returns the disk space that the store is still expected to free. Any growth of its free space, which a new
     /// heartbeat reports as `available` bytes, counts as already freed.
     fn still_reclaimable(&self, available: u64, now: Instant) -> ReclaimableSpace {
-        let freed = available.saturating_sub(self.info.available);
-        let bytes = if now < self.reclaimable.until { self.reclaimable.bytes.saturating_sub(freed) } else { 0 };
+        let freed = available.saturating_sub(self.info.available_disk_bytes);
+        let bytes = if now < self.reclaimable.estimate_expires_at { self.reclaimable.bytes.saturating_sub(freed) } else { 0 };
         ReclaimableSpace { bytes, ..self.reclaimable }
     }
 }
@@ -77,7 +77,7 @@ pub struct StoreLoad {
     /// The number of replicas.
     pub replicas: u64,
     /// The total size of the replicas' keys and values, in bytes.
-    pub bytes: u64,
+    pub replica_bytes: u64,
     /// The number of leaders.
     pub leaders: u64,
     /// The number of learners that have not caught up.
@@ -86,15 +86,15 @@ pub struct StoreLoad {
 
 /// The total disk capacity and the number of the stores that have reported a capacity.
 #[derive(Clone, Copy, Debug, Default)]
-struct Capacities {
-    bytes: u128,
+struct StoreCapacityTotals {
+    total_disk_bytes: u128,
     store_count: u128,
 }
 
-impl Capacities {
+impl StoreCapacityTotals {
     /// Updates the totals when a store's capacity changes from `old` to `new`. Zero means not reported.
-    fn replace(&mut self, old: u64, new: u64) {
-        self.bytes = self.bytes + u128::from(new) - u128::from(old);
+    fn update_store_capacity(&mut self, old: u64, new: u64) {
+        self.total_disk_bytes = self.total_disk_bytes + u128::from(new) - u128::from(old);
         self.store_count = self.store_count + u128::from(new > 0) - u128::from(old > 0);
     }
 }
@@ -116,7 +116,7 @@ pub struct ClusterView {
     pub blocked_repairs: BTreeMap<ShardId, String>,
     /// The lowest voter count of any shard. Tracked only while replicas are being rebuilt after a restore from volume
     /// snapshots.
-    pub fewest_voters: usize,
+    pub fewest_voters_during_restore: usize,
     /// Recent scheduling decisions with their times, newest first. Shown to administrators.
     pub recent_scheduling_decisions: VecDeque<(Instant, String)>,
     /// When this leader registered each new store. Time before the registration does not count as missed heartbeats.
@@ -125,21 +125,21 @@ pub struct ClusterView {
     /// reported yet.
     pub(super) allocated_split_ids: BTreeMap<ShardId, Instant>,
     /// Request rates per shard, for load-based splits and leader placement.
-    pub(super) traffic: Traffic,
+    pub(super) request_rates: ClusterRequestRates,
     /// The state of slow-store detection.
     pub(super) slow_detector: SlowStoreDetector,
     /// The merges in progress, and the shards that merges have absorbed.
     pub(super) merges: MergeTracker,
     /// The number of shards that each pair of stores has in common.
-    pub(super) copysets: SharedShardCounts,
+    pub(super) shared_shard_counts: SharedShardCounts,
     loads: BTreeMap<StoreId, StoreLoad>,
     /// The sum of the loads of all stores.
-    total_load: StoreLoad,
-    capacities: Capacities,
+    total_store_load: StoreLoad,
+    capacity_totals: StoreCapacityTotals,
     /// Index of shards by the stores of their replicas.
-    by_replica_store: ShardsByStore,
+    shards_by_replica_store: ShardsByStore,
     /// Index of shards by the store of their leader.
-    by_leader_store: ShardsByStore,
+    shards_by_leader_store: ShardsByStore,
 }
 
 impl ClusterView {
@@ -150,12 +150,12 @@ impl ClusterView {
 
     /// Records a store heartbeat. Returns true if the store's set of quarantined replicas has changed.
     pub fn record_store_heartbeat(&mut self, now: Instant, heartbeat: StoreHeartbeat) -> bool {
-        let StoreHeartbeat { info, mut quarantined, leaderless, missing_shards } = heartbeat;
+        let StoreHeartbeat { info, mut quarantined, leaderless_replicas: leaderless, missing_shards } = heartbeat;
         quarantined.sort_unstable();
         let id = info.id;
         let new_quarantined = quarantined.clone();
         let known = self.stores.get(&id).filter(|known| known.info.incarnation == info.incarnation);
-        let first_received_at = known.map_or(now, |known| known.first_received_at);
+        let first_received_at = known.map_or(now, |known| known.first_heartbeat_at);
         let incoming = self
             .operators
             .involving(id)
@@ -164,21 +164,21 @@ impl ClusterView {
         let last = self.stores.get(&id);
         let is_receiving = !incoming.is_empty() || self.load(id).pending_learners > 0;
         let last_progress_at = last.filter(|_| is_receiving).map_or(now, |last| last.last_progress_at);
-        let reclaimable = last.map(|last| last.still_reclaimable(info.available, now)).unwrap_or_default();
-        let newly_used_bytes = last.map_or(0, |last| last.info.available.saturating_sub(info.available));
-        self.capacities.replace(last.map_or(0, |last| last.info.capacity), info.capacity);
+        let reclaimable = last.map(|last| last.still_reclaimable(info.available_disk_bytes, now)).unwrap_or_default();
+        let newly_used_bytes = last.map_or(0, |last| last.info.available_disk_bytes.saturating_sub(info.available_disk_bytes));
+        self.capacity_totals.update_store_capacity(last.map_or(0, |last| last.info.disk_capacity_bytes), info.disk_capacity_bytes);
         let report = ReportedStore {
             info,
             quarantined,
-            leaderless,
+            leaderless_replicas: leaderless,
             orphaned_ranges: Vec::new(),
             shards_without_data: missing_shards,
             incoming_bytes: incoming.into_iter().fold(0, u64::saturating_add),
             last_progress_at,
             reclaimable,
             disk_usage_growth_bytes: newly_used_bytes,
-            received_at: now,
-            first_received_at,
+            last_heartbeat_at: now,
+            first_heartbeat_at: first_received_at,
             is_persisted: false,
         };
         let before = self.stores.insert(id, report);
@@ -210,15 +210,15 @@ impl ClusterView {
             return false;
         }
         if known.is_none_or(|known| known.leader != route.leader || known.shard.peers != route.shard.peers) {
-            self.by_replica_store.remove(id, known.into_iter().flat_map(stores));
-            self.by_replica_store.add(id, stores(route));
-            self.by_leader_store.remove(id, known.and_then(|known| known.leader).map(|leader| leader.store));
-            self.by_leader_store.add(id, route.leader.map(|leader| leader.store));
+            self.shards_by_replica_store.remove(id, known.into_iter().flat_map(stores));
+            self.shards_by_replica_store.add(id, stores(route));
+            self.shards_by_leader_store.remove(id, known.and_then(|known| known.leader).map(|leader| leader.store));
+            self.shards_by_leader_store.add(id, route.leader.map(|leader| leader.store));
         }
         if known.is_none_or(|known| known.shard.peers != route.shard.peers) {
-            self.copysets.add(&route.shard);
+            self.shared_shard_counts.add(&route.shard);
             if let Some(known) = known {
-                self.copysets.remove(&known.shard);
+                self.shared_shard_counts.remove(&known.shard);
                 record_voter_moves(&mut self.stores, &known.shard, &heartbeat);
             }
         }
@@ -240,9 +240,9 @@ impl ClusterView {
         self.blocked_repairs.remove(&shard);
         self.operators.cancel(shard, "the shard was merged", now);
         let Some(last) = self.shards.remove(&shard) else { return };
-        self.by_replica_store.remove(shard, stores(&last.route));
-        self.by_leader_store.remove(shard, last.route.leader.map(|leader| leader.store));
-        self.copysets.remove(&last.route.shard);
+        self.shards_by_replica_store.remove(shard, stores(&last.route));
+        self.shards_by_leader_store.remove(shard, last.route.leader.map(|leader| leader.store));
+        self.shared_shard_counts.remove(&last.route.shard);
         self.update_loads(&last, u64::wrapping_sub);
     }
 
@@ -250,11 +250,11 @@ impl ClusterView {
     fn update_loads(&mut self, heartbeat: &ShardHeartbeat, change: impl Fn(u64, u64) -> u64) {
         for peer in &heartbeat.route.shard.peers {
             let leads = heartbeat.route.leader.is_some_and(|leader| leader.replica == peer.replica);
-            let lags = peer.role == PeerRole::Learner && !heartbeat.caught_up.contains(&peer.replica);
+            let lags = peer.role == PeerRole::Learner && !heartbeat.caught_up_replicas.contains(&peer.replica);
             let load = self.loads.entry(peer.store).or_default();
-            for load in [&mut *load, &mut self.total_load] {
+            for load in [&mut *load, &mut self.total_store_load] {
                 load.replicas = change(load.replicas, 1);
-                load.bytes = change(load.bytes, heartbeat.size);
+                load.replica_bytes = change(load.replica_bytes, heartbeat.size_bytes);
                 load.leaders = change(load.leaders, u64::from(leads));
                 load.pending_learners = change(load.pending_learners, u64::from(lags));
             }
@@ -271,40 +271,40 @@ impl ClusterView {
 
     /// Returns the shard's size in bytes, or 0 if it has not reported.
     pub(super) fn shard_size(&self, shard: ShardId) -> u64 {
-        self.shards.get(&shard).map_or(0, |heartbeat| heartbeat.size)
+        self.shards.get(&shard).map_or(0, |heartbeat| heartbeat.size_bytes)
     }
 
     /// Returns the capacity of `store` relative to the average capacity, or 1 if it is unknown.
     pub fn capacity_share(&self, store: StoreId) -> f64 {
-        match self.stores.get(&store).map_or(0, |report| report.info.capacity) {
+        match self.stores.get(&store).map_or(0, |report| report.info.disk_capacity_bytes) {
             0 => 1.0,
-            capacity => capacity as f64 / (self.capacities.bytes / self.capacities.store_count) as f64,
+            capacity => capacity as f64 / (self.capacity_totals.total_disk_bytes / self.capacity_totals.store_count) as f64,
         }
     }
 
     /// Returns the replica totals across all stores.
     pub fn total(&self) -> StoreLoad {
-        self.total_load
+        self.total_store_load
     }
 
     /// Asserts that the loads count each replica exactly once. A wrong load only affects balancing, so release builds
     /// skip the check.
     pub(super) fn assert_invariants(&self) {
         debug_assert_eq!(
-            self.total_load.replicas,
-            self.by_replica_store.len(),
+            self.total_store_load.replicas,
+            self.shards_by_replica_store.len(),
             "store loads do not match the replicas in shard heartbeats"
         );
     }
 
     /// Returns the heartbeats of the shards with a replica on `store`, in order of shard id.
     pub fn shards_on(&self, store: StoreId) -> impl Iterator<Item = &ShardHeartbeat> {
-        self.by_replica_store.shards_of(store).map(|shard| &self.shards[&shard])
+        self.shards_by_replica_store.shards_of(store).map(|shard| &self.shards[&shard])
     }
 
     /// Returns the heartbeats of the shards whose leader is on `store`, in order of shard id.
     pub fn led_by(&self, store: StoreId) -> impl Iterator<Item = &ShardHeartbeat> {
-        self.by_leader_store.shards_of(store).map(|shard| &self.shards[&shard])
+        self.shards_by_leader_store.shards_of(store).map(|shard| &self.shards[&shard])
     }
 
     /// Returns the store heartbeats that arrived since the last call, and marks them as saved.
@@ -324,7 +324,7 @@ impl ClusterView {
         let report = self
             .stores
             .get(&store)
-            .map(|report| report.received_at)
+            .map(|report| report.last_heartbeat_at)
             .or_else(|| self.registered_at.get(&store).copied());
         now.since(report.map_or(self.leader_since, |at| at.max(self.leader_since)))
     }
@@ -333,7 +333,7 @@ impl ClusterView {
     /// several.
     pub fn is_alive(&self, store: StoreId, now: Instant) -> bool {
         let report = self.stores.get(&store);
-        report.is_some_and(|report| now.since(report.received_at) <= report.info.heartbeat_timeout())
+        report.is_some_and(|report| now.since(report.last_heartbeat_at) <= report.info.heartbeat_timeout())
     }
 }
 
@@ -343,16 +343,16 @@ fn record_voter_moves(stores: &mut BTreeMap<StoreId, ReportedStore>, before: &Sh
     let after = &heartbeat.route.shard;
     for arrived in after.voters().filter(|peer| !before.peers.contains(peer)) {
         if let Some(report) = stores.get_mut(&arrived.store) {
-            report.last_progress_at = report.received_at;
+            report.last_progress_at = report.last_heartbeat_at;
         }
     }
     for removed in before.voters().filter(|peer| after.peer(peer.replica).is_none()) {
         if let Some(report) = stores.get_mut(&removed.store) {
             // Expect the removed replica's disk space to be reclaimed within `SPACE_RECLAIM_TIME`. Add one heartbeat
             // interval, since the replica may have been removed that long after the store's last heartbeat.
-            let until = report.received_at + report.info.heartbeat_interval().saturating_add(SPACE_RECLAIM_TIME);
+            let until = report.last_heartbeat_at + report.info.heartbeat_interval().saturating_add(SPACE_RECLAIM_TIME);
             report.reclaimable =
-                ReclaimableSpace { bytes: report.reclaimable.bytes.saturating_add(heartbeat.size), until };
+                ReclaimableSpace { bytes: report.reclaimable.bytes.saturating_add(heartbeat.size_bytes), estimate_expires_at: until };
         }
     }
 }

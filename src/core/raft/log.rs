@@ -32,7 +32,7 @@ pub(super) struct Log {
     shard: ShardId,
     hard_state: HardState,
     conf_state: ConfState,
-    truncated: u64,
+    truncated_index: u64,
     truncated_term: u64,
     /// The term and end offset of each entry after `truncated`.
     entry_metas: VecDeque<EntryMeta>,
@@ -45,7 +45,7 @@ pub(super) struct Log {
     /// Applied entries that were read back from disk. They are held only while raft-rs builds a message from them.
     fetched_entries: VecDeque<Entry>,
     /// The deduplicated requests of raft-rs for entries that must be read from disk.
-    fetch_requests: RefCell<Vec<FetchRequest>>,
+    entry_fetch_requests: RefCell<Vec<FetchRequest>>,
 }
 
 /// The in-memory metadata of a log entry on disk.
@@ -69,7 +69,7 @@ pub(super) fn entry_bytes(entry: &Entry) -> u64 {
 /// A request from raft-rs for entries that are only on disk.
 pub(super) struct FetchRequest {
     /// The index of the first requested entry.
-    pub from: u64,
+    pub first_index: u64,
     /// Identifies the request for raft-rs.
     pub context: GetEntriesContext,
 }
@@ -78,7 +78,7 @@ impl FetchRequest {
     fn is_duplicate_of(&self, other: &FetchRequest) -> bool {
         // The context of a log fetch identifies the follower that needs the entries. raft-rs exposes its contents only
         // through `Debug`, so compare that output.
-        self.from == other.from && format!("{:?}", self.context) == format!("{:?}", other.context)
+        self.first_index == other.first_index && format!("{:?}", self.context) == format!("{:?}", other.context)
     }
 }
 
@@ -112,14 +112,14 @@ impl Log {
             shard,
             hard_state,
             conf_state: row.conf_state(),
-            truncated: row.truncated_index,
+            truncated_index: row.truncated_index,
             truncated_term: row.truncated_term,
             start_byte_offset: 0,
             last_term: entry_metas.back().map_or(0, |entry| entry.term),
             entry_metas,
             unapplied_entries,
             fetched_entries: VecDeque::new(),
-            fetch_requests: RefCell::default(),
+            entry_fetch_requests: RefCell::default(),
         })
     }
 
@@ -147,7 +147,7 @@ impl Log {
 
     /// Deletes all log entries and the hard state.
     pub fn erase(&self, batch: &mut Batch) {
-        for index in self.truncated + 1..=self.last() {
+        for index in self.truncated_index + 1..=self.last_entry_index() {
             batch.delete(Table::Log, log_key(self.shard, index));
         }
         planted!(LeaveHardState, return);
@@ -165,44 +165,44 @@ impl Log {
         Ok(())
     }
 
-    pub fn last(&self) -> u64 {
-        self.truncated + self.entry_metas.len() as u64
+    pub fn last_entry_index(&self) -> u64 {
+        self.truncated_index + self.entry_metas.len() as u64
     }
 
     pub fn truncated_index(&self) -> u64 {
-        self.truncated
+        self.truncated_index
     }
 
     /// Returns the total size of the retained entries in bytes.
     pub fn bytes(&self) -> u64 {
-        self.end_offset() - self.start_byte_offset
+        self.end_byte_offset() - self.start_byte_offset
     }
 
-    fn end_offset(&self) -> u64 {
+    fn end_byte_offset(&self) -> u64 {
         self.entry_metas.back().map_or(self.start_byte_offset, |last| last.end_offset)
     }
 
     /// Returns the byte offset of the end of entry `index`, counted from the start of the log when it was opened.
     /// `index` is clamped to the retained entries.
-    pub fn offset(&self, index: u64) -> u64 {
-        let count = index.min(self.last()).saturating_sub(self.truncated) as usize;
+    pub fn entry_end_byte_offset(&self, index: u64) -> u64 {
+        let count = index.min(self.last_entry_index()).saturating_sub(self.truncated_index) as usize;
         count.checked_sub(1).map_or(self.start_byte_offset, |last| self.entry_metas[last].end_offset)
     }
 
     /// Returns the lowest index to truncate at so that at most `limit` bytes remain.
     pub fn truncation_index_for(&self, limit: u64) -> u64 {
         if self.bytes() <= limit {
-            return self.truncated;
+            return self.truncated_index;
         }
-        let first_kept = self.end_offset() - limit;
-        self.truncated + 1 + self.entry_metas.partition_point(|entry| entry.end_offset < first_kept) as u64
+        let first_kept = self.end_byte_offset() - limit;
+        self.truncated_index + 1 + self.entry_metas.partition_point(|entry| entry.end_offset < first_kept) as u64
     }
 
     /// Appends entries, and removes the conflicting suffix that they overwrite.
     pub fn append(&mut self, entries: Vec<Entry>, batch: &mut Batch) {
         let Some(first) = entries.first().map(|entry| entry.index) else { return };
         assert!(
-            first > self.truncated && first <= self.last() + 1,
+            first > self.truncated_index && first <= self.last_entry_index() + 1,
             "{}: appended entries leave a gap in the log",
             self.shard
         );
@@ -211,16 +211,16 @@ impl Log {
             "{}: append conflicts with a committed entry",
             self.shard
         );
-        probe!(Raft, first <= self.last(), "a new leader overwrites uncommitted entries");
-        for index in first..=self.last() {
+        probe!(Raft, first <= self.last_entry_index(), "a new leader overwrites uncommitted entries");
+        for index in first..=self.last_entry_index() {
             batch.delete(Table::Log, log_key(self.shard, index));
         }
-        self.entry_metas.truncate((first - self.truncated - 1) as usize);
+        self.entry_metas.truncate((first - self.truncated_index - 1) as usize);
         self.unapplied_entries.retain(|entry| entry.index < first);
         for entry in entries {
             let bytes = entry.write_to_bytes().expect("an entry encodes");
             batch.put_new(Table::Log, &log_key_array(self.shard, entry.index), bytes.into());
-            let kept = EntryMeta::new(&entry, self.end_offset());
+            let kept = EntryMeta::new(&entry, self.end_byte_offset());
             self.last_term = kept.term;
             self.entry_metas.push_back(kept);
             self.unapplied_entries.push_back(entry);
@@ -236,18 +236,18 @@ impl Log {
 
     /// Returns whether raft-rs is waiting for entries to be read from disk.
     pub fn has_fetch_requests(&self) -> bool {
-        !self.fetch_requests.borrow().is_empty()
+        !self.entry_fetch_requests.borrow().is_empty()
     }
 
     /// Takes the pending requests for entries on disk. The caller must [read](Self::read) each one and then notify
     /// raft-rs.
     pub fn take_fetch_requests(&mut self) -> Vec<FetchRequest> {
-        std::mem::take(self.fetch_requests.get_mut())
+        std::mem::take(self.entry_fetch_requests.get_mut())
     }
 
     /// Requeues a request from [`Self::take_fetch_requests`] that was not served, at the front of the queue.
     pub fn requeue_fetch(&mut self, request: FetchRequest) {
-        let all = self.fetch_requests.get_mut();
+        let all = self.entry_fetch_requests.get_mut();
         all.retain(|other| !other.is_duplicate_of(&request));
         all.insert(0, request);
     }
@@ -258,7 +258,7 @@ impl Log {
         self.fetched_entries.clear();
         let mut bytes = 0;
         // If the entries have been compacted in the meantime, raft-rs finds out when it retries.
-        for entry in entries_from(self.shard, request.from.max(self.truncated + 1), view)? {
+        for entry in entries_from(self.shard, request.first_index.max(self.truncated_index + 1), view)? {
             let entry = match entry {
                 // Stop at the first uncached entry. The rest is requested once the follower acknowledges these.
                 Err(EngineError::NotCached(_)) if !self.fetched_entries.is_empty() => break,
@@ -331,25 +331,25 @@ impl Log {
     /// Removes the entries up to `index`. They must have been applied in this batch or an earlier one, so that a crash
     /// cannot lose both an entry and its effect.
     pub fn truncate(&mut self, index: u64, batch: &mut Batch) {
-        assert!(index <= self.last(), "{}: truncated past the end", self.shard);
+        assert!(index <= self.last_entry_index(), "{}: truncated past the end", self.shard);
         self.truncated_term = self.term(index).expect("the entry is in the log");
-        for old in self.truncated + 1..=index {
+        for old in self.truncated_index + 1..=index {
             batch.write(Table::Log, &log_key_array(self.shard, old), None);
             self.start_byte_offset =
                 self.entry_metas.pop_front().map_or(self.start_byte_offset, |entry| entry.end_offset);
         }
-        self.truncated = index;
+        self.truncated_index = index;
         self.evict_applied(index);
     }
 
     /// Discards the whole log after a snapshot at `index` and `term` was installed.
     pub fn reset_to_snapshot(&mut self, index: u64, term: u64, conf: ConfState, batch: &mut Batch) {
-        for old in self.truncated + 1..=self.last() {
+        for old in self.truncated_index + 1..=self.last_entry_index() {
             batch.delete(Table::Log, log_key(self.shard, old));
         }
         self.entry_metas.clear();
         self.unapplied_entries.clear();
-        self.truncated = index;
+        self.truncated_index = index;
         self.truncated_term = term;
         self.conf_state = conf;
         self.hard_state.commit = self.hard_state.commit.max(index);
@@ -410,18 +410,18 @@ impl Storage for Log {
         max_size: impl Into<Option<u64>>,
         context: GetEntriesContext,
     ) -> raft::Result<Vec<Entry>> {
-        if low <= self.truncated {
+        if low <= self.truncated_index {
             return Err(Error::Store(StorageError::Compacted));
         }
-        assert!(high <= self.last() + 1, "{}: asked for entries beyond the log", self.shard);
+        assert!(high <= self.last_entry_index() + 1, "{}: asked for entries beyond the log", self.shard);
         let max_size = max_size.into();
         let has_first = |run: &&VecDeque<Entry>| {
             run.front().is_some_and(|first| (first.index..first.index + run.len() as u64).contains(&low))
         };
         let Some(run) = [&self.unapplied_entries, &self.fetched_entries].into_iter().find(has_first) else {
             assert!(context.can_async(), "{}: entry {low} is needed for applying, but is not in memory", self.shard);
-            let request = FetchRequest { from: low, context };
-            let mut requests = self.fetch_requests.borrow_mut();
+            let request = FetchRequest { first_index: low, context };
+            let mut requests = self.entry_fetch_requests.borrow_mut();
             if !requests.iter().any(|known| known.is_duplicate_of(&request)) {
                 requests.push(request);
             }
@@ -435,34 +435,34 @@ impl Storage for Log {
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {
-        if index == self.truncated {
+        if index == self.truncated_index {
             return Ok(self.truncated_term);
         }
-        if index < self.truncated {
+        if index < self.truncated_index {
             return Err(Error::Store(StorageError::Compacted));
         }
         // Fast path: terms never decrease, so if the first and last terms are equal, all entries have that term.
         // raft-rs calls this often, and `entry_metas` is rarely in the CPU cache.
-        if self.truncated_term == self.last_term && index <= self.last() {
+        if self.truncated_term == self.last_term && index <= self.last_entry_index() {
             return Ok(self.truncated_term);
         }
-        let entry = self.entry_metas.get((index - self.truncated - 1) as usize);
+        let entry = self.entry_metas.get((index - self.truncated_index - 1) as usize);
         entry.map(|entry| entry.term).ok_or(Error::Store(StorageError::Unavailable))
     }
 
     fn first_index(&self) -> raft::Result<u64> {
-        Ok(self.truncated + 1)
+        Ok(self.truncated_index + 1)
     }
 
     fn last_index(&self) -> raft::Result<u64> {
-        Ok(self.last())
+        Ok(self.last_entry_index())
     }
 
     /// Returns a placeholder snapshot without data, which raft-rs puts into a snapshot message. The next ready cycle
     /// replaces it with a real snapshot from its engine view, which is at least as recent as the placeholder.
     fn snapshot(&self, _request_index: u64, _to: u64) -> raft::Result<Snapshot> {
         let metadata = SnapshotMetadata {
-            index: self.truncated,
+            index: self.truncated_index,
             term: self.truncated_term,
             conf_state: SingularPtrField::some(self.conf_state.clone()),
             ..Default::default()

@@ -25,7 +25,7 @@ mod windows;
 
 use std::{fmt::Debug, time::Duration};
 
-pub use group::{Group, GroupReady, LogDivergence, Outgoing, SnapshotVerdict, Status, TimestampedEntry};
+pub use group::{Group, GroupReady, LogDivergence, Outgoing, SnapshotVerdict, ReplicaStatus, TimestampedEntry};
 pub(crate) use group::{PrefetchOutcome, keeps_live_majority};
 pub use log::unapplied_commands;
 pub use row::ApplyState;
@@ -98,7 +98,7 @@ pub trait Machine: Sized + Send + 'static {
     }
 
     /// Returns whether a membership command took effect. The command is a no-op if another change was applied first.
-    fn is_change_accepted(reply: &Self::Reply) -> bool;
+    fn is_conf_change_accepted(reply: &Self::Reply) -> bool;
 
     /// Returns the store and role of `replica`, or `None` if it is not a member.
     fn peer(&self, replica: ReplicaId) -> Option<Peer>;
@@ -123,7 +123,7 @@ pub trait Machine: Sized + Send + 'static {
     }
 
     /// Returns whether any command applied since the last call carried a proposal timestamp.
-    fn take_applied_timestamp_flag(&mut self) -> bool {
+    fn take_has_applied_timestamp(&mut self) -> bool {
         false
     }
 
@@ -160,7 +160,7 @@ pub enum RowAccess {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MemberChange {
     /// Adds the peer, or changes the role of an existing member.
-    Put(Peer),
+    AddOrUpdate(Peer),
     /// Removes the replica from the group.
     Remove(ReplicaId),
 }
@@ -216,7 +216,7 @@ pub struct GroupConfig {
     /// The maximum number of in-flight append messages per follower.
     pub max_inflight_msgs: usize,
     /// The maximum bytes of client commands that are batched into one entry.
-    pub batch_bytes_max: u64,
+    pub proposal_batch_bytes_max: u64,
     /// The maximum size of one entry in bytes.
     pub max_entry_bytes: u64,
     /// The number of applied entries that log compaction retains.
@@ -226,9 +226,9 @@ pub struct GroupConfig {
     /// The log size in bytes above which compaction retains fewer entries.
     pub compact_bytes: u64,
     /// The maximum number of pending proposals per group.
-    pub proposals_max: usize,
+    pub pending_proposals_max: usize,
     /// The maximum number of pending reads per group.
-    pub reads_max: usize,
+    pub pending_reads_max: usize,
     /// The number of idle ticks after which a group quiesces. Zero disables quiescence.
     pub quiesce_after_ticks: u64,
     /// Whether a leader broadcasts each new commit index immediately. Otherwise followers learn it from the next append
@@ -246,13 +246,13 @@ impl GroupConfig {
             election_ticks: config.raft.election_timeout_ticks,
             max_size_per_msg: config.raft.max_size_per_msg,
             max_inflight_msgs: config.raft.max_inflight_msgs,
-            batch_bytes_max: config.raft.batch_bytes_max,
+            proposal_batch_bytes_max: config.raft.batch_bytes_max,
             max_entry_bytes: config.raft.max_entry_bytes,
             replicated_entries_to_keep: config.raft.raft_log.keep_replicated,
             compact_threshold: config.raft.raft_log.compact_threshold,
             compact_bytes: config.raft.raft_log.compact_bytes,
-            proposals_max: config.limits.proposals_pending_max,
-            reads_max: config.limits.reads_pending_max,
+            pending_proposals_max: config.limits.proposals_pending_max,
+            pending_reads_max: config.limits.reads_pending_max,
             quiesce_after_ticks: config.raft.quiet_after_ticks,
             broadcasts_commit: false,
             tick: config.raft.tick_interval,

@@ -19,38 +19,38 @@ pub type Token = u64;
 #[derive(Default)]
 pub(super) struct Proposals {
     /// Encoded commands that are not in the log yet.
-    pub queued: Vec<(Token, Vec<u8>, RowAccess)>,
+    pub awaiting_append: Vec<(Token, Vec<u8>, RowAccess)>,
     /// Appended proposals by log index: the term of the entry, and the tokens of its commands in order.
-    in_log: BTreeMap<u64, (u64, Vec<Token>)>,
+    appended_by_log_index: BTreeMap<u64, (u64, Vec<Token>)>,
     /// The total number of tokens in `in_log`.
     in_log_count: usize,
 }
 
 impl Proposals {
     pub fn len(&self) -> usize {
-        self.queued.len() + self.in_log_count
+        self.awaiting_append.len() + self.in_log_count
     }
 
     /// Returns the lowest log index that has a pending proposal.
     pub fn first_pending_index(&self) -> Option<u64> {
-        self.in_log.first_key_value().map(|(index, _)| *index)
+        self.appended_by_log_index.first_key_value().map(|(index, _)| *index)
     }
 
     pub fn record_appended(&mut self, index: u64, term: u64, tokens: Vec<Token>) {
         self.in_log_count += tokens.len();
-        let before = self.in_log.insert(index, (term, tokens));
+        let before = self.appended_by_log_index.insert(index, (term, tokens));
         assert!(before.is_none(), "two proposals at index {index}");
     }
 
     /// Returns the tokens of the proposals in the entry with this index and term.
     pub fn tokens_at(&self, index: u64, term: u64) -> &[Token] {
-        self.in_log.get(&index).filter(|(proposed, _)| *proposed == term).map_or(&[], |(_, tokens)| tokens)
+        self.appended_by_log_index.get(&index).filter(|(proposed, _)| *proposed == term).map_or(&[], |(_, tokens)| tokens)
     }
 
     /// Stops tracking the proposals at `index`, whose entry has been applied. If the applied entry has a different
     /// term, it overwrote the proposed one. That entry can then never commit, so its proposals are rejected.
     pub fn finish_entry<R>(&mut self, index: u64, term: u64, outcomes: &mut Vec<(Token, Outcome<R>)>) {
-        let Some((proposed, tokens)) = self.in_log.remove(&index) else { return };
+        let Some((proposed, tokens)) = self.appended_by_log_index.remove(&index) else { return };
         self.in_log_count -= tokens.len();
         if proposed != term {
             outcomes.extend(tokens.into_iter().map(|token| (token, Outcome::Refused(Refused::NotLeader))));
@@ -60,9 +60,9 @@ impl Proposals {
     /// Fails all pending proposals when leadership ends. Those in the log get an unknown outcome, because the next
     /// leader may still commit them. Queued ones are rejected.
     pub fn abort_all<R>(&mut self, outcomes: &mut Vec<(Token, Outcome<R>)>) {
-        let queued = std::mem::take(&mut self.queued);
+        let queued = std::mem::take(&mut self.awaiting_append);
         outcomes.extend(queued.into_iter().map(|(token, ..)| (token, Outcome::Refused(Refused::NotLeader))));
-        for (_, (_, tokens)) in std::mem::take(&mut self.in_log) {
+        for (_, (_, tokens)) in std::mem::take(&mut self.appended_by_log_index) {
             outcomes.extend(tokens.into_iter().map(|token| (token, Outcome::Unknown)));
         }
         self.in_log_count = 0;
@@ -82,14 +82,14 @@ pub(super) struct DirectReadRound {
 
 /// Pending reads, grouped by what they are waiting for.
 #[derive(Default)]
-pub(super) struct Reads {
+pub(super) struct PendingReads {
     /// Reads for which no confirmation round has started yet.
     pub queued: Vec<Token>,
     /// In-flight ReadIndex rounds by context, oldest first. Each has its start time and its reads.
     pub in_flight: BTreeMap<Vec<u8>, (Instant, Vec<Token>)>,
     /// Reads that a quorum has confirmed, by the read index that must be applied first. Each index also has the start
     /// time of the oldest round that confirmed it.
-    confirmed: BTreeMap<u64, (Instant, Vec<Token>)>,
+    confirmed_by_read_index: BTreeMap<u64, (Instant, Vec<Token>)>,
     /// Confirmed reads that are waiting for their rows to be read from disk.
     pub waiting_for_disk: BTreeSet<Token>,
     /// The in-flight rounds that confirm reads with messages between stores, bypassing raft-rs. Oldest first.
@@ -100,10 +100,10 @@ pub(super) struct Reads {
     /// ReadIndex round of raft-rs.
     needs_read_index_fallback: bool,
     /// The sequence number of the most recent round of read confirmation.
-    pub round_counter: u64,
+    pub last_confirmation_round: u64,
 }
 
-impl Reads {
+impl PendingReads {
     /// Returns whether the queued reads may be confirmed with messages between stores, bypassing raft-rs. They may not
     /// while any read depends on a ReadIndex round of raft-rs.
     pub fn can_confirm_directly(&self) -> bool {
@@ -115,24 +115,24 @@ impl Reads {
     /// Starts a round that confirms all queued reads with messages between stores, bypassing raft-rs. Returns the
     /// round's sequence number.
     pub fn start_direct_confirmation_round(&mut self, start_tick: u64) -> u64 {
-        self.round_counter += 1;
+        self.last_confirmation_round += 1;
         let tokens = std::mem::take(&mut self.queued);
         self.direct_rounds.push(DirectReadRound {
-            number: self.round_counter,
+            number: self.last_confirmation_round,
             start_tick,
             tokens,
             confirmed_by: SmallVec::new(),
         });
-        self.round_counter
+        self.last_confirmation_round
     }
 
     pub fn direct_round_mut(&mut self, number: u64) -> Option<&mut DirectReadRound> {
         self.direct_rounds.iter_mut().find(|round| round.number == number)
     }
 
-    pub fn confirm_directly(&mut self, number: u64, index: u64, now: Instant) {
+    pub fn confirm_direct_read_round(&mut self, number: u64, index: u64, now: Instant) {
         for round in self.direct_rounds.extract_if(.., |round| round.number == number) {
-            match self.confirmed.entry(index) {
+            match self.confirmed_by_read_index.entry(index) {
                 Entry::Vacant(new) => drop(new.insert((now, round.tokens))),
                 Entry::Occupied(known) => known.into_mut().1.extend(round.tokens),
             }
@@ -151,7 +151,7 @@ impl Reads {
     /// Returns whether any read needs the group to keep ticking. Reads that are being confirmed between stores,
     /// bypassing raft-rs, do not. Neither do confirmed reads whose read index is at most `committed`.
     pub fn need_ticks(&self, committed: u64) -> bool {
-        let lacks_entries = self.confirmed.last_key_value().is_some_and(|(index, _)| *index > committed);
+        let lacks_entries = self.confirmed_by_read_index.last_key_value().is_some_and(|(index, _)| *index > committed);
         lacks_entries || !self.queued.is_empty() || self.in_flight.values().any(|(_, tokens)| !tokens.is_empty())
     }
 
@@ -165,15 +165,15 @@ impl Reads {
             + self.waiting_for_disk.len()
             + self.direct_read_count()
             + self.in_flight.values().map(|(_, tokens)| tokens.len()).sum::<usize>()
-            + self.confirmed.values().map(|(_, tokens)| tokens.len()).sum::<usize>()
+            + self.confirmed_by_read_index.values().map(|(_, tokens)| tokens.len()).sum::<usize>()
     }
 
     /// Starts a ReadIndex round for all queued reads, and returns its context. The context consists of the replica id,
     /// the node's incarnation (which differs after each restart), a counter and the start time. It is never reused,
     /// because raft-rs matches late responses by context alone.
     pub fn start_round(&mut self, replica: u64, incarnation: u64, now: Instant) -> Vec<u8> {
-        (self.round_counter, self.needs_read_index_fallback) = (self.round_counter + 1, false);
-        let context = [replica, incarnation, self.round_counter, now.0].map(u64::to_be_bytes).concat();
+        (self.last_confirmation_round, self.needs_read_index_fallback) = (self.last_confirmation_round + 1, false);
+        let context = [replica, incarnation, self.last_confirmation_round, now.0].map(u64::to_be_bytes).concat();
         self.in_flight.insert(context.clone(), (now, std::mem::take(&mut self.queued)));
         context
     }
@@ -182,18 +182,18 @@ impl Reads {
     /// duplicate the follower's request. If the context were reused, late responses to the first round would confirm
     /// all reads that have arrived since.
     pub fn unique_follower_context(&mut self, context: &[u8]) -> Bytes {
-        self.round_counter += 1;
-        [context, &self.round_counter.to_be_bytes()].concat().into()
+        self.last_confirmation_round += 1;
+        [context, &self.last_confirmation_round.to_be_bytes()].concat().into()
     }
 
     /// Recovers the follower's original context from one that [`Self::unique_follower_context`] returned.
-    pub fn follower_context(round: &Bytes) -> Bytes {
+    pub fn original_follower_context(round: &Bytes) -> Bytes {
         round.slice(..round.len() - size_of::<u64>())
     }
 
     /// Decodes the start time of a ReadIndex round from its `context`. Returns `None` unless this replica started the
     /// round since its node last restarted, as identified by `incarnation`.
-    pub fn round_start_time(replica: u64, incarnation: u64, context: &[u8]) -> Option<Instant> {
+    pub fn round_started_at(replica: u64, incarnation: u64, context: &[u8]) -> Option<Instant> {
         let (words, rest) = context.as_chunks::<8>();
         let words: Vec<_> = words.iter().map(|word| u64::from_be_bytes(*word)).collect();
         match words[..] {
@@ -212,13 +212,13 @@ impl Reads {
     }
 
     /// Returns the start time of the oldest unconfirmed ReadIndex round.
-    pub fn oldest_round_start(&self) -> Option<Instant> {
+    pub fn oldest_round_started_at(&self) -> Option<Instant> {
         self.in_flight.first_key_value().map(|(_, (at, _))| *at)
     }
 
     /// Returns the start time of the oldest round whose reads are still unconfirmed or waiting for their read index.
-    pub fn oldest_pending_start(&self) -> Option<Instant> {
-        self.in_flight.values().chain(self.confirmed.values()).map(|(at, _)| *at).min()
+    pub fn oldest_pending_started_at(&self) -> Option<Instant> {
+        self.in_flight.values().chain(self.confirmed_by_read_index.values()).map(|(at, _)| *at).min()
     }
 
     /// Resets the start time of all unconfirmed rounds to `now`.
@@ -229,13 +229,13 @@ impl Reads {
     pub fn confirm(&mut self, context: &[u8], index: u64) {
         probe!(Raft, !self.in_flight.contains_key(context), "a read index arrives for a round that is over");
         if let Some((at, tokens)) = self.in_flight.remove(context).filter(|(_, tokens)| !tokens.is_empty()) {
-            self.confirmed.entry(index).or_insert((at, Vec::new())).1.extend(tokens);
+            self.confirmed_by_read_index.entry(index).or_insert((at, Vec::new())).1.extend(tokens);
         }
     }
 
     /// Resumes a read that was waiting for its rows to be read from disk. It becomes ready again once `index` is
     /// applied. Does nothing if the read was aborted in the meantime.
-    pub fn resume(&mut self, token: Token, index: u64, now: Instant) {
+    pub fn resume_after_disk_read(&mut self, token: Token, index: u64, now: Instant) {
         if self.waiting_for_disk.remove(&token) {
             self.confirm_one(token, index, now);
         }
@@ -243,17 +243,17 @@ impl Reads {
 
     /// Adds a read that needs no confirmation round, and that becomes ready once `index` is applied.
     pub fn confirm_one(&mut self, token: Token, index: u64, now: Instant) {
-        self.confirmed.entry(index).or_insert((now, Vec::new())).1.push(token);
+        self.confirmed_by_read_index.entry(index).or_insert((now, Vec::new())).1.push(token);
     }
 
     pub fn has_ready(&self, applied: u64) -> bool {
-        self.confirmed.first_key_value().is_some_and(|(index, _)| *index <= applied)
+        self.confirmed_by_read_index.first_key_value().is_some_and(|(index, _)| *index <= applied)
     }
 
     /// Removes and returns the confirmed reads whose read index is at most `applied`.
     pub fn take_ready(&mut self, applied: u64) -> Vec<Token> {
         let mut ready = Vec::new();
-        while let Some(first) = self.confirmed.first_entry().filter(|first| *first.key() <= applied) {
+        while let Some(first) = self.confirmed_by_read_index.first_entry().filter(|first| *first.key() <= applied) {
             let (_, tokens) = first.remove();
             if ready.is_empty() { ready = tokens } else { ready.extend(tokens) }
         }
@@ -272,7 +272,7 @@ impl Reads {
         self.needs_read_index_fallback = false;
         let queued = std::mem::take(&mut self.queued).into_iter();
         let in_flight = std::mem::take(&mut self.in_flight).into_values().flat_map(|(_, tokens)| tokens);
-        let confirmed = std::mem::take(&mut self.confirmed).into_values().flat_map(|(_, tokens)| tokens);
+        let confirmed = std::mem::take(&mut self.confirmed_by_read_index).into_values().flat_map(|(_, tokens)| tokens);
         queued.chain(in_flight).chain(confirmed).chain(std::mem::take(&mut self.waiting_for_disk)).collect()
     }
 }

@@ -36,7 +36,7 @@ pub struct ApplyState {
     /// The replica ids of the learners.
     pub learners: Vec<u64>,
     /// The state machine's encoded metadata. Empty before the first snapshot.
-    pub machine: Bytes,
+    pub machine_metadata: Bytes,
 }
 
 impl ApplyState {
@@ -52,7 +52,7 @@ impl ApplyState {
             truncated_term: 0,
             voters: Vec::new(),
             learners: Vec::new(),
-            machine: Bytes::new(),
+            machine_metadata: Bytes::new(),
         }
     }
 
@@ -74,13 +74,13 @@ impl ApplyState {
             truncated_term: INITIAL_LOG_INDEX,
             voters: ids_with_role(PeerRole::Voter),
             learners: ids_with_role(PeerRole::Learner),
-            machine: machine.into(),
+            machine_metadata: machine.into(),
         }
     }
 
     /// Returns whether the replica has data, either since its group was created or from a snapshot.
     pub fn is_initialised(&self) -> bool {
-        !self.machine.is_empty()
+        !self.machine_metadata.is_empty()
     }
 
     /// Reads the apply state of `shard`. Returns `None` if this store has no replica of it.

@@ -19,18 +19,18 @@ const SHARD_WINDOW_MIN_DIVISOR: u64 = 8;
 
 /// The flow control state for one destination store.
 #[derive(Clone, Copy, Default)]
-struct LinkWindow {
+struct StoreSendWindow {
     /// The bytes that the store has acknowledged recently. The count decays on each tick.
     acknowledged_bytes: u64,
     /// The number of followers on that store that lacked entries at the last tick.
     lagging_followers: u64,
     /// The number of followers on the destination store that were found to lack entries so far in the current tick.
-    lagging_this_tick: u64,
+    lagging_followers_this_tick: u64,
 }
 
 /// The send windows of this store, one per destination store.
 #[derive(Default)]
-pub(crate) struct SendWindows(BTreeMap<StoreId, LinkWindow>);
+pub(crate) struct SendWindows(BTreeMap<StoreId, StoreSendWindow>);
 
 impl SendWindows {
     /// Returns the send window for `store`, in bytes.
@@ -45,11 +45,11 @@ impl SendWindows {
 
     /// Records the bytes that one follower on `store` has acknowledged in this tick, and whether it lags. Returns that
     /// follower's share, in bytes, of the send window that all followers on `store` divide among themselves.
-    pub(super) fn share(&mut self, store: StoreId, acknowledged: u64, is_behind: bool) -> u64 {
+    pub(super) fn allot_window_share(&mut self, store: StoreId, acknowledged: u64, is_behind: bool) -> u64 {
         let window = self.window_for(store);
         let link = self.0.entry(store).or_default();
         link.acknowledged_bytes += acknowledged;
-        link.lagging_this_tick += u64::from(is_behind);
+        link.lagging_followers_this_tick += u64::from(is_behind);
         (window / link.lagging_followers.max(1)).max(SEND_WINDOW_MIN.get() / SHARD_WINDOW_MIN_DIVISOR)
     }
 
@@ -57,7 +57,7 @@ impl SendWindows {
     pub fn end_tick(&mut self, election_ticks: u64) {
         self.0.retain(|_, link| {
             link.acknowledged_bytes -= link.acknowledged_bytes.div_ceil(election_ticks);
-            link.lagging_followers = std::mem::take(&mut link.lagging_this_tick);
+            link.lagging_followers = std::mem::take(&mut link.lagging_followers_this_tick);
             link.acknowledged_bytes + link.lagging_followers > 0
         });
     }
@@ -73,7 +73,7 @@ mod tests {
         let store = StoreId(1);
         let mut shares = [0; 4];
         for _ in 0..100 {
-            shares = shares.map(|_| windows.share(store, 25_000, true));
+            shares = shares.map(|_| windows.allot_window_share(store, 25_000, true));
             windows.end_tick(10);
         }
         assert!((850_000..=1_000_000).contains(&windows.window_for(store)), "{}", windows.window_for(store));

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use crate::{
-    types::{KeyRange, Layout, StoreId},
+    types::{KeyRange, KeySpaceLayout, StoreId},
     wire::{RestoreLoss, RestoreReport},
 };
 
@@ -17,7 +17,7 @@ use crate::{
 pub(super) fn find_losses(reports: &[&RestoreReport]) -> Vec<RestoreLoss> {
     let held: BTreeMap<StoreId, ReplicaRanges> =
         reports.iter().map(|report| (report.store.id, ReplicaRanges::new(report))).collect();
-    let Layout { shards, gaps } = Layout::new(reports.iter().flat_map(|report| &report.replicas));
+    let KeySpaceLayout { shards, gaps } = KeySpaceLayout::new(reports.iter().flat_map(|report| &report.replicas));
     let mut losses = Vec::new();
     for shard in shards {
         let with_keys = shard.voters().filter_map(|peer| held.get(&peer.store)?.overlapping(&shard.range));

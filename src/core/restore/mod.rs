@@ -43,22 +43,22 @@ pub struct RestoreRecord {
 #[derive(Default)]
 pub struct NodeRestoreState {
     /// The restore record, as stored on disk.
-    pub record: RestoreRecord,
+    pub persisted_record: RestoreRecord,
     /// The state of the wait for a restore plan. `None` unless the node is waiting.
     pub wait: Option<RestoreWait>,
     /// Whether the last restore was already complete when the node started, meaning that no replica from before it was
     /// left. If so, the setting `restored` had no effect on this start, even if the volumes were rolled back to
     /// snapshots again.
-    pub was_complete_at_start: bool,
+    pub was_restored_before_startup: bool,
 }
 
 impl NodeRestoreState {
     /// Returns the response of the store `own` to another node's query about a restore.
     pub fn respond(&mut self, own: StoreId, RestoreQuery { name, from }: RestoreQuery) -> RestoreQueryReply {
-        match (&mut self.wait, &self.record.plan) {
-            (Some(wait), _) if wait.name() == name => RestoreQueryReply::Waiting(Box::new(wait.respond(from))),
+        match (&mut self.wait, &self.persisted_record.plan) {
+            (Some(wait), _) if wait.restore_name() == name => RestoreQueryReply::Waiting(Box::new(wait.handle_restore_query(from))),
             (_, Some(plan)) if plan.name == name => RestoreQueryReply::PlanDecided(own, Box::new(plan.clone())),
-            _ if self.record.used_restore_names.contains(&name) => RestoreQueryReply::NameAlreadyUsed(own),
+            _ if self.persisted_record.used_restore_names.contains(&name) => RestoreQueryReply::NameAlreadyUsed(own),
             _ => RestoreQueryReply::NotWaiting(own),
         }
     }

@@ -36,7 +36,7 @@ pub enum RestoreWaitOutcome {
 
 /// The state of a node that polls its peers until a restore plan is decided.
 pub struct RestoreWait {
-    name: String,
+    restore_name: String,
     own_report: RestoreReport,
     /// The ids of all runs of a node on this data directory.
     incarnations: Vec<Incarnation>,
@@ -55,20 +55,20 @@ impl RestoreWait {
             incarnations.contains(&own_report.store.incarnation) && !own_report.store.id.is_none(),
             "only a registered store can wait for a restore"
         );
-        RestoreWait { name, own_report, incarnations, peer_reports: BTreeMap::new(), stores_not_restoring: None }
+        RestoreWait { restore_name: name, own_report, incarnations, peer_reports: BTreeMap::new(), stores_not_restoring: None }
     }
 
     /// Returns the name of the restore, which is the value of the setting `restored`.
-    pub fn name(&self) -> &str {
-        &self.name
+    pub fn restore_name(&self) -> &str {
+        &self.restore_name
     }
 
     /// Returns the request to send to the other nodes in each round.
-    pub fn request(&self) -> RestoreQuery {
-        RestoreQuery { name: self.name.clone(), from: self.own_report.store.clone() }
+    pub fn restore_query(&self) -> RestoreQuery {
+        RestoreQuery { name: self.restore_name.clone(), from: self.own_report.store.clone() }
     }
 
-    pub(super) fn respond(&mut self, caller: StoreInfo) -> RestoreReport {
+    pub(super) fn handle_restore_query(&mut self, caller: StoreInfo) -> RestoreReport {
         self.own_report.querying_stores.retain(|known| known.id != caller.id);
         if self.own_report.querying_stores.len() < QUERYING_STORES_MAX {
             self.own_report.querying_stores.push(caller);
@@ -87,8 +87,8 @@ impl RestoreWait {
     }
 
     /// Returns the client addresses to poll in the next round.
-    pub fn addresses(&self) -> BTreeSet<String> {
-        let missing = self.missing();
+    pub fn addresses_to_poll(&self) -> BTreeSet<String> {
+        let missing = self.missing_stores();
         let others = self
             .contacted_stores()
             .chain(&missing)
@@ -103,10 +103,10 @@ impl RestoreWait {
     fn merged_cluster_knowledge(&self) -> ClusterKnowledge {
         let mut known = ClusterKnowledge::default();
         for report in self.reports() {
-            known.merge(report.knowledge.clone());
+            known.merge(report.cluster_knowledge.clone());
             known.merge(ClusterKnowledge { stores: vec![report.store.clone()], ..ClusterKnowledge::default() });
         }
-        for store in known.stores.iter_mut().filter(|store| !store.state.is_gone()) {
+        for store in known.stores.iter_mut().filter(|store| !store.state.is_lost_or_removed()) {
             if self.own_report.stores_declared_lost.contains(&store.id) {
                 store.state = StoreState::Lost;
             } else if let Some(report) = self.reports().find(|report| report.store.id == store.id) {
@@ -124,7 +124,7 @@ impl RestoreWait {
             .merged_cluster_knowledge()
             .stores
             .iter()
-            .filter(|store| store.state.is_gone())
+            .filter(|store| store.state.is_lost_or_removed())
             .map(|store| store.id)
             .collect();
         self.reports().filter(|report| !gone.contains(&report.store.id)).collect()
@@ -132,10 +132,10 @@ impl RestoreWait {
 
     /// Returns the stores that the restore still needs: those that are not waiting, and were neither removed nor
     /// declared lost.
-    pub fn missing(&self) -> Vec<StoreInfo> {
+    pub fn missing_stores(&self) -> Vec<StoreInfo> {
         let mut stores = self.merged_cluster_knowledge().stores;
         stores.retain(|store| {
-            !store.state.is_gone() && store.id != self.own_report.store.id && !self.peer_reports.contains_key(&store.id)
+            !store.state.is_lost_or_removed() && store.id != self.own_report.store.id && !self.peer_reports.contains_key(&store.id)
         });
         stores
     }
@@ -151,19 +151,19 @@ impl RestoreWait {
 
     /// Returns the key ranges that may lack writes from before the oldest volume snapshot. The result is empty while
     /// any store is missing, because the losses are not known yet.
-    pub fn losses(&self) -> Vec<RestoreLoss> {
-        if self.missing().is_empty() { find_losses(&self.participants()) } else { Vec::new() }
+    pub fn possible_data_losses(&self) -> Vec<RestoreLoss> {
+        if self.missing_stores().is_empty() { find_losses(&self.participants()) } else { Vec::new() }
     }
 
-    fn is_running(&self, store: StoreId) -> bool {
+    fn is_running_without_restore(&self, store: StoreId) -> bool {
         self.stores_not_restoring.as_ref().is_some_and(|stores| stores.contains(&store))
     }
 
     /// Returns the Prophet member with the most up-to-date log, whose node decides on the plan. If no node may decide
     /// yet, the error explains why and what to do.
     fn most_up_to_date_member(&self) -> Result<&MemberInfo, Rejection> {
-        let missing = self.missing();
-        if let Some(store) = missing.iter().find(|store| self.is_running(store.id)) {
+        let missing = self.missing_stores();
+        if let Some(store) = missing.iter().find(|store| self.is_running_without_restore(store.id)) {
             return Err(Rejection(format!(
                 "{} was started with a different `restored` or without one; start all nodes with the same `restored`. Only if no \
                  volume was restored from a snapshot, remove the key instead",
@@ -178,7 +178,7 @@ impl RestoreWait {
             )));
         }
         let participants = self.participants();
-        let members = participants.iter().filter_map(|report| Some((report.member.as_ref()?, report.store.id)));
+        let members = participants.iter().filter_map(|report| Some((report.prophet_member.as_ref()?, report.store.id)));
         let Some(((survivor, _), _)) = members.max_by_key(|((_, log_end), store)| (*log_end, Reverse(*store))) else {
             return Err(
                 "no data directory has a member of Prophet; see \"Most disks are lost\" in docs/disasters.md".into()
@@ -211,7 +211,7 @@ impl RestoreWait {
         let reason = self
             .most_up_to_date_member()
             .map_or_else(|reason| reason.0, |survivor| format!("{} is about to decide", survivor.name));
-        format!("the restore {:?} waits: {reason}", self.name)
+        format!("the restore {:?} waits: {reason}", self.restore_name)
     }
 
     /// Processes the responses from one round of polling the other nodes. Returns `None` if the node must keep waiting.
@@ -236,7 +236,7 @@ impl RestoreWait {
             let is_own_run = |store: &StoreInfo| {
                 store.node == self.own_report.store.node && self.incarnations.contains(&store.incarnation)
             };
-            let takes_part = plan.knowledge.stores.iter().any(|store| is_own_run(store) && !store.state.is_gone());
+            let takes_part = plan.cluster_knowledge.stores.iter().any(|store| is_own_run(store) && !store.state.is_lost_or_removed());
             return Some(if takes_part {
                 RestoreWaitOutcome::Participate(plan)
             } else {
@@ -245,7 +245,7 @@ impl RestoreWait {
         }
         // Trust `NameAlreadyUsed` only from known stores. An unknown store may have been created with `restored` set
         // just after the plan was decided, and so have used the name without having the plan.
-        if self.missing().iter().any(|store| used_by.contains(&store.id)) {
+        if self.missing_stores().iter().any(|store| used_by.contains(&store.id)) {
             return Some(RestoreWaitOutcome::ClusterRestoredWithoutThisNode);
         }
         let survivor =
@@ -276,13 +276,13 @@ impl RestoreWait {
             newest_descriptors(participants.iter().flat_map(|report| &report.replicas)).into_iter().cloned().collect();
         let replicas = knowledge.shards.iter().flat_map(|shard| &shard.peers).map(|peer| peer.replica.0);
         let first_id =
-            self.reports().map(|report| report.last_allocated_id).chain(replicas).fold(knowledge.stamp(), u64::max)
+            self.reports().map(|report| report.last_allocated_id).chain(replicas).fold(knowledge.policy_version(), u64::max)
                 + IDS_SKIPPED_ON_RESTORE;
         for store in &mut knowledge.stores {
             store.restore_first_id = Some(first_id);
         }
         let survivor = MemberInfo { id: ReplicaId(first_id), voter: true, ..survivor.clone() };
-        RestorePlan { name: self.name.clone(), survivor, knowledge, losses: find_losses(&participants) }
+        RestorePlan { name: self.restore_name.clone(), survivor, cluster_knowledge: knowledge, losses: find_losses(&participants) }
     }
 
     /// Handles an administrator's confirmation. Declares the missing stores whose names or ids are in `without` lost,
@@ -294,8 +294,8 @@ impl RestoreWait {
         // The administrator was authenticated only against the users in this node's volume snapshot. Refuse the command
         // if a newer snapshot has different users, since the administrator's access may have been revoked.
         let users =
-            |report: &RestoreReport| report.knowledge.policy.clone().map(|policy| policy.users).unwrap_or_default();
-        let newest = self.reports().max_by_key(|report| report.knowledge.stamp());
+            |report: &RestoreReport| report.cluster_knowledge.policy.clone().map(|policy| policy.users).unwrap_or_default();
+        let newest = self.reports().max_by_key(|report| report.cluster_knowledge.policy_version());
         if let Some(newest) = newest.filter(|newest| users(newest) != users(&self.own_report)) {
             return Err(Rejection(format!(
                 "the snapshot of {} has newer users, so send this command there",
@@ -304,13 +304,13 @@ impl RestoreWait {
         }
         let is_named = |store: &StoreInfo, name: &String| store.name == *name || store.id.0.to_string() == *name;
         let (lost, still_missing): (Vec<_>, Vec<_>) =
-            self.missing().into_iter().partition(|store| without.iter().any(|name| is_named(store, name)));
+            self.missing_stores().into_iter().partition(|store| without.iter().any(|name| is_named(store, name)));
         let given_up = self.stores_declared_lost();
         if let Some(name) = without.iter().find(|name| !lost.iter().chain(&given_up).any(|store| is_named(store, name)))
         {
             return Err(Rejection(format!("{name:?} is not among the stores that are missing from this restore")));
         }
-        if let Some(store) = lost.iter().find(|store| self.is_running(store.id)) {
+        if let Some(store) = lost.iter().find(|store| self.is_running_without_restore(store.id)) {
             return Err(Rejection(format!("{} answers, so it is not lost", store.full_name())));
         }
         if let Some(store) = still_missing.first().filter(|_| accepts_loss) {
@@ -318,7 +318,7 @@ impl RestoreWait {
         }
         self.own_report.stores_declared_lost.extend(lost.iter().map(|store| store.id));
         if accepts_loss {
-            self.accept_losses(&self.losses());
+            self.accept_losses(&self.possible_data_losses());
         }
         Ok(())
     }

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use super::{
     KvMachine, Reply, Row, ShardStats,
     kv::RowSummary,
-    recent_writes::{BucketSelector, RecentWrites},
+    recent_writes::{OverflowBucketSelector, RecentWrites},
 };
 use crate::{
     engine::{Batch, EngineError},
@@ -33,18 +33,18 @@ const LEGACY_WRITE_ID_RETRY_MILLIS: u64 = 1000;
 
 /// A decoded bucket: an internal overflow row that holds write ids which do not fit into the row of a frequently
 /// written key.
-pub(super) struct Bucket {
+pub(super) struct OverflowBucket {
     key: Bytes,
     row: Row,
     stats: ShardStats,
 }
 
-impl Bucket {
+impl OverflowBucket {
     /// Returns the milliseconds until the bucket can accept another write id, or `None` if it can at `time`.
-    fn millis_until_room(&self, time: u64) -> Option<u64> {
+    fn millis_until_free_slot(&self, time: u64) -> Option<u64> {
         // A bucket is an internal row, but a client may use the same key and lock it in a transaction. In that case,
         // retry after a millisecond.
-        self.row.writes.millis_until_room(time).or(self.row.lock.as_ref().map(|_| 1))
+        self.row.recent_writes.millis_until_free_slot(time).or(self.row.lock.as_ref().map(|_| 1))
     }
 }
 
@@ -61,43 +61,43 @@ impl KvMachine {
         batch: &mut Batch,
     ) -> Result<Result<Option<(WriteId, ConditionResult)>, Reply>, EngineError> {
         let time = self.time_excluding_outages();
-        if let Some(found) = writes.find(id, time) {
+        if let Some(found) = writes.find_earlier_attempt(id, time) {
             return Ok(Ok(Some(found)));
         }
         let mut has_conflict = writes.has_conflict(id, time);
-        let mut wait = writes.millis_until_room(time);
+        let mut wait = writes.millis_until_free_slot(time);
         let mut wait_for_lookup = None;
-        let own_selector = BucketSelector::for_id(id);
+        let own_selector = OverflowBucketSelector::for_id(id);
         // Write ids that do not fit into the key's own row are stored in overflow rows. Search two of them: the one
         // selected by the idempotency key, and the one selected by the request hash. An attempt from before the upgrade
         // to cluster version 18 is in the latter, since its id did not include the idempotency key.
-        for (selector, form) in [(BucketSelector::IdempotencyKey, id), (BucketSelector::Hash, id.without_name())] {
-            let spilled_for = writes.spill_millis_left(selector, time);
-            let spills = selector == own_selector && self.should_spill(id, writes);
+        for (selector, form) in [(OverflowBucketSelector::IdempotencyKey, id), (OverflowBucketSelector::RequestHash, id.without_idempotency_key())] {
+            let spilled_for = writes.overflow_retention_millis_left(selector, time);
+            let spills = selector == own_selector && self.should_use_overflow_bucket(id, writes);
             if spilled_for.is_none() && !spills {
                 continue;
             }
-            if BucketSelector::for_id(form) != selector {
+            if OverflowBucketSelector::for_id(form) != selector {
                 // This write id lacks the idempotency key that selects its bucket, because the sending node has not
                 // learned of the upgrade to cluster version 18 yet. That node will soon include the key, so let it
                 // retry.
                 wait_for_lookup = Some(LEGACY_WRITE_ID_RETRY_MILLIS);
                 continue;
             }
-            let Some(bucket) = self.bucket(key, form, batch)? else {
+            let Some(bucket) = self.read_overflow_bucket(key, form, batch)? else {
                 probe!(Retries, spilled_for.is_some(), "a boundary has parted a key from a bucket");
                 wait_for_lookup = wait_for_lookup.max(spilled_for);
                 continue;
             };
-            if let Some(found) = bucket.row.writes.find(id, time) {
+            if let Some(found) = bucket.row.recent_writes.find_earlier_attempt(id, time) {
                 probe!(Retries, "a retry finds its first try in a bucket");
                 return Ok(Ok(Some(found)));
             }
-            has_conflict |= bucket.row.writes.has_conflict(id, time);
+            has_conflict |= bucket.row.recent_writes.has_conflict(id, time);
             if spills {
                 // Wait only until the key's row or the bucket has room for the id. `None` means that there is room now,
                 // and `min` prefers it to any `Some`.
-                wait = wait.min(bucket.millis_until_room(time));
+                wait = wait.min(bucket.millis_until_free_slot(time));
             }
         }
         if has_conflict {
@@ -108,39 +108,39 @@ impl KvMachine {
 
     /// Returns the bucket (overflow row) that should store the new write `id` of `key`, or `None` if it belongs in
     /// `writes`, in the key's own row.
-    pub(super) fn bucket_to_spill(
+    pub(super) fn overflow_bucket_for(
         &mut self,
         key: &[u8],
         id: WriteId,
         writes: &RecentWrites,
         batch: &mut Batch,
-    ) -> Result<Option<Bucket>, EngineError> {
-        let bucket = if self.should_spill(id, writes) { self.bucket(key, id, batch)? } else { None };
-        Ok(bucket.filter(|bucket| bucket.millis_until_room(self.time_excluding_outages()).is_none()))
+    ) -> Result<Option<OverflowBucket>, EngineError> {
+        let bucket = if self.should_use_overflow_bucket(id, writes) { self.read_overflow_bucket(key, id, batch)? } else { None };
+        Ok(bucket.filter(|bucket| bucket.millis_until_free_slot(self.time_excluding_outages()).is_none()))
     }
 
     /// Writes a bucket (an overflow row of write ids) that [`record_write_id`] has updated. Returns the bucket's key
     /// and its expiry in shard time.
-    pub(super) fn write_bucket(&mut self, Bucket { key, row, stats }: Bucket, batch: &mut Batch) -> (Bytes, u64) {
+    pub(super) fn write_overflow_bucket(&mut self, OverflowBucket { key, row, stats }: OverflowBucket, batch: &mut Batch) -> (Bytes, u64) {
         probe!(Retries, "a busy key spills an id into a bucket");
         let stored = RowSummary::with_stats(stats, row.content.as_ref());
         self.replace_row(key.clone(), stored, &row, ChangeCause::Write { id: None, is_done: false }, batch);
         (key, row.next_expiry(self.outage_millis()).expect("the bucket holds a write id, which expires"))
     }
 
-    fn should_spill(&self, id: WriteId, writes: &RecentWrites) -> bool {
-        id.may_use_overflow_bucket() && writes.count(self.time_excluding_outages()) >= INLINE_WRITE_IDS_MAX.get()
+    fn should_use_overflow_bucket(&self, id: WriteId, writes: &RecentWrites) -> bool {
+        id.may_use_overflow_bucket() && writes.count_unexpired(self.time_excluding_outages()) >= INLINE_WRITE_IDS_MAX.get()
     }
 
     /// Reads the bucket (overflow row) in which the write `id` of `key` belongs. Returns `None` if the bucket is in
     /// another shard.
-    fn bucket(&mut self, key: &[u8], id: WriteId, batch: &mut Batch) -> Result<Option<Bucket>, EngineError> {
-        let key = id.bucket(key);
+    fn read_overflow_bucket(&mut self, key: &[u8], id: WriteId, batch: &mut Batch) -> Result<Option<OverflowBucket>, EngineError> {
+        let key = id.overflow_bucket_key(key);
         if !self.shard.range.contains(&key) {
             return Ok(None);
         }
         let (row, stats) = self.load_row(&key, true, batch)?;
-        Ok(Some(Bucket { key, row, stats }))
+        Ok(Some(OverflowBucket { key, row, stats }))
     }
 }
 
@@ -148,15 +148,15 @@ impl KvMachine {
 /// row `bucket` if there is one, and otherwise into the key's own `writes`.
 pub(super) fn record_write_id(
     writes: &mut RecentWrites,
-    bucket: Option<&mut Bucket>,
+    bucket: Option<&mut OverflowBucket>,
     id: WriteId,
     result: ConditionResult,
     time: u64,
 ) {
-    let Some(Bucket { row, .. }) = bucket else { return writes.add(id, result, time) };
-    row.writes.remove_expired(time);
-    row.writes.add(id, result, time);
-    writes.mark_stored_in_overflow_row(id, result, time);
+    let Some(OverflowBucket { row, .. }) = bucket else { return writes.add(id, result, time) };
+    row.recent_writes.remove_expired(time);
+    row.recent_writes.add(id, result, time);
+    writes.mark_stored_in_overflow_bucket(id, result, time);
 }
 
 fn key_busy_reply(millis: u64) -> Reply {
@@ -171,7 +171,7 @@ mod tests {
         env::MemoryDisk,
         shard::ProposalContext,
         types::{Epoch, KeyRange, Shard, ShardId},
-        wire::{Edit, Write, WriteDetail},
+        wire::{Edit, Write, WriteReplyDetail},
     };
 
     struct Fixture {
@@ -193,7 +193,7 @@ mod tests {
 
         /// Writes `k` with the id `number`, and returns the write's version or its rejection.
         fn write(&mut self, number: u64, may_spill: bool) -> Result<u64, BusyKey> {
-            let put = Write { detail: WriteDetail::Version, ..Write::plain("k".into(), Edit::Put("v".into())) };
+            let put = Write { detail: WriteReplyDetail::Version, ..Write::plain("k".into(), Edit::Put("v".into())) };
             let mut write = put.with_deduplication_id(&number.to_be_bytes());
             write.id = write.id.map(|id| id.with_overflow_allowed(may_spill));
             match self
@@ -212,7 +212,7 @@ mod tests {
         /// Writes `k` with the idempotency key `number`, as a node at cluster version 18 does. Returns the write's
         /// version, or `None` if the idempotency key is rejected as reused.
         fn write_with_idempotency_key(&mut self, number: u64, value: &'static str) -> Option<u64> {
-            let put = Write { detail: WriteDetail::Version, ..Write::plain("k".into(), Edit::Put(value.into())) };
+            let put = Write { detail: WriteReplyDetail::Version, ..Write::plain("k".into(), Edit::Put(value.into())) };
             let mut write = put.with_idempotency_key(&number.to_be_bytes());
             write.id = write.id.map(|id| id.with_overflow_allowed(true));
             match self
@@ -237,7 +237,7 @@ mod tests {
             assert!(fixture.machine.bytes_read < 2000, "{} bytes", fixture.machine.bytes_read);
             assert_eq!(fixture.write_with_idempotency_key(number, "v"), Some(number + 1));
         }
-        fixture.machine.time += 600_001;
+        fixture.machine.shard_time_millis += 600_001;
         assert_eq!(fixture.write_with_idempotency_key(500, "changed"), Some(1001));
     }
 
@@ -263,14 +263,14 @@ mod tests {
             assert_eq!(fixture.write(number, number % 2 == 0), Ok(number + 1));
             assert!(fixture.machine.bytes_read < 2000, "{} bytes", fixture.machine.bytes_read);
         }
-        fixture.machine.time += 600_001;
+        fixture.machine.shard_time_millis += 600_001;
         assert_eq!(fixture.write(9_999, true), Ok(10_001));
     }
 
     #[test]
     fn row_full_of_write_ids_keeps_them_and_spills_new_ones_after_upgrade() {
         let mut fixture = Fixture::with_writes(256, false);
-        fixture.machine.time += 100_500;
+        fixture.machine.shard_time_millis += 100_500;
         assert_eq!(fixture.write(256, false), Err(BusyKey { retry_after_seconds: 500 }));
         assert_eq!([256, 3, 256].map(|number| fixture.write(number, true)), [257, 4, 257].map(Ok));
     }
@@ -281,7 +281,7 @@ mod tests {
         fixture.machine.shard.range.end = b"k\0".to_vec();
         assert_eq!(fixture.write(3, true), Ok(4));
         assert!(fixture.write(99, true).is_err());
-        fixture.machine.time += 600_001;
+        fixture.machine.shard_time_millis += 600_001;
         assert_eq!(fixture.write(100, true), Ok(101));
     }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{ShardStats, WallTime};
+use super::{ShardStats, WallClockBounds};
 use crate::{
     types::{Epoch, KeyRange, Peer, ReplicaId, Shard, ShardId},
     wire::{BusyKey, FrozenShard, LockOwner, RangeReply, StaleSequenceNumber, TxnOp, TxnReply, Write, Written},
@@ -54,7 +54,7 @@ pub enum Command {
         is_pinned: bool,
     },
     /// Remove the expired values and expired write ids of these keys.
-    Expire {
+    RemoveExpired {
         /// The shard's epoch version at proposal time. The command is a no-op if the range has changed since.
         epoch_version: u64,
         /// The shard time at which the command was proposed, in milliseconds.
@@ -100,7 +100,7 @@ pub enum Command {
     },
     /// Raise the shard's revision, so that the high bits (the generation) of later key versions are at least
     /// `generation`. A restore from a backup uses this to avoid reusing versions.
-    RaiseGeneration {
+    RaiseKeyVersionGeneration {
         /// The shard's epoch version at proposal time.
         epoch_version: u64,
         /// The new generation, which forms the high bits of each version.
@@ -113,7 +113,7 @@ pub enum Command {
         /// Whether the shard may have been unable to accept writes since the last timestamp in its log.
         ends_outage: bool,
         /// The voters' wall-clock time at proposal, if the leader has readings from a majority.
-        wall: Option<WallTime>,
+        wall: Option<WallClockBounds>,
     },
 }
 
@@ -126,14 +126,14 @@ pub struct ProposalContext {
     /// differently.
     pub value_bytes_max: u64,
     /// The shard time at proposal if [`Write::needs_time`], otherwise zero.
-    pub time: u64,
+    pub shard_time_millis: u64,
 }
 
 impl ProposalContext {
     /// Creates the context for a write that needs no timestamp and carries its whole value, whose size the leader has
     /// already checked.
     pub fn without_time_or_size_limit(epoch_version: u64) -> ProposalContext {
-        ProposalContext { epoch_version, value_bytes_max: u64::MAX, time: 0 }
+        ProposalContext { epoch_version, value_bytes_max: u64::MAX, shard_time_millis: 0 }
     }
 }
 

@@ -14,9 +14,9 @@ use crate::{
 
 /// How long a shard remembers that a transaction has committed, in milliseconds, excluding outages. The transaction's
 /// coordinator has given up by then.
-const RETENTION_MILLIS: u64 = 10_000;
+const COMMIT_RECORD_RETENTION_MILLIS: u64 = 10_000;
 /// The maximum number of bitmaps of committed transactions that a shard retains. Each bitmap records up to 64 commits.
-const BITMAPS_MAX: Threshold<usize> = threshold!("commit-blocks", 2048);
+const COMMIT_BITMAPS_MAX: Threshold<usize> = threshold!("commit-blocks", 2048);
 /// When a transaction commits, this many of the newest bitmaps of committed transactions are searched for the one that
 /// covers its id. A miss only wastes space on a duplicate bitmap.
 const RECENT_BITMAPS_SEARCHED_MAX: Threshold<usize> = threshold!("commit-blocks-searched", 16);
@@ -26,19 +26,19 @@ const RECENT_BITMAPS_SEARCHED_MAX: Threshold<usize> = threshold!("commit-blocks-
 #[derive(Clone, Debug, Default)]
 pub(super) struct RecentCommits {
     /// The bitmaps of committed transactions, oldest first.
-    bitmaps: VecDeque<CommitBitmap>,
+    bitmaps: VecDeque<CommittedTxnBitmap>,
     /// The revision up to which commits may have been forgotten. All commits at later revisions are tracked.
-    untracked_up_to: u64,
+    untracked_up_to_revision: u64,
 }
 
 /// A bitmap of which of 64 consecutive transaction ids of one coordinator have committed.
 #[derive(Clone, Debug)]
-struct CommitBitmap {
+struct CommittedTxnBitmap {
     /// The first of the 64 transaction ids that the bitmap covers.
-    first: TxnId,
-    bits: u64,
+    first_txn_id: TxnId,
+    committed_txn_bits: u64,
     /// The shard's revision after the last commit in this bitmap.
-    revision: u64,
+    last_commit_revision: u64,
     /// The shard's service time (its clock minus outages) at the last commit in this bitmap, in milliseconds.
     last_commit_time: u64,
 }
@@ -61,39 +61,39 @@ fn bitmap_position(id: TxnId) -> (TxnId, u64) {
 impl RecentCommits {
     /// Creates an empty record of recent commits. It knows nothing about the commits up to and including `revision`.
     pub fn starting_after(revision: u64) -> RecentCommits {
-        RecentCommits { bitmaps: VecDeque::new(), untracked_up_to: revision }
+        RecentCommits { bitmaps: VecDeque::new(), untracked_up_to_revision: revision }
     }
 
     /// Notes that transactions which committed at or before `revision` may be missing from this list of recent commits.
     pub fn mark_untracked_up_to(&mut self, revision: u64) {
-        self.untracked_up_to = self.untracked_up_to.max(revision);
+        self.untracked_up_to_revision = self.untracked_up_to_revision.max(revision);
     }
 
     pub fn add(&mut self, id: TxnId, revision: u64, time: u64) {
         let (first, bit) = bitmap_position(id);
         if let Some(bitmap) =
-            self.bitmaps.iter_mut().rev().take(RECENT_BITMAPS_SEARCHED_MAX.get()).find(|bitmap| bitmap.first == first)
+            self.bitmaps.iter_mut().rev().take(RECENT_BITMAPS_SEARCHED_MAX.get()).find(|bitmap| bitmap.first_txn_id == first)
         {
-            *bitmap = CommitBitmap { first, bits: bitmap.bits | bit, revision, last_commit_time: time };
+            *bitmap = CommittedTxnBitmap { first_txn_id: first, committed_txn_bits: bitmap.committed_txn_bits | bit, last_commit_revision: revision, last_commit_time: time };
             return;
         }
         while let Some(oldest) = self.bitmaps.front()
-            && (self.bitmaps.len() >= BITMAPS_MAX.get()
-                || time.saturating_sub(oldest.last_commit_time) > RETENTION_MILLIS)
+            && (self.bitmaps.len() >= COMMIT_BITMAPS_MAX.get()
+                || time.saturating_sub(oldest.last_commit_time) > COMMIT_RECORD_RETENTION_MILLIS)
         {
-            self.mark_untracked_up_to(oldest.revision);
+            self.mark_untracked_up_to(oldest.last_commit_revision);
             self.bitmaps.pop_front();
         }
-        self.bitmaps.push_back(CommitBitmap { first, bits: bit, revision, last_commit_time: time });
+        self.bitmaps.push_back(CommittedTxnBitmap { first_txn_id: first, committed_txn_bits: bit, last_commit_revision: revision, last_commit_time: time });
         self.bitmaps.shrink_to(4 * self.bitmaps.len());
     }
 
     /// Returns whether transaction `id` has committed, given that its commit would have left the shard at `revision` or
     /// later. Returns `None` if the record does not reach back that far.
-    pub fn outcome(&self, id: TxnId, revision: u64) -> Option<bool> {
+    pub fn has_txn_committed(&self, id: TxnId, revision: u64) -> Option<bool> {
         let (first, bit) = bitmap_position(id);
-        let is_found = self.bitmaps.iter().rev().any(|bitmap| bitmap.first == first && bitmap.bits & bit != 0);
-        (is_found || revision > self.untracked_up_to).then_some(is_found)
+        let is_found = self.bitmaps.iter().rev().any(|bitmap| bitmap.first_txn_id == first && bitmap.committed_txn_bits & bit != 0);
+        (is_found || revision > self.untracked_up_to_revision).then_some(is_found)
     }
 }
 
@@ -110,11 +110,11 @@ mod tests {
     fn evicted_commit_is_reported_as_unknown() {
         let mut commits = RecentCommits::default();
         (2..100_000).for_each(|number| commits.add(id(number), number, 0));
-        assert_eq!([1, 2].map(|number| commits.outcome(id(number), number)), [Some(false), Some(true)]);
-        assert_eq!(commits.outcome(TxnId { incarnation: Incarnation(2), ..id(2) }, 2), Some(false));
+        assert_eq!([1, 2].map(|number| commits.has_txn_committed(id(number), number)), [Some(false), Some(true)]);
+        assert_eq!(commits.has_txn_committed(TxnId { incarnation: Incarnation(2), ..id(2) }, 2), Some(false));
         (100_000..200_000).for_each(|number| commits.add(id(number), number, 0));
-        assert_eq!((commits.outcome(id(2), 2), commits.bitmaps.len()), (None, BITMAPS_MAX.get()));
-        commits.add(id(300_000), 200_000, RETENTION_MILLIS + 1);
-        assert_eq!([199_999, 200_000].map(|number| commits.outcome(id(number), number)), [None, Some(false)]);
+        assert_eq!((commits.has_txn_committed(id(2), 2), commits.bitmaps.len()), (None, COMMIT_BITMAPS_MAX.get()));
+        commits.add(id(300_000), 200_000, COMMIT_RECORD_RETENTION_MILLIS + 1);
+        assert_eq!([199_999, 200_000].map(|number| commits.has_txn_committed(id(number), number)), [None, Some(false)]);
     }
 }

@@ -17,14 +17,14 @@ impl KvMachine {
         planted!(KeepHalfAnEntry, return);
         let mut watch_events = std::mem::take(&mut self.watch_events);
         watch_events.retain(|changed| changed.revision <= earlier.revision);
-        let undone = std::mem::replace(self, KvMachine { watch_events, ..earlier.reset_recent_history() });
+        let undone = std::mem::replace(self, KvMachine { watch_events, ..earlier.reset_removals_and_commits() });
         // Keep the in-memory records of recent key removals and transaction commits. An entry is rolled back and
         // repeated whenever it needs an uncached row, and losing the records each time would fail transactions that
         // watch a missing key or query their outcome. A commit that was rolled back can stay recorded, since it is
         // applied again.
         if is_repeated {
-            self.removals = undone.removals.truncate_after(self.revision);
-            self.commits = undone.commits;
+            self.recent_key_removals = undone.recent_key_removals.truncate_after(self.revision);
+            self.recent_commits = undone.recent_commits;
         }
     }
 

@@ -25,13 +25,13 @@ const TOMBSTONES_MAX: Threshold<usize> = threshold!("unswept-ranges", 16);
 const SWEEP_LIMITS: (Threshold<usize>, usize) = (threshold!("sweep-rows", 2048), 1 << 20);
 /// The row and byte limits for the deleted rows that `DeleteRange` itself removes, so that a small range needs no
 /// `SweepTombstones` command.
-const INLINE_SWEEP_LIMITS: (Threshold<usize>, usize) = (threshold!("first-sweep-rows", 4), 16 << 10);
+const DELETE_RANGE_SWEEP_LIMITS: (Threshold<usize>, usize) = (threshold!("first-sweep-rows", 4), 16 << 10);
 
 impl KvMachine {
     /// Returns the revision of the latest range tombstone that covers `key`. All versions up to it are deleted.
     #[inline]
     fn tombstone_revision(&self, key: &[u8]) -> Option<u64> {
-        let deleted = self.range_state.as_ref()?.tombstones.iter().rev().find(|deleted| deleted.range.contains(key))?;
+        let deleted = self.merge_and_tombstone_state.as_ref()?.tombstones.iter().rev().find(|deleted| deleted.range.contains(key))?;
         planted!(RangeDeleteRemovesNewerValues, return Some(u64::MAX));
         Some(deleted.revision)
     }
@@ -50,7 +50,7 @@ impl KvMachine {
 
     /// Removes the value of `key` if a range tombstone hides it. Commands call this before they read a row.
     #[inline]
-    pub(super) fn sweep_key(&mut self, key: &[u8], batch: &mut Batch) -> Result<(), EngineError> {
+    pub(super) fn remove_if_range_deleted(&mut self, key: &[u8], batch: &mut Batch) -> Result<(), EngineError> {
         planted!(WriteOverDeleted, return Ok(()));
         if self.tombstone_revision(key).is_none() {
             return Ok(());
@@ -61,10 +61,10 @@ impl KvMachine {
     }
 
     fn sweep_row(&mut self, key: Bytes, preview: RowPreview, batch: &mut Batch) -> Result<(), EngineError> {
-        let RowHeader { row, stats, bytes } = RowHeader::new(&key, preview, || batch.get(Table::Data, &key))?;
+        let RowHeader { row_without_value: row, stats, encoded_row_bytes: bytes } = RowHeader::new(&key, preview, || batch.get(Table::Data, &key))?;
         self.bytes_read += bytes as u64;
         if let Some(revision) = self.deleted_at(&key, &row) {
-            self.removals.add(&key, revision);
+            self.recent_key_removals.add(&key, revision);
             let before = RowSummary::with_stats(stats, row.content.as_ref());
             self.replace_row(key, before, &Row { content: None, ..row }, ChangeCause::RangeTombstoneSweep, batch);
         }
@@ -98,12 +98,12 @@ impl KvMachine {
             kind: ChangeKind::DeleteRange(end.clone()),
         });
         self.deleted_range = Some(range);
-        self.sweep_newest_tombstone(INLINE_SWEEP_LIMITS, batch)?;
+        self.sweep_newest_tombstone(DELETE_RANGE_SWEEP_LIMITS, batch)?;
         Ok(Reply::RangeDeleted { is_at_boundary: end == self.shard.range.end, end })
     }
 
     /// Applies `SweepTombstones`: removes the next batch of rows that a range tombstone hides.
-    pub(super) fn sweep(&mut self, batch: &mut Batch) -> Result<Reply, EngineError> {
+    pub(super) fn sweep_range_tombstone(&mut self, batch: &mut Batch) -> Result<Reply, EngineError> {
         probe!(RangeDeletions, self.has_deleted_ranges(), "the rows of a deleted range are swept in slices");
         self.sweep_newest_tombstone(SWEEP_LIMITS, batch).map(|()| Reply::Done)
     }
@@ -114,7 +114,7 @@ impl KvMachine {
         (rows_max, bytes_max): (Threshold<usize>, usize),
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
-        let Some(RangeTombstone { range, .. }) = self.range_state.as_ref().and_then(|state| state.tombstones.last())
+        let Some(RangeTombstone { range, .. }) = self.merge_and_tombstone_state.as_ref().and_then(|state| state.tombstones.last())
         else {
             return Ok(());
         };

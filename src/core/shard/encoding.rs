@@ -5,12 +5,12 @@ use std::borrow::Cow::{self, Borrowed};
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::{Command, ProposalContext, ShardStats, WallTime};
+use super::{Command, ProposalContext, ShardStats, WallClockBounds};
 use crate::{
     types::{Epoch, KeyRange, Peer, ReplicaId, ShardId},
     wire::{
         FrozenShard, TxnOp,
-        encoding::{Conditional, Delete, Idempotent, Set, Update, WriteForm},
+        encoding::{ConditionalWrite, Delete, Idempotent, Set, EncodedGeneralWrite, EncodedWrite},
     },
 };
 
@@ -23,8 +23,8 @@ enum LoggedCommand<'a> {
     RemovePeer { conf_ver: u64, replica: ReplicaId },
     PrepareSplit { epoch_version: u64, key: Cow<'a, Bytes>, shard: ShardId },
     Split { epoch: Epoch, shard: ShardId, replicas: Cow<'a, [ReplicaId]>, left: ShardStats },
-    Conditional { epoch_version: u64, form: Conditional<'a> },
-    Update { epoch_version: u64, form: Update<'a>, value_bytes_max: u64, time: u64 },
+    Conditional { epoch_version: u64, form: ConditionalWrite<'a> },
+    Update { epoch_version: u64, form: EncodedGeneralWrite<'a>, value_bytes_max: u64, time: u64 },
     Expire { epoch_version: u64, time: u64, keys: Cow<'a, [Bytes]> },
     IdempotentWrite { epoch_version: u64, form: Idempotent<'a>, time: u64 },
     Txn { epoch_version: u64, op: Cow<'a, TxnOp>, value_bytes_max: u64, time: u64 },
@@ -36,26 +36,26 @@ enum LoggedCommand<'a> {
     ConfirmMerge { epoch_version: u64 },
     PinBoundary { epoch_version: u64 },
     RaiseGeneration { epoch_version: u64, generation: u64 },
-    SetClock { time: u64, ends_outage: bool, wall: Option<WallTime> },
+    SetClock { time: u64, ends_outage: bool, wall: Option<WallClockBounds> },
 }
 
 /// Returns whether an encoded command is an `Absorb`. This runs for every entry, so it checks the tag without decoding.
 #[inline]
 pub(super) fn is_absorb_command(command: &[u8]) -> bool {
-    command.starts_with(&[crate::wire::VERSION, 11])
+    command.starts_with(&[crate::wire::ENCODING_VERSION, 11])
 }
 
 impl LoggedCommand<'_> {
     #[inline]
     fn from_command(command: &Command) -> LoggedCommand<'_> {
         match *command {
-            Command::Write(ref write, ProposalContext { epoch_version, value_bytes_max, time }) => {
-                match WriteForm::of(write) {
-                    WriteForm::Set(form) => LoggedCommand::Set { epoch_version, form },
-                    WriteForm::Delete(form) => LoggedCommand::Delete { epoch_version, form },
-                    WriteForm::Conditional(form) => LoggedCommand::Conditional { epoch_version, form },
-                    WriteForm::Update(form) => LoggedCommand::Update { epoch_version, form, value_bytes_max, time },
-                    WriteForm::Idempotent(form) => LoggedCommand::IdempotentWrite { epoch_version, form, time },
+            Command::Write(ref write, ProposalContext { epoch_version, value_bytes_max, shard_time_millis: time }) => {
+                match EncodedWrite::of(write) {
+                    EncodedWrite::Set(form) => LoggedCommand::Set { epoch_version, form },
+                    EncodedWrite::Delete(form) => LoggedCommand::Delete { epoch_version, form },
+                    EncodedWrite::Conditional(form) => LoggedCommand::Conditional { epoch_version, form },
+                    EncodedWrite::Update(form) => LoggedCommand::Update { epoch_version, form, value_bytes_max, time },
+                    EncodedWrite::Idempotent(form) => LoggedCommand::IdempotentWrite { epoch_version, form, time },
                 }
             }
             Command::ChangePeer { conf_ver, peer } => LoggedCommand::ChangePeer { conf_ver, peer },
@@ -73,16 +73,16 @@ impl LoggedCommand<'_> {
             Command::SweepTombstones => LoggedCommand::Sweep,
             Command::SetClock { time, ends_outage, wall } => LoggedCommand::SetClock { time, ends_outage, wall },
             Command::PinBoundary { epoch_version } => LoggedCommand::PinBoundary { epoch_version },
-            Command::RaiseGeneration { epoch_version, generation } => {
+            Command::RaiseKeyVersionGeneration { epoch_version, generation } => {
                 LoggedCommand::RaiseGeneration { epoch_version, generation }
             }
             Command::Freeze { epoch_version, stats } => LoggedCommand::Freeze { epoch_version, stats },
             Command::Absorb { ref right, time } => LoggedCommand::Absorb { right: Borrowed(right), time },
             Command::ConfirmMerge { epoch_version } => LoggedCommand::ConfirmMerge { epoch_version },
-            Command::Expire { epoch_version, time, ref keys } => {
+            Command::RemoveExpired { epoch_version, time, ref keys } => {
                 LoggedCommand::Expire { epoch_version, time, keys: Borrowed(keys) }
             }
-            Command::Txn(ref op, ProposalContext { epoch_version, value_bytes_max, time }) => {
+            Command::Txn(ref op, ProposalContext { epoch_version, value_bytes_max, shard_time_millis: time }) => {
                 LoggedCommand::Txn { epoch_version, op: Borrowed(op), value_bytes_max, time }
             }
         }
@@ -93,21 +93,21 @@ impl LoggedCommand<'_> {
         let plain = ProposalContext::without_time_or_size_limit;
         match self {
             LoggedCommand::Set { epoch_version, form } => {
-                Command::Write(WriteForm::Set(form).into_write(), plain(epoch_version))
+                Command::Write(EncodedWrite::Set(form).into_write(), plain(epoch_version))
             }
             LoggedCommand::Delete { epoch_version, form } => {
-                Command::Write(WriteForm::Delete(form).into_write(), plain(epoch_version))
+                Command::Write(EncodedWrite::Delete(form).into_write(), plain(epoch_version))
             }
             LoggedCommand::Conditional { epoch_version, form } => {
-                Command::Write(WriteForm::Conditional(form).into_write(), plain(epoch_version))
+                Command::Write(EncodedWrite::Conditional(form).into_write(), plain(epoch_version))
             }
             LoggedCommand::Update { epoch_version, form, value_bytes_max, time } => Command::Write(
-                WriteForm::Update(form).into_write(),
-                ProposalContext { epoch_version, value_bytes_max, time },
+                EncodedWrite::Update(form).into_write(),
+                ProposalContext { epoch_version, value_bytes_max, shard_time_millis: time },
             ),
             LoggedCommand::IdempotentWrite { epoch_version, form, time } => Command::Write(
-                WriteForm::Idempotent(form).into_write(),
-                ProposalContext { time, ..plain(epoch_version) },
+                EncodedWrite::Idempotent(form).into_write(),
+                ProposalContext { shard_time_millis: time, ..plain(epoch_version) },
             ),
             LoggedCommand::ChangePeer { conf_ver, peer } => Command::ChangePeer { conf_ver, peer },
             LoggedCommand::RemovePeer { conf_ver, replica } => Command::RemovePeer { conf_ver, replica },
@@ -127,16 +127,16 @@ impl LoggedCommand<'_> {
             LoggedCommand::SetClock { time, ends_outage, wall } => Command::SetClock { time, ends_outage, wall },
             LoggedCommand::PinBoundary { epoch_version } => Command::PinBoundary { epoch_version },
             LoggedCommand::RaiseGeneration { epoch_version, generation } => {
-                Command::RaiseGeneration { epoch_version, generation }
+                Command::RaiseKeyVersionGeneration { epoch_version, generation }
             }
             LoggedCommand::Freeze { epoch_version, stats } => Command::Freeze { epoch_version, stats },
             LoggedCommand::Absorb { right, time } => Command::Absorb { right: right.into_owned(), time },
             LoggedCommand::ConfirmMerge { epoch_version } => Command::ConfirmMerge { epoch_version },
             LoggedCommand::Expire { epoch_version, time, keys } => {
-                Command::Expire { epoch_version, time, keys: keys.into_owned() }
+                Command::RemoveExpired { epoch_version, time, keys: keys.into_owned() }
             }
             LoggedCommand::Txn { epoch_version, op, value_bytes_max, time } => {
-                Command::Txn(op.into_owned().into(), ProposalContext { epoch_version, value_bytes_max, time })
+                Command::Txn(op.into_owned().into(), ProposalContext { epoch_version, value_bytes_max, shard_time_millis: time })
             }
         }
     }
@@ -159,7 +159,7 @@ mod tests {
     use super::*;
     use crate::{
         types::{PeerRole, StoreId},
-        wire::{Edit, Ttl, VERSION, When, Write, WriteDetail, decode, encode},
+        wire::{Edit, Ttl, ENCODING_VERSION, When, Write, WriteReplyDetail, decode, encode},
     };
 
     /// The expected bytes are what released builds write to their logs, after the version byte.
@@ -174,9 +174,9 @@ mod tests {
         let left = ShardStats { bytes: 8, checksum: 9 };
         let plain = ProposalContext::without_time_or_size_limit(epoch_version);
         let put = Write::plain("k".into(), Edit::Put("v".into()));
-        let conditional = Write { when: When::Version(8), detail: WriteDetail::Version, ..put.clone() };
-        let timed = Write { ttl: Ttl::Millis(9), detail: WriteDetail::OldValue, ..put.clone() };
-        let once = Write { detail: WriteDetail::NumericResult, ..put.clone() }.with_deduplication_id(b"id");
+        let conditional = Write { when: When::Version(8), detail: WriteReplyDetail::Version, ..put.clone() };
+        let timed = Write { ttl: Ttl::Millis(9), detail: WriteReplyDetail::OldValue, ..put.clone() };
+        let once = Write { detail: WriteReplyDetail::NumericResult, ..put.clone() }.with_deduplication_id(b"id");
         let once_bytes = [b"\x09\x04\x01k\x00\x00\x01v\x01", &once.id.unwrap().bytes()[..], b"\x03"].concat();
         let commands: [(Command, &[u8]); 10] = [
             (Command::Write(put, plain), b"\x00\x04\x01k\x01v"),
@@ -190,14 +190,14 @@ mod tests {
             ),
             (Command::Write(conditional, plain), b"\x06\x04\x01k\x03\x08\x00\x01v"),
             (
-                Command::Write(timed, ProposalContext { epoch_version, value_bytes_max: 8, time: 3 }),
+                Command::Write(timed, ProposalContext { epoch_version, value_bytes_max: 8, shard_time_millis: 3 }),
                 b"\x07\x04\x01k\x00\x01\x01v\x02\x09\x01\x08\x03",
             ),
-            (Command::Expire { epoch_version, time: 3, keys: vec!["k".into()] }, b"\x08\x04\x03\x01\x01k"),
-            (Command::Write(once, ProposalContext { time: 3, ..plain }), &once_bytes),
+            (Command::RemoveExpired { epoch_version, time: 3, keys: vec!["k".into()] }, b"\x08\x04\x03\x01\x01k"),
+            (Command::Write(once, ProposalContext { shard_time_millis: 3, ..plain }), &once_bytes),
         ];
         for (command, bytes) in commands {
-            let bytes = [&[VERSION], bytes].concat();
+            let bytes = [&[ENCODING_VERSION], bytes].concat();
             assert_eq!(encode(&command), bytes, "{command:?}");
             assert!(!is_absorb_command(&bytes), "{command:?}");
             assert_eq!(decode(&bytes), Ok(command));

@@ -90,7 +90,7 @@ impl<'a> ShardView<'a> {
             probe!(Snapshots, "a read is refused since a snapshot replaces its rows");
             return Ok(None);
         }
-        let machine = self.machine()?.map(|(_, machine)| machine);
+        let machine = self.applied_index_and_machine()?.map(|(_, machine)| machine);
         Ok(machine.filter(|machine| machine.is_serving() && machine.shard().range.contains(key)))
     }
 
@@ -107,26 +107,26 @@ impl<'a> ShardView<'a> {
     }
 
     pub(crate) fn is_frozen(&self) -> bool {
-        matches!(self.machine(), Ok(Some((_, machine))) if machine.is_frozen())
+        matches!(self.applied_index_and_machine(), Ok(Some((_, machine))) if machine.is_frozen())
     }
 
     /// Returns the replica's applied index in this view, or zero if it has no data there.
-    pub fn applied(&self) -> Result<u64, EngineError> {
-        Ok(self.machine()?.map_or(0, |(applied, _)| applied))
+    pub fn applied_index(&self) -> Result<u64, EngineError> {
+        Ok(self.applied_index_and_machine()?.map_or(0, |(applied, _)| applied))
     }
 
     /// Returns the shard time (the clock by which TTLs expire) in this view, see [`KvMachine::time`].
-    pub fn time(&self) -> Result<u64, EngineError> {
-        Ok(self.machine()?.map_or(0, |(_, machine)| machine.time()))
+    pub fn shard_time_millis(&self) -> Result<u64, EngineError> {
+        Ok(self.applied_index_and_machine()?.map_or(0, |(_, machine)| machine.shard_time_millis()))
     }
 
-    fn machine(&self) -> Result<Option<(u64, &KvMachine)>, EngineError> {
+    fn applied_index_and_machine(&self) -> Result<Option<(u64, &KvMachine)>, EngineError> {
         if self.preloaded_machine.is_some() {
             return Ok(self.preloaded_machine);
         }
         let machine = self.machine.get_or_init(|| {
             let row = ApplyState::read(self.view, self.shard)?.filter(ApplyState::is_initialised);
-            row.map(|row| Ok((row.applied, KvMachine::decode(&row.machine)?))).transpose()
+            row.map(|row| Ok((row.applied, KvMachine::decode(&row.machine_metadata)?))).transpose()
         });
         Ok(machine.as_ref().map_err(Clone::clone)?.as_ref().map(|(applied, machine)| (*applied, machine)))
     }
@@ -136,7 +136,7 @@ impl<'a> ShardView<'a> {
     pub(crate) fn row(&self, key: &[u8]) -> Result<Result<GuardedRow, NotOwned>, EngineError> {
         planted!(DropRangeCheck | ReadAcrossSplit, {
             let row = self.view.get(Table::Data, key)?.map(|row| Row::decode(&row)).transpose()?.unwrap_or_default();
-            return Ok(Ok(match self.machine()? {
+            return Ok(Ok(match self.applied_index_and_machine()? {
                 Some((_, machine)) if machine.is_serving() => GuardedRow::new(machine, key, row),
                 _ => GuardedRow { row, deleted_at: 0, last_applied_timestamp: 0 },
             }));
@@ -147,9 +147,9 @@ impl<'a> ShardView<'a> {
         };
         let row = self.view.get(Table::Data, key)?.map(|row| Row::decode(&row)).transpose()?;
         let row = GuardedRow::new(machine, key, row.unwrap_or_default());
-        read_trace::report(|| {
+        read_trace::report_read_trace(|| {
             ReadTrace::Read(
-                self.as_of(machine),
+                self.read_position(machine),
                 KeyRange::of_key(key),
                 vec![(Bytes::copy_from_slice(key), row.state())],
             )
@@ -158,8 +158,8 @@ impl<'a> ShardView<'a> {
     }
 
     /// Returns the shard, epoch and applied index for a read trace. `machine` must come from [`Self::machine_if_serving`].
-    fn as_of(&self, machine: &KvMachine) -> ReadPosition {
-        let applied = self.applied().expect("the state machine is already loaded");
+    fn read_position(&self, machine: &KvMachine) -> ReadPosition {
+        let applied = self.applied_index().expect("the state machine is already loaded");
         ReadPosition { shard: self.shard, epoch: machine.shard().epoch, applied_index: applied }
     }
 
@@ -193,7 +193,7 @@ impl<'a> ShardView<'a> {
             };
             return self.scan_rows(range, order, bytes_max, rows, take);
         }
-        let without_value = |(key, header): (_, RowHeader)| (key, header.row, header.bytes);
+        let without_value = |(key, header): (_, RowHeader)| (key, header.row_without_value, header.encoded_row_bytes);
         let rows = |start: &[u8], end: &[u8]| {
             Ok(RowHeader::scan_in(order, self.view, start, end)?.map(|header| header.map(without_value)))
         };
@@ -202,7 +202,7 @@ impl<'a> ShardView<'a> {
 
     /// Returns the stored size in bytes of the first rows of `range`, and the start of the next page. Exposes no keys
     /// or values.
-    pub(crate) fn size(
+    pub(crate) fn page_stored_bytes(
         &self,
         range: &KeyRange,
         (rows_max, bytes_max): (usize, usize),
@@ -211,8 +211,8 @@ impl<'a> ShardView<'a> {
         let mut bytes = 0;
         let last_bytes = Cell::new(0);
         let without_value = |(key, header): (_, RowHeader)| {
-            last_bytes.set(header.bytes);
-            (key, header.row, header.bytes)
+            last_bytes.set(header.encoded_row_bytes);
+            (key, header.row_without_value, header.encoded_row_bytes)
         };
         let rows = |start: &[u8], end: &[u8]| {
             Ok(RowHeader::scan(self.view, start, end)?.map(|header| header.map(without_value)))
@@ -241,7 +241,7 @@ impl<'a> ShardView<'a> {
         let mut keys = Vec::new();
         for key in flagged.keys {
             if RowHeader::read(self.view, &key)?
-                .is_some_and(|header| header.row.write_lock().is_some() && !header.row.is_hidden_from_clients(&key))
+                .is_some_and(|header| header.row_without_value.write_lock().is_some() && !header.row_without_value.is_hidden_from_clients(&key))
             {
                 keys.push(key.into());
             }
@@ -285,7 +285,7 @@ impl<'a> ShardView<'a> {
             let (key, row, stored_bytes) = match row {
                 // End the page before a corrupt value instead of failing, since the caller may not need that row.
                 Err(EngineError::CorruptValue(key)) if last.is_some() => {
-                    stop = Some(order.position_of(key));
+                    stop = Some(order.scan_position_of(key));
                     break;
                 }
                 row => row?,
@@ -303,26 +303,26 @@ impl<'a> ShardView<'a> {
             let row = &guarded.row;
             // Rows without a value also count towards the limit, so that a page ends even in a long run of them.
             let length = key.len() + row.content.as_ref().map_or(stored_bytes, |content| content.value.len());
-            let is_deleted = row.content.is_none() && !row.writes.is_empty();
+            let is_deleted = row.content.is_none() && !row.recent_writes.is_empty();
             if let Some(traced) = &mut traced {
                 traced.push((key.clone(), guarded.state()));
             }
             if !row.is_hidden_from_clients(&key) && (bytes > 0 && bytes + length > bytes_max || !take(&key, guarded)) {
-                stop = Some(order.position_of(key));
+                stop = Some(order.scan_position_of(key));
                 break;
             }
             probe!(Ttls, is_deleted, "a scan passes a deleted key that remembers write ids");
             (last, bytes) = (Some(key), bytes + length);
         }
         gaps.finish();
-        read_trace::report(|| {
+        read_trace::report_read_trace(|| {
             let mut read = KeyRange { start: range.start.clone(), end: end.clone() };
             match (&stop, order) {
                 (Some(stop), Order::Ascending) => read.end = stop.to_vec(),
                 (Some(stop), Order::Descending) => read.start = stop.to_vec(),
                 (None, _) => {}
             }
-            ReadTrace::Read(self.as_of(machine), read, traced.unwrap_or_default())
+            ReadTrace::Read(self.read_position(machine), read, traced.unwrap_or_default())
         });
         Ok(Ok((stop.or_else(|| (!is_last_shard).then(|| shard_end.clone())), shard_end)))
     }
@@ -335,7 +335,7 @@ impl Row {
     #[inline]
     pub(crate) fn is_hidden_from_clients(&self, key: &[u8]) -> bool {
         self.content.is_none()
-            && self.lock.as_ref().map_or_else(|| WriteId::is_bucket(key), |lock| lock.owner.primary == key)
+            && self.lock.as_ref().map_or_else(|| WriteId::is_overflow_bucket_key(key), |lock| lock.owner.primary == key)
     }
 }
 
@@ -359,7 +359,7 @@ pub(crate) enum CurrentValue {
     /// The read has to wait until this transaction releases the key.
     Locked(LockOwner),
     /// The value expired at the given shard time. The read has to wait for its removal.
-    Expired(u64),
+    ExpiredAt(u64),
 }
 
 /// The state of a key in a point-in-time snapshot, whose reader cannot wait for a lock to be released or an expired
@@ -367,7 +367,7 @@ pub(crate) enum CurrentValue {
 pub(crate) struct PointInTimeValue {
     pub content: Option<VersionedValue>,
     /// The transaction that may have committed a newer value, and the version that it has reserved.
-    pub writer: Option<(LockOwner, u64)>,
+    pub pending_writer: Option<(LockOwner, u64)>,
 }
 
 /// A row that has passed the checks for all reads: the shard serves its key, and its value is omitted if a range
@@ -388,7 +388,7 @@ impl GuardedRow {
         if deleted_at.is_some() {
             row.content = None;
         }
-        GuardedRow { row, deleted_at: deleted_at.unwrap_or(0), last_applied_timestamp: machine.time() }
+        GuardedRow { row, deleted_at: deleted_at.unwrap_or(0), last_applied_timestamp: machine.shard_time_millis() }
     }
 
     fn state(&self) -> KeyState {
@@ -405,18 +405,18 @@ impl GuardedRow {
     }
 
     #[inline]
-    fn expiry_before(&self, time: u64) -> Option<u64> {
+    fn expiry_if_before(&self, time: u64) -> Option<u64> {
         self.row.content.as_ref()?.expiry.filter(|expiry| *expiry < time)
     }
 
     /// Returns the key's state for a linearizable read: a get, a scan or a watch's list.
     #[inline]
-    pub fn current(self, start_of_read: LinearizableReadBounds) -> CurrentValue {
-        let expired = self.expiry_before(start_of_read.expiry_cutoff);
+    pub fn linearizable_value(self, start_of_read: LinearizableReadBounds) -> CurrentValue {
+        let expired = self.expiry_if_before(start_of_read.expiry_cutoff);
         let Row { content, lock, .. } = self.row;
         let Some(lock) = lock else {
             return match expired {
-                Some(expiry) => CurrentValue::Expired(expiry),
+                Some(expiry) => CurrentValue::ExpiredAt(expiry),
                 None => CurrentValue::NotLocked(content),
             };
         };
@@ -442,9 +442,9 @@ impl GuardedRow {
     /// read can return the value either. A locked value is kept, since its transaction may renew the TTL.
     pub fn into_point_in_time_value(self) -> PointInTimeValue {
         let overdue = self.last_applied_timestamp.saturating_sub(EXPIRY_GRACE_MILLIS);
-        let is_overdue = self.row.lock.is_none() && self.expiry_before(overdue).is_some();
+        let is_overdue = self.row.lock.is_none() && self.expiry_if_before(overdue).is_some();
         let writer = self.row.write_lock().map(|(owner, version)| (owner.clone(), version));
-        PointInTimeValue { content: self.row.content.filter(|_| !is_overdue), writer }
+        PointInTimeValue { content: self.row.content.filter(|_| !is_overdue), pending_writer: writer }
     }
 
     /// Returns the key's state for a transaction that reads without taking locks. If the key is write-locked or
@@ -457,7 +457,7 @@ impl GuardedRow {
         revision: u64,
         last_removal: u64,
     ) -> ObservedKey {
-        let is_overdue = self.expiry_before(overdue).is_some();
+        let is_overdue = self.expiry_if_before(overdue).is_some();
         let is_in_doubt = is_overdue || self.row.write_lock().is_some();
         planted!(ReadOnlyTxnIgnoresLocks, let is_in_doubt = is_overdue);
         ObservedKey {
@@ -465,7 +465,7 @@ impl GuardedRow {
             expires_at_ms: self.row.unix_expiry(),
             revision,
             last_removal_revision: last_removal.max(self.deleted_at),
-            is_in_doubt,
+            may_be_stale: is_in_doubt,
             unix_time: None,
         }
     }

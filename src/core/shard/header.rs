@@ -16,10 +16,10 @@ use crate::{
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct RowHeader {
     /// The decoded row, with an empty value.
-    pub row: Row,
+    pub row_without_value: Row,
     pub stats: ShardStats,
     /// The encoded size of the whole row in bytes, excluding its key.
-    pub bytes: usize,
+    pub encoded_row_bytes: usize,
 }
 
 impl RowHeader {
@@ -38,7 +38,7 @@ impl RowHeader {
                     Ok((row, header_bytes)) => {
                         planted!(CountRowHeaderAsValue, let header_bytes = 0);
                         let stats = ShardStats { bytes: (key.len() + bytes - header_bytes) as u64, checksum: hash };
-                        return Ok(RowHeader { row, stats, bytes });
+                        return Ok(RowHeader { row_without_value: row, stats, encoded_row_bytes: bytes });
                     }
                     Err(_) => {
                         probe!(Writes, "a long value is read for the rest of its head");
@@ -49,9 +49,9 @@ impl RowHeader {
         };
         let (header, header_bytes) = Row::decode_header(&row)?;
         Ok(RowHeader {
-            row: header,
+            row_without_value: header,
             stats: ShardStats::from_row_and_value_len(key, &row, row.len() - header_bytes),
-            bytes: row.len(),
+            encoded_row_bytes: row.len(),
         })
     }
 
@@ -59,7 +59,7 @@ impl RowHeader {
     /// row's preview (its first bytes), in which case decoding it reads the whole value. A header that is long only
     /// because it contains large numbers is not detected.
     pub fn may_exceed_preview(&self) -> bool {
-        self.row.lock.is_some() || !self.row.writes.is_empty() || self.row.absolute_expiry.is_some()
+        self.row_without_value.lock.is_some() || !self.row_without_value.recent_writes.is_empty() || self.row_without_value.absolute_expiry.is_some()
     }
 
     /// Reads the header of the row of `key`.

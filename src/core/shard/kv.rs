@@ -9,14 +9,14 @@ use super::{
     Reply, Row, RowHeader, ShardStats, VersionedValue,
     commits::RecentCommits,
     offsets::ClockState,
-    range_state::RangeState,
+    range_state::MergeAndTombstoneState,
     removals::RecentRemovals,
-    replays::{ReplaySummary, ReplayTable},
+    replays::{StoredResultsSummary, StoredResultsTable},
     row::extract_value,
     sessions::{SessionSummary, SessionTable},
 };
 use crate::{
-    engine::{Batch, EngineError, LONG_LIVED_VALUE_BYTES_MIN, Table, View},
+    engine::{Batch, EngineError, LONG_LIVED_HEADER_VALUE_BYTES_MIN, Table, View},
     planted,
     probe::{self, probe},
     tagged::Tagged,
@@ -45,31 +45,31 @@ pub struct KvMachine {
     /// A counter that increases with each write. A value's version is the revision at which it was written.
     pub(crate) revision: u64,
     /// The shard time in milliseconds: the latest timestamp of any applied entry. Zero until a key gets a TTL.
-    pub(super) time: u64,
+    pub(super) shard_time_millis: u64,
     /// The highest transaction number for which new primary locks are rejected, so that an aborted transaction cannot
     /// commit later.
     pub(super) fenced_txn_number_max: u64,
     /// The state of merges, range tombstones and boundaries that an administrator created. `None` until the shard has
     /// had one of them.
-    pub(super) range_state: Option<Box<RangeState>>,
+    pub(super) merge_and_tombstone_state: Option<Box<MergeAndTombstoneState>>,
     /// A summary of the client sessions. The sessions themselves are stored in separate rows.
-    pub(super) sessions: SessionSummary,
+    pub(super) session_summary: SessionSummary,
     /// The client sessions themselves, of which `sessions` is the summary. Filled only while the machine is transferred
     /// in a raft snapshot, a split or a merge.
     pub(super) packed_sessions: SessionTable,
     /// A summary of the transaction results that are kept for retries. The results themselves are stored in separate
     /// rows.
-    pub(super) replays: ReplaySummary,
+    pub(super) stored_results_summary: StoredResultsSummary,
     /// The transaction results that are kept for retries, of which `replays` is the summary. Filled only while the
     /// machine is transferred in a raft snapshot, a split or a merge.
-    pub(super) packed_txn_results: ReplayTable,
+    pub(super) packed_txn_results: StoredResultsTable,
     /// The offsets from `time` to wall clocks, and the total outage time. `None` until a leader logs them, which
     /// requires cluster version 18.
     pub(super) clock: Option<ClockState>,
 
     // The remaining fields exist only in memory, and are not persisted.
-    pub(super) removals: RecentRemovals,
-    pub(super) commits: RecentCommits,
+    pub(super) recent_key_removals: RecentRemovals,
+    pub(super) recent_commits: RecentCommits,
     /// Whether a command with a timestamp was applied since the last call of `take_applied_timestamp_flag`.
     pub(super) has_applied_timestamp: bool,
     /// The bytes of rows read since the last call of `take_bytes_read`.
@@ -80,7 +80,7 @@ pub struct KvMachine {
     /// The events emitted since the last call of `take_events`.
     pub(super) events: Vec<Event>,
     /// The row changes since the last call of `take_changes`.
-    pub(super) changes: Vec<RowChange>,
+    pub(super) row_changes: Vec<RowChange>,
     /// The range that a command has deleted since the last call of `take_deleted_range`.
     pub(super) deleted_range: Option<KeyRange>,
     /// The value changes to report to watches, since the last call of `take_watch_events`.
@@ -93,20 +93,20 @@ crate::tagged_fields!(KvMachine {
         stats,
         prepared_split,
         revision,
-        time,
+        shard_time_millis,
         fenced_txn_number_max,
-        range_state,
-        sessions,
+        merge_and_tombstone_state,
+        session_summary,
         packed_sessions,
-        replays,
+        stored_results_summary,
         packed_txn_results,
-        removals,
-        commits,
+        recent_key_removals,
+        recent_commits,
         has_applied_timestamp,
         bytes_read,
         txn_bytes_read_in_entry,
         events,
-        changes,
+        row_changes,
         deleted_range,
         watch_events,
     ],
@@ -133,7 +133,7 @@ impl RowSummary {
         let version = content.map(|content| content.version);
         let expiry = content.and_then(|content| content.expiry);
         let value = content.map(|content| &content.value);
-        let long_value = value.filter(|value| value.len() >= LONG_LIVED_VALUE_BYTES_MIN.get()).cloned();
+        let long_value = value.filter(|value| value.len() >= LONG_LIVED_HEADER_VALUE_BYTES_MIN.get()).cloned();
         RowSummary { stats, state: RowState { hash: stats.checksum, bytes: stats.bytes, version, expiry }, long_value }
     }
 }
@@ -185,21 +185,21 @@ impl KvMachine {
         // Put the number of quorum losses into the high bits of the revision. A recovery from such a loss may drop
         // writes, but their versions must never be reused.
         let revision = shard.epoch.quorum_losses() << GENERATION_SHIFT;
-        KvMachine { shard, stats, revision, ..KvMachine::blank() }.reset_recent_history()
+        KvMachine { shard, stats, revision, ..KvMachine::blank() }.reset_removals_and_commits()
     }
 
     /// Empties the in-memory records of recent key removals and transaction commits, and marks everything up to the
     /// current revision as unknown. Used for a newly loaded machine, which has not seen that history.
-    pub(super) fn reset_recent_history(self) -> KvMachine {
+    pub(super) fn reset_removals_and_commits(self) -> KvMachine {
         KvMachine {
-            removals: RecentRemovals::tracking_after_revision(self.revision),
-            commits: RecentCommits::starting_after(self.revision),
+            recent_key_removals: RecentRemovals::tracking_after_revision(self.revision),
+            recent_commits: RecentCommits::starting_after(self.revision),
             ..self
         }
     }
 
     /// Applies [`super::Command::RaiseGeneration`].
-    pub(super) fn raise_generation(&mut self, epoch_version: u64, generation: u64) -> Reply {
+    pub(super) fn raise_key_version_generation(&mut self, epoch_version: u64, generation: u64) -> Reply {
         if epoch_version != self.shard.epoch.version || self.is_frozen() {
             return Reply::StaleEpoch(self.shard.clone());
         }
@@ -212,7 +212,7 @@ impl KvMachine {
     /// Returns an upper bound for the revision at which `key` was last removed.
     pub(super) fn last_removal_revision(&self, key: &[u8]) -> u64 {
         planted!(MissCreateAndDeleteBetweenReads, return 0);
-        self.removals.last_removal_revision(key)
+        self.recent_key_removals.last_removal_revision(key)
     }
 
     /// Returns this machine with the `fenced_txn_number_max` of `other`, so that transactions which `other` has aborted cannot take
@@ -230,7 +230,7 @@ impl KvMachine {
     pub(crate) fn bootstrap(shard: Shard) -> KvMachine {
         let age = SIMULATED_INITIAL_SHARD_AGE.get() * (shard.id.0 % 7);
         let machine = KvMachine::empty(shard);
-        KvMachine { revision: machine.revision + age, time: age, ..machine }.reset_recent_history()
+        KvMachine { revision: machine.revision + age, shard_time_millis: age, ..machine }.reset_removals_and_commits()
     }
 
     /// Returns the shard descriptor.
@@ -265,13 +265,13 @@ impl KvMachine {
 
     /// Returns the shard time in milliseconds, as of the last applied entry with a timestamp. Zero if no key has ever
     /// had a TTL.
-    pub fn time(&self) -> u64 {
-        self.time
+    pub fn shard_time_millis(&self) -> u64 {
+        self.shard_time_millis
     }
 
     /// Advances the shard time to a command's timestamp. Zero means that the command has no timestamp.
     pub(super) fn advance_time(&mut self, time: u64) {
-        self.time = self.time.max(time);
+        self.shard_time_millis = self.shard_time_millis.max(time);
         self.has_applied_timestamp |= time > 0;
     }
 
@@ -294,7 +294,7 @@ impl KvMachine {
     /// covers it.
     #[inline]
     pub(super) fn read_row(&mut self, key: &[u8], batch: &mut Batch) -> Result<Option<Bytes>, EngineError> {
-        self.sweep_key(key, batch)?;
+        self.remove_if_range_deleted(key, batch)?;
         let row = batch.get(Table::Data, key)?;
         self.bytes_read += row.as_ref().map_or(0, |row| row.len() as u64);
         Ok(row)
@@ -309,9 +309,9 @@ impl KvMachine {
         batch: &mut Batch,
     ) -> Result<(Row, ShardStats), EngineError> {
         if !needs_value {
-            self.sweep_key(key, batch)?;
+            self.remove_if_range_deleted(key, batch)?;
             let Some(preview) = batch.get_preview(Table::Data, key)? else { return Ok(Default::default()) };
-            let RowHeader { row, stats, bytes } = RowHeader::new(key, preview, || batch.get(Table::Data, key))?;
+            let RowHeader { row_without_value: row, stats, encoded_row_bytes: bytes } = RowHeader::new(key, preview, || batch.get(Table::Data, key))?;
             self.bytes_read += bytes as u64;
             return Ok((row, stats));
         }
@@ -358,10 +358,10 @@ impl KvMachine {
             bytes => batch.write(Table::Data, &key, bytes),
         }
         let epoch = self.shard.epoch;
-        let time = self.time;
+        let time = self.shard_time_millis;
         let before = old.state;
         let after = new.state;
-        self.changes.push(RowChange { key, epoch, time, cause, before, after, is_locked, value_hash });
+        self.row_changes.push(RowChange { key, epoch, shard_time_millis: time, cause, before, after, is_locked, value_hash });
         new.stats
     }
 
@@ -369,14 +369,14 @@ impl KvMachine {
     /// for a removal.
     fn emit_watch_event(&mut self, key: &[u8], content: Option<(&VersionedValue, &Bytes)>, cause: ChangeCause) {
         if content.is_none() {
-            self.removals.add(key, self.revision);
+            self.recent_key_removals.add(key, self.revision);
         }
         let kind = match content {
             // For most rows, the watch history shares the value's buffer with the engine instead of copying it.
             Some((VersionedValue { version, expiry, value }, row)) => ChangeKind::Put {
                 value: extract_value(row, row.len() - value.len()),
                 version: *version,
-                millis_left: expiry.map(|expiry| expiry.saturating_sub(self.time).max(1)),
+                millis_left: expiry.map(|expiry| expiry.saturating_sub(self.shard_time_millis).max(1)),
             },
             None if cause == ChangeCause::Expiry => ChangeKind::Expire,
             None => ChangeKind::Delete,

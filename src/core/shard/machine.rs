@@ -11,7 +11,7 @@ use crate::{
     planted,
     raft::{Machine, MemberChange, RowAccess},
     types::{Epoch, KeyRange, Peer, ReplicaId, RowChange, Shard},
-    wire::{Edit, When, Write, WriteDetail, decode, encode},
+    wire::{Edit, When, Write, WriteReplyDetail, decode, encode},
 };
 
 impl Machine for KvMachine {
@@ -20,7 +20,7 @@ impl Machine for KvMachine {
     type Event = Event;
 
     fn open(row: &[u8], _view: &View) -> Result<KvMachine, EngineError> {
-        Ok(KvMachine::decode(row)?.reset_recent_history())
+        Ok(KvMachine::decode(row)?.reset_removals_and_commits())
     }
 
     fn encode_metadata(&self) -> Vec<u8> {
@@ -30,22 +30,22 @@ impl Machine for KvMachine {
     fn apply(&mut self, command: Command, batch: &mut Batch) -> Result<Reply, EngineError> {
         match command {
             Command::Write(write, proposal) => self.write(write, proposal, batch),
-            Command::Expire { epoch_version, time, keys } => self.expire(epoch_version, time, keys, batch),
+            Command::RemoveExpired { epoch_version, time, keys } => self.expire(epoch_version, time, keys, batch),
             Command::Txn(op, proposal) => self.apply_txn(Arc::unwrap_or_clone(op), proposal, batch),
             Command::ChangePeer { conf_ver, peer } => Ok(self.change_peer(conf_ver, peer)),
             Command::RemovePeer { conf_ver, replica } => Ok(self.remove_peer(conf_ver, replica)),
             Command::PrepareSplit { epoch_version, key, shard } => Ok(self.prepare_split(epoch_version, key, shard)),
             Command::Split { epoch, shard, replicas, left, is_pinned } => {
-                let tables = (self.sessions.load(self.shard.id, batch)?, self.replays.load(self.shard.id, batch)?);
+                let tables = (self.session_summary.load_sessions(self.shard.id, batch)?, self.stored_results_summary.load_stored_results(self.shard.id, batch)?);
                 self.split(epoch, shard, &replicas, left, is_pinned, tables)
             }
             Command::DeleteRange { epoch_version, range } => self.delete_range(epoch_version, &range, batch),
             Command::PinBoundary { epoch_version } => Ok(self.pin_boundary(epoch_version)),
-            Command::RaiseGeneration { epoch_version, generation } => {
-                Ok(self.raise_generation(epoch_version, generation))
+            Command::RaiseKeyVersionGeneration { epoch_version, generation } => {
+                Ok(self.raise_key_version_generation(epoch_version, generation))
             }
             Command::SetClock { time, ends_outage, wall } => Ok(self.set_clock(time, ends_outage, wall)),
-            Command::SweepTombstones => self.sweep(batch),
+            Command::SweepTombstones => self.sweep_range_tombstone(batch),
             Command::Freeze { epoch_version, stats } => Ok(self.freeze(epoch_version, stats)),
             Command::Absorb { right, time } => self.absorb(*right, time, batch),
             Command::ConfirmMerge { epoch_version } => Ok(self.confirm_merge(epoch_version)),
@@ -75,7 +75,7 @@ impl Machine for KvMachine {
     fn apply_format6(&mut self, command: &[u8], batch: &mut Batch) -> Result<Reply, EngineError> {
         let mut command: Command = format6::decode(command)?;
         match (&mut command, &self.prepared_split) {
-            (Command::Write(Write { edit: Edit::Put(_), .. }, _), _) => self.revision = format6::KEY_VERSION - 1,
+            (Command::Write(Write { edit: Edit::Put(_), .. }, _), _) => self.revision = format6::MIGRATED_KEY_VERSION - 1,
             // Recompute the stats, because storage format 6 computed them over rows without headers.
             (Command::Split { left, .. }, Some(prepared)) => {
                 *left = ShardStats::from_rows(batch.scan(Table::Data, &self.shard.range.start, &prepared.key)?)?;
@@ -83,7 +83,7 @@ impl Machine for KvMachine {
             _ => {}
         }
         let reply = self.apply(command, batch);
-        self.revision = format6::KEY_VERSION;
+        self.revision = format6::MIGRATED_KEY_VERSION;
         self.watch_events.clear();
         self.prepared_split.iter_mut().for_each(|prepared| prepared.left_delta = ShardStats::default());
         reply
@@ -91,7 +91,7 @@ impl Machine for KvMachine {
 
     fn membership_change(command: &Command) -> Option<MemberChange> {
         match command {
-            Command::ChangePeer { peer, .. } => Some(MemberChange::Put(*peer)),
+            Command::ChangePeer { peer, .. } => Some(MemberChange::AddOrUpdate(*peer)),
             Command::RemovePeer { replica, .. } => Some(MemberChange::Remove(*replica)),
             _ => None,
         }
@@ -102,7 +102,7 @@ impl Machine for KvMachine {
             Command::Write(write, _) => row_access_of_write(write),
             // These commands may rewrite whole rows. For example, dropping an expired write id from a row's header
             // rewrites the unchanged value too.
-            Command::Expire { .. } | Command::DeleteRange { .. } | Command::SweepTombstones => {
+            Command::RemoveExpired { .. } | Command::DeleteRange { .. } | Command::SweepTombstones => {
                 RowAccess::CopiesOldValue
             }
             Command::Absorb { .. } => RowAccess::ImportsShardRows,
@@ -119,7 +119,7 @@ impl Machine for KvMachine {
         std::mem::take(&mut self.bytes_read)
     }
 
-    fn is_change_accepted(reply: &Reply) -> bool {
+    fn is_conf_change_accepted(reply: &Reply) -> bool {
         matches!(reply, Reply::DescriptorChanged(_))
     }
 
@@ -140,14 +140,14 @@ impl Machine for KvMachine {
     }
 
     fn take_changes(&mut self) -> impl Iterator<Item = RowChange> {
-        self.changes.drain(..)
+        self.row_changes.drain(..)
     }
 
     fn take_deleted_range(&mut self) -> Option<KeyRange> {
         self.deleted_range.take()
     }
 
-    fn take_applied_timestamp_flag(&mut self) -> bool {
+    fn take_has_applied_timestamp(&mut self) -> bool {
         std::mem::take(&mut self.has_applied_timestamp)
     }
 
@@ -157,7 +157,7 @@ impl Machine for KvMachine {
     }
 
     fn install_snapshot(snapshot: &[u8], batch: &mut Batch) -> Result<KvMachine, EngineError> {
-        let mut machine = KvMachine::decode(snapshot)?.reset_recent_history();
+        let mut machine = KvMachine::decode(snapshot)?.reset_removals_and_commits();
         machine.unpack_sessions(batch)?;
         machine.events.push(Event::DescriptorChanged { shard: machine.shard.clone(), removed: None });
         Ok(machine)
@@ -173,7 +173,7 @@ fn row_access_of_write(write: &Write) -> RowAccess {
         (Some(_), When::Always, _) => RowAccess::Reads,
         // Storing the write id rewrites the whole row, even if the condition fails and the value is unchanged.
         (Some(_), ..) => RowAccess::CopiesOldValue,
-        _ if write.detail == WriteDetail::OldValue || write.edit.may_copy_old_value() => RowAccess::CopiesOldValue,
+        _ if write.detail == WriteReplyDetail::OldValue || write.edit.may_copy_old_value() => RowAccess::CopiesOldValue,
         (_, When::Always, Edit::Put(_) | Edit::Remove) | (_, When::Present, Edit::Remove) => RowAccess::ReplacesRow,
         _ => RowAccess::Reads,
     }

@@ -4,7 +4,7 @@ use serde::{Serialize, Serializer};
 
 use super::{
     KvMachine,
-    replays::{ReplaySummary, ReplayTable},
+    replays::{StoredResultsSummary, StoredResultsTable},
     sessions::{SessionSummary, SessionTable},
 };
 use crate::{
@@ -16,15 +16,15 @@ use crate::{
 impl Serialize for KvMachine {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let row = ShardRow {
-            first: (&self.shard, self.stats, &self.prepared_split, self.revision),
-            time: self.time,
-            fence: self.fenced_txn_number_max,
-            tail: &self.range_state,
-            sessions: &self.sessions,
-            packed_sessions: &self.packed_sessions,
-            replays: &self.replays,
-            packed_replays: &self.packed_txn_results,
-            tagged: self.tagged_fields(),
+            original_fields: (&self.shard, self.stats, &self.prepared_split, self.revision),
+            shard_time_millis: self.shard_time_millis,
+            fenced_txn_number: self.fenced_txn_number_max,
+            range_state: &self.merge_and_tombstone_state,
+            sessions: &self.session_summary,
+            sessions_in_transfer: &self.packed_sessions,
+            stored_results_summary: &self.stored_results_summary,
+            stored_results_in_transfer: &self.packed_txn_results,
+            tagged_fields: self.tagged_fields(),
         };
         row.serialize(serializer)
     }
@@ -35,15 +35,15 @@ impl KvMachine {
     /// that is present must decode fully: substituting a default would make this replica diverge from the others.
     pub fn decode(row: &[u8]) -> Result<KvMachine, CodecError> {
         let ShardRow {
-            first,
-            time,
-            fence: txn_fence,
-            tail: range_state,
+            original_fields: first,
+            shard_time_millis: time,
+            fenced_txn_number: txn_fence,
+            range_state,
             sessions,
-            packed_sessions,
-            replays,
-            packed_replays,
-            tagged,
+            sessions_in_transfer: packed_sessions,
+            stored_results_summary: replays,
+            stored_results_in_transfer: packed_replays,
+            tagged_fields: tagged,
         } = ShardRow::read(row)?;
         let (shard, stats, prepared_split, revision) = first;
         let machine = KvMachine {
@@ -51,12 +51,12 @@ impl KvMachine {
             stats,
             prepared_split,
             revision,
-            time,
+            shard_time_millis: time,
             fenced_txn_number_max: txn_fence,
-            range_state,
-            sessions,
+            merge_and_tombstone_state: range_state,
+            session_summary: sessions,
             packed_sessions,
-            replays,
+            stored_results_summary: replays,
             packed_txn_results: packed_replays,
             ..KvMachine::blank()
         };
@@ -76,13 +76,13 @@ impl TrailingField for SessionTable {
     }
 }
 
-impl TrailingField for ReplaySummary {
+impl TrailingField for StoredResultsSummary {
     fn is_in_use(&self) -> bool {
         self.has_ever_stored_results()
     }
 }
 
-impl TrailingField for ReplayTable {
+impl TrailingField for StoredResultsTable {
     fn is_in_use(&self) -> bool {
         !self.is_empty()
     }

@@ -26,8 +26,8 @@ impl KvMachine {
             .iter()
             .fold(ShardStats::default(), |stats, (key, row)| stats.plus(ShardStats::from_row(key, row)));
         let are_in_range = frozen.rows.iter().all(|(key, _)| machine.shard.range.contains(key));
-        let has_sessions = machine.sessions.matches_table(&machine.packed_sessions);
-        let has_replays = machine.replays.matches_table(&machine.packed_txn_results);
+        let has_sessions = machine.session_summary.matches_table(&machine.packed_sessions);
+        let has_replays = machine.stored_results_summary.matches_table(&machine.packed_txn_results);
         (machine.is_frozen() && are_in_range && has_sessions && has_replays && stats == machine.stats)
             .then_some(machine)
     }
@@ -52,7 +52,7 @@ impl KvMachine {
         // If this shard's current right neighbour starts at the same key as `right` but has a higher id, then `right`
         // was merged into this shard, and the same keys were later split off again.
         let is_split_again = self.shard.range.end == right.range.start
-            && self.range_state.as_ref().is_some_and(|state| state.right_neighbour > right.id);
+            && self.merge_and_tombstone_state.as_ref().is_some_and(|state| state.right_neighbour > right.id);
         planted!(RepeatMergeAfterSplit, let is_split_again = false);
         self.shard.epoch.version > right.epoch.version
             && (self.shard.range.contains(&right.range.start) || is_split_again)
@@ -88,7 +88,7 @@ impl KvMachine {
                 Reply::StaleEpoch(self.shard.clone())
             });
         }
-        probe!(SplitsAndMerges, right.time > 0 && !frozen.rows.is_empty(), "a shard with rows and a time is merged");
+        probe!(SplitsAndMerges, right.shard_time_millis > 0 && !frozen.rows.is_empty(), "a shard with rows and a time is merged");
         planted!(MergeUsesStaleClock, let time = 0);
         self.advance_time(time);
         let own = self.shard.epoch;
@@ -102,27 +102,27 @@ impl KvMachine {
         self.fenced_txn_number_max = self.fenced_txn_number_max.max(right.fenced_txn_number_max);
         planted!(MergeLosesRevision, self.revision = before.0);
         planted!(MergeForgetsAbortedTxns, self.fenced_txn_number_max = before.1);
-        (self.removals, self.prepared_split) = (RecentRemovals::tracking_after_revision(self.revision), None);
-        self.commits.mark_untracked_up_to(right.revision);
+        (self.recent_key_removals, self.prepared_split) = (RecentRemovals::tracking_after_revision(self.revision), None);
+        self.recent_commits.mark_untracked_up_to(right.revision);
         let state = self.range_state_mut();
         state.has_unconfirmed_merge = true;
         planted!(MergeKeepsOldNeighbour, keep next = state.right_neighbour);
-        state.right_neighbour = right.range_state.as_ref().map(|state| state.right_neighbour).unwrap_or_default();
+        state.right_neighbour = right.merge_and_tombstone_state.as_ref().map(|state| state.right_neighbour).unwrap_or_default();
         planted!(MergeKeepsOldNeighbour, state.right_neighbour = next);
         self.stats = self.stats.plus(right.stats);
         self.absorb_clock(&right);
         let old_service_time = right.time_excluding_outages();
         let service_time = self.time_excluding_outages();
-        self.sessions.absorb(self.shard.id, right.sessions, right.packed_sessions, service_time, batch)?;
-        self.replays.absorb(self.shard.id, right.packed_txn_results, (old_service_time, service_time), batch)?;
+        self.session_summary.import_merged_shard_sessions(self.shard.id, right.session_summary, right.packed_sessions, service_time, batch)?;
+        self.stored_results_summary.import_merged_shard_results(self.shard.id, right.packed_txn_results, (old_service_time, service_time), batch)?;
         for (key, bytes) in frozen.rows {
             let mut row = Row::decode(&bytes)?;
             probe!(SplitsAndMerges, row.lock.is_some(), "a merge carries a hold");
             let before = RowSummary::new(&key, Some(&bytes), row.content.as_ref());
             if let Some(VersionedValue { expiry: Some(expiry), .. }) = &mut row.content {
-                *expiry = expiry.saturating_add(self.time).saturating_sub(right.time);
+                *expiry = expiry.saturating_add(self.shard_time_millis).saturating_sub(right.shard_time_millis);
             }
-            row.writes.map_expiries(|until| until.saturating_add(service_time).saturating_sub(old_service_time));
+            row.recent_writes.map_expiries(|until| until.saturating_add(service_time).saturating_sub(old_service_time));
             planted!(MergeKeepsExpiries, let row = Row::decode(&bytes)?);
             self.replace_row(key, before, &row, ChangeCause::Merge, batch);
         }

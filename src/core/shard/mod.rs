@@ -48,7 +48,7 @@ pub(crate) use guard::{CurrentValue, EXPIRY_GRACE_MILLIS, GuardedRow, Linearizab
 pub use guard::{NotOwned, ShardView};
 pub(crate) use header::RowHeader;
 pub use kv::{Event, KvMachine, PreparedSplit};
-pub use offsets::WallTime;
+pub use offsets::WallClockBounds;
 pub(crate) use read::{BlockingLock, Page, ReadBlocker, export, is_span_unchanged, list_for_watch, read_for_txn, scan};
 pub(crate) use retries::{erase_sessions, shards_with_sessions};
 pub use row::{Row, RowLock, VersionedValue};

@@ -12,28 +12,28 @@ pub(super) const OFFSET_TOLERANCE_MILLIS: i64 = 1000;
 /// Lower and upper bounds for the current Unix time in milliseconds, from the wall clocks of a shard's voters. If a
 /// majority of the clocks is correct, the true time lies between the bounds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WallTime {
+pub struct WallClockBounds {
     /// The highest time that a majority of the voters' clocks has reached.
-    pub earliest: u64,
+    pub earliest_unix_millis: u64,
     /// The upper bound on the current time: the lowest time such that a majority of the voters' clocks show that time
     /// or an earlier one.
-    pub latest: u64,
+    pub latest_unix_millis: u64,
 }
 
-impl WallTime {
+impl WallClockBounds {
     /// Computes the bounds from the known `clocks` of a shard with `voters` voters. Returns `None` if the clocks are
     /// not a majority.
-    pub fn from_majority(clocks: &mut [u64], voters: usize) -> Option<WallTime> {
+    pub fn from_majority(clocks: &mut [u64], voters: usize) -> Option<WallClockBounds> {
         let majority = voters / 2 + 1;
         let surplus = clocks.len().checked_sub(majority)?;
         clocks.sort_unstable();
         planted!(TrustFastestWallClock, let surplus = clocks.len() - 1);
-        Some(WallTime { earliest: clocks[surplus], latest: clocks[majority - 1] })
+        Some(WallClockBounds { earliest_unix_millis: clocks[surplus], latest_unix_millis: clocks[majority - 1] })
     }
 
     /// Returns whether `earliest` and `latest` are so close that readings of more wall clocks would barely change them.
-    pub(crate) fn is_precise(self) -> bool {
-        offset(self.latest, self.earliest) <= OFFSET_TOLERANCE_MILLIS
+    pub(crate) fn are_bounds_tight(self) -> bool {
+        wall_clock_offset_millis(self.latest_unix_millis, self.earliest_unix_millis) <= OFFSET_TOLERANCE_MILLIS
     }
 }
 
@@ -56,6 +56,6 @@ pub(super) struct ClockState {
     pub agreed_wall_clock_offset: Option<i64>,
 }
 
-pub(super) fn offset(unix_millis: u64, time: u64) -> i64 {
+pub(super) fn wall_clock_offset_millis(unix_millis: u64, time: u64) -> i64 {
     (unix_millis as i64).saturating_sub(time as i64)
 }

@@ -1,32 +1,32 @@
 //! Accessors for a shard's merge state, pinned boundary and range tombstones.
 
-use super::{KvMachine, range_state::RangeState};
+use super::{KvMachine, range_state::MergeAndTombstoneState};
 use crate::types::ShardId;
 
 impl KvMachine {
-    pub(super) fn range_state_mut(&mut self) -> &mut RangeState {
-        self.range_state.get_or_insert_default()
+    pub(super) fn range_state_mut(&mut self) -> &mut MergeAndTombstoneState {
+        self.merge_and_tombstone_state.get_or_insert_default()
     }
 
     /// Returns whether the shard has stopped serving requests, and waits to be merged into its left neighbour.
     pub fn is_frozen(&self) -> bool {
-        self.range_state.as_ref().is_some_and(|state| state.is_frozen)
+        self.merge_and_tombstone_state.as_ref().is_some_and(|state| state.is_frozen)
     }
 
     /// Returns whether some member may not have applied the last merge yet. The shard cannot split until all have.
     pub fn has_unconfirmed_merge(&self) -> bool {
-        self.range_state.as_ref().is_some_and(|state| state.has_unconfirmed_merge)
+        self.merge_and_tombstone_state.as_ref().is_some_and(|state| state.has_unconfirmed_merge)
     }
 
     /// Returns whether an administrator created the boundary at the shard's start key. Automatic merges never remove
     /// such a boundary.
     pub fn is_start_key_pinned(&self) -> bool {
-        self.range_state.as_ref().is_some_and(|state| state.is_start_boundary_pinned)
+        self.merge_and_tombstone_state.as_ref().is_some_and(|state| state.is_start_boundary_pinned)
     }
 
     /// Returns whether the shard has range tombstones whose rows are not physically removed yet.
     pub fn has_deleted_ranges(&self) -> bool {
-        self.range_state.as_ref().is_some_and(|state| !state.tombstones.is_empty())
+        self.merge_and_tombstone_state.as_ref().is_some_and(|state| !state.tombstones.is_empty())
     }
 
     /// Returns whether the shard's leader still has to finish a merge or a range deletion.
@@ -46,12 +46,12 @@ impl KvMachine {
     pub(crate) fn with_range_state_from(self, source: &KvMachine) -> KvMachine {
         let own = &self.shard.range;
         let old = &source.shard.range;
-        let state = source.range_state.as_ref().map(|state| RangeState {
+        let state = source.merge_and_tombstone_state.as_ref().map(|state| MergeAndTombstoneState {
             is_frozen: state.is_frozen && own == old,
             is_start_boundary_pinned: state.is_start_boundary_pinned && own.start == old.start,
             right_neighbour: if own.end == old.end { state.right_neighbour } else { ShardId::default() },
             ..state.for_subrange(own)
         });
-        KvMachine { range_state: state.map(Box::new), ..self }
+        KvMachine { merge_and_tombstone_state: state.map(Box::new), ..self }
     }
 }

@@ -8,7 +8,7 @@ use crate::types::{KeyRange, ShardId};
 
 /// A shard's merge state and range tombstones, and whether its start key is pinned against automatic merges.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct RangeState {
+pub(super) struct MergeAndTombstoneState {
     /// Whether the shard waits to be merged into its left neighbour.
     pub is_frozen: bool,
     /// Whether a member may not have applied the last merge yet.
@@ -34,13 +34,13 @@ impl RangeTombstone {
     }
 }
 
-impl RangeState {
+impl MergeAndTombstoneState {
     /// Returns the state that a shard covering only `range` inherits: the overlapping range tombstones, but no merge or
     /// boundary state.
-    pub fn for_subrange(&self, range: &KeyRange) -> RangeState {
-        RangeState {
+    pub fn for_subrange(&self, range: &KeyRange) -> MergeAndTombstoneState {
+        MergeAndTombstoneState {
             tombstones: self.tombstones.iter().filter_map(|deleted| deleted.clamp_to(range)).collect(),
-            ..RangeState::default()
+            ..MergeAndTombstoneState::default()
         }
     }
 }

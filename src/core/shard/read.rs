@@ -13,26 +13,26 @@ use crate::{
     probe::probe,
     threshold::{Threshold, threshold},
     types::{KeyRange, Order},
-    wire::{FoundValue, LockOwner, ObservedKey, OpResult, RangeReply, ScanDetail, Span, TimedValue},
+    wire::{FoundValue, LockOwner, ObservedKey, OpResult, RangeReply, ScanDetail, RevisionSpan, ValueWithTtl},
 };
 
 /// The maximum number of rows searched for further expired keys when a page starts at an expired key, so that one log
 /// entry can remove many.
-const EXPIRED_ROWS_MAX: Threshold<usize> = threshold!("expired-rows", 1024);
+const EXPIRY_SEARCH_ROWS_MAX: Threshold<usize> = threshold!("expired-rows", 1024);
 
 /// A page of rows.
 pub(crate) struct Page<T = Bytes> {
     /// The keys and values, in scan order.
     pub rows: Vec<(Bytes, T)>,
     /// The position at which the next page starts, or `None` at the end of the range.
-    pub next: Option<Bytes>,
+    pub next_page_start: Option<Bytes>,
     /// The end key of the shard. Empty for the last shard.
     pub shard_end_key: Bytes,
 }
 
 /// How a locked key ended a page of a scan.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum LockStop {
+enum PageEndAtLock {
     /// The page ends before the locked key.
     BeforeLockedKey,
     /// The page contains only the locked key, with the value that it had before it was locked.
@@ -45,7 +45,7 @@ pub(crate) struct BlockingLock(pub Bytes, pub LockOwner);
 /// The reason why a read cannot be served from the replica's current state.
 pub(crate) enum ReadBlocker {
     /// The shard does not own the key.
-    NotOwned,
+    KeyNotInShard,
     /// These keys have expired, at the given shard times, but their removal is not applied yet. An empty list means
     /// that no key has to be removed, but the leader must write its current time into the log before the read can
     /// proceed.
@@ -81,7 +81,7 @@ pub(crate) fn read_for_txn(
             break;
         }
     }
-    Ok(if observed.is_empty() { Err(ReadBlocker::NotOwned) } else { Ok(observed) })
+    Ok(if observed.is_empty() { Err(ReadBlocker::KeyNotInShard) } else { Ok(observed) })
 }
 
 /// Reads a page of about `bytes_max` bytes for an export, starting at `from`. For each row that has a TTL, `on_expiry`
@@ -103,7 +103,7 @@ pub(crate) fn export(
             }
             true
         })?;
-    Ok(scanned.map(|(next, end)| Page { rows, next, shard_end_key: end }))
+    Ok(scanned.map(|(next, end)| Page { rows, next_page_start: next, shard_end_key: end }))
 }
 
 /// Reads the first page of `range` in `order`, within the row and byte `limits` and within this shard.
@@ -121,33 +121,33 @@ pub(crate) fn scan(
     is_verifiable: bool,
 ) -> Result<Result<OpResult, ReadBlocker>, EngineError> {
     if detail == ScanDetail::StoredBytes {
-        let size = shard.size(range, limits)?;
+        let size = shard.page_stored_bytes(range, limits)?;
         return Ok(size
             .map(|(bytes, next)| OpResult::Counted { keys: bytes, next })
-            .map_err(|_| ReadBlocker::NotOwned));
+            .map_err(|_| ReadBlocker::KeyNotInShard));
     }
     let machine = shard.machine_if_serving(&range.start)?;
     let convert = |content: VersionedValue| match machine {
         Some(machine) if detail == ScanDetail::ValuesWithTtls => {
-            let time = time.max(machine.time());
+            let time = time.max(machine.shard_time_millis());
             let FoundValue { value, millis_left, .. } = content.to_read_result(time, true);
-            TimedValue { value, millis_left, stamp: machine.unix_millis_upper_bound(time) }.into_row()
+            ValueWithTtl { value, millis_left, ttl_base_unix_millis: machine.unix_millis_upper_bound(time) }.into_row()
         }
         _ => content.value,
     };
-    let page = current_page(shard, range, order, limits, since, detail, convert)?;
+    let page = read_linearizable_page(shard, range, order, limits, since, detail, convert)?;
     let revision = machine.map(|machine| machine.revision);
     Ok(page.map(|(page, lock)| {
         planted!(EndAtEmptyPage if page.rows.is_empty(), let page = {
-            Page { next: page.next.filter(|next| *next != page.shard_end_key), ..page }
+            Page { next_page_start: page.next_page_start.filter(|next| *next != page.shard_end_key), ..page }
         });
-        let Page { rows, next, shard_end_key: end } = page;
+        let Page { rows, next_page_start: next, shard_end_key: end } = page;
         if order == Order::Descending && range.extends_past(&end) {
             return OpResult::Range(RangeReply::ContinueAt(end));
         }
         match detail {
             ScanDetail::Values | ScanDetail::Keys | ScanDetail::ValuesWithTtls if is_verifiable => {
-                let revision = revision.filter(|_| lock != Some(LockStop::ReadPastLock));
+                let revision = revision.filter(|_| lock != Some(PageEndAtLock::ReadPastLock));
                 OpResult::Range(RangeReply::ScanPageWithRevision { rows, next, revision, ends_at_lock: lock.is_some() })
             }
             ScanDetail::Values | ScanDetail::Keys | ScanDetail::ValuesWithTtls => OpResult::Rows { rows, next },
@@ -165,7 +165,7 @@ pub(crate) fn list_for_watch(
     since: LinearizableReadBounds,
     time: u64,
 ) -> Result<Result<RangeReply, ReadBlocker>, EngineError> {
-    let Some(machine) = shard.machine_if_serving(&range.start)? else { return Ok(Err(ReadBlocker::NotOwned)) };
+    let Some(machine) = shard.machine_if_serving(&range.start)? else { return Ok(Err(ReadBlocker::KeyNotInShard)) };
     let revision = machine.revision;
     planted!(WatchListingReportsLaterRevision, let revision = revision + 1);
     let listed = |rows, next: Option<Bytes>| RangeReply::Listed {
@@ -177,10 +177,10 @@ pub(crate) fn list_for_watch(
         let end = &machine.shard().range.end;
         return Ok(Ok(listed(Vec::new(), (!end.is_empty()).then(|| end.clone().into()))));
     }
-    let page = current_page(shard, range, Order::Ascending, limits, since, ScanDetail::Values, |content| {
+    let page = read_linearizable_page(shard, range, Order::Ascending, limits, since, ScanDetail::Values, |content| {
         content.to_read_result(time, true)
     })?;
-    Ok(page.map(|(page, _)| listed(page.rows, page.next)))
+    Ok(page.map(|(page, _)| listed(page.rows, page.next_page_start)))
 }
 
 /// Returns whether the keys of `span` are unchanged since the span's revision, and no transaction may have committed
@@ -188,10 +188,10 @@ pub(crate) fn list_for_watch(
 /// that revision.
 pub(crate) fn is_span_unchanged(
     shard: &ShardView,
-    span: &Span,
+    span: &RevisionSpan,
     has_no_changes: impl FnOnce() -> bool,
 ) -> Result<Result<bool, ReadBlocker>, EngineError> {
-    let Some(machine) = shard.machine_if_serving(&span.range.start)? else { return Ok(Err(ReadBlocker::NotOwned)) };
+    let Some(machine) = shard.machine_if_serving(&span.range.start)? else { return Ok(Err(ReadBlocker::KeyNotInShard)) };
     if !machine.shard().range.covers(&span.range) {
         probe!(Reads, "a split divides a part of a scan before its check");
         return Ok(Ok(false));
@@ -207,16 +207,16 @@ pub(crate) fn is_span_unchanged(
     planted!(CheckIgnoresLocks, return Ok(Ok(true)));
     // The search for locks needs no row limit: the range fit into one page when it was scanned, and only lock rows have
     // been added to it since.
-    let Ok((locked, _)) = shard.locked_keys(&span.range, usize::MAX)? else { return Ok(Err(ReadBlocker::NotOwned)) };
+    let Ok((locked, _)) = shard.locked_keys(&span.range, usize::MAX)? else { return Ok(Err(ReadBlocker::KeyNotInShard)) };
     probe!(Reads, !locked.is_empty(), "the check of a scan finds a new lock");
     Ok(Ok(locked.is_empty()))
 }
 
-type PageAndLock<T> = (Page<T>, Option<LockStop>);
+type PageAndLock<T> = (Page<T>, Option<PageEndAtLock>);
 
 /// Reads one page for a linearizable scan, and reports whether a lock ended it. `convert` turns each value into its
 /// form in the page.
-fn current_page<T>(
+fn read_linearizable_page<T>(
     shard: &ShardView,
     range: &KeyRange,
     order: Order,
@@ -233,24 +233,24 @@ fn current_page<T>(
         if key_past_lock.is_some() || rows.len() >= rows_max {
             return false;
         }
-        let is_first = || order.begins_with(range, key);
+        let is_first = || order.is_first_key_of(range, key);
         let content = match row
-            .current(LinearizableReadBounds { waited_for_txn: since.waited_for_txn.filter(|_| is_first()), ..since })
+            .linearizable_value(LinearizableReadBounds { waited_for_txn: since.waited_for_txn.filter(|_| is_first()), ..since })
         {
             CurrentValue::NotLocked(content) => content,
             CurrentValue::ValueBeforeLock(content) => {
                 key_past_lock = Some(key.clone());
-                lock = Some(LockStop::ReadPastLock);
+                lock = Some(PageEndAtLock::ReadPastLock);
                 content
             }
-            current @ (CurrentValue::Locked(_) | CurrentValue::Expired(_)) => {
+            current @ (CurrentValue::Locked(_) | CurrentValue::ExpiredAt(_)) => {
                 probe!(
                     Reads,
                     !is_first() && matches!(current, CurrentValue::Locked(_)),
                     "a page of a scan ends before a held key"
                 );
                 if matches!(current, CurrentValue::Locked(_)) {
-                    lock = Some(LockStop::BeforeLockedKey);
+                    lock = Some(PageEndAtLock::BeforeLockedKey);
                 }
                 obstacle = is_first().then(|| (key.clone(), current));
                 return false;
@@ -259,7 +259,7 @@ fn current_page<T>(
         rows.extend(content.map(|content| (key.clone(), convert(content))));
         true
     })?;
-    let Ok((next, end)) = scanned else { return Ok(Err(ReadBlocker::NotOwned)) };
+    let Ok((next, end)) = scanned else { return Ok(Err(ReadBlocker::KeyNotInShard)) };
     Ok(match obstacle {
         Some((key, CurrentValue::Locked(owner))) => Err(ReadBlocker::Locked(Box::new(BlockingLock(key, owner)))),
         Some(_) => Err(expired_keys(shard, range, order, bytes_max, since, detail)?),
@@ -268,7 +268,7 @@ fn current_page<T>(
         // atomic read of the whole range, although it combines that old value with later deletions of other keys.
         None => {
             let next = next.or_else(|| key_past_lock.map(|key| position_after_only_row(key, range, order)));
-            Ok((Page { rows, next, shard_end_key: end }, lock))
+            Ok((Page { rows, next_page_start: next, shard_end_key: end }, lock))
         }
     })
 }
@@ -285,13 +285,13 @@ fn expired_keys(
     let mut keys = Vec::new();
     let mut rows = 0;
     let scanned = shard.scan_with_detail(detail, range, order, bytes_max, |key, row| {
-        if let CurrentValue::Expired(expiry) = row.current(since) {
+        if let CurrentValue::ExpiredAt(expiry) = row.linearizable_value(since) {
             keys.push((key.clone(), expiry));
         }
         rows += 1;
-        rows < EXPIRED_ROWS_MAX.get()
+        rows < EXPIRY_SEARCH_ROWS_MAX.get()
     })?;
-    Ok(scanned.map_or(ReadBlocker::NotOwned, |_| ReadBlocker::Expired(keys)))
+    Ok(scanned.map_or(ReadBlocker::KeyNotInShard, |_| ReadBlocker::Expired(keys)))
 }
 
 /// Returns the position at which a scan resumes after `key`, which is the only row in the scanned range. The position

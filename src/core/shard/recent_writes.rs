@@ -10,17 +10,17 @@ use crate::{
 
 /// How long a write id is retained, in milliseconds of the shard's service time, which excludes outages (see
 /// [`super::clock`]). All times in this module are service times.
-const RETENTION_MILLIS: u64 = 10 * 60_000;
+const WRITE_ID_RETENTION_MILLIS: u64 = 10 * 60_000;
 /// The maximum number of write ids in a row. Further writes are rejected, since evicting an id could let its write be
 /// applied twice.
-const WRITES_MAX: usize = 256;
+const WRITE_IDS_PER_ROW_MAX: usize = 256;
 
 /// The ids and results of the recent writes to a key, oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RecentWrites(Vec<Entry>);
+pub struct RecentWrites(Vec<ExpiringWriteRecord>);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Entry {
+struct ExpiringWriteRecord {
     write: RecentWrite,
     /// The service time (shard time minus outages) after which the entry expires.
     expires_at: u64,
@@ -29,26 +29,26 @@ struct Entry {
 /// The part of a write id that selects the [bucket](WriteId::bucket) (overflow row) in which the id is stored: the
 /// request hash, or the idempotency key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum BucketSelector {
-    Hash,
+pub(super) enum OverflowBucketSelector {
+    RequestHash,
     IdempotencyKey,
 }
 
-impl BucketSelector {
-    pub fn for_id(id: WriteId) -> BucketSelector {
-        if id.has_idempotency_key_hash() { BucketSelector::IdempotencyKey } else { BucketSelector::Hash }
+impl OverflowBucketSelector {
+    pub fn for_id(id: WriteId) -> OverflowBucketSelector {
+        if id.has_idempotency_key_hash() { OverflowBucketSelector::IdempotencyKey } else { OverflowBucketSelector::RequestHash }
     }
 }
 
-impl Entry {
+impl ExpiringWriteRecord {
     /// If this entry records that the key has stored write ids in [overflow rows](super::buckets), returns how those
     /// rows are selected. For rows selected by idempotency key, such an entry is a copy of the last id stored there. It
     /// is recognised by its `may_spill` flag, which is cleared in all other stored ids.
-    fn overflow_bucket_selector(&self) -> Option<BucketSelector> {
+    fn overflow_bucket_selector(&self) -> Option<OverflowBucketSelector> {
         match self.write {
-            RecentWrite::OverflowedToBucket => Some(BucketSelector::Hash),
+            RecentWrite::OverflowedToBucket => Some(OverflowBucketSelector::RequestHash),
             RecentWrite::Id(id, _) if id.has_idempotency_key_hash() && id.may_use_overflow_bucket() => {
-                Some(BucketSelector::IdempotencyKey)
+                Some(OverflowBucketSelector::IdempotencyKey)
             }
             RecentWrite::Id(..) => None,
         }
@@ -78,7 +78,7 @@ impl RecentWrites {
 
     /// Looks up an earlier attempt of the write `id` that has not expired at `time`, and returns its id and result. The
     /// returned id differs from `id` if one attempt was authenticated and the other anonymous.
-    pub fn find(&self, id: WriteId, time: u64) -> Option<(WriteId, ConditionResult)> {
+    pub fn find_earlier_attempt(&self, id: WriteId, time: u64) -> Option<(WriteId, ConditionResult)> {
         // Search the newest entries first. An attempt without a user may match the recorded writes of several users,
         // and is most likely a retry of the latest one.
         planted!(ForgetWriteIds, return None);
@@ -95,18 +95,18 @@ impl RecentWrites {
     }
 
     /// Returns the number of entries that have not expired at `time`.
-    pub fn count(&self, time: u64) -> usize {
+    pub fn count_unexpired(&self, time: u64) -> usize {
         self.unexpired(time).count()
     }
 
     /// Returns the milliseconds until there is room for another write id, or `None` if there is room at `time`.
-    pub fn millis_until_room(&self, time: u64) -> Option<u64> {
-        self.unexpired(time).nth_back(WRITES_MAX - 1).map(|write| write.expires_at - time + 1)
+    pub fn millis_until_free_slot(&self, time: u64) -> Option<u64> {
+        self.unexpired(time).nth_back(WRITE_IDS_PER_ROW_MAX - 1).map(|write| write.expires_at - time + 1)
     }
 
     /// Returns for how many more milliseconds the key's overflow rows of the kind `selector` may hold unexpired write
     /// ids, or `None` if they hold none at `time`.
-    pub(super) fn spill_millis_left(&self, selector: BucketSelector, time: u64) -> Option<u64> {
+    pub(super) fn overflow_retention_millis_left(&self, selector: OverflowBucketSelector, time: u64) -> Option<u64> {
         self.unexpired(time)
             .rfind(|entry| entry.overflow_bucket_selector() == Some(selector))
             .map(|marker| marker.expires_at - time + 1)
@@ -119,17 +119,17 @@ impl RecentWrites {
 
     /// Records that the write `id` was stored in one of the key's buckets (overflow rows) at `time`, so that retries
     /// search there too.
-    pub fn mark_stored_in_overflow_row(&mut self, id: WriteId, result: ConditionResult, time: u64) {
-        let selector = BucketSelector::for_id(id);
+    pub fn mark_stored_in_overflow_bucket(&mut self, id: WriteId, result: ConditionResult, time: u64) {
+        let selector = OverflowBucketSelector::for_id(id);
         self.0.retain(|entry| entry.overflow_bucket_selector() != Some(selector));
         let marker = match selector {
-            BucketSelector::Hash => RecentWrite::OverflowedToBucket,
-            BucketSelector::IdempotencyKey => RecentWrite::Id(id.with_overflow_allowed(true), result),
+            OverflowBucketSelector::RequestHash => RecentWrite::OverflowedToBucket,
+            OverflowBucketSelector::IdempotencyKey => RecentWrite::Id(id.with_overflow_allowed(true), result),
         };
         self.push(marker, time);
     }
 
-    fn unexpired(&self, time: u64) -> impl DoubleEndedIterator<Item = &Entry> {
+    fn unexpired(&self, time: u64) -> impl DoubleEndedIterator<Item = &ExpiringWriteRecord> {
         self.0.iter().filter(move |write| write.expires_at >= time)
     }
 
@@ -139,7 +139,7 @@ impl RecentWrites {
     }
 
     fn push(&mut self, write: RecentWrite, time: u64) {
-        self.0.push(Entry { write, expires_at: time.saturating_add(RETENTION_MILLIS) });
+        self.0.push(ExpiringWriteRecord { write, expires_at: time.saturating_add(WRITE_ID_RETENTION_MILLIS) });
     }
 }
 
@@ -155,15 +155,15 @@ mod tests {
             Write::plain("key".into(), Edit::Remove).with_deduplication_id(&number.to_be_bytes()).id.unwrap()
         };
         let result = |version| ConditionResult { is_applied: true, version: Some(version) };
-        (0..WRITES_MAX).for_each(|number| writes.add(id(number), result(number as u64), number as u64));
-        assert_eq!(writes.millis_until_room(300), Some(RETENTION_MILLIS - 299));
-        assert_eq!(writes.find(id(7), 0), Some((id(7), result(7))));
+        (0..WRITE_IDS_PER_ROW_MAX).for_each(|number| writes.add(id(number), result(number as u64), number as u64));
+        assert_eq!(writes.millis_until_free_slot(300), Some(WRITE_ID_RETENTION_MILLIS - 299));
+        assert_eq!(writes.find_earlier_attempt(id(7), 0), Some((id(7), result(7))));
         assert_eq!(
-            (writes.find(id(6), RETENTION_MILLIS + 7), writes.millis_until_room(RETENTION_MILLIS + 1)),
+            (writes.find_earlier_attempt(id(6), WRITE_ID_RETENTION_MILLIS + 7), writes.millis_until_free_slot(WRITE_ID_RETENTION_MILLIS + 1)),
             (None, None)
         );
-        writes.remove_expired(RETENTION_MILLIS + 7);
-        assert_eq!((writes.find(id(6), 0), writes.find(id(7), 0)), (None, Some((id(7), result(7)))));
+        writes.remove_expired(WRITE_ID_RETENTION_MILLIS + 7);
+        assert_eq!((writes.find_earlier_attempt(id(6), 0), writes.find_earlier_attempt(id(7), 0)), (None, Some((id(7), result(7)))));
         writes.remove_expired(writes.last_expiry().unwrap() + 1);
         assert!(writes.is_empty());
     }

@@ -18,9 +18,9 @@ const TRACKED_KEY_REMOVALS_MAX: Threshold<usize> = threshold!("remembered-remova
 pub(super) struct RecentRemovals {
     /// The hash of each removed key and the revision of its removal. Keys under a range tombstone are added when their
     /// rows are physically removed.
-    entries: VecDeque<(u64, u64)>,
+    key_hashes_and_revisions: VecDeque<(u64, u64)>,
     /// The revision up to which removals may have been forgotten. All removals at later revisions are tracked.
-    untracked_up_to: u64,
+    untracked_up_to_revision: u64,
 }
 
 /// Always equal, so that comparing two state machines considers only their replicated state.
@@ -36,32 +36,32 @@ impl RecentRemovals {
     /// Creates an empty record of recently removed keys. It knows nothing about the removals up to and including
     /// `revision`.
     pub fn tracking_after_revision(revision: u64) -> RecentRemovals {
-        RecentRemovals { entries: VecDeque::new(), untracked_up_to: revision }
+        RecentRemovals { key_hashes_and_revisions: VecDeque::new(), untracked_up_to_revision: revision }
     }
 
     pub fn add(&mut self, key: &[u8], revision: u64) {
-        if self.entries.len() == TRACKED_KEY_REMOVALS_MAX.get()
-            && let Some((_, oldest)) = self.entries.pop_front()
+        if self.key_hashes_and_revisions.len() == TRACKED_KEY_REMOVALS_MAX.get()
+            && let Some((_, oldest)) = self.key_hashes_and_revisions.pop_front()
         {
-            self.untracked_up_to = self.untracked_up_to.max(oldest);
+            self.untracked_up_to_revision = self.untracked_up_to_revision.max(oldest);
         }
-        self.entries.push_back((xxh3_64(key), revision));
+        self.key_hashes_and_revisions.push_back((xxh3_64(key), revision));
     }
 
     /// Drops the removals after `revision`, for a rollback.
     pub fn truncate_after(mut self, revision: u64) -> RecentRemovals {
-        self.entries.retain(|(_, removed)| *removed <= revision);
-        RecentRemovals { untracked_up_to: self.untracked_up_to.min(revision), ..self }
+        self.key_hashes_and_revisions.retain(|(_, removed)| *removed <= revision);
+        RecentRemovals { untracked_up_to_revision: self.untracked_up_to_revision.min(revision), ..self }
     }
 
     /// Returns an upper bound for the revision at which `key` was last removed.
     pub fn last_removal_revision(&self, key: &[u8]) -> u64 {
         let hash = xxh3_64(key);
-        self.entries
+        self.key_hashes_and_revisions
             .iter()
             .rev()
             .find(|(removed, _)| *removed == hash)
-            .map_or(self.untracked_up_to, |(_, revision)| *revision)
+            .map_or(self.untracked_up_to_revision, |(_, revision)| *revision)
     }
 }
 

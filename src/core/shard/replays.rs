@@ -19,7 +19,7 @@ use crate::{
 
 /// How long a transaction's results are retained for retries, in milliseconds, excluding outages. A key retains a write
 /// id at least as long, so stored results never belong to an earlier use of the same id.
-const RETENTION_MILLIS: u64 = 10 * 60_000;
+const STORED_RESULTS_RETENTION_MILLIS: u64 = 10 * 60_000;
 /// The minimum interval in milliseconds at which transactions trigger a search for expired results.
 const PRUNE_INTERVAL_MILLIS: u64 = 60_000;
 /// The maximum bytes of transaction results that a shard keeps for retries. A merge sends them in one message with the
@@ -27,13 +27,13 @@ const PRUNE_INTERVAL_MILLIS: u64 = 60_000;
 const STORED_RESULTS_BYTES_MAX: Threshold<u64> = threshold!("replay-bytes", 512 << 10);
 
 /// The key prefix of stored results in [`Table::Meta`], followed by the shard id and the [`ReplayKey`].
-const PREFIX: &[u8] = b"replay/";
+const STORED_RESULTS_KEY_PREFIX: &[u8] = b"replay/";
 
 /// Identifies a stored result: the hash of the write's id, followed by its user. The user is included because two users
 /// may send the same request with the same id.
-type ReplayKey = [u8; 24];
+type StoredResultsKey = [u8; 24];
 
-fn replay_key(hash: [u8; 16], user: u64) -> ReplayKey {
+fn stored_results_key(hash: [u8; 16], user: u64) -> StoredResultsKey {
     let mut entry_key = [0; 24];
     entry_key[..16].copy_from_slice(&hash);
     entry_key[16..].copy_from_slice(&user.to_be_bytes());
@@ -41,53 +41,53 @@ fn replay_key(hash: [u8; 16], user: u64) -> ReplayKey {
 }
 
 fn user_of(id: WriteId) -> u64 {
-    id.sequence().map(|sequence| sequence.user).or(id.user_hash()).unwrap_or(0)
+    id.session_sequence().map(|sequence| sequence.user).or(id.user_hash()).unwrap_or(0)
 }
 
-fn key(shard: ShardId, entry_key: &ReplayKey) -> Vec<u8> {
-    [PREFIX, &shard.0.to_be_bytes(), entry_key].concat()
+fn result_row_key(shard: ShardId, entry_key: &StoredResultsKey) -> Vec<u8> {
+    [STORED_RESULTS_KEY_PREFIX, &shard.0.to_be_bytes(), entry_key].concat()
 }
 
 /// Returns the inclusive start key and exclusive end key of the rows that store the transaction results of `shard` from
 /// `first` to `last`.
-fn bounds(shard: ShardId, first: &ReplayKey, last: &ReplayKey) -> [Vec<u8>; 2] {
-    [key(shard, first), [&key(shard, last)[..], &[0]].concat()]
+fn result_row_key_range(shard: ShardId, first: &StoredResultsKey, last: &StoredResultsKey) -> [Vec<u8>; 2] {
+    [result_row_key(shard, first), [&result_row_key(shard, last)[..], &[0]].concat()]
 }
 
 /// The results of one transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct TimedTxnResults {
     /// The shard's service time (its clock minus outages) when the transaction committed.
-    time: u64,
-    replay: StoredTxnResults,
+    committed_at_millis: u64,
+    results: StoredTxnResults,
 }
 
 impl TimedTxnResults {
     /// Returns the approximate size in bytes, including the entry's key and time.
     fn bytes(&self) -> u64 {
-        self.replay.bytes() as u64 + 40
+        self.results.bytes() as u64 + 40
     }
 
-    fn hash(&self, entry_key: &ReplayKey) -> u64 {
+    fn entry_hash(&self, entry_key: &StoredResultsKey) -> u64 {
         xxh3_64(&encode(&(entry_key, self)))
     }
 
     fn is_expired(&self, time: u64) -> bool {
-        self.time.saturating_add(RETENTION_MILLIS) < time
+        self.committed_at_millis.saturating_add(STORED_RESULTS_RETENTION_MILLIS) < time
     }
 }
 
 /// All stored transaction results of a shard in one in-memory table, for pruning, splits, merges and raft snapshots.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct ReplayTable(BTreeMap<ReplayKey, TimedTxnResults>);
+pub(super) struct StoredResultsTable(BTreeMap<StoredResultsKey, TimedTxnResults>);
 
-impl ReplayTable {
+impl StoredResultsTable {
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    fn read(shard: ShardId, first: &ReplayKey, last: &ReplayKey, batch: &Batch) -> Result<ReplayTable, EngineError> {
-        let ([start, end], mut table) = (bounds(shard, first, last), ReplayTable::default());
+    fn read(shard: ShardId, first: &StoredResultsKey, last: &StoredResultsKey, batch: &Batch) -> Result<StoredResultsTable, EngineError> {
+        let ([start, end], mut table) = (result_row_key_range(shard, first, last), StoredResultsTable::default());
         for row in batch.scan(Table::Meta, &start, &end)? {
             let (key, row) = row?;
             let corrupt = |_| {
@@ -96,7 +96,7 @@ impl ReplayTable {
                     key.len()
                 ))
             };
-            table.0.insert(key[PREFIX.len() + 8..].try_into().map_err(corrupt)?, decode(&row)?);
+            table.0.insert(key[STORED_RESULTS_KEY_PREFIX.len() + 8..].try_into().map_err(corrupt)?, decode(&row)?);
         }
         Ok(table)
     }
@@ -105,17 +105,17 @@ impl ReplayTable {
 /// A summary of a shard's stored transaction results, kept in the state machine's row. All fields are zero until a
 /// result is stored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct ReplaySummary {
-    bytes: u64,
+pub(super) struct StoredResultsSummary {
+    stored_result_bytes: u64,
     /// The sum of the entries' hashes, which makes the entries part of the state that replicas compare.
-    hash: u64,
+    entry_hash_sum: u64,
     /// The shard's service time (its clock minus outages) when expired results were last removed.
     pruned_at: u64,
 }
 
-impl ReplaySummary {
+impl StoredResultsSummary {
     pub fn has_ever_stored_results(&self) -> bool {
-        *self != ReplaySummary::default()
+        *self != StoredResultsSummary::default()
     }
 
     /// Returns the stored results of transaction `id`, which the shard has recorded as executed. `None` if they are not
@@ -127,20 +127,20 @@ impl ReplaySummary {
         time: u64,
         batch: &Batch,
     ) -> Result<Option<StoredTxnResults>, EngineError> {
-        if self.bytes == 0 {
+        if self.stored_result_bytes == 0 {
             return Ok(None);
         }
         let mut found =
-            ReplayTable::read(shard, &replay_key(id.bytes(), 0), &replay_key(id.bytes(), u64::MAX), batch)?.0;
+            StoredResultsTable::read(shard, &stored_results_key(id.bytes(), 0), &stored_results_key(id.bytes(), u64::MAX), batch)?.0;
         // A write in a client session may first have been executed anonymously, so also look under the anonymous user.
         // An `Idempotency-Key` needs no such fallback: `id` then comes from the key's row, and names the user of the
         // first attempt.
-        let anonymous = id.sequence().map(|sequence| sequence.anonymous().user);
+        let anonymous = id.session_sequence().map(|sequence| sequence.anonymous().user);
         let own =
-            [user_of(id)].into_iter().chain(anonymous).find_map(|user| found.remove(&replay_key(id.bytes(), user)));
+            [user_of(id)].into_iter().chain(anonymous).find_map(|user| found.remove(&stored_results_key(id.bytes(), user)));
         // An anonymous retry may repeat an authenticated attempt, so it accepts the results stored for any user.
         let entry = own.or_else(|| found.into_values().next().filter(|_| Some(user_of(id)) == anonymous));
-        Ok(entry.filter(|entry| !entry.is_expired(time)).map(|entry| entry.replay))
+        Ok(entry.filter(|entry| !entry.is_expired(time)).map(|entry| entry.results))
     }
 
     /// Drops the stored results of the write with this `hash`. The client session has moved on to `next_write`, so it
@@ -152,7 +152,7 @@ impl ReplaySummary {
         next_write: WriteId,
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
-        if self.bytes == 0 { Ok(()) } else { self.put(shard, &replay_key(hash, user_of(next_write)), None, batch) }
+        if self.stored_result_bytes == 0 { Ok(()) } else { self.put(shard, &stored_results_key(hash, user_of(next_write)), None, batch) }
     }
 
     /// Stores the results of transaction `id`, and prunes the table if needed.
@@ -164,8 +164,8 @@ impl ReplaySummary {
         time: u64,
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
-        self.put(shard, &replay_key(id.bytes(), user_of(id)), Some(TimedTxnResults { time, replay }), batch)?;
-        if self.bytes > STORED_RESULTS_BYTES_MAX.get() || time >= self.pruned_at.saturating_add(PRUNE_INTERVAL_MILLIS) {
+        self.put(shard, &stored_results_key(id.bytes(), user_of(id)), Some(TimedTxnResults { committed_at_millis: time, results: replay }), batch)?;
+        if self.stored_result_bytes > STORED_RESULTS_BYTES_MAX.get() || time >= self.pruned_at.saturating_add(PRUNE_INTERVAL_MILLIS) {
             self.prune(shard, time, batch)?;
         }
         Ok(())
@@ -173,10 +173,10 @@ impl ReplaySummary {
 
     /// Adds the stored transaction results of a shard that is merged into this one. `from` and `time` are the same
     /// moment on that shard's clock and on this shard's, and are used to convert the entries' times.
-    pub fn absorb(
+    pub fn import_merged_shard_results(
         &mut self,
         shard: ShardId,
-        table: ReplayTable,
+        table: StoredResultsTable,
         (from, time): (u64, u64),
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
@@ -184,12 +184,12 @@ impl ReplaySummary {
             return Ok(());
         }
         probe!(Retries, "a merge carries the results of transactions");
-        let own = self.load(shard, batch)?;
+        let own = self.load_stored_results(shard, batch)?;
         for (entry_key, entry) in table.0.into_iter().filter(|(_, entry)| !entry.is_expired(from)) {
-            let entry = TimedTxnResults { time: entry.time.saturating_add(time).saturating_sub(from), ..entry };
+            let entry = TimedTxnResults { committed_at_millis: entry.committed_at_millis.saturating_add(time).saturating_sub(from), ..entry };
             // If both merged shards have a result under this write id, keep the newer one. An earlier split copied the
             // results to both halves, and one half may have reused the id since.
-            if own.0.get(&entry_key).is_none_or(|own| own.time < entry.time) {
+            if own.0.get(&entry_key).is_none_or(|own| own.committed_at_millis < entry.committed_at_millis) {
                 self.put(shard, &entry_key, Some(entry), batch)?;
             }
         }
@@ -197,34 +197,34 @@ impl ReplaySummary {
     }
 
     /// Returns whether the size and checksum in this summary match `table`.
-    pub fn matches_table(&self, table: &ReplayTable) -> bool {
-        let hash = table.0.iter().map(|(entry_key, entry)| entry.hash(entry_key)).fold(0, u64::wrapping_add);
-        hash == self.hash && table.0.values().map(TimedTxnResults::bytes).sum::<u64>() == self.bytes
+    pub fn matches_table(&self, table: &StoredResultsTable) -> bool {
+        let hash = table.0.iter().map(|(entry_key, entry)| entry.entry_hash(entry_key)).fold(0, u64::wrapping_add);
+        hash == self.entry_hash_sum && table.0.values().map(TimedTxnResults::bytes).sum::<u64>() == self.stored_result_bytes
     }
 
     /// Reads all of the shard's stored results, and verifies them against this summary.
-    pub fn load(&self, shard: ShardId, batch: &Batch) -> Result<ReplayTable, EngineError> {
-        let mut table = ReplayTable::default();
+    pub fn load_stored_results(&self, shard: ShardId, batch: &Batch) -> Result<StoredResultsTable, EngineError> {
+        let mut table = StoredResultsTable::default();
         if self.has_ever_stored_results() {
-            table = ReplayTable::read(shard, &[0; 24], &[u8::MAX; 24], batch)?;
+            table = StoredResultsTable::read(shard, &[0; 24], &[u8::MAX; 24], batch)?;
         }
-        self.check(shard, &table)?;
+        self.verify_table_checksum(shard, &table)?;
         Ok(table)
     }
 
     /// Writes the transaction results in `table`, which arrived with a raft snapshot or a split, as the replica's rows.
     /// Fails if they do not match this summary.
-    pub fn install(&self, shard: ShardId, table: ReplayTable, batch: &mut Batch) -> Result<(), EngineError> {
-        self.check(shard, &table)?;
+    pub fn install(&self, shard: ShardId, table: StoredResultsTable, batch: &mut Batch) -> Result<(), EngineError> {
+        self.verify_table_checksum(shard, &table)?;
         probe!(Retries, !table.is_empty(), "a split or a snapshot carries the results of transactions");
-        erase(shard, batch)?;
+        delete_stored_results(shard, batch)?;
         for (entry_key, entry) in table.0 {
-            batch.write(Table::Meta, &key(shard, &entry_key), Some(encode(&entry).into()));
+            batch.write(Table::Meta, &result_row_key(shard, &entry_key), Some(encode(&entry).into()));
         }
         Ok(())
     }
 
-    fn check(&self, shard: ShardId, table: &ReplayTable) -> Result<(), EngineError> {
+    fn verify_table_checksum(&self, shard: ShardId, table: &StoredResultsTable) -> Result<(), EngineError> {
         if self.matches_table(table) {
             return Ok(());
         }
@@ -234,27 +234,27 @@ impl ReplaySummary {
     /// Drops expired results. If the table is over budget, also evicts down to three quarters of it, which amortizes
     /// pruning over many transactions.
     fn prune(&mut self, shard: ShardId, time: u64, batch: &mut Batch) -> Result<(), EngineError> {
-        let bytes_kept = if self.bytes > STORED_RESULTS_BYTES_MAX.get() {
+        let bytes_kept = if self.stored_result_bytes > STORED_RESULTS_BYTES_MAX.get() {
             STORED_RESULTS_BYTES_MAX.get() / 4 * 3
         } else {
-            self.bytes
+            self.stored_result_bytes
         };
-        probe!(Retries, bytes_kept < self.bytes, "a shard drops results to stay within its budget");
-        let mut entries = Vec::from_iter(self.load(shard, batch)?.0);
+        probe!(Retries, bytes_kept < self.stored_result_bytes, "a shard drops results to stay within its budget");
+        let mut entries = Vec::from_iter(self.load_stored_results(shard, batch)?.0);
         // Evict by size times age, so that a few long results do not displace short ones, such as counters or fencing
         // tokens.
-        let cost = |entry: &TimedTxnResults| entry.bytes().saturating_mul(time.saturating_sub(entry.time) + 1);
+        let cost = |entry: &TimedTxnResults| entry.bytes().saturating_mul(time.saturating_sub(entry.committed_at_millis) + 1);
         entries.sort_by_key(|(_, entry)| Reverse((entry.is_expired(time), cost(entry))));
         for (entry_key, entry) in entries {
-            if entry.is_expired(time) || self.bytes > bytes_kept {
+            if entry.is_expired(time) || self.stored_result_bytes > bytes_kept {
                 self.put(shard, &entry_key, None, batch)?;
             }
         }
         self.pruned_at = time;
         assert!(
-            self.bytes <= STORED_RESULTS_BYTES_MAX.get(),
+            self.stored_result_bytes <= STORED_RESULTS_BYTES_MAX.get(),
             "transaction results still take {} bytes after pruning",
-            self.bytes
+            self.stored_result_bytes
         );
         Ok(())
     }
@@ -262,29 +262,29 @@ impl ReplaySummary {
     fn put(
         &mut self,
         shard: ShardId,
-        entry_key: &ReplayKey,
+        entry_key: &StoredResultsKey,
         new: Option<TimedTxnResults>,
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
-        let key = key(shard, entry_key);
+        let key = result_row_key(shard, entry_key);
         let old: Option<TimedTxnResults> = batch.get(Table::Meta, &key)?.map(|row| decode(&row)).transpose()?;
         if old == new {
             return Ok(());
         }
         let size_and_hash = |entry: &Option<TimedTxnResults>| {
-            entry.as_ref().map_or((0, 0), |entry| (entry.bytes(), entry.hash(entry_key)))
+            entry.as_ref().map_or((0, 0), |entry| (entry.bytes(), entry.entry_hash(entry_key)))
         };
         let ((old_bytes, old_hash), (new_bytes, new_hash)) = (size_and_hash(&old), size_and_hash(&new));
-        self.bytes = self.bytes + new_bytes - old_bytes;
-        self.hash = self.hash.wrapping_add(new_hash).wrapping_sub(old_hash);
+        self.stored_result_bytes = self.stored_result_bytes + new_bytes - old_bytes;
+        self.entry_hash_sum = self.entry_hash_sum.wrapping_add(new_hash).wrapping_sub(old_hash);
         batch.write(Table::Meta, &key, new.map(|entry| encode(&entry).into()));
         Ok(())
     }
 }
 
 /// Deletes all stored results of a replica. The rows are not decoded, so that this also works for a corrupt replica.
-pub(super) fn erase(shard: ShardId, batch: &mut Batch) -> Result<(), EngineError> {
-    let [start, end] = bounds(shard, &[0; 24], &[u8::MAX; 24]);
+pub(super) fn delete_stored_results(shard: ShardId, batch: &mut Batch) -> Result<(), EngineError> {
+    let [start, end] = result_row_key_range(shard, &[0; 24], &[u8::MAX; 24]);
     let rows: Vec<_> = batch.scan(Table::Meta, &start, &end)?.collect::<Result<_, _>>()?;
     for (key, _) in rows {
         batch.delete(Table::Meta, key);
@@ -293,10 +293,10 @@ pub(super) fn erase(shard: ShardId, batch: &mut Batch) -> Result<(), EngineError
 }
 
 /// Returns the shard id of each stored result, with duplicates.
-pub(super) fn shards(batch: &Batch) -> Result<Vec<ShardId>, EngineError> {
-    let [_, end] = bounds(ShardId(u64::MAX), &[0; 24], &[u8::MAX; 24]);
-    let shard = |key: &[u8]| key[PREFIX.len()..].first_chunk().map_or(0, |id| u64::from_be_bytes(*id));
-    batch.scan(Table::Meta, PREFIX, &end)?.map(|row| Ok(ShardId(shard(&row?.0)))).collect()
+pub(super) fn shards_with_stored_results(batch: &Batch) -> Result<Vec<ShardId>, EngineError> {
+    let [_, end] = result_row_key_range(ShardId(u64::MAX), &[0; 24], &[u8::MAX; 24]);
+    let shard = |key: &[u8]| key[STORED_RESULTS_KEY_PREFIX.len()..].first_chunk().map_or(0, |id| u64::from_be_bytes(*id));
+    batch.scan(Table::Meta, STORED_RESULTS_KEY_PREFIX, &end)?.map(|row| Ok(ShardId(shard(&row?.0)))).collect()
 }
 
 #[cfg(test)]
@@ -305,7 +305,7 @@ mod tests {
     use crate::{
         engine::Engine,
         env::MemoryDisk,
-        wire::{FoundValue, Program, ProgramResult, Sequence, StepResult},
+        wire::{FoundValue, Program, ProgramResult, SessionSequence, StepResult},
     };
 
     const SHARD: ShardId = ShardId(1);
@@ -323,25 +323,25 @@ mod tests {
     #[test]
     fn large_txn_results_stay_within_budget_without_evicting_small_ones() {
         let engine = engine();
-        let mut replays = ReplaySummary::default();
+        let mut replays = StoredResultsSummary::default();
         let batch = &mut Batch::new(engine.view());
-        let id = |number: u64| Program::default().id(&number.to_be_bytes());
+        let id = |number: u64| Program::default().deduplication_id(&number.to_be_bytes());
         replays.record(SHARD, id(0), replay(1), 1, batch).unwrap();
         for time in 1..1000 {
             replays.record(SHARD, id(time), replay(16_000), time, batch).unwrap();
-            assert!(replays.bytes <= STORED_RESULTS_BYTES_MAX.get());
+            assert!(replays.stored_result_bytes <= STORED_RESULTS_BYTES_MAX.get());
         }
         let find = |number, time| replays.find(SHARD, id(number), time, batch).unwrap();
         assert_eq!([0, 1, 999].map(|number| find(number, 1000)), [Some(replay(1)), None, Some(replay(16_000))]);
-        assert_eq!([find(0, RETENTION_MILLIS + 1), find(0, RETENTION_MILLIS + 2)], [Some(replay(1)), None]);
+        assert_eq!([find(0, STORED_RESULTS_RETENTION_MILLIS + 1), find(0, STORED_RESULTS_RETENTION_MILLIS + 2)], [Some(replay(1)), None]);
     }
 
     #[test]
     fn each_user_gets_their_own_results_until_the_next_write_of_the_session() {
         let engine = engine();
-        let mut replays = ReplaySummary::default();
+        let mut replays = StoredResultsSummary::default();
         let batch = &mut Batch::new(engine.view());
-        let id = |user, number| WriteId::in_session(Sequence::new(user, b"session", number), &());
+        let id = |user, number| WriteId::in_session(SessionSequence::new(user, b"session", number), &());
         replays.record(SHARD, id("ann", 1), replay(1), 1, batch).unwrap();
         assert_eq!(replays.find(SHARD, id("bob", 1), 1, batch).unwrap(), None);
         replays.record(SHARD, id("bob", 1), replay(2), 1, batch).unwrap();

@@ -25,8 +25,8 @@ impl KvMachine {
         batch: &mut Batch,
     ) -> Result<Result<Option<(WriteId, ConditionResult)>, Reply>, EngineError> {
         let Some(id) = id else { return Ok(Ok(None)) };
-        let Some(sequence) = id.sequence() else { return self.find_write(key, id, writes, batch) };
-        let found = self.sessions.find(self.shard.id, sequence, id.bytes(), batch)?;
+        let Some(sequence) = id.session_sequence() else { return self.find_write(key, id, writes, batch) };
+        let found = self.session_summary.find_earlier_result(self.shard.id, sequence, id.bytes(), batch)?;
         Ok(found.map(|found| found.map(|result| (id, result))).map_err(Reply::StaleSequenceNumber))
     }
 
@@ -36,7 +36,7 @@ impl KvMachine {
         id: WriteId,
         batch: &Batch,
     ) -> Result<Option<StoredTxnResults>, EngineError> {
-        let replay = self.replays.find(self.shard.id, id, self.time_excluding_outages(), batch)?;
+        let replay = self.stored_results_summary.find(self.shard.id, id, self.time_excluding_outages(), batch)?;
         probe!(Retries, replay.is_some(), "the retry of a transaction gets its results");
         Ok(replay)
     }
@@ -52,20 +52,20 @@ impl KvMachine {
     ) -> Result<(), EngineError> {
         let shard = self.shard.id;
         let mut acknowledged = None;
-        if let Some(sequence) = id.sequence() {
+        if let Some(sequence) = id.session_sequence() {
             acknowledged =
-                self.sessions.record(shard, sequence, (id.bytes(), result), self.time_excluding_outages(), batch)?;
+                self.session_summary.record(shard, sequence, (id.bytes(), result), self.time_excluding_outages(), batch)?;
         }
         planted!(ForgetResults, let replay = None);
         if let Some(hash) = acknowledged {
-            self.replays.remove_acknowledged(shard, hash, id, batch)?;
+            self.stored_results_summary.remove_acknowledged(shard, hash, id, batch)?;
         }
-        replay.map_or(Ok(()), |replay| self.replays.record(shard, id, replay, self.time_excluding_outages(), batch))
+        replay.map_or(Ok(()), |replay| self.stored_results_summary.record(shard, id, replay, self.time_excluding_outages(), batch))
     }
 
     /// Returns whether a client session has ever written to this shard, or a transaction has stored its results in it.
     pub(crate) fn has_sessions(&self) -> bool {
-        self.sessions.has_session_writes() || self.replays.has_ever_stored_results()
+        self.session_summary.has_session_writes() || self.stored_results_summary.has_ever_stored_results()
     }
 
     /// Returns this machine with its sessions and transaction results embedded, for transfer in a raft snapshot or a
@@ -73,31 +73,31 @@ impl KvMachine {
     pub(crate) fn pack_sessions(self, view: &View) -> Result<KvMachine, EngineError> {
         let shard = self.shard.id;
         let batch = &Batch::new(view.clone());
-        let packed_sessions = self.sessions.load(shard, batch)?;
-        let packed_replays = self.replays.load(shard, batch)?;
+        let packed_sessions = self.session_summary.load_sessions(shard, batch)?;
+        let packed_replays = self.stored_results_summary.load_stored_results(shard, batch)?;
         Ok(KvMachine { packed_sessions, packed_txn_results: packed_replays, ..self })
     }
 
     /// Moves the sessions and transaction results that arrived with a raft snapshot or a split into their own rows.
     pub(crate) fn unpack_sessions(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
-        self.sessions.install(self.shard.id, std::mem::take(&mut self.packed_sessions), batch)?;
-        self.replays.install(self.shard.id, std::mem::take(&mut self.packed_txn_results), batch)
+        self.session_summary.install(self.shard.id, std::mem::take(&mut self.packed_sessions), batch)?;
+        self.stored_results_summary.install(self.shard.id, std::mem::take(&mut self.packed_txn_results), batch)
     }
 
     /// Returns this machine, which replaces `source` after a quorum loss, with all client sessions of `source` expired.
     /// Sequence numbers that those sessions have used are still rejected.
     pub(crate) fn with_expired_sessions_from(self, source: &KvMachine) -> KvMachine {
-        KvMachine { sessions: source.sessions.all_expired(), ..self }
+        KvMachine { session_summary: source.session_summary.with_all_sessions_expired(), ..self }
     }
 }
 
 /// Deletes a replica's client sessions and stored transaction results.
 pub(crate) fn erase_sessions(shard: ShardId, batch: &mut Batch) -> Result<(), EngineError> {
-    sessions::erase(shard, batch)?;
-    replays::erase(shard, batch)
+    sessions::delete_session_rows(shard, batch)?;
+    replays::delete_stored_results(shard, batch)
 }
 
 /// Returns the shards that have stored client sessions or transaction results.
 pub(crate) fn shards_with_sessions(view: &View) -> Result<BTreeSet<ShardId>, EngineError> {
-    Ok(sessions::shards(view)?.into_iter().chain(replays::shards(&Batch::new(view.clone()))?).collect())
+    Ok(sessions::shards_with_session_rows(view)?.into_iter().chain(replays::shards_with_stored_results(&Batch::new(view.clone()))?).collect())
 }

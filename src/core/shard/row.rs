@@ -8,7 +8,7 @@ use super::recent_writes::RecentWrites;
 use crate::{
     engine::EngineError,
     planted,
-    wire::{CodecError, FoundValue, LockOwner, Settlements, Value, encoded_bytes},
+    wire::{CodecError, FoundValue, LockOwner, KeysToUnlock, Value, encoded_bytes},
 };
 
 /// The header kind that contains only the version.
@@ -30,7 +30,7 @@ pub struct Row {
     /// The value and its metadata. `None` if the key does not exist, and the row only holds write ids or a lock.
     pub content: Option<VersionedValue>,
     /// The ids and results of recent writes, for deduplicating retries.
-    pub writes: RecentWrites,
+    pub recent_writes: RecentWrites,
     /// The lock that a transaction has on the key.
     pub lock: Option<Box<RowLock>>,
     /// The absolute deadline that a client specified for the TTL, in Unix milliseconds. Ignored if the key has no TTL.
@@ -46,7 +46,7 @@ pub struct RowLock {
     pub reserved_version: Option<u64>,
     /// The transaction's writes to other keys that are committed, but still have to be applied. Set only in the primary
     /// lock of a committed transaction.
-    pub effects: Option<Settlements>,
+    pub unapplied_writes: Option<KeysToUnlock>,
 }
 
 /// A value with its version and expiry.
@@ -91,7 +91,7 @@ impl Row {
     /// further outage.
     pub fn next_expiry(&self, outage_millis: u64) -> Option<u64> {
         let expiry = self.content.as_ref().and_then(|content| content.expiry);
-        expiry.into_iter().chain(self.writes.last_expiry().map(|until| until.saturating_add(outage_millis))).min()
+        expiry.into_iter().chain(self.recent_writes.last_expiry().map(|until| until.saturating_add(outage_millis))).min()
     }
 
     /// Encodes the row. Returns `None` if it has nothing to store.
@@ -100,10 +100,10 @@ impl Row {
             return Some(self.encode_with(HEADER_WITH_LOCK_OR_DEADLINE, &(&self.lock, self.unix_expiry())));
         }
         planted!(ForgetIdsOfDeleted if self.content.is_none(), return None);
-        if self.content.is_none() && self.writes.is_empty() {
+        if self.content.is_none() && self.recent_writes.is_empty() {
             return None;
         }
-        let Some(VersionedValue { version, expiry, value }) = self.content.as_ref().filter(|_| self.writes.is_empty())
+        let Some(VersionedValue { version, expiry, value }) = self.content.as_ref().filter(|_| self.recent_writes.is_empty())
         else {
             return Some(self.encode_with(HEADER_WITH_WRITE_IDS, &()));
         };
@@ -119,7 +119,7 @@ impl Row {
     fn encode_with(&self, kind: u8, extra_fields: &impl Serialize) -> Bytes {
         let version_and_expiry = self.content.as_ref().map(|content| (content.version, content.expiry));
         let value = self.content.as_ref().map_or(&[][..], |content| &content.value);
-        let header = (kind, version_and_expiry, &self.writes, extra_fields);
+        let header = (kind, version_and_expiry, &self.recent_writes, extra_fields);
         let mut bytes = Vec::with_capacity(encoded_bytes(&header) + value.len());
         postcard::serialize_with_flavor(&header, &mut bytes).expect("writing to a Vec cannot fail");
         bytes.extend_from_slice(value);
@@ -140,7 +140,7 @@ impl Row {
         let ((version_and_expiry, writes, lock, absolute_expiry), value) = split_header(start)?;
         let content =
             version_and_expiry.map(|(version, expiry)| VersionedValue { version, expiry, value: Bytes::new() });
-        Ok((Row { content, writes, lock, absolute_expiry }, start.len() - value.len()))
+        Ok((Row { content, recent_writes: writes, lock, absolute_expiry }, start.len() - value.len()))
     }
 }
 
@@ -200,7 +200,7 @@ mod tests {
         Some(Box::new(RowLock {
             owner: LockOwner { id, primary: "anchor".into() },
             reserved_version: Some(4),
-            effects,
+            unapplied_writes: effects,
         }))
     }
 
@@ -218,14 +218,14 @@ mod tests {
             for expiry in [None, Some(0), Some(300), Some(u64::MAX)] {
                 let plain = row(version, expiry, value);
                 let locked = Row { lock: lock(), absolute_expiry: expiry, ..plain.clone() };
-                for row in [plain.clone(), locked, Row { writes: writes.clone(), ..plain }] {
+                for row in [plain.clone(), locked, Row { recent_writes: writes.clone(), ..plain }] {
                     let bytes = row.encode().unwrap();
                     assert_eq!(value_bytes(&bytes), value.len());
                     assert_eq!(Row::decode(&bytes).unwrap(), row);
                 }
             }
         }
-        let removed = Row { writes, ..Row::default() };
+        let removed = Row { recent_writes: writes, ..Row::default() };
         let primary = Row { lock: lock(), ..Row::default() };
         assert_eq!(Row::decode(&primary.encode().unwrap()).unwrap(), primary);
         assert_eq!(Row::decode(&removed.encode().unwrap()).unwrap(), removed);

@@ -9,7 +9,7 @@
 use bytes::Bytes;
 
 use super::{
-    Event, KvMachine, PreparedSplit, Reply, ShardStats, range_state::RangeState, replays::ReplayTable,
+    Event, KvMachine, PreparedSplit, Reply, ShardStats, range_state::MergeAndTombstoneState, replays::StoredResultsTable,
     sessions::SessionTable,
 };
 use crate::{
@@ -38,7 +38,7 @@ impl KvMachine {
         replicas: &[ReplicaId],
         left: ShardStats,
         is_pinned: bool,
-        (packed_sessions, packed_replays): (SessionTable, ReplayTable),
+        (packed_sessions, packed_replays): (SessionTable, StoredResultsTable),
     ) -> Result<Reply, EngineError> {
         let is_stale = epoch != self.shard.epoch;
         planted!(DropEpochCheck, let is_stale = false);
@@ -58,35 +58,35 @@ impl KvMachine {
                 self.shard.id
             )));
         }
-        probe!(SplitsAndMerges, self.time > 0, "a shard with lifetimes is split");
+        probe!(SplitsAndMerges, self.shard_time_millis > 0, "a shard with lifetimes is split");
         let mut right = KvMachine {
             revision: self.revision,
-            time: self.time,
+            shard_time_millis: self.shard_time_millis,
             clock: self.clock,
             fenced_txn_number_max: self.fenced_txn_number_max,
             // A session does not record which key it last wrote, so both halves keep all sessions.
-            sessions: self.sessions,
+            session_summary: self.session_summary,
             packed_sessions,
-            replays: self.replays,
+            stored_results_summary: self.stored_results_summary,
             packed_txn_results: packed_replays,
             ..KvMachine::new(self.right_half_descriptor(&key, shard, replicas), self.stats.minus(left))
         }
-        .reset_recent_history();
-        planted!(LoseRevision, right = KvMachine { revision: 0, ..right }.reset_recent_history());
+        .reset_removals_and_commits();
+        planted!(LoseRevision, right = KvMachine { revision: 0, ..right }.reset_removals_and_commits());
         planted!(SplitForgetsAbortedTxns, right.fenced_txn_number_max = 0);
         self.stats = left;
         self.shard.range.end = key.to_vec();
         self.shard.epoch.version += 1;
-        if let Some(state) = self.range_state.take() {
-            self.range_state = Some(Box::new(RangeState {
+        if let Some(state) = self.merge_and_tombstone_state.take() {
+            self.merge_and_tombstone_state = Some(Box::new(MergeAndTombstoneState {
                 is_start_boundary_pinned: state.is_start_boundary_pinned,
                 right_neighbour: shard,
                 ..state.for_subrange(&self.shard.range)
             }));
             planted!(SplitKeepsOldNeighbour, self.range_state_mut().right_neighbour = state.right_neighbour);
             let deleted = state.for_subrange(&right.shard.range);
-            planted!(SplitLosesRangeTombstones, let deleted = RangeState::default());
-            right.range_state = Some(Box::new(RangeState { right_neighbour: state.right_neighbour, ..deleted }));
+            planted!(SplitLosesRangeTombstones, let deleted = MergeAndTombstoneState::default());
+            right.merge_and_tombstone_state = Some(Box::new(MergeAndTombstoneState { right_neighbour: state.right_neighbour, ..deleted }));
         }
         let right = if is_pinned { right.with_pinned_boundary() } else { right };
         self.events.push(Event::Split { left: self.shard.clone(), right: Box::new(right) });

@@ -16,7 +16,7 @@ use smallvec::SmallVec;
 
 use super::{
     KvMachine, ProposalContext, Reply, Row, RowLock, ShardStats, TxnCommandResult, VersionedValue,
-    buckets::{self, Bucket},
+    buckets::{self, OverflowBucket},
     kv::RowSummary,
 };
 use crate::{
@@ -26,8 +26,8 @@ use crate::{
     threshold::{Threshold, threshold},
     types::ChangeCause,
     wire::{
-        Change, ConditionResult, Effect, FoundValue, KeyEvaluationState, LockOwner, LockRequest, ObservedKey, Program,
-        ProgramResult, RetryRecord, Settlements, StoredTxnResults, Ttl, TxnId, TxnOp, TxnReply, WriteId, encoded_bytes,
+        Change, ConditionResult, CommittedKeyChange, FoundValue, KeyEvaluationState, LockOwner, LockRequest, ObservedKey, Program,
+        ProgramResult, RetryRecord, KeysToUnlock, StoredTxnResults, Ttl, TxnId, TxnOp, TxnReply, WriteId, encoded_bytes,
     },
 };
 
@@ -83,7 +83,7 @@ impl KvMachine {
         if self.txn_bytes_read_in_entry >= READ_BYTES_PER_COMMAND_MAX.get() {
             return Ok(Reply::EntryBudgetExceeded);
         }
-        self.advance_time(proposal.time);
+        self.advance_time(proposal.shard_time_millis);
         let mut applier = TxnApplier {
             machine: self,
             batch,
@@ -99,19 +99,19 @@ impl KvMachine {
                 applier.commit(owner, &program, &locked, proposal.value_bytes_max)?
             }
             TxnOp::Lock(request) => applier.lock(request)?,
-            TxnOp::Decide(owner, settlements) => Ok(applier.decide(owner, settlements)?),
+            TxnOp::Decide(owner, settlements) => Ok(applier.commit_at_primary(owner, settlements)?),
             TxnOp::Settle(id, settlements) => {
-                Ok(TxnReply::KeysSettled(applier.settle(&settlements, |effect| (id, effect.as_ref()))?))
+                Ok(TxnReply::KeysSettled(applier.apply_and_unlock(&settlements, |effect| (id, effect.as_ref()))?))
             }
             TxnOp::SettleMany(keys) => {
-                Ok(TxnReply::KeysSettled(applier.settle(&keys, |(id, effect)| (*id, effect.as_ref()))?))
+                Ok(TxnReply::KeysSettled(applier.apply_and_unlock(&keys, |(id, effect)| (*id, effect.as_ref()))?))
             }
             TxnOp::Resolve(owner) => Ok(applier.resolve(owner)?),
             TxnOp::QueryOutcomeOrAbort(owner, revision) => Ok(applier.resolve_txn_outcome(owner, revision)?),
             TxnOp::RemovePrimaryLocks(primaries) => {
-                Ok(TxnReply::KeysSettled(applier.settle(&primaries, |id| (*id, None))?))
+                Ok(TxnReply::KeysSettled(applier.apply_and_unlock(&primaries, |id| (*id, None))?))
             }
-            TxnOp::Read(_) | TxnOp::ReadWithTime(_) => {
+            TxnOp::Read(_) | TxnOp::ReadWithUnixTime(_) => {
                 Err(Reply::Invalid("a read cannot be applied as a raft command".into()))
             }
         };
@@ -148,7 +148,7 @@ impl TxnApplier<'_> {
     /// later request could still find it.
     fn remove_if_expired(&mut self, loaded: &mut LoadedRow) {
         let expiry = loaded.row.content.as_ref().and_then(|content| content.expiry);
-        if expiry.is_some_and(|expiry| expiry < self.machine.time) {
+        if expiry.is_some_and(|expiry| expiry < self.machine.shard_time_millis) {
             probe!(Transactions, "a transaction removes a value that has expired");
             self.machine.revision += 1;
             self.update_row(loaded, ChangeCause::Expiry, |row| row.content = None);
@@ -156,7 +156,7 @@ impl TxnApplier<'_> {
     }
 
     fn read_result(&self, loaded: &LoadedRow, needs_value: bool) -> Option<FoundValue> {
-        loaded.row.content.as_ref().map(|content| content.to_read_result(self.machine.time, needs_value))
+        loaded.row.content.as_ref().map(|content| content.to_read_result(self.machine.shard_time_millis, needs_value))
     }
 
     /// Evaluates a transaction's conditions and steps (its program) and applies its writes, except to the keys in
@@ -168,7 +168,7 @@ impl TxnApplier<'_> {
         locked: &[(Bytes, ObservedKey)],
         value_bytes_max: u64,
     ) -> Result<Result<TxnReply, Reply>, EngineError> {
-        let mut keys = program.sorted_uses();
+        let mut keys = program.sorted_key_accesses();
         if !locked.is_empty() {
             keys.retain(|(key, _)| locked.binary_search_by_key(key, |(locked, _)| locked).is_err());
         }
@@ -176,7 +176,7 @@ impl TxnApplier<'_> {
             locked.split_at(locked.partition_point(|(locked, _)| keys.first().is_some_and(|(own, _)| locked < *own)));
         // Store the write id without its `keeps_results` flag. A retry may come through a node with an older cluster
         // version, which does not set the flag, and the ids must still match.
-        let keeps_results = id.is_some_and(WriteId::keeps_results);
+        let keeps_results = id.is_some_and(WriteId::stores_txn_results);
         let id = id
             .map(|id| id.with_stored_results(false))
             .zip(Program::write_id_key_index(&keys).map(|index| keys[index].0));
@@ -184,7 +184,7 @@ impl TxnApplier<'_> {
         for &(key, key_use) in &keys {
             if !self.can_process(key) {
                 probe!(Transactions, "a program does not fit the shard of its first key");
-                return Ok(Ok(TxnReply::DoesNotFit));
+                return Ok(Ok(TxnReply::NeedsMultipleCommands));
             }
             let loaded = self.load_row(
                 key,
@@ -196,7 +196,7 @@ impl TxnApplier<'_> {
                 return Ok(Err(locked));
             }
             let own_id = id.filter(|(_, id_key)| *id_key == key).map(|(id, _)| id);
-            match self.machine.find_earlier_attempt(key, own_id, &loaded.row.writes, self.batch)? {
+            match self.machine.find_earlier_attempt(key, own_id, &loaded.row.recent_writes, self.batch)? {
                 Ok(None) => rows.push(loaded),
                 Ok(Some((id, result))) => {
                     let results =
@@ -214,7 +214,7 @@ impl TxnApplier<'_> {
             next_version: version,
             change: None,
         });
-        let locked_slot = |(key, observed): &(Bytes, ObservedKey)| observed.slot(key);
+        let locked_slot = |(key, observed): &(Bytes, ObservedKey)| observed.to_evaluation_state(key);
         let mut slots: PerKeyVec<_> =
             before.iter().map(locked_slot).chain(slots).chain(after.iter().map(locked_slot)).collect();
         let evaluated = match program.evaluate(&mut slots, value_bytes_max) {
@@ -241,12 +241,12 @@ impl TxnApplier<'_> {
             if change.is_some() || own_id.is_some_and(WriteId::is_stored_in_key_row) {
                 let retry_record = own_id
                     .map_or(RetryRecord::Nothing, |id| RetryRecord::ConditionOutcome(id, evaluated.conditions_held));
-                self.batch.set_source_command_part(later_bytes + locked_bytes + self.remaining_step_bytes);
-                self.write(loaded, Some(Effect { reserved_version: version, change, retry_record }))?;
+                self.batch.set_remaining_command_bytes(later_bytes + locked_bytes + self.remaining_step_bytes);
+                self.write(loaded, Some(CommittedKeyChange { reserved_version: version, change, retry_record }))?;
             }
         }
         let settlement = |KeyEvaluationState { key, next_version, change, .. }| {
-            (key, change.map(|change| Effect::of(next_version, change)))
+            (key, change.map(|change| CommittedKeyChange::from_change(next_version, change)))
         };
         Ok(Ok(if locked.is_empty() {
             TxnReply::Evaluated(evaluated)
@@ -291,7 +291,7 @@ impl TxnApplier<'_> {
         // If a client's key collides with the primary lock's key, make the coordinator fall back to an explicit lock
         // request: the leader must know of the lock in advance, or a range deletion could cover the locked key.
         if primary.row != Row::default() {
-            return Ok(Ok(TxnReply::DoesNotFit));
+            return Ok(Ok(TxnReply::NeedsMultipleCommands));
         }
         if self.is_fenced(owner.id) {
             return Ok(Ok(TxnReply::TxnNumberTooLow(self.machine.fenced_txn_number_max)));
@@ -301,9 +301,9 @@ impl TxnApplier<'_> {
             self.record_commit(owner.id);
         }
         if let Ok(TxnReply::EvaluatedAndCommitted(_, settlements)) = &outcome {
-            let effects: Settlements = settlements.iter().filter(|(_, effect)| effect.is_some()).cloned().collect();
+            let effects: KeysToUnlock = settlements.iter().filter(|(_, effect)| effect.is_some()).cloned().collect();
             if !effects.is_empty() {
-                let lock = RowLock { owner: owner.clone(), reserved_version: None, effects: Some(effects) };
+                let lock = RowLock { owner: owner.clone(), reserved_version: None, unapplied_writes: Some(effects) };
                 self.update_row(&mut primary, ChangeCause::Lock, |row| row.lock = Some(Box::new(lock)));
             }
         }
@@ -340,7 +340,7 @@ impl TxnApplier<'_> {
                 return Ok(Ok(TxnReply::TxnNumberTooLow(self.machine.fenced_txn_number_max)));
             }
             let own_id = write_id.iter().find(|(id_key, _)| id_key == key).map(|(_, id)| *id);
-            match self.machine.find_earlier_attempt(key, own_id, &loaded.row.writes, self.batch)? {
+            match self.machine.find_earlier_attempt(key, own_id, &loaded.row.recent_writes, self.batch)? {
                 Ok(None) => rows.push(loaded),
                 Ok(Some((id, result))) => {
                     let replayed = self
@@ -363,7 +363,7 @@ impl TxnApplier<'_> {
                 let lock = RowLock {
                     owner: owner.clone(),
                     reserved_version: key_use.may_write.then_some(revision),
-                    effects: None,
+                    unapplied_writes: None,
                 };
                 self.update_row(loaded, ChangeCause::Lock, |row| row.lock = Some(Box::new(lock)));
             }
@@ -372,14 +372,14 @@ impl TxnApplier<'_> {
                 expires_at_ms: loaded.row.unix_expiry(),
                 revision: loaded.row.lock.as_ref().and_then(|lock| lock.reserved_version).unwrap_or(revision),
                 last_removal_revision: self.machine.last_removal_revision(loaded.key),
-                is_in_doubt: false,
+                may_be_stale: false,
                 unix_time: None,
             });
         }
         Ok(Ok(TxnReply::Observed(observed)))
     }
 
-    fn decide(&mut self, owner: LockOwner, settlements: Settlements) -> Result<TxnReply, EngineError> {
+    fn commit_at_primary(&mut self, owner: LockOwner, settlements: KeysToUnlock) -> Result<TxnReply, EngineError> {
         let mut primary = self.load_row(&owner.primary, true)?;
         let is_locked = primary.is_locked_by(owner.id);
         planted!(CommitWithoutPrimaryLock, let is_locked = true);
@@ -387,17 +387,17 @@ impl TxnApplier<'_> {
             probe!(Transactions, "a decision finds no anchor");
             return Ok(TxnReply::NoPrimaryLock);
         }
-        if primary.row.lock.as_ref().is_some_and(|lock| lock.effects.is_some()) {
+        if primary.row.lock.as_ref().is_some_and(|lock| lock.unapplied_writes.is_some()) {
             probe!(Transactions, "a copy of a decision meets the first one");
             return Ok(TxnReply::Decided { settled: 0..0, has_primary: true });
         }
         let first = settlements.partition_point(|(key, _)| **key < *self.machine.shard.range.start);
-        let settled = first..first + self.settle(&settlements[first..], |effect| (owner.id, effect.as_ref()))?;
+        let settled = first..first + self.apply_and_unlock(&settlements[first..], |effect| (owner.id, effect.as_ref()))?;
         let others = settlements.into_iter().enumerate().filter(|(index, _)| !settled.contains(index));
-        let effects: Settlements = others.map(|(_, other)| other).filter(|(_, effect)| effect.is_some()).collect();
+        let effects: KeysToUnlock = others.map(|(_, other)| other).filter(|(_, effect)| effect.is_some()).collect();
         let has_primary = !effects.is_empty();
         if has_primary {
-            let lock = RowLock { owner: owner.clone(), reserved_version: None, effects: Some(effects) };
+            let lock = RowLock { owner: owner.clone(), reserved_version: None, unapplied_writes: Some(effects) };
             self.update_row(&mut primary, ChangeCause::Lock, |row| row.lock = Some(Box::new(lock)));
         } else {
             self.release(primary, None)?;
@@ -407,23 +407,23 @@ impl TxnApplier<'_> {
     }
 
     fn record_commit(&mut self, id: TxnId) {
-        self.machine.commits.add(id, self.machine.revision, self.machine.time_excluding_outages());
+        self.machine.recent_commits.add(id, self.machine.revision, self.machine.time_excluding_outages());
     }
 
     fn resolve_txn_outcome(&mut self, owner: LockOwner, revision: u64) -> Result<TxnReply, EngineError> {
-        let remembered = self.machine.commits.outcome(owner.id, revision);
+        let remembered = self.machine.recent_commits.has_txn_committed(owner.id, revision);
         // Abort the transaction unless it has committed, and bar it from taking its primary lock again. Otherwise a
         // commit that is still in flight could contradict the response.
         let has_primary = matches!(self.resolve(owner)?, TxnReply::Committed(_));
-        Ok(TxnReply::Outcome(if has_primary { Some(true) } else { remembered }))
+        Ok(TxnReply::CommitStatus(if has_primary { Some(true) } else { remembered }))
     }
 
     /// Releases the locks on `keys` in order, applying their effects. Stops at the end of the shard or of the read
     /// budget, and returns the number of keys processed.
-    fn settle<T: Serialize>(
+    fn apply_and_unlock<T: Serialize>(
         &mut self,
         keys: &[(Bytes, T)],
-        settlement: impl Fn(&T) -> (TxnId, Option<&Effect>),
+        settlement: impl Fn(&T) -> (TxnId, Option<&CommittedKeyChange>),
     ) -> Result<usize, EngineError> {
         let mut later_bytes: usize = keys.iter().map(encoded_bytes).sum();
         self.released_keys.reserve(keys.len());
@@ -432,15 +432,15 @@ impl TxnApplier<'_> {
                 return Ok(index);
             }
             later_bytes -= encoded_bytes(listed);
-            self.batch.set_source_command_part(later_bytes);
+            self.batch.set_remaining_command_bytes(later_bytes);
             let ((id, effect), loaded) = (settlement(rest), self.load_row(key, true)?);
             let Some(lock) = loaded.row.lock.as_ref().filter(|lock| lock.owner.id == id) else { continue };
             let reserved = effect.filter(|effect| lock.reserved_version == Some(effect.reserved_version));
             planted!(ApplyWriteOverAnyLockVersion, let reserved = effect);
-            if let Some(Effect { retry_record, .. }) = reserved
+            if let Some(CommittedKeyChange { retry_record, .. }) = reserved
                 && let Some((id, is_done)) = retry_record.id_and_branch_taken()
             {
-                let replay = retry_record.replay().cloned();
+                let replay = retry_record.stored_results().cloned();
                 self.machine.record_attempt(
                     id,
                     ConditionResult { is_applied: is_done, version: None },
@@ -456,7 +456,7 @@ impl TxnApplier<'_> {
     fn resolve(&mut self, owner: LockOwner) -> Result<TxnReply, EngineError> {
         let primary = self.load_row(&owner.primary, true)?;
         if primary.is_locked_by(owner.id) {
-            if let Some(effects) = primary.row.lock.as_ref().and_then(|lock| lock.effects.clone()) {
+            if let Some(effects) = primary.row.lock.as_ref().and_then(|lock| lock.unapplied_writes.clone()) {
                 probe!(Transactions, "a resolver finds a committed transaction");
                 return Ok(TxnReply::Committed(effects));
             }
@@ -467,7 +467,7 @@ impl TxnApplier<'_> {
         Ok(TxnReply::NoPrimaryLock)
     }
 
-    fn release(&mut self, mut loaded: LoadedRow, effect: Option<&Effect>) -> Result<(), EngineError> {
+    fn release(&mut self, mut loaded: LoadedRow, effect: Option<&CommittedKeyChange>) -> Result<(), EngineError> {
         // Raise the revision if the key is written. The write may be a deletion, which needs a revision above any that
         // a read has seen, so that the reader can detect it.
         self.machine.revision += u64::from(effect.is_some());
@@ -477,19 +477,19 @@ impl TxnApplier<'_> {
     }
 
     /// Writes the row, after applying `effect` to it if there is one.
-    fn write(&mut self, loaded: &mut LoadedRow, effect: Option<Effect>) -> Result<(), EngineError> {
-        let time = self.machine.time;
+    fn write(&mut self, loaded: &mut LoadedRow, effect: Option<CommittedKeyChange>) -> Result<(), EngineError> {
+        let time = self.machine.shard_time_millis;
         let service_time = self.machine.time_excluding_outages();
         let id = effect.as_ref().and_then(|effect| effect.retry_record.id_and_branch_taken()).map(|(id, _)| id);
         let mut bucket = match id {
-            Some(id) => self.machine.bucket_to_spill(loaded.key, id, &loaded.row.writes, self.batch)?,
+            Some(id) => self.machine.overflow_bucket_for(loaded.key, id, &loaded.row.recent_writes, self.batch)?,
             None => None,
         };
         let id = id.map(WriteId::bytes);
         let change = effect.as_ref().and_then(|effect| effect.change.as_ref());
         if matches!(change, Some(Change::Remove)) && loaded.row.content.is_none() {
             probe!(Transactions, "a key comes and goes within one transaction");
-            self.machine.removals.add(loaded.key, self.machine.revision);
+            self.machine.recent_key_removals.add(loaded.key, self.machine.revision);
         }
         let cause = match change {
             Some(_) => ChangeCause::Transaction { id },
@@ -505,35 +505,35 @@ impl TxnApplier<'_> {
                 .next_expiry(self.machine.outage_millis())
                 .map(|expires_at| (Bytes::copy_from_slice(loaded.key), expires_at)),
         );
-        self.expiries.extend(bucket.map(|bucket| self.machine.write_bucket(bucket, self.batch)));
+        self.expiries.extend(bucket.map(|bucket| self.machine.write_overflow_bucket(bucket, self.batch)));
         Ok(())
     }
 }
 
 fn apply_effect(
-    Effect { reserved_version: version, change, retry_record }: Effect,
+    CommittedKeyChange { reserved_version: version, change, retry_record }: CommittedKeyChange,
     row: &mut Row,
-    bucket: Option<&mut Bucket>,
+    bucket: Option<&mut OverflowBucket>,
     time: u64,
     service_time: u64,
 ) {
     let mut put = |value: Option<Bytes>, ttl: Ttl| {
-        let expiry = ttl.expiry(row.content.as_ref().and_then(|old| old.expiry), time);
+        let expiry = ttl.expiry_after_write(row.content.as_ref().and_then(|old| old.expiry), time);
         let value = value.or_else(|| row.content.take().map(|old| old.value));
         row.content = value.map(|value| VersionedValue { version, expiry, value });
         row.absolute_expiry = ttl.absolute_expiry(row.absolute_expiry);
     };
     match change {
         Some(Change::Put(value, ttl)) => put(Some(value), ttl),
-        Some(Change::Keep(ttl)) => put(None, ttl),
+        Some(Change::KeepValue(ttl)) => put(None, ttl),
         Some(Change::Remove) => row.content = None,
         None => {}
     }
-    row.writes.remove_expired(service_time);
+    row.recent_writes.remove_expired(service_time);
     if let Some((id, is_done)) = retry_record.id_and_branch_taken().filter(|(id, _)| id.is_stored_in_key_row()) {
         let result =
             ConditionResult { is_applied: is_done, version: row.content.as_ref().map(|content| content.version) };
-        buckets::record_write_id(&mut row.writes, bucket, id, result, service_time);
+        buckets::record_write_id(&mut row.recent_writes, bucket, id, result, service_time);
     }
 }
 

@@ -22,17 +22,17 @@ pub fn deduct_wait(op: &mut Op, waited: Duration) {
         return;
     }
     match op {
-        Op::Write(write) => write.ttl.deduct_wait(millis),
-        Op::Txn(op) if op.has_absolute_expiry() => Arc::make_mut(op).deduct_wait(millis),
+        Op::Write(write) => write.ttl.deduct_elapsed_millis(millis),
+        Op::Txn(op) if op.has_absolute_expiry() => Arc::make_mut(op).deduct_elapsed_millis(millis),
         Op::Range(op) => {
             // Add the time that the request has waited to the TTL clock of the shard that is being merged. A clock of
             // zero stays zero, because it means that the shard has no TTLs. A decoding error can be ignored here, since
             // the receiver will reject the request.
-            if let RangeOp::Absorb { right, .. } = &mut **op
+            if let RangeOp::AbsorbRightNeighbour { right, .. } = &mut **op
                 && let Ok(mut machine) = KvMachine::decode(&right.encoded_state_machine)
-                && machine.time > 0
+                && machine.shard_time_millis > 0
             {
-                machine.advance_frozen(machine.time + millis);
+                machine.advance_clock_while_frozen(machine.shard_time_millis + millis);
                 right.encoded_state_machine = machine.encode_metadata().into();
             }
         }

@@ -10,7 +10,7 @@ use crate::{
     planted,
     probe::probe,
     types::ChangeCause,
-    wire::{ConditionResult, Edit, OpError, Ttl, When, Write, WriteDetail, WriteId, Written},
+    wire::{ConditionResult, Edit, OpError, Ttl, When, Write, WriteReplyDetail, WriteId, Written},
 };
 
 impl KvMachine {
@@ -23,13 +23,13 @@ impl KvMachine {
     ) -> Result<Reply, EngineError> {
         let needs_value = needs_old_value(&write);
         let Write { key, when, edit, ttl, id, detail } = write;
-        let ProposalContext { epoch_version, value_bytes_max, time } = proposal;
+        let ProposalContext { epoch_version, value_bytes_max, shard_time_millis: time } = proposal;
         if !self.accepts_write(epoch_version, &key) {
             probe!(Writes, "a write is applied after a split that overtook it");
             return Ok(Reply::StaleEpoch(self.shard.clone()));
         }
         self.advance_time(time);
-        let (Row { content: old, mut writes, lock, absolute_expiry }, stats) =
+        let (Row { content: old, recent_writes: mut writes, lock, absolute_expiry }, stats) =
             self.load_row(&key, needs_value, batch)?;
         planted!(WriteOverLock, keep ignored = lock.clone());
         planted!(WriteOverLock, let lock = None);
@@ -54,7 +54,7 @@ impl KvMachine {
         }
         probe!(
             Writes,
-            old.as_ref().is_some_and(|old| old.expiry.is_some_and(|expiry| expiry < self.time)),
+            old.as_ref().is_some_and(|old| old.expiry.is_some_and(|expiry| expiry < self.shard_time_millis)),
             "a write meets a value that has expired and is not removed yet"
         );
         let is_done = when.holds(old.as_ref().map(|old| old.version));
@@ -67,7 +67,7 @@ impl KvMachine {
         let mut bucket = None;
         match id {
             Some(id) if id.is_stored_in_key_row() => {
-                bucket = self.bucket_to_spill(&key, id, &writes, batch)?;
+                bucket = self.overflow_bucket_for(&key, id, &writes, batch)?;
                 record_write_id(&mut writes, bucket.as_mut(), id, result, self.time_excluding_outages());
             }
             Some(id) => self.record_attempt(id, result, None, batch)?,
@@ -76,7 +76,7 @@ impl KvMachine {
         probe!(Writes, !is_done && id.is_some(), "a write with an id is remembered although its condition fails");
         let row = Row {
             content,
-            writes,
+            recent_writes: writes,
             lock,
             absolute_expiry: if is_done { ttl.absolute_expiry(absolute_expiry) } else { absolute_expiry },
         };
@@ -84,7 +84,7 @@ impl KvMachine {
             let stored = RowSummary::with_stats(stats, old.as_ref());
             self.replace_row(key, stored, &row, ChangeCause::Write { id: id.map(WriteId::bytes), is_done }, batch);
         }
-        let bucket_expiry = bucket.map(|bucket| Box::new(self.write_bucket(bucket, batch)));
+        let bucket_expiry = bucket.map(|bucket| Box::new(self.write_overflow_bucket(bucket, batch)));
         Ok(Reply::Written(
             build_result(detail, result, number, old),
             row.next_expiry(self.outage_millis()),
@@ -103,7 +103,7 @@ impl KvMachine {
     ) -> Result<(Option<VersionedValue>, i64), OpError> {
         let (value, number) = edit.apply(old.as_ref().map(|old| &old.value), value_bytes_max)?;
         self.revision += 1;
-        let expiry = ttl.expiry(old.as_ref().and_then(|old| old.expiry), self.time);
+        let expiry = ttl.expiry_after_write(old.as_ref().and_then(|old| old.expiry), self.shard_time_millis);
         Ok((value.map(|value| VersionedValue { version: self.revision, expiry, value }), number))
     }
 
@@ -128,7 +128,7 @@ impl KvMachine {
             }
             // The row was loaded without its value. Load the value too if the row has write ids, because dropping
             // expired ids rewrites the whole row.
-            if !before.writes.is_empty() {
+            if !before.recent_writes.is_empty() {
                 before = self.load_row(&key, true, batch)?.0;
             }
             let is_locked = before.lock.is_some();
@@ -139,11 +139,11 @@ impl KvMachine {
                 continue;
             }
             let mut row = before.clone();
-            row.writes.remove_expired(self.time_excluding_outages());
+            row.recent_writes.remove_expired(self.time_excluding_outages());
             // Compare strictly: the shard time is in whole milliseconds, so at equality the TTL may not have elapsed
             // yet.
             let is_expired =
-                row.content.as_ref().and_then(|content| content.expiry).is_some_and(|expiry| expiry < self.time);
+                row.content.as_ref().and_then(|content| content.expiry).is_some_and(|expiry| expiry < self.shard_time_millis);
             planted!(ExpireNewer, let is_expired = true);
             probe!(Writes, is_expired, "a key expires");
             probe!(
@@ -169,13 +169,13 @@ impl KvMachine {
 /// Returns whether the write's new row or its response may depend on the key's old value.
 pub(crate) fn needs_old_value(write: &Write) -> bool {
     let keeps_row = write.id.is_some_and(WriteId::is_stored_in_key_row) && write.when != When::Always;
-    !matches!(write.edit, Edit::Put(_) | Edit::Remove) || write.detail == WriteDetail::OldValue || keeps_row
+    !matches!(write.edit, Edit::Put(_) | Edit::Remove) || write.detail == WriteReplyDetail::OldValue || keeps_row
 }
 
 /// Builds the result of a write, with only the fields that `detail` requests.
-fn build_result(detail: WriteDetail, result: ConditionResult, number: i64, old: Option<VersionedValue>) -> Written {
+fn build_result(detail: WriteReplyDetail, result: ConditionResult, number: i64, old: Option<VersionedValue>) -> Written {
     let condition_result =
-        ConditionResult { version: result.version.filter(|_| detail >= WriteDetail::Version), ..result };
-    let old = old.filter(|_| detail == WriteDetail::OldValue).map(|old| old.value);
-    Written { condition_result, numeric_result: number, old_value: old, detail }
+        ConditionResult { version: result.version.filter(|_| detail >= WriteReplyDetail::Version), ..result };
+    let old = old.filter(|_| detail == WriteReplyDetail::OldValue).map(|old| old.value);
+    Written { condition_result, numeric_result: number, old_value: old, detail_level: detail }
 }

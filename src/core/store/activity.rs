@@ -15,11 +15,11 @@ use super::{
 use crate::{
     planted,
     types::{Instant, Rng, ShardId},
-    wire::{Activity, FrozenShard, Op, RangeOp, TxnOp},
+    wire::{StoreActivityReport, FrozenShard, Op, RangeOp, TxnOp},
 };
 
 /// Keys longer than this many bytes are not sampled.
-const KEY_BYTES_MAX: usize = 4 << 10;
+const SAMPLED_KEY_BYTES_MAX: usize = 4 << 10;
 /// A store reports its key samples to Prophet once its request rate reaches the `split-load` setting divided by this
 /// value. The threshold is lower than `split-load` because a shard's requests may be spread over several stores.
 const LOAD_REPORT_THRESHOLD_DIVISOR: u64 = 16;
@@ -28,12 +28,12 @@ const LOAD_REPORT_THRESHOLD_DIVISOR: u64 = 16;
 pub struct LoadMeter {
     /// When the current measurement period began. `None` until the first call of [`Self::report`].
     window_start: Option<Instant>,
-    requests: u64,
-    samples: Vec<(ShardId, Bytes)>,
+    requests_since_report: u64,
+    sampled_keys: Vec<(ShardId, Bytes)>,
     /// On average, one in this many requests is sampled.
-    sample_interval: u64,
+    requests_per_sample: u64,
     /// The request count at which the next sample is taken.
-    next_sample: u64,
+    next_sampled_request: u64,
     rng: Rng,
     /// The last shard in the previous report of idle shards. The next report resumes after it.
     last_reported_idle_shard: ShardId,
@@ -43,10 +43,10 @@ impl Default for LoadMeter {
     fn default() -> LoadMeter {
         LoadMeter {
             window_start: None,
-            requests: 0,
-            samples: Vec::new(),
-            sample_interval: 1,
-            next_sample: 0,
+            requests_since_report: 0,
+            sampled_keys: Vec::new(),
+            requests_per_sample: 1,
+            next_sampled_request: 0,
             rng: Rng::new(0),
 
             last_reported_idle_shard: ShardId::default(),
@@ -57,33 +57,33 @@ impl Default for LoadMeter {
 impl LoadMeter {
     /// Counts a request that this store serves, and occasionally samples its key.
     #[inline]
-    pub fn count(&mut self, shard: ShardId, op: &Op) {
+    pub fn record_request(&mut self, shard: ShardId, op: &Op) {
         let counts_as_load = match op {
             Op::Read(_) | Op::Write(_) | Op::Scan { .. } => true,
             Op::Txn(op) => !op.finishes_txn(),
             Op::Range(op) => matches!(**op, RangeOp::List { .. }),
             Op::Export { .. } | Op::Split { .. } => false,
         };
-        self.requests += u64::from(counts_as_load);
-        if counts_as_load && self.requests >= self.next_sample {
-            self.sample(shard, op);
+        self.requests_since_report += u64::from(counts_as_load);
+        if counts_as_load && self.requests_since_report >= self.next_sampled_request {
+            self.record_sample(shard, op);
         }
     }
 
     #[cold]
-    fn sample(&mut self, shard: ShardId, op: &Op) {
-        if self.samples.len() == Activity::SAMPLES_MAX {
-            self.samples.retain(|_| self.rng.between(0, 1) == 0);
-            self.sample_interval *= 2;
+    fn record_sample(&mut self, shard: ShardId, op: &Op) {
+        if self.sampled_keys.len() == StoreActivityReport::SAMPLES_MAX {
+            self.sampled_keys.retain(|_| self.rng.between(0, 1) == 0);
+            self.requests_per_sample *= 2;
         }
         if let Some(key) = client_key(op)
-            && key.len() <= KEY_BYTES_MAX
-            && self.samples.len() < Activity::SAMPLES_MAX
+            && key.len() <= SAMPLED_KEY_BYTES_MAX
+            && self.sampled_keys.len() < StoreActivityReport::SAMPLES_MAX
         {
-            self.samples.push((shard, Bytes::copy_from_slice(key)));
+            self.sampled_keys.push((shard, Bytes::copy_from_slice(key)));
         }
         // Randomise the stride: a fixed one could sample only one of two alternating keys.
-        self.next_sample = self.requests + self.rng.between(1, 2 * self.sample_interval - 1);
+        self.next_sampled_request = self.requests_since_report + self.rng.between(1, 2 * self.requests_per_sample - 1);
     }
 
     /// Sends the key samples and the idle shards to Prophet, at most once per `interval`.
@@ -92,9 +92,9 @@ impl LoadMeter {
         if window < interval {
             return;
         }
-        let requests = std::mem::take(&mut self.requests);
-        let mut samples = std::mem::take(&mut self.samples);
-        (self.window_start, self.sample_interval, self.next_sample) = (Some(cx.now), 1, 0);
+        let requests = std::mem::take(&mut self.requests_since_report);
+        let mut samples = std::mem::take(&mut self.sampled_keys);
+        (self.window_start, self.requests_per_sample, self.next_sampled_request) = (Some(cx.now), 1, 0);
         let split_load = cx.config.settings.split_load as f64;
         if split_load == 0.0 || ((requests * LOAD_REPORT_THRESHOLD_DIVISOR) as f64) < split_load * window.as_secs_f64()
         {
@@ -102,7 +102,7 @@ impl LoadMeter {
         }
         let idle_shards = self.idle_shards(replicas, cx);
         if !samples.is_empty() || !idle_shards.is_empty() {
-            let activity = Activity { store: cx.id, window, requests, sampled_keys: samples, idle_shards };
+            let activity = StoreActivityReport { store: cx.store_id, measurement_period: window, request_count: requests, sampled_keys: samples, idle_shards };
             cx.out.send_before_commit.push(Send::LoadReport(Box::new(activity)));
         }
     }
@@ -118,7 +118,7 @@ impl LoadMeter {
                 continue;
             };
             let stats = machine.stats();
-            let unchanged = replica.idle.filter(|period| period.stats.is_none_or(|before| before == stats));
+            let unchanged = replica.idle.filter(|period| period.last_seen_stats.is_none_or(|before| before == stats));
             let since = unchanged.map_or(cx.now, |period| period.since);
             let is_pinned = machine.is_start_key_pinned();
             planted!(MergePinned, let is_pinned = false);
@@ -130,11 +130,11 @@ impl LoadMeter {
             {
                 idle.push((replica.shard, machine.shard().epoch.version));
             }
-            replica.idle = Some(IdlePeriod { stats: Some(stats), since });
+            replica.idle = Some(IdlePeriod { last_seen_stats: Some(stats), since });
         }
         let first = idle.partition_point(|(shard, _)| *shard <= self.last_reported_idle_shard);
         idle.rotate_left(first);
-        idle.truncate(Activity::IDLE_SHARDS_MAX);
+        idle.truncate(StoreActivityReport::IDLE_SHARDS_MAX);
         self.last_reported_idle_shard = idle.last().map(|(shard, _)| *shard).unwrap_or_default();
         idle
     }
@@ -179,8 +179,8 @@ mod tests {
         let keys = [owner.primary.clone(), "count".into()];
         let mut meter = LoadMeter::default();
         for op in [TxnOp::Commit(owner.clone(), program, Vec::new()), lock(&keys), lock(&keys[..1])] {
-            meter.count(ShardId(1), &Op::Txn(op.into()));
+            meter.record_request(ShardId(1), &Op::Txn(op.into()));
         }
-        assert_eq!(meter.samples, vec![(ShardId(1), Bytes::from("count")); 2]);
+        assert_eq!(meter.sampled_keys, vec![(ShardId(1), Bytes::from("count")); 2]);
     }
 }

@@ -7,50 +7,50 @@ use crate::{
 };
 
 /// The maximum number of rows that a background task processes in one ready cycle.
-pub(super) const BUDGET_ROWS: Threshold<usize> = threshold!("slice-rows", 2048);
+pub(super) const ROWS_PER_CYCLE_MAX: Threshold<usize> = threshold!("slice-rows", 2048);
 
 /// The bytes and rows that a background task may still process in this ready cycle.
 pub struct Budget {
-    bytes: u64,
-    rows: usize,
+    bytes_left: u64,
+    rows_left: usize,
 }
 
 impl Budget {
     /// Creates a budget of `bytes` bytes and [`BUDGET_ROWS`] rows.
     pub fn with_bytes(bytes: u64) -> Budget {
-        Budget { bytes, rows: BUDGET_ROWS.get() }
+        Budget { bytes_left: bytes, rows_left: ROWS_PER_CYCLE_MAX.get() }
     }
 
     /// Charges one row of `bytes` bytes. The last row may exceed the budget.
     pub fn charge_row(&mut self, bytes: usize) {
-        self.bytes = self.bytes.saturating_sub(bytes as u64);
-        self.rows = self.rows.saturating_sub(1);
+        self.bytes_left = self.bytes_left.saturating_sub(bytes as u64);
+        self.rows_left = self.rows_left.saturating_sub(1);
     }
 
     /// Charges `rows` rows and no bytes, for rows that were only examined.
     pub fn charge_rows(&mut self, rows: usize) {
-        self.rows = self.rows.saturating_sub(rows);
+        self.rows_left = self.rows_left.saturating_sub(rows);
     }
 
     pub fn rows_left(&self) -> usize {
-        self.rows
+        self.rows_left
     }
 
     /// Returns whether the budget is exhausted, so that the remaining work must wait for another ready cycle.
     pub fn is_exhausted(&self) -> bool {
-        self.bytes == 0 || self.rows == 0
+        self.bytes_left == 0 || self.rows_left == 0
     }
 }
 
 /// The rows read within a budget, and the key at which to resume if more remain.
-type RowBatch<T> = (Vec<(Vec<u8>, T)>, Option<Vec<u8>>);
+type RowsAndResumeKey<T> = (Vec<(Vec<u8>, T)>, Option<Vec<u8>>);
 
 /// Reads rows from `scan` until the budget is exhausted.
 pub(super) fn read_within_budget<T>(
     scan: impl Iterator<Item = Result<(Vec<u8>, T), EngineError>>,
     bytes_of: fn(&T) -> usize,
     budget: &mut Budget,
-) -> Result<RowBatch<T>, EngineError> {
+) -> Result<RowsAndResumeKey<T>, EngineError> {
     let mut rows = Vec::new();
     for row in scan {
         let (key, value) = row?;

@@ -7,18 +7,18 @@
 use crate::types::ShardId;
 
 /// A map keyed by shard id, which iterates in ascending order.
-pub struct ByShard<T> {
+pub struct ShardMap<T> {
     ids: Vec<ShardId>,
     values: Vec<T>,
 }
 
-impl<T> Default for ByShard<T> {
+impl<T> Default for ShardMap<T> {
     fn default() -> Self {
-        ByShard { ids: Vec::new(), values: Vec::new() }
+        ShardMap { ids: Vec::new(), values: Vec::new() }
     }
 }
 
-impl<T> ByShard<T> {
+impl<T> ShardMap<T> {
     pub fn len(&self) -> usize {
         self.ids.len()
     }

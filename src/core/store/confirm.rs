@@ -16,12 +16,12 @@ const CONFIRMATIONS_PER_MESSAGE: Threshold<usize> = threshold!("confirmations", 
 
 /// The leadership confirmations for linearizable reads that the next ready cycle processes or sends.
 #[derive(Default)]
-pub(super) struct Confirmations {
+pub(super) struct ReadConfirmationQueues {
     incoming: Vec<(StoreId, Confirmation)>,
     pub outgoing: BTreeMap<StoreId, Vec<Confirmation>>,
 }
 
-impl Confirmations {
+impl ReadConfirmationQueues {
     pub fn is_empty(&self) -> bool {
         self.incoming.is_empty() && self.outgoing.is_empty()
     }
@@ -61,7 +61,7 @@ impl Store {
             self.with_group(shard, |group| {
                 group.handle_confirm_response(&confirmation, |token, time| times.push((token, time)))
             });
-            times.into_iter().for_each(|(token, time)| self.cx.waiting.set_leader_time(token, time));
+            times.into_iter().for_each(|(token, time)| self.cx.pending_requests.set_leader_clock_time(token, time));
             self.cx.dirty_shards.insert(shard);
         }
     }

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use super::{StoreConfig, StoreReady, keyspace::KeySpace, requests::waiting::PendingDataRequests, tokens::Tokens};
+use super::{StoreConfig, StoreReady, keyspace::KeySpace, requests::waiting::PendingDataRequests, tokens::RequestTokenAllocator};
 use crate::types::{ClusterVersion, Incarnation, Instant, Rng, ShardId, StoreId};
 
 /// The state that a store shares with its replicas and jobs. It contains no replica, so a function can borrow it
 /// mutably together with one.
 pub struct Context {
-    pub id: StoreId,
+    pub store_id: StoreId,
     pub incarnation: Incarnation,
     pub config: StoreConfig,
     pub rng: Rng,
@@ -22,9 +22,9 @@ pub struct Context {
     /// [`super::Store::disable_request_tracing`].
     pub traces_requests: bool,
     /// The owner of each key range on the store.
-    pub keys: KeySpace,
-    pub waiting: PendingDataRequests,
-    pub proposal_tokens: Tokens,
+    pub key_space: KeySpace,
+    pub pending_requests: PendingDataRequests,
+    pub proposal_tokens: RequestTokenAllocator,
     /// Messages and trace events produced since the last ready cycle, in order.
     pub out: StoreReady,
     /// Shards whose raft group may have work in the next ready cycle.
@@ -34,7 +34,7 @@ pub struct Context {
 impl Context {
     pub fn new(id: StoreId, incarnation: Incarnation, config: StoreConfig, rng: Rng, keys: KeySpace) -> Context {
         Context {
-            id,
+            store_id: id,
             incarnation,
             config,
             rng,
@@ -42,9 +42,9 @@ impl Context {
             cluster_version: ClusterVersion::OLDEST,
             max_required_version: ClusterVersion::OLDEST,
             traces_requests: true,
-            keys,
-            waiting: PendingDataRequests::default(),
-            proposal_tokens: Tokens::default(),
+            key_space: keys,
+            pending_requests: PendingDataRequests::default(),
+            proposal_tokens: RequestTokenAllocator::default(),
             out: StoreReady::default(),
             dirty_shards: BTreeSet::new(),
         }

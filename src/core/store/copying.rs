@@ -43,10 +43,10 @@ pub enum SyncMode {
 
 impl Store {
     pub(super) fn has_rows_to_copy(&self) -> bool {
-        let is_free = |kind| !self.jobs.readers.is_prefetching(kind);
-        self.can_sweep_garbage() && is_free(BackgroundWork::Garbage)
+        let is_free = |kind| !self.jobs.background_reads.is_waiting_for_prefetch(kind);
+        self.can_sweep_garbage() && is_free(BackgroundWork::GarbageDeletion)
             || self.jobs.incoming_snapshots.has_rows_to_copy()
-            || self.jobs.incoming_snapshots.has_stale_rows() && is_free(BackgroundWork::StaleStagedRows)
+            || self.jobs.incoming_snapshots.has_staged_rows_to_delete() && is_free(BackgroundWork::StaleStagedRows)
             || !self.replicas.in_state(StateKind::Installing).is_empty()
                 && is_free(BackgroundWork::SnapshotInstallations)
     }

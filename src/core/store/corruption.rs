@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// The maximum number of stalled replicas listed in a disk report.
-const REPORTED_STALLS_MAX: usize = 64;
+const REPORTED_STALLED_REPLICAS_MAX: usize = 64;
 
 /// Tags a corrupt page error with `shard`, so that [`Store::stop_applying_corrupt_shards`] can avoid the page after the next
 /// restart. Other errors are returned unchanged.
@@ -38,20 +38,20 @@ pub(super) fn attribute_to_shard(error: EngineError, shard: ShardId) -> EngineEr
 /// The known corrupt values of a store, and the replicas that they have stalled.
 #[derive(Default)]
 pub(super) struct CorruptionTracker {
-    values: BTreeMap<Bytes, CorruptionStatus>,
+    corrupt_values: BTreeMap<Bytes, CorruptionStatus>,
     /// Shards whose replica may be unable to apply its next entry because of a corrupt value.
-    pub stalled: BTreeSet<ShardId>,
+    pub stalled_shards: BTreeSet<ShardId>,
 }
 
 impl CorruptionTracker {
     /// Returns whether the value of `key` is corrupt on all replicas.
     pub fn is_lost(&self, key: &[u8]) -> bool {
-        self.values.get(key).is_some_and(|corrupt| corrupt.repair_state >= RepairState::Lost)
+        self.corrupt_values.get(key).is_some_and(|corrupt| corrupt.repair_state >= RepairState::Lost)
     }
 
     /// Returns the keys in `range` whose values are corrupt on this store, each with its repair status.
     pub fn values_in(&self, range: &KeyRange) -> impl Iterator<Item = (&Bytes, RepairState)> {
-        let from = self.values.range::<[u8], _>((Bound::Included(&range.start[..]), Bound::Unbounded));
+        let from = self.corrupt_values.range::<[u8], _>((Bound::Included(&range.start[..]), Bound::Unbounded));
         from.take_while(|(key, _)| range.contains(key)).map(|(key, corrupt)| (key, corrupt.repair_state))
     }
 
@@ -64,17 +64,17 @@ impl CorruptionTracker {
     /// corrupt values is updated only later.
     #[inline]
     pub fn record_overwrite(&mut self, key: &[u8]) {
-        if !self.values.is_empty() {
-            self.values.remove(key);
+        if !self.corrupt_values.is_empty() {
+            self.corrupt_values.remove(key);
         }
     }
 
     /// Returns the error for a request that needs the corrupt value of `key`.
     pub fn refusal(&self, key: &[u8]) -> Refusal {
         let name = abbreviate_key(key);
-        match self.values.get(key).filter(|corrupt| corrupt.repair_state >= RepairState::Lost) {
+        match self.corrupt_values.get(key).filter(|corrupt| corrupt.repair_state >= RepairState::Lost) {
             None => Refusal::unavailable(format!("the value of the key \"{name}\" is damaged on this disk")),
-            Some(CorruptionStatus { can_overwrite, .. }) => {
+            Some(CorruptionStatus { can_overwrite_value: can_overwrite, .. }) => {
                 probe!(Corruption, "a request needs a value that no replica can read");
                 let remedy = if *can_overwrite {
                     "overwrite or delete it in a request of its own"
@@ -90,7 +90,7 @@ impl CorruptionTracker {
     /// Rejects a write that needs a corrupt value, because applying it would stall this replica.
     #[inline]
     pub fn check_write(&self, op: &Op) -> Result<(), Refusal> {
-        if self.values.is_empty() || op.is_read() {
+        if self.corrupt_values.is_empty() || op.is_read() {
             return Ok(());
         }
         // Reject a write to a key whose value is corrupt, with one exception: the write does not read the old value,
@@ -98,9 +98,9 @@ impl CorruptionTracker {
         // replicas. Applying such a write stalls the replica on purpose: `resume_stalled_replicas` then removes the unreadable
         // row.
         let needs = |key: &[u8], is_plain: bool| {
-            let corrupt = self.values.get(key);
+            let corrupt = self.corrupt_values.get(key);
             corrupt.is_some_and(|corrupt| {
-                !(is_plain && (corrupt.can_overwrite || corrupt.repair_state == RepairState::Discarded))
+                !(is_plain && (corrupt.can_overwrite_value || corrupt.repair_state == RepairState::Discarded))
             })
         };
         let needed = match op {
@@ -138,20 +138,20 @@ impl Store {
 
     /// Replaces the set of known corrupt values with the node's latest report, and retries the stalled replicas.
     pub(super) fn set_corrupt_values(&mut self, values: BTreeMap<Bytes, CorruptionStatus>) {
-        self.disk.corruption.values = values;
+        self.disk_state.corruption.corrupt_values = values;
         self.resume_stalled_replicas(false);
     }
 
     /// Retries each stalled replica according to the repair status of the value that blocks it. If
     /// `may_request_snapshot` is set, replicas that need a snapshot request one.
     pub(super) fn resume_stalled_replicas(&mut self, may_request_snapshot: bool) {
-        for shard in std::mem::take(&mut self.disk.corruption.stalled) {
+        for shard in std::mem::take(&mut self.disk_state.corruption.stalled_shards) {
             let Some(key) = self.replicas.active(shard).and_then(Group::stalled_key) else { continue };
-            let repair_state = self.disk.corruption.values.get(key).map(|corrupt| corrupt.repair_state);
-            self.disk.corruption.stalled.insert(shard);
+            let repair_state = self.disk_state.corruption.corrupt_values.get(key).map(|corrupt| corrupt.repair_state);
+            self.disk_state.corruption.stalled_shards.insert(shard);
             let range = self.replicas.descriptor(shard).map(|shard| &shard.range);
             let worst =
-                range.and_then(|range| self.disk.corruption.lost_in(range).map(|(_, repair_state)| repair_state).max());
+                range.and_then(|range| self.disk_state.corruption.lost_in(range).map(|(_, repair_state)| repair_state).max());
             self.with_group(shard, |group| group.set_awaits_deletion(worst == Some(RepairState::Discarded)));
             self.with_group(shard, |group| match repair_state {
                 None => group.retry_stalled(),
@@ -175,20 +175,20 @@ impl Store {
     /// disk report.
     pub(super) fn handle_disk_request(&mut self, ticket: Ticket, wants_hashes: bool) {
         let reply = if wants_hashes {
-            let hashes = |(shard, group): (ShardId, &Group<_>)| ReplicaHashes { shard, hashes: group.hashes() };
+            let hashes = |(shard, group): (ShardId, &Group<_>)| ReplicaHashes { shard, hashes: group.recent_state_hashes() };
             DiskReply::Hashes(self.replicas.groups().map(hashes).collect())
         } else {
             let stall = |shard: &ShardId| Some((*shard, self.replicas.active(*shard)?.stalled_key()?.clone()));
             DiskReply::Report(Box::new(DiskReport {
-                store: self.cx.id,
+                store: self.cx.store_id,
                 is_dropping_raft_entries: self.has_no_space_for_entries(),
                 stalled_shards: self
-                    .disk
+                    .disk_state
                     .corruption
-                    .stalled
+                    .stalled_shards
                     .iter()
                     .filter_map(stall)
-                    .take(REPORTED_STALLS_MAX)
+                    .take(REPORTED_STALLED_REPLICAS_MAX)
                     .collect(),
                 ..DiskReport::default()
             }))

@@ -25,7 +25,7 @@ use raft::eraftpb::{EntryType, Message, MessageType};
 
 use super::{Send, Store};
 use crate::{
-    engine::LiveBytes,
+    engine::LiveDataSize,
     log, planted,
     probe::probe,
     raft::Group,
@@ -37,13 +37,13 @@ use crate::{
 
 /// A follower that drops entries requests a snapshot of a shard at most once in this many election timeouts. Each
 /// request makes the leader send at least one chunk.
-const SNAPSHOT_REQUEST_ELECTION_TIMEOUTS: u64 = 3;
+const SNAPSHOT_RETRY_ELECTION_TIMEOUTS: u64 = 3;
 /// How many times the rows of a snapshot are written to disk: to the WAL, to the staging table, and to the data table.
 const SNAPSHOT_WRITE_AMPLIFICATION: u64 = 3;
 /// Limits the size of the snapshots and membership changes that an almost full disk still accepts. A snapshot may be as
 /// large as the disk reserve divided by this value. An append with a membership change may be as large as the free
 /// space divided by this value.
-const TINY_WRITE_SPACE_DIVISOR: u64 = 256;
+const FULL_DISK_ALLOWANCE_DIVISOR: u64 = 256;
 /// The size in bytes up to which a raft append with a membership change is accepted, however full the disk is. This is
 /// safe because the WAL's space is already allocated.
 const CONF_CHANGE_BYTES_MAX: u64 = 4 << 10;
@@ -57,21 +57,21 @@ const PINNED_BYTES_MAX: Threshold<u64> = threshold!("pinned-bytes", 1 << 30);
 /// The disk usage of a store, in bytes. All values are zero until the disk is first measured.
 #[derive(Debug, Default)]
 pub(super) struct DiskSpace {
-    pub capacity: u64,
+    pub capacity_bytes: u64,
     /// The free space that the file system reports.
-    available: u64,
+    available_bytes: u64,
     /// Reusable bytes inside the data files.
     reusable_file_bytes: u64,
     /// The minimum of `reusable` since the last time that no backup or snapshot had a view pinned. Reusable bytes above
     /// this are assumed to be held by the pinned views.
     reusable_bytes_before_pinning: u64,
-    live_bytes: LiveBytes,
+    live_bytes: LiveDataSize,
     /// The free bytes that the next flush may need, or `None` until the driver reports them.
-    flush_bytes: Option<u64>,
+    next_flush_bytes: Option<u64>,
     /// Whether client writes are being rejected for lack of space.
     is_full: bool,
     /// The disk state that was last sent to the other stores.
-    announced_fullness: Fullness,
+    announced_disk_fullness: Fullness,
     /// Shards whose entries were dropped for lack of space, each with the tick at which its replica requests a
     /// snapshot.
     snapshot_request_ticks: BTreeMap<ShardId, u64>,
@@ -79,20 +79,20 @@ pub(super) struct DiskSpace {
 
 impl DiskSpace {
     /// Returns the free bytes on the disk, or `None` if the disk has not been measured yet.
-    pub fn available(&self) -> Option<u64> {
-        (self.capacity > 0).then_some(self.available)
+    pub fn available_bytes(&self) -> Option<u64> {
+        (self.capacity_bytes > 0).then_some(self.available_bytes)
     }
 
     /// Returns the free bytes on the disk, plus the reusable space inside the data files. That space is only an
     /// estimate, so it is left out once the disk has less than five eighths of `reserve` free.
-    fn free(&self, reserve: u64) -> u64 {
-        let is_low = self.available < reserve / 8 * 5;
-        self.available + if is_low { 0 } else { self.reusable_file_bytes }
+    fn effective_free_bytes(&self, reserve: u64) -> u64 {
+        let is_low = self.available_bytes < reserve / 8 * 5;
+        self.available_bytes + if is_low { 0 } else { self.reusable_file_bytes }
     }
 
     /// Returns the bytes that clients may still write before reaching `reserve`, or zero while writes are rejected.
     pub fn writable_bytes(&self, reserve: u64) -> u64 {
-        if self.is_full { 0 } else { self.free(reserve).saturating_sub(reserve) }
+        if self.is_full { 0 } else { self.effective_free_bytes(reserve).saturating_sub(reserve) }
     }
 
     /// Returns whether client writes must be rejected because less than `reserve` bytes are free. Once they are,
@@ -100,7 +100,7 @@ impl DiskSpace {
     /// its leaderships every few rows.
     fn is_below_reserve(&self, reserve: u64) -> bool {
         let enough = if self.is_full { reserve + reserve / 16 } else { reserve };
-        self.capacity > 0 && self.free(reserve) < enough
+        self.capacity_bytes > 0 && self.effective_free_bytes(reserve) < enough
     }
 
     /// Returns whether pinned views retain disk space that client writes will soon need.
@@ -108,7 +108,7 @@ impl DiskSpace {
         let part = reserve / PINNED_SPACE_RESERVE_DIVISOR;
         let views_retain_much =
             self.reusable_file_bytes > self.reusable_bytes_before_pinning + part.min(PINNED_BYTES_MAX.get());
-        self.capacity > 0 && self.available < reserve + 2 * part && views_retain_much
+        self.capacity_bytes > 0 && self.available_bytes < reserve + 2 * part && views_retain_much
     }
 }
 
@@ -130,7 +130,7 @@ impl Store {
         let changes_members = message.entries.iter().any(|entry| entry.get_entry_type() != EntryType::EntryNormal);
         // An append with a membership change may also carry a small amount of data, because writes that were proposed
         // before the disk filled up precede the change in the log.
-        let is_tiny = bytes <= CONF_CHANGE_BYTES_MAX.max(self.disk.space.available / TINY_WRITE_SPACE_DIVISOR);
+        let is_tiny = bytes <= CONF_CHANGE_BYTES_MAX.max(self.disk_state.space.available_bytes / FULL_DISK_ALLOWANCE_DIVISOR);
         !(changes_members && is_tiny)
     }
 
@@ -138,7 +138,7 @@ impl Store {
     pub(super) fn check_disk_space(&self, op: &Op, shard: &Shard) -> Result<(), Refusal> {
         let is_harmless = matches!(op, Op::Txn(txn) if !txn.may_grow() && !op.is_read());
         let is_harmless = is_harmless
-            || matches!(op, Op::Range(op) if matches!(**op, RangeOp::Absorb { .. } | RangeOp::RaiseGeneration { .. }));
+            || matches!(op, Op::Range(op) if matches!(**op, RangeOp::AbsorbRightNeighbour { .. } | RangeOp::RaiseGeneration { .. }));
         let leaves_dedup_row = match op {
             Op::Write(write) => write.id.is_some_and(|id| id.is_stored_in_key_row()),
             _ => op.is_idempotent(),
@@ -152,11 +152,11 @@ impl Store {
         } else {
             Fullness::Full
         };
-        if self.fullness() >= refused_from {
-            return Err(Refusal::disk_full(self.cx.id, self.disk.space.available, self.cx.config.disk_reserve));
+        if self.disk_fullness() >= refused_from {
+            return Err(Refusal::disk_full(self.cx.store_id, self.disk_state.space.available_bytes, self.cx.config.disk_reserve));
         }
         if let Some(store) =
-            self.peers.with_full_disk.store_blocking_quorum(shard, refused_from, &self.peers.liveness.lost)
+            self.peers.stores_low_on_disk.store_blocking_quorum(shard, refused_from, &self.peers.liveness.lost)
         {
             probe!(DiskSpace, "a leader refuses a write since the disks of its followers are full");
             return Err(Refusal::follower_disk_full(store, shard.id));
@@ -164,10 +164,10 @@ impl Store {
         Ok(())
     }
 
-    fn fullness(&self) -> Fullness {
+    fn disk_fullness(&self) -> Fullness {
         if self.has_no_space_for_entries() {
             Fullness::DropsRaftEntries
-        } else if self.disk.space.is_full {
+        } else if self.disk_state.space.is_full {
             Fullness::Full
         } else {
             Fullness::HasSpace
@@ -175,9 +175,9 @@ impl Store {
     }
 
     /// Reports how full the disk is to all stores that share a shard with this one.
-    fn announce_fullness(&mut self) {
-        let fullness = self.fullness();
-        self.disk.space.announced_fullness = fullness;
+    fn announce_disk_fullness(&mut self) {
+        let fullness = self.disk_fullness();
+        self.disk_state.space.announced_disk_fullness = fullness;
         self.cx
             .out
             .send_before_commit
@@ -186,7 +186,7 @@ impl Store {
 
     /// Records the reusable bytes inside the data files, and re-evaluates whether the disk is full.
     pub fn set_reusable_bytes(&mut self, bytes: u64) {
-        let space = &mut self.disk.space;
+        let space = &mut self.disk_state.space;
         let has_views =
             self.jobs.consistent_snapshots.len() + self.jobs.exports.len() + self.jobs.outgoing_snapshots.len() > 0;
         space.reusable_file_bytes = bytes;
@@ -196,18 +196,18 @@ impl Store {
     }
 
     /// Records the free bytes that the next flush may need. See [`crate::engine::Engine::space_needed_for_flush`].
-    pub fn set_flush_bytes(&mut self, bytes: u64) {
-        self.disk.space.flush_bytes = Some(bytes);
+    pub fn set_next_flush_bytes(&mut self, bytes: u64) {
+        self.disk_state.space.next_flush_bytes = Some(bytes);
     }
 
     /// Returns the total size of all live rows and raft logs, as of the last tick.
-    pub fn live_bytes(&self) -> LiveBytes {
-        self.disk.space.live_bytes
+    pub fn live_bytes(&self) -> LiveDataSize {
+        self.disk_state.space.live_bytes
     }
 
     /// Records a new measurement of the disk, and re-evaluates whether it is full.
     pub(super) fn set_disk_space(&mut self, capacity: u64, available: u64) {
-        (self.disk.space.capacity, self.disk.space.available) = (capacity, available);
+        (self.disk_state.space.capacity_bytes, self.disk_state.space.available_bytes) = (capacity, available);
         self.update_disk_state();
     }
 
@@ -216,19 +216,19 @@ impl Store {
         // `counted` omits rows that belong to no active replica, such as garbage rows or those of a quarantined
         // replica. While such rows exist, do not let the recorded size of the live rows decrease.
         let is_all = self.replicas.are_all_active()
-            && self.cx.keys.garbage.is_empty()
-            && self.cx.keys.orphaned_ranges.is_empty();
-        let rows = if is_all { counted } else { self.disk.space.live_bytes.rows.max(counted) };
-        self.disk.space.live_bytes = LiveBytes { rows, logs: self.enforce_log_budget() };
-        if self.disk.space.should_release_views(self.cx.config.disk_reserve) {
+            && self.cx.key_space.garbage.is_empty()
+            && self.cx.key_space.orphaned_ranges.is_empty();
+        let rows = if is_all { counted } else { self.disk_state.space.live_bytes.user_data_bytes.max(counted) };
+        self.disk_state.space.live_bytes = LiveDataSize { user_data_bytes: rows, raft_log_bytes: self.enforce_log_budget() };
+        if self.disk_state.space.should_release_views(self.cx.config.disk_reserve) {
             self.release_pinned_views();
         }
         self.request_snapshot_to_free_space();
-        let ticks = self.peers.liveness.ticks;
+        let ticks = self.peers.liveness.ticks_since_start;
         let group = &self.cx.config.group;
-        self.peers.with_full_disk.expire_before(ticks.saturating_sub(group.election_ticks as u64));
-        if self.disk.space.is_full && ticks.is_multiple_of(group.heartbeat_ticks as u64) {
-            self.announce_fullness();
+        self.peers.stores_low_on_disk.expire_before(ticks.saturating_sub(group.election_ticks as u64));
+        if self.disk_state.space.is_full && ticks.is_multiple_of(group.heartbeat_ticks as u64) {
+            self.announce_disk_fullness();
         }
     }
 
@@ -236,24 +236,24 @@ impl Store {
     /// initiators will retry.
     fn release_pinned_views(&mut self) {
         probe!(DiskSpace, "a store ends its pinned views, since they keep space that writes need");
-        let pinned = self.disk.space.reusable_file_bytes - self.disk.space.reusable_bytes_before_pinning;
+        let pinned = self.disk_state.space.reusable_file_bytes - self.disk_state.space.reusable_bytes_before_pinning;
         log::warn!(
             pinned,
             "aborting running backups and snapshots: the old rows that they retain are filling the disk"
         );
-        self.disk.space.reusable_bytes_before_pinning = self.disk.space.reusable_file_bytes;
+        self.disk_state.space.reusable_bytes_before_pinning = self.disk_state.space.reusable_file_bytes;
         self.jobs.consistent_snapshots.release_all(&mut self.cx.out);
         self.jobs.exports.release_all(&mut self.cx.out);
         for to in self.jobs.outgoing_snapshots.receivers() {
-            self.end_snapshot(to, false);
+            self.finish_outgoing_snapshot(to, false);
         }
     }
 
     /// Records that an entry of `shard` was dropped for lack of space, and schedules a snapshot request for that shard.
-    pub(super) fn record_dropped_entry(&mut self, shard: ShardId) {
+    pub(super) fn record_dropped_raft_entry(&mut self, shard: ShardId) {
         let due =
-            self.peers.liveness.ticks + SNAPSHOT_REQUEST_ELECTION_TIMEOUTS * self.cx.config.group.election_ticks as u64;
-        self.disk.space.snapshot_request_ticks.entry(shard).or_insert(due);
+            self.peers.liveness.ticks_since_start + SNAPSHOT_RETRY_ELECTION_TIMEOUTS * self.cx.config.group.election_ticks as u64;
+        self.disk_state.space.snapshot_request_ticks.entry(shard).or_insert(due);
     }
 
     /// While the disk is too full for raft entries, requests a raft snapshot for a replica that has been dropping them.
@@ -261,11 +261,11 @@ impl Store {
     /// replica: the one that has waited longest.
     fn request_snapshot_to_free_space(&mut self) {
         if !self.has_no_space_for_entries() {
-            return self.disk.space.snapshot_request_ticks.clear();
+            return self.disk_state.space.snapshot_request_ticks.clear();
         }
-        let first = self.disk.space.snapshot_request_ticks.iter().map(|(shard, due)| (*due, *shard)).min();
-        let Some((_, shard)) = first.filter(|(due, _)| *due <= self.peers.liveness.ticks) else { return };
-        self.disk.space.snapshot_request_ticks.remove(&shard);
+        let first = self.disk_state.space.snapshot_request_ticks.iter().map(|(shard, due)| (*due, *shard)).min();
+        let Some((_, shard)) = first.filter(|(due, _)| *due <= self.peers.liveness.ticks_since_start) else { return };
+        self.disk_state.space.snapshot_request_ticks.remove(&shard);
         if self.replicas.active(shard).is_some() {
             self.with_group(shard, Group::request_snapshot);
             self.mark_dirty(shard);
@@ -283,19 +283,19 @@ impl Store {
         let Some((own, new)) = own.zip(new.as_ref().map(KvMachine::bytes)) else { return false };
         // A snapshot in progress already has part of its rows on disk, so do not require that space again.
         let needed =
-            if self.jobs.incoming_snapshots.has(header.shard) { 0 } else { SNAPSHOT_WRITE_AMPLIFICATION * new };
+            if self.jobs.incoming_snapshots.is_receiving(header.shard) { 0 } else { SNAPSHOT_WRITE_AMPLIFICATION * new };
         // Only a tiny snapshot may use the last free space on the disk. A file system that cannot punch holes may never
         // get back the space that the snapshot's rows took, and on a completely full disk not even an empty snapshot
         // could be installed.
         let reserve = self.cx.config.disk_reserve;
-        let is_tiny = new <= reserve / TINY_WRITE_SPACE_DIVISOR;
+        let is_tiny = new <= reserve / FULL_DISK_ALLOWANCE_DIVISOR;
         planted!(SnapshotTakesLastSpace, let is_tiny = true);
         // Decide how much disk space must stay free. A memtable flush may need up to a quarter of the disk reserve, so
         // keep more than that. Otherwise a few more writes would leave too little space to ever flush again.
-        let kept = self.disk.space.flush_bytes.filter(|_| is_tiny).unwrap_or(reserve / 8 * 3);
+        let kept = self.disk_state.space.next_flush_bytes.filter(|_| is_tiny).unwrap_or(reserve / 8 * 3);
         planted!(SnapshotLeavesOneFlush, let kept = kept.min(reserve / 4));
         planted!(OverestimateFlushSpace, let kept = reserve / 4);
-        let frees = new < own && self.disk.space.available >= kept + needed;
+        let frees = new < own && self.disk_state.space.available_bytes >= kept + needed;
         probe!(DiskSpace, frees, "a follower on a full disk takes a snapshot that frees space");
         frees
     }
@@ -303,18 +303,18 @@ impl Store {
     /// Re-evaluates whether the disk is full, and reports any change to the other stores and to Prophet.
     fn update_disk_state(&mut self) {
         let reserve = self.cx.config.disk_reserve;
-        let is_full = self.disk.space.is_below_reserve(reserve);
-        let was_full = std::mem::replace(&mut self.disk.space.is_full, is_full);
-        if self.fullness() != self.disk.space.announced_fullness {
-            self.announce_fullness();
+        let is_full = self.disk_state.space.is_below_reserve(reserve);
+        let was_full = std::mem::replace(&mut self.disk_state.space.is_full, is_full);
+        if self.disk_fullness() != self.disk_state.space.announced_disk_fullness {
+            self.announce_disk_fullness();
         }
         if was_full == is_full {
             return;
         }
         // Send a heartbeat immediately, so that Prophet moves leaderships off this store, or may assign some again.
-        self.reports.timers.store_heartbeat = self.cx.now;
-        let available = self.disk.space.available;
-        let free = self.disk.space.free(reserve);
+        self.reporting_state.timers.next_store_heartbeat_at = self.cx.now;
+        let available = self.disk_state.space.available_bytes;
+        let free = self.disk_state.space.effective_free_bytes(reserve);
         if is_full {
             probe!(DiskSpace, "a store refuses writes since its disk is full");
             log::warn!(available, reserve, "the disk is full: writes are refused");
@@ -325,11 +325,11 @@ impl Store {
 
     /// Returns whether client writes are being rejected for lack of disk space.
     pub(super) fn is_disk_full(&self) -> bool {
-        self.disk.space.is_full
+        self.disk_state.space.is_full
     }
 
     /// Returns whether the disk is so full that followers on this store drop the entries from their leaders.
     pub(super) fn has_no_space_for_entries(&self) -> bool {
-        self.disk.space.capacity > 0 && self.disk.space.available < self.cx.config.disk_reserve / 2
+        self.disk_state.space.capacity_bytes > 0 && self.disk_state.space.available_bytes < self.cx.config.disk_reserve / 2
     }
 }

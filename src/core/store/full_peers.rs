@@ -12,9 +12,9 @@ use crate::{
 
 /// The stores that are short of disk space, each with its disk state and the tick of its last report.
 #[derive(Default)]
-pub(super) struct FullPeers(BTreeMap<StoreId, (Fullness, u64)>);
+pub(super) struct StoresLowOnDisk(BTreeMap<StoreId, (Fullness, u64)>);
 
-impl FullPeers {
+impl StoresLowOnDisk {
     pub fn record(&mut self, store: StoreId, fullness: Fullness, tick: u64) {
         if fullness == Fullness::HasSpace {
             self.0.remove(&store);
@@ -60,12 +60,12 @@ mod tests {
         let peer = |id| Peer { replica: ReplicaId(id), store: StoreId(id), role: PeerRole::Voter };
         let peers = [1, 2, 3].map(peer).into();
         let shard = Shard { id: ShardId(7), range: KeyRange::all(), epoch: Epoch::FIRST, peers };
-        let refused = |full: &FullPeers, silent: &[u64]| {
+        let refused = |full: &StoresLowOnDisk, silent: &[u64]| {
             let silent = silent.iter().copied().map(StoreId).collect();
             [Fullness::Full, Fullness::DropsRaftEntries]
                 .map(|threshold| full.store_blocking_quorum(&shard, threshold, &silent).is_some())
         };
-        let mut full = FullPeers::default();
+        let mut full = StoresLowOnDisk::default();
         full.record(StoreId(2), Fullness::Full, 0);
         assert_eq!([refused(&full, &[]), refused(&full, &[3])], [[false; 2]; 2]);
         full.record(StoreId(2), Fullness::DropsRaftEntries, 5);

@@ -6,32 +6,32 @@ use std::time::Duration;
 use super::{
     Send, Store, StoreStats, Ticket,
     lifecycle::replica::{LastHeartbeat, OpenReplica, StateKind},
-    requests::polls::PollSources,
+    requests::polls::WatchPollReplicas,
     route,
     tokens::Proposer,
 };
 use crate::{
     config::ClusterSettings,
     probe::probe,
-    raft::{Group, Status},
+    raft::{Group, ReplicaStatus},
     shard::KvMachine,
     types::{Instant, NodeComponent, TraceEvent},
     wire::{ShardHeartbeat, StoreHealthReport},
 };
 
 /// A quiesced shard sends a heartbeat only once in this many shard heartbeat intervals.
-const QUIESCED_INTERVAL_FACTOR: u32 = 8;
+const QUIESCED_HEARTBEAT_INTERVAL_FACTOR: u32 = 8;
 
 /// The times at which the next periodic messages to Prophet are due.
 #[derive(Default)]
 pub(super) struct HeartbeatTimers {
-    pub store_heartbeat: Instant,
-    shard_heartbeat: Instant,
-    quiesced_shard_heartbeat: Instant,
-    pub membership_check: Instant,
+    pub next_store_heartbeat_at: Instant,
+    next_shard_heartbeat_at: Instant,
+    next_quiesced_shard_heartbeat_at: Instant,
+    pub next_membership_check_at: Instant,
     next_order_poll_at: Instant,
     /// Until this time, the store polls Prophet for orders at every tick.
-    pub poll_every_tick_until: Instant,
+    pub fast_order_polling_until: Instant,
 }
 
 impl Store {
@@ -40,13 +40,13 @@ impl Store {
         self.tick_peer_stores();
         for expired in self.jobs.outgoing_snapshots.tick(&mut self.replicas, &self.cx.config, &self.peers.send_windows)
         {
-            self.end_snapshot(expired, false);
+            self.finish_outgoing_snapshot(expired, false);
         }
         self.tick_readers();
         self.jobs.exports.tick();
-        self.jobs.incoming_snapshots.tick(&self.cx.config, &mut self.cx.keys);
+        self.jobs.incoming_snapshots.tick(&self.cx.config, &mut self.cx.key_space);
         let mut has_leader_stepped_down = false;
-        let ticks = self.peers.liveness.ticks;
+        let ticks = self.peers.liveness.ticks_since_start;
         let lost = self.peers.liveness.lost.clone();
         let mut windows = std::mem::take(&mut self.peers.send_windows);
         self.with_each_active_group(|group| {
@@ -60,22 +60,22 @@ impl Store {
         if has_leader_stepped_down {
             self.check_leaderships();
         }
-        self.jobs.splits.tick(|shard| self.jobs.merges.has(shard), &self.replicas, &mut self.cx);
+        self.jobs.splits.tick(|shard| self.jobs.merges.is_merging(shard), &self.replicas, &mut self.cx);
         self.jobs.merges.tick(&self.replicas, &mut self.cx);
         self.finish_pending_changes();
         self.jobs.load_meter.report(self.shard_heartbeat_interval(), &mut self.replicas, &mut self.cx);
-        let sources = PollSources::new(&self.replicas, self.cx.proposal_tokens.last());
+        let sources = WatchPollReplicas::new(&self.replicas, self.cx.proposal_tokens.last());
         self.jobs.watch_polls.tick(now, &sources, &mut self.cx.out);
-        self.jobs.history_budget.tick(&mut self.replicas, now);
+        self.jobs.history_budget.drop_idle_backup_histories(&mut self.replicas, now);
         self.tick_ttls();
-        self.jobs.locks.tick(&mut self.replicas, &mut self.cx);
+        self.jobs.lock_scheduler.tick(&mut self.replicas, &mut self.cx);
         if let Some(snapshot_id) = self.jobs.consistent_snapshots.overdue_pause(now) {
-            self.end_pause(snapshot_id);
+            self.end_write_pause(snapshot_id);
         }
         self.jobs.consistent_snapshots.tick(now, self.is_disk_full(), &mut self.cx.out);
         self.check_membership(now);
         self.tick_disk_space();
-        self.tick_garbage();
+        self.tick_garbage_grace_period();
         self.resume_stalled_replicas(ticks.is_multiple_of(self.cx.config.group.election_ticks as u64));
         self.send_store_heartbeats(now);
         self.send_shard_heartbeats(now);
@@ -83,32 +83,32 @@ impl Store {
 
     /// Includes quiesced shards in the next round of shard heartbeats, because a new Prophet leader needs all of them.
     pub(super) fn report_all_shards(&mut self) {
-        self.reports.timers.quiesced_shard_heartbeat =
-            self.reports.timers.quiesced_shard_heartbeat.min(self.reports.timers.shard_heartbeat);
+        self.reporting_state.timers.next_quiesced_shard_heartbeat_at =
+            self.reporting_state.timers.next_quiesced_shard_heartbeat_at.min(self.reporting_state.timers.next_shard_heartbeat_at);
     }
 
     fn send_store_heartbeats(&mut self, now: Instant) {
-        if now < self.reports.timers.store_heartbeat {
+        if now < self.reporting_state.timers.next_store_heartbeat_at {
             return;
         }
         // Send heartbeats more often while the store keeps rows of former replicas (orphaned ranges). Prophet needs two
         // heartbeats to prove that such rows can be deleted, and they occupy disk space until then.
-        let interval = if self.cx.keys.orphaned_ranges.is_empty() {
+        let interval = if self.cx.key_space.orphaned_ranges.is_empty() {
             self.store_heartbeat_interval()
         } else {
             self.store_heartbeat_interval().min(self.shard_heartbeat_interval())
         };
-        self.reports.timers.store_heartbeat = now + interval;
+        self.reporting_state.timers.next_store_heartbeat_at = now + interval;
 
         self.cx
             .out
             .trace_events
             .push(TraceEvent::PendingWork { component: NodeComponent::Store, counts: self.pending_work_counts() });
         self.cx.out.send_before_commit.push(Send::StoreHeartbeat(StoreStats {
-            shard_count: self.replicas.durable_count() as u64,
+            shard_count: self.replicas.persisted_replica_count() as u64,
             quarantined: self.replicas.quarantined_for_heartbeat(),
-            leaderless: self.recovery_candidates(),
-            orphaned_ranges: self.cx.keys.orphaned_ranges.reports(),
+            leaderless_replicas: self.recovery_candidates(),
+            orphaned_ranges: self.cx.key_space.orphaned_ranges.range_reports(),
             queried_shards_without_data: self
                 .jobs
                 .recoveries
@@ -119,8 +119,8 @@ impl Store {
                 .collect(),
             leader_count: self.replicas.groups().filter(|(_, group)| group.is_leader()).count() as u64,
             stored_bytes: self.replicas.groups().filter_map(|(_, group)| Some(group.machine()?.bytes())).sum(),
-            capacity: self.disk.space.capacity,
-            available: self.disk.space.writable_bytes(self.cx.config.disk_reserve),
+            disk_capacity_bytes: self.disk_state.space.capacity_bytes,
+            available_disk_bytes: self.disk_state.space.writable_bytes(self.cx.config.disk_reserve),
             heartbeat_interval: self.store_heartbeat_interval(),
         }));
     }
@@ -129,13 +129,13 @@ impl Store {
     pub(super) fn send_health_report(&mut self, ticket: Ticket) {
         let led = self.replicas.groups().filter(|(_, group)| group.is_leader());
         let report = Box::new(StoreHealthReport {
-            id: self.cx.id,
+            id: self.cx.store_id,
             led_shards: led.filter_map(|(_, group)| heartbeat(group)).collect(),
-            leaderless: self.leaderless().into_iter().map(|replica| replica.shard).collect(),
+            leaderless_shards: self.leaderless_replicas().into_iter().map(|replica| replica.shard).collect(),
             quarantined: self.replicas.quarantined_for_heartbeat().into_iter().map(|(shard, _)| shard).collect(),
             neighbour_reachability: self.peers.liveness.reachability(),
-            available: (self.disk.space.capacity > 0)
-                .then(|| self.disk.space.writable_bytes(self.cx.config.disk_reserve)),
+            available_disk_bytes: (self.disk_state.space.capacity_bytes > 0)
+                .then(|| self.disk_state.space.writable_bytes(self.cx.config.disk_reserve)),
         });
         self.cx.out.send_before_commit.push(Send::HealthReport { ticket, report });
     }
@@ -153,18 +153,18 @@ impl Store {
             "a store learns that a setting has changed"
         );
         self.cx.config.settings = settings;
-        self.reports.timers.store_heartbeat =
-            self.reports.timers.store_heartbeat.min(self.cx.now + self.store_heartbeat_interval());
-        self.reports.timers.shard_heartbeat =
-            self.reports.timers.shard_heartbeat.min(self.cx.now + self.shard_heartbeat_interval());
+        self.reporting_state.timers.next_store_heartbeat_at =
+            self.reporting_state.timers.next_store_heartbeat_at.min(self.cx.now + self.store_heartbeat_interval());
+        self.reporting_state.timers.next_shard_heartbeat_at =
+            self.reporting_state.timers.next_shard_heartbeat_at.min(self.cx.now + self.shard_heartbeat_interval());
     }
 
     fn store_heartbeat_interval(&self) -> Duration {
-        self.cx.config.settings.heartbeat_interval(self.cx.config.store_heartbeat)
+        self.cx.config.settings.heartbeat_interval(self.cx.config.store_heartbeat_interval)
     }
 
     pub(super) fn shard_heartbeat_interval(&self) -> Duration {
-        self.cx.config.settings.heartbeat_interval(self.cx.config.shard_heartbeat)
+        self.cx.config.settings.heartbeat_interval(self.cx.config.shard_heartbeat_interval)
     }
 
     /// Returns the number of pending items for each kind of work, omitting the kinds with none.
@@ -174,9 +174,9 @@ impl Store {
         let count_machines =
             |predicate: fn(&KvMachine) -> bool| machines().filter(|machine| predicate(machine)).count();
         let counts = [
-            ("requests", self.cx.waiting.len()),
+            ("requests", self.cx.pending_requests.len()),
             ("requests in groups", self.replicas.groups().map(|(_, group)| group.pending_count()).sum()),
-            ("reserved ranges", self.cx.keys.reserved().len()),
+            ("reserved ranges", self.cx.key_space.shards_with_reserved_ranges().len()),
             ("snapshots received", self.jobs.incoming_snapshots.len()),
             ("snapshots sent", self.jobs.outgoing_snapshots.len()),
             ("exports", self.jobs.exports.len()),
@@ -185,30 +185,30 @@ impl Store {
             ("snapshots installed", self.replicas.in_state(StateKind::Installing).len()),
             (
                 "replicas to be created",
-                self.lifecycle.pending_creations.len() + self.replicas.in_state(StateKind::Creating).len(),
+                self.replica_lifecycle.pending_creations.len() + self.replicas.in_state(StateKind::Creating).len(),
             ),
             ("replicas to be destroyed", self.replicas.removed().count()),
             ("splits", self.jobs.splits.len()),
-            ("merges", self.jobs.merges.len() + self.jobs.absorptions.len()),
+            ("merges", self.jobs.merges.len() + self.jobs.merge_targets.len()),
             ("frozen replicas", count_machines(KvMachine::is_frozen)),
             ("grown replicas", count_machines(KvMachine::has_unconfirmed_merge)),
             ("replicas with deleted ranges", count_machines(KvMachine::has_deleted_ranges)),
-            ("removals of expired keys", self.cx.proposal_tokens.shards_awaiting_outcome(Proposer::Expiry).count()),
+            ("removals of expired keys", self.cx.proposal_tokens.shards_awaiting_outcome(Proposer::KeyExpiry).count()),
             ("recoveries", self.jobs.recoveries.len()),
-            ("remnants", self.cx.keys.orphaned_ranges.len()),
+            ("remnants", self.cx.key_space.orphaned_ranges.len()),
         ];
         counts.into_iter().filter(|(_, count)| *count > 0).map(|(kind, count)| (kind, count as u64)).collect()
     }
 
     fn send_shard_heartbeats(&mut self, now: Instant) {
-        let all = now >= self.reports.timers.shard_heartbeat;
+        let all = now >= self.reporting_state.timers.next_shard_heartbeat_at;
         if all {
-            self.reports.timers.shard_heartbeat = now + self.shard_heartbeat_interval();
+            self.reporting_state.timers.next_shard_heartbeat_at = now + self.shard_heartbeat_interval();
         }
-        let include_quiesced = now >= self.reports.timers.quiesced_shard_heartbeat;
+        let include_quiesced = now >= self.reporting_state.timers.next_quiesced_shard_heartbeat_at;
         if include_quiesced {
-            self.reports.timers.quiesced_shard_heartbeat =
-                now + self.shard_heartbeat_interval() * QUIESCED_INTERVAL_FACTOR;
+            self.reporting_state.timers.next_quiesced_shard_heartbeat_at =
+                now + self.shard_heartbeat_interval() * QUIESCED_HEARTBEAT_INTERVAL_FACTOR;
         }
         let mut heartbeats = Vec::new();
         for (_, OpenReplica { group, last_heartbeat }) in self.replicas.all_active() {
@@ -225,7 +225,7 @@ impl Store {
                 continue;
             }
             let Some(epoch) = group.machine().map(|machine| machine.shard().epoch) else { continue };
-            let Status { term, caught_up, .. } = group.status();
+            let ReplicaStatus { term, caught_up_replicas: caught_up, .. } = group.status();
             let summary = (term, epoch, caught_up);
             let is_due = all
                 || include_quiesced
@@ -240,9 +240,9 @@ impl Store {
                 Some(LastHeartbeat { term_epoch_and_caught_up: summary, is_quiesced: is_quiesced && is_due });
         }
         // Send the message even without heartbeats, to poll Prophet for orders.
-        let is_due = now >= self.reports.timers.next_order_poll_at || now < self.reports.timers.poll_every_tick_until;
+        let is_due = now >= self.reporting_state.timers.next_order_poll_at || now < self.reporting_state.timers.fast_order_polling_until;
         if !heartbeats.is_empty() || is_due {
-            self.reports.timers.next_order_poll_at = now + self.shard_heartbeat_interval() / 4;
+            self.reporting_state.timers.next_order_poll_at = now + self.shard_heartbeat_interval() / 4;
             self.cx.out.send_before_commit.push(Send::ShardHeartbeats(heartbeats));
         }
     }
@@ -252,8 +252,8 @@ fn heartbeat(group: &Group<KvMachine>) -> Option<ShardHeartbeat> {
     let status = group.status();
     Some(ShardHeartbeat {
         route: route(group)?,
-        caught_up: status.caught_up,
-        down: status.silent,
-        size: group.machine()?.bytes(),
+        caught_up_replicas: status.caught_up_replicas,
+        down_replicas: status.unresponsive_replicas,
+        size_bytes: group.machine()?.bytes(),
     })
 }

@@ -26,10 +26,10 @@ use crate::{
 const CHANGE_OVERHEAD_BYTES: usize = 2 * size_of::<ChangeEvent>();
 /// The maximum number of key ranges in one history that have their own *floor*, the revision above which their history
 /// is complete. Each merge adds one.
-const RANGE_START_REVISIONS_MAX: Threshold<usize> = threshold!("history-floors", 256);
+const HISTORY_RANGES_MAX: Threshold<usize> = threshold!("history-floors", 256);
 /// The size limit of one page of [`ChangedKeys`] in bytes, exceeded only to finish a revision. Pages are built on the
 /// store's loop, so they must stay small.
-const PAGE_BYTES: Threshold<usize> = threshold!("changed-keys-bytes", 512 << 10);
+const CHANGED_KEYS_PAGE_BYTES: Threshold<usize> = threshold!("changed-keys-bytes", 512 << 10);
 
 /// The recent key changes of one replica.
 pub struct History {
@@ -40,7 +40,7 @@ pub struct History {
     complete_after_revision: u64,
     /// For each key range that a merge added, its start key and the revision above which its history is complete, in
     /// ascending key order.
-    complete_after_by_range: Vec<(Vec<u8>, u64)>,
+    complete_after_revision_by_range: Vec<(Vec<u8>, u64)>,
 }
 
 /// The last revision and the total size of consecutive changes in a history.
@@ -53,8 +53,8 @@ pub struct RevisionAndBytes {
 /// The changes that one ready cycle has appended to each history of a replica. `None` if the replica lacks that
 /// history.
 pub struct AppendedChanges {
-    pub for_watches: Option<RevisionAndBytes>,
-    pub for_backup: Option<RevisionAndBytes>,
+    pub watch_history: Option<RevisionAndBytes>,
+    pub backup_history: Option<RevisionAndBytes>,
 }
 
 fn bytes_of(change: &ChangeEvent) -> usize {
@@ -73,7 +73,7 @@ impl History {
     /// Creates an empty history for a replica whose rows are at `revision`.
     fn new(revision: u64) -> History {
         planted!(TrustEmptyWatchHistory, let revision = 0);
-        History { changes: VecDeque::new(), complete_after_revision: revision, complete_after_by_range: Vec::new() }
+        History { changes: VecDeque::new(), complete_after_revision: revision, complete_after_revision_by_range: Vec::new() }
     }
 
     /// Returns a copy of the history without the values.
@@ -81,7 +81,7 @@ impl History {
         History {
             changes: self.changes.iter().map(without_value).collect(),
             complete_after_revision: self.complete_after_revision,
-            complete_after_by_range: self.complete_after_by_range.clone(),
+            complete_after_revision_by_range: self.complete_after_revision_by_range.clone(),
         }
     }
 
@@ -91,16 +91,16 @@ impl History {
         Some(RevisionAndBytes { last_revision: revision, bytes: self.changes.iter().map(bytes_of).sum() })
     }
 
-    fn floor_revision_at(&mut self, key: &[u8]) -> &mut u64 {
-        let before = self.complete_after_by_range.partition_point(|(start, _)| **start <= *key);
-        self.complete_after_by_range[..before].last_mut().map_or(&mut self.complete_after_revision, |(_, floor)| floor)
+    fn complete_after_revision_mut(&mut self, key: &[u8]) -> &mut u64 {
+        let before = self.complete_after_revision_by_range.partition_point(|(start, _)| **start <= *key);
+        self.complete_after_revision_by_range[..before].last_mut().map_or(&mut self.complete_after_revision, |(_, floor)| floor)
     }
 
     /// Divides `range` into consecutive parts, each with a flag that says whether the history has all changes of that
     /// part after `revision`.
-    pub fn coverage(&self, range: &KeyRange, revision: u64) -> Vec<(KeyRange, bool)> {
+    pub fn split_by_completeness(&self, range: &KeyRange, revision: u64) -> Vec<(KeyRange, bool)> {
         let mut parts = vec![(range.clone(), self.complete_after_revision <= revision)];
-        for (start, floor) in &self.complete_after_by_range {
+        for (start, floor) in &self.complete_after_revision_by_range {
             let (last, is_known) = parts.last_mut().expect("parts is never empty");
             if *start <= range.start {
                 *is_known = *floor <= revision;
@@ -120,7 +120,7 @@ impl History {
 
     /// Returns whether the history proves that no key in `range` has changed after `revision`.
     pub fn has_no_changes(&self, range: &KeyRange, revision: u64) -> bool {
-        let is_known = self.coverage(range, revision).iter().all(|(_, is_known)| *is_known);
+        let is_known = self.split_by_completeness(range, revision).iter().all(|(_, is_known)| *is_known);
         probe!(Reads, !is_known, "the check of a scan needs changes that a replica has forgotten");
         is_known && self.changes_after(range, revision).next().is_none()
     }
@@ -130,7 +130,7 @@ impl History {
     pub fn changed_keys(&self, range: &KeyRange, after: u64, until: u64) -> ChangedKeys {
         // Check for every page which parts of the history are complete, because the oldest changes may be evicted
         // between two pages.
-        let unknown = self.coverage(range, after).into_iter().filter(|(_, is_known)| !is_known);
+        let unknown = self.split_by_completeness(range, after).into_iter().filter(|(_, is_known)| !is_known);
         let mut ranges = Vec::from_iter(unknown.map(|(part, _)| part));
         probe!(Backups, !ranges.is_empty(), "a store has forgotten changes that a continuous backup asks for");
         let mut keys = BTreeSet::<Bytes>::new();
@@ -138,7 +138,7 @@ impl History {
         let mut last = after;
         let mut next = None;
         for change in self.changes_after(range, after).take_while(|change| change.revision <= until) {
-            if bytes >= PAGE_BYTES.get() && change.revision > last {
+            if bytes >= CHANGED_KEYS_PAGE_BYTES.get() && change.revision > last {
                 next = Some(last);
                 break;
             }
@@ -158,9 +158,9 @@ impl History {
         while let Some(change) = self.changes.pop_front_if(|change| change.revision <= revision) {
             planted!(TrustTrimmedWatchHistory, continue);
             let raise = |floor: &mut u64| *floor = change.revision.max(*floor);
-            raise(self.floor_revision_at(&change.key));
+            raise(self.complete_after_revision_mut(&change.key));
             if let ChangeKind::DeleteRange(_) = change.kind {
-                self.complete_after_by_range
+                self.complete_after_revision_by_range
                     .iter_mut()
                     .filter(|(start, _)| **start > *change.key)
                     .for_each(|(_, floor)| raise(floor));
@@ -186,17 +186,17 @@ impl History {
     }
 
     fn split(&mut self, kept: &KeyRange, right: Option<&Shard>) -> Option<History> {
-        let floor_before = right.map(|right| *self.floor_revision_at(&right.range.start));
-        let floor = *self.floor_revision_at(&kept.end);
-        let floors = self.complete_after_by_range.extract_if(.., |(start, _)| *start >= kept.end).collect();
+        let floor_before = right.map(|right| *self.complete_after_revision_mut(&right.range.start));
+        let floor = *self.complete_after_revision_mut(&kept.end);
+        let floors = self.complete_after_revision_by_range.extract_if(.., |(start, _)| *start >= kept.end).collect();
         let changes = std::mem::take(&mut self.changes);
         self.changes = changes.iter().filter_map(|change| change.within(kept)).collect();
         let Shard { id: right, range, .. } = right?;
         planted!(SplitLosesHistory, let changes = VecDeque::new());
         let changes = changes.iter().filter_map(|change| change.within(range)).collect();
-        let mut history = History { changes, complete_after_revision: floor, complete_after_by_range: floors };
+        let mut history = History { changes, complete_after_revision: floor, complete_after_revision_by_range: floors };
         invariant!(
-            floor_before == Some(*history.floor_revision_at(&range.start)),
+            floor_before == Some(*history.complete_after_revision_mut(&range.start)),
             "{right}: split changed the revision above which the history is complete"
         );
         Some(history)
@@ -204,17 +204,17 @@ impl History {
 
     fn record_shard_merge(&mut self, start: &[u8], revision: u64) {
         planted!(MergeDiscardsWatchHistory, self.complete_after_revision = self.complete_after_revision.max(revision));
-        if self.complete_after_by_range.len() == RANGE_START_REVISIONS_MAX.get() {
-            self.complete_after_revision = self.complete_after_revision.max(self.complete_after_by_range.remove(0).1);
+        if self.complete_after_revision_by_range.len() == HISTORY_RANGES_MAX.get() {
+            self.complete_after_revision = self.complete_after_revision.max(self.complete_after_revision_by_range.remove(0).1);
         }
         planted!(TrustWatchHistoryAfterMerge, let revision = 0);
-        self.complete_after_by_range.push((start.to_vec(), revision));
+        self.complete_after_revision_by_range.push((start.to_vec(), revision));
     }
 
     /// Asserts that `floors` is sorted by start key. `shard` is only used in the panic message.
     pub fn check_invariants(&self, shard: ShardId) {
         invariant!(
-            self.complete_after_by_range.is_sorted_by_key(|(start, _)| start),
+            self.complete_after_revision_by_range.is_sorted_by_key(|(start, _)| start),
             "{shard}: history floors are not sorted by key"
         );
     }
@@ -222,14 +222,14 @@ impl History {
 
 /// The change histories of one replica. A replica without data has none.
 #[derive(Default)]
-pub struct Histories {
+pub struct ChangeHistories {
     /// The history with values, which watches and scans use.
     pub for_watches: Option<History>,
     /// The keys-only history, which exists only while a continuous backup is active.
     pub for_backup: Option<History>,
 }
 
-impl Histories {
+impl ChangeHistories {
     /// Starts empty histories for a replica that was opened at `revision`. A replica that a split created keeps the
     /// histories that it inherited.
     pub fn open(&mut self, revision: u64, is_backup_active: bool) {
@@ -242,7 +242,7 @@ impl Histories {
     /// Discards the histories and starts new ones at `revision`, after a raft snapshot was installed.
     pub fn reset(&mut self, revision: u64, is_backup_active: bool) {
         planted!(SnapshotKeepsWatchHistory, return self.open(revision, is_backup_active));
-        *self = Histories::default();
+        *self = ChangeHistories::default();
         self.open(revision, is_backup_active);
     }
 
@@ -252,13 +252,13 @@ impl Histories {
         let keys = changes.as_slice().iter().map(without_value);
         let for_backup = self.for_backup.as_mut().map(|history| history.append(shard, keys));
         let for_watches = self.for_watches.as_mut().map(|history| history.append(shard, changes));
-        AppendedChanges { for_watches, for_backup }
+        AppendedChanges { watch_history: for_watches, backup_history: for_backup }
     }
 
     /// Keeps only the changes in `kept` after a split, and returns the histories of the new shard. `right` is that
     /// shard, or `None` if it gets no replica on this store.
-    pub fn split(&mut self, kept: &KeyRange, right: Option<&Shard>) -> Histories {
-        Histories {
+    pub fn split(&mut self, kept: &KeyRange, right: Option<&Shard>) -> ChangeHistories {
+        ChangeHistories {
             for_watches: self.for_watches.as_mut().and_then(|history| history.split(kept, right)),
             for_backup: self.for_backup.as_mut().and_then(|history| history.split(kept, right)),
         }
@@ -266,7 +266,7 @@ impl Histories {
 
     /// Records that a merge added the keys from `start` on. The history of those keys is not transferred, so it is
     /// complete only above `revision`.
-    pub fn merge(&mut self, start: &[u8], revision: u64) {
+    pub fn record_shard_merge(&mut self, start: &[u8], revision: u64) {
         for history in self.for_watches.iter_mut().chain(&mut self.for_backup) {
             history.record_shard_merge(start, revision);
         }

@@ -8,7 +8,7 @@ use std::{collections::VecDeque, time::Duration};
 
 use super::{
     StoreConfig,
-    history::{AppendedChanges, Histories, History, RevisionAndBytes},
+    history::{AppendedChanges, ChangeHistories, History, RevisionAndBytes},
     lifecycle::replica::Replicas,
 };
 use crate::{
@@ -46,13 +46,13 @@ impl EvictionQueue {
         new: RevisionAndBytes,
         bytes_max: usize,
         replicas: &mut Replicas,
-        history_of: fn(&mut Histories) -> Option<&mut History>,
+        history_of: fn(&mut ChangeHistories) -> Option<&mut History>,
     ) {
         let old_bytes_max = bytes_max.saturating_sub(new.bytes);
         while let Some((owner, old)) = self.items.pop_front_if(|_| self.bytes > old_bytes_max) {
             probe!(Watches, "a store forgets its oldest changes");
             self.bytes -= old.bytes;
-            if let Some(history) = replicas.get_mut(owner).and_then(|replica| history_of(&mut replica.histories)) {
+            if let Some(history) = replicas.get_mut(owner).and_then(|replica| history_of(&mut replica.change_histories)) {
                 history.evict_up_to(old.last_revision);
             }
         }
@@ -75,9 +75,9 @@ impl EvictionQueue {
 /// The memory accounting for the change histories of all replicas.
 #[derive(Default)]
 pub struct HistoryBudget {
-    for_watches: EvictionQueue,
+    watch_eviction_queue: EvictionQueue,
     /// `None` unless a continuous backup is active.
-    for_backup: Option<EvictionQueue>,
+    backup_eviction_queue: Option<EvictionQueue>,
     /// The time of the last request from a continuous backup.
     last_backup_request: Instant,
 }
@@ -85,7 +85,7 @@ pub struct HistoryBudget {
 impl HistoryBudget {
     /// Returns whether replicas must keep a history for a continuous backup.
     pub fn is_backup_active(&self) -> bool {
-        self.for_backup.is_some()
+        self.backup_eviction_queue.is_some()
     }
 
     /// Starts or keeps recording changes for a continuous backup. The backup histories start as copies of the watch
@@ -94,45 +94,45 @@ impl HistoryBudget {
     pub fn keep_for_backup(&mut self, replicas: &mut Replicas, now: Instant) {
         if !self.is_backup_active() {
             for replica in replicas.iter_mut() {
-                replica.histories.for_backup = replica.histories.for_watches.as_ref().map(History::without_values);
+                replica.change_histories.for_backup = replica.change_histories.for_watches.as_ref().map(History::without_values);
             }
             // Copy the eviction queue too. The copied changes have no values, but count against the budget at their
             // original size until they are evicted.
-            self.for_backup = Some(self.for_watches.clone());
+            self.backup_eviction_queue = Some(self.watch_eviction_queue.clone());
         }
         self.last_backup_request = now;
     }
 
     /// Drops the backup histories once no backup has requested them for [`BACKUP_IDLE_TIMEOUT`].
-    pub fn tick(&mut self, replicas: &mut Replicas, now: Instant) {
+    pub fn drop_idle_backup_histories(&mut self, replicas: &mut Replicas, now: Instant) {
         if self.is_backup_active() && now.since(self.last_backup_request) > BACKUP_IDLE_TIMEOUT {
-            self.for_backup = None;
+            self.backup_eviction_queue = None;
             for replica in replicas.iter_mut() {
-                replica.histories.for_backup = None;
+                replica.change_histories.for_backup = None;
             }
         }
     }
 
     /// Charges the changes that `shard` applied in this ready cycle, and evicts the oldest changes if over a limit.
-    pub fn charge(&mut self, shard: ShardId, appended: AppendedChanges, replicas: &mut Replicas, config: &StoreConfig) {
-        if let Some((queue, new)) = self.for_backup.as_mut().zip(appended.for_backup) {
+    pub fn charge_appended_changes(&mut self, shard: ShardId, appended: AppendedChanges, replicas: &mut Replicas, config: &StoreConfig) {
+        if let Some((queue, new)) = self.backup_eviction_queue.as_mut().zip(appended.backup_history) {
             let bytes_max = config.backup_history_bytes_max.min(BACKUP_BYTES_MAX.get());
             queue.push_and_evict(shard, new, bytes_max, replicas, |histories| histories.for_backup.as_mut());
         }
-        if let Some(new) = appended.for_watches {
+        if let Some(new) = appended.watch_history {
             let bytes_max = config.history_bytes_max;
-            self.for_watches
+            self.watch_eviction_queue
                 .push_and_evict(shard, new, bytes_max, replicas, |histories| histories.for_watches.as_mut());
         }
     }
 
     /// Charges the histories that the new shard of a split inherited. The inherited changes count twice until their
     /// entries under the parent shard leave the eviction queue.
-    pub fn charge_inherited(&mut self, shard: ShardId, inherited: &Histories) {
+    pub fn charge_split_histories(&mut self, shard: ShardId, inherited: &ChangeHistories) {
         if let Some(extent) = inherited.for_watches.as_ref().and_then(History::last_revision_and_size) {
-            self.for_watches.push(shard, extent);
+            self.watch_eviction_queue.push(shard, extent);
         }
-        if let Some(queue) = &mut self.for_backup
+        if let Some(queue) = &mut self.backup_eviction_queue
             && let Some(extent) = inherited.for_backup.as_ref().and_then(History::last_revision_and_size)
         {
             queue.push(shard, extent);
@@ -141,10 +141,10 @@ impl HistoryBudget {
 
     /// Asserts that the byte counts match the eviction queues, and that each history is consistent.
     pub fn check_invariants(&self, replicas: &Replicas) {
-        std::iter::once(&self.for_watches).chain(&self.for_backup).for_each(EvictionQueue::check_invariants);
+        std::iter::once(&self.watch_eviction_queue).chain(&self.backup_eviction_queue).for_each(EvictionQueue::check_invariants);
         for replica in replicas.iter() {
             let shard = replica.shard;
-            for history in replica.histories.for_watches.iter().chain(&replica.histories.for_backup) {
+            for history in replica.change_histories.for_watches.iter().chain(&replica.change_histories.for_backup) {
                 invariant!(
                     replicas.quarantined(shard).is_none(),
                     "{shard}: quarantined replica still has a change history"

@@ -20,7 +20,7 @@ impl Store {
     pub(super) fn assert_invariants(&self, written_shards: &[ShardId]) {
         self.assert_reservations();
         written_shards.iter().for_each(|shard| self.assert_owns_its_range(*shard));
-        if invariant::is_checked() {
+        if invariant::are_invariants_enabled() {
             written_shards.iter().for_each(|shard| self.assert_requests(*shard));
         }
     }
@@ -28,20 +28,20 @@ impl Store {
     /// Checks that counters and indexes agree with the collections that they describe. Runs before a tick, and only in
     /// simulations.
     pub(super) fn check_counters(&mut self) {
-        if !invariant::is_checked() || !self.peers.liveness.ticks.is_multiple_of(COUNTER_CHECK_INTERVAL_TICKS) {
+        if !invariant::are_invariants_enabled() || !self.peers.liveness.ticks_since_start.is_multiple_of(COUNTER_CHECK_INTERVAL_TICKS) {
             return;
         }
         self.jobs.ttls.check_invariants(&self.replicas);
         self.jobs.history_budget.check_invariants(&self.replicas);
         self.jobs.watch_polls.check_invariants();
-        self.jobs.locks.check_invariants(&self.replicas, &self.cx);
+        self.jobs.lock_scheduler.check_invariants(&self.replicas, &self.cx);
         self.jobs.consistent_snapshots.check_invariants();
         self.jobs.exports.check_invariants(&self.cx.config);
         let queued = self.replicas.iter().flat_map(Replica::queued_requests);
         let parked = queued.chain(self.jobs.consistent_snapshots.paused_writes());
-        self.cx.waiting.check_invariants(parked.chain(self.disk.throttle.writes()).collect());
+        self.cx.pending_requests.check_invariants(parked.chain(self.disk_state.write_throttle.writes()).collect());
         for shard in
-            self.cx.proposal_tokens.shards().chain(self.cx.waiting.in_raft_groups().map(|request| request.shard))
+            self.cx.proposal_tokens.shards_with_pending_proposals().chain(self.cx.pending_requests.in_raft_groups().map(|request| request.shard))
         {
             invariant!(
                 self.replicas.group(shard).is_some(),
@@ -52,14 +52,14 @@ impl Store {
 
     /// Asserts that keys are reserved only for a snapshot that is being received, or whose installation is unfinished.
     fn assert_reservations(&self) {
-        for shard in self.cx.keys.reserved() {
+        for shard in self.cx.key_space.shards_with_reserved_ranges() {
             let is_installing = match self.replicas.state(shard) {
                 Some(ReplicaState::Installing(..)) => true,
-                Some(ReplicaState::Quarantined(quarantined)) => quarantined.stage_id.is_some(),
+                Some(ReplicaState::Quarantined(quarantined)) => quarantined.snapshot_staging_id.is_some(),
                 _ => false,
             };
             assert!(
-                is_installing || self.jobs.incoming_snapshots.has(shard),
+                is_installing || self.jobs.incoming_snapshots.is_receiving(shard),
                 "{shard}: keys are reserved without a snapshot"
             );
         }
@@ -72,12 +72,12 @@ impl Store {
             !self.replicas.is_in_state(shard, StateKind::AwaitingSnapshot),
             "{shard} got data without an installation"
         );
-        assert_eq!(self.cx.keys.range_of(shard), Some(range), "{shard}: owned key range differs from the descriptor");
+        assert_eq!(self.cx.key_space.range_of(shard), Some(range), "{shard}: owned key range differs from the descriptor");
     }
 
     /// Asserts that each pending request for `shard` has a pending proposal or read in the raft group.
     fn assert_requests(&self, shard: ShardId) {
-        let here = self.cx.waiting.count_of(shard);
+        let here = self.cx.pending_requests.count_of(shard);
         let in_group = self.replicas.group(shard).map_or(0, |group| group.unreported_request_count());
         invariant!(here <= in_group, "{shard}: {here} requests are pending, but the raft group has only {in_group}");
     }

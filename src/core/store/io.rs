@@ -11,9 +11,9 @@ use crate::{
     raft::GroupConfig,
     types::{Instant, ReplicaId, ShardId, ShardRoute, StoreId, TraceEvent},
     wire::{
-        Activity, Confirmation, ConsistentSnapshotId, ConsistentSnapshotReply, ConsistentSnapshotStep, DataReply,
-        DataRequest, DiskReply, FrozenShard, Fullness, LeaderlessReplica, LockOwner, LongLock, MembershipQuery,
-        OperatorCommand, OrphanedKeysServedElsewhere, Poll, RaftMessage, RangeReply, RemovalNotice, RepairState,
+        StoreActivityReport, Confirmation, ConsistentSnapshotId, ConsistentSnapshotReply, ConsistentSnapshotStep, DataReply,
+        DataRequest, DiskReply, FrozenShard, Fullness, LeaderlessReplica, LockOwner, LongHeldLock, MembershipQuery,
+        OperatorCommand, OrphanedKeysServedElsewhere, WatchPoll, RaftMessage, RangeReply, RemovalNotice, RepairState,
         ShardHeartbeat, SnapshotAck, SnapshotChunk, SpanUpdate, SplitOrMergeCommand, StoreHealthReport,
         StoreHeartbeatResponse,
     },
@@ -25,7 +25,7 @@ pub struct CorruptionStatus {
     /// Whether the value can still be repaired from another replica.
     pub repair_state: RepairState,
     /// Whether a plain write can replace the value without reading it. See [`crate::shard::version_of_corrupt_value`].
-    pub can_overwrite: bool,
+    pub can_overwrite_value: bool,
 }
 
 /// An event that the driver passes to [`Store::step`](super::Store::step).
@@ -51,7 +51,7 @@ pub enum Input {
     /// Prophet's response to the store heartbeat: the cluster settings, and the replicas to create or recover.
     StoreHeartbeatResponse(StoreHeartbeatResponse),
     /// Prophet's response to the shard heartbeats: membership changes and leadership transfers to execute.
-    ShardOrders(Vec<OperatorCommand>),
+    OperatorCommands(Vec<OperatorCommand>),
     /// Prophet's response to [`Send::RequestSplitIds`].
     SplitIds {
         /// The shard to split.
@@ -77,7 +77,7 @@ pub enum Input {
         wall_clock: Option<u64>,
     },
     /// Another store reports how full its disk is.
-    Fullness(StoreId, Fullness),
+    PeerDiskFullness(StoreId, Fullness),
     /// Prophet needs a heartbeat from every shard that this store leads, including the quiesced ones.
     ReportAllShards,
     /// The connection to the given store is broken, so messages to it are being lost.
@@ -108,7 +108,7 @@ pub enum Input {
     /// A batch of raft messages from another store.
     RaftBatch(Vec<RaftMessage>),
     /// The result of a [`Send::Read`] job, from a reader thread.
-    Read(Box<ReadResult>),
+    ReadJobFinished(Box<ReadResult>),
     /// A request to perform one step of a consistent snapshot.
     ConsistentSnapshot(Ticket, ConsistentSnapshotId, Box<ConsistentSnapshotStep>),
     /// A timer for the write pause of a consistent snapshot has fired, after half of the pause or at its end. Raft
@@ -120,9 +120,9 @@ pub enum Input {
         has_expired: bool,
     },
     /// A long-poll request for key changes, which a node sends on behalf of its watch clients.
-    Poll(Ticket, Box<Poll>),
+    Poll(Ticket, Box<WatchPoll>),
     /// Prophet's split and merge orders, in response to [`Send::LoadReport`].
-    BoundaryOrders(Vec<SplitOrMergeCommand>),
+    SplitAndMergeCommands(Vec<SplitOrMergeCommand>),
     /// The result of a [`Send::Absorb`] call.
     AbsorbResponse {
         /// The frozen shard that is being merged.
@@ -135,7 +135,7 @@ pub enum Input {
     /// A scrub found that the rows of this shard do not match its stats.
     StatsMismatch(ShardId),
     /// A request for the store's part of the disk report or, if the flag is set, for the hashes of its replicas.
-    DiskRequest(Ticket, bool),
+    DiskReportRequest(Ticket, bool),
     /// A scan from [`Send::Scan`] that hit a lock, an expired key or corruption. The store must execute it again
     /// itself.
     RetryDetachedScan(Ticket, Box<DataRequest>),
@@ -240,7 +240,7 @@ pub enum Send {
         replicas: u32,
     },
     /// Reports to the node that the route or the quarantine status of some replicas changed.
-    Status(StatusChange),
+    Status(StoreStatusDelta),
     /// The response to [`Input::HealthReport`].
     HealthReport {
         /// Identifies the sender of the request.
@@ -261,7 +261,7 @@ pub enum Send {
     /// working on it.
     OverdueLocks(Box<OverdueTxnKeys>),
     /// The response to [`Input::ConsistentSnapshot`].
-    ConsistentSnapshot {
+    ConsistentSnapshotResponse {
         /// Identifies the sender of the request.
         ticket: Ticket,
         /// The result of the consistent snapshot's step.
@@ -275,10 +275,10 @@ pub enum Send {
         polled: Result<Vec<SpanUpdate>, String>,
     },
     /// Reports the load of this store's shards to Prophet, which uses it to order splits and merges.
-    LoadReport(Box<Activity>),
+    LoadReport(Box<StoreActivityReport>),
     /// A frozen shard that the node must send to its left neighbour for a merge. The result comes back as
     /// [`Input::AbsorbResponse`].
-    Absorb {
+    AbsorbRequest {
         /// The frozen shard that is being merged.
         shard: ShardId,
         /// The first key of the frozen shard, by which the node finds the left neighbour.
@@ -305,7 +305,7 @@ pub enum Send {
 pub struct PageResponse {
     pub reply: Send,
     /// The size of the page's rows in bytes.
-    pub bytes: u64,
+    pub row_bytes: u64,
     /// The shard and the error message, if the read hit a corrupt row.
     pub corruption: Option<(ShardId, String)>,
 }
@@ -340,7 +340,7 @@ impl PartialEq for DetachedScan {
 #[derive(Debug, PartialEq)]
 pub struct OverdueTxnKeys {
     /// The shard, the transaction id and the age of the locks.
-    pub lock: LongLock,
+    pub lock: LongHeldLock,
     /// The transaction that holds the locks.
     pub owner: LockOwner,
     /// The locked keys, in ascending order.
@@ -359,15 +359,15 @@ pub struct StoreStats {
     /// The quarantined replicas. The replica id is zero if the replica's metadata is unreadable.
     pub quarantined: Vec<(ShardId, ReplicaId)>,
     /// Replicas with data that Prophet may need for a recovery, mainly those that know no leader.
-    pub leaderless: Vec<LeaderlessReplica>,
+    pub leaderless_replicas: Vec<LeaderlessReplica>,
     /// The orphaned ranges: rows of former replicas that the store keeps because no other copy is known.
     pub orphaned_ranges: Vec<LeaderlessReplica>,
     /// Shards for which Prophet is looking for data to recover from, and of which this store has none.
     pub queried_shards_without_data: Vec<ShardId>,
     /// The total size of the disk in bytes.
-    pub capacity: u64,
+    pub disk_capacity_bytes: u64,
     /// Bytes that clients may still write: the free disk space minus [`StoreConfig::disk_reserve`].
-    pub available: u64,
+    pub available_disk_bytes: u64,
     /// The interval until the store's next heartbeat.
     pub heartbeat_interval: Duration,
 }
@@ -402,10 +402,10 @@ pub struct StoreConfig {
     pub group: GroupConfig,
     /// The interval between store heartbeats. It is shortened if the cluster settings declare silent stores down so
     /// soon that heartbeats would be too rare.
-    pub store_heartbeat: Duration,
+    pub store_heartbeat_interval: Duration,
     /// The interval between shard heartbeats. It is shortened if the cluster settings declare silent stores down so
     /// soon that heartbeats would be too rare.
-    pub shard_heartbeat: Duration,
+    pub shard_heartbeat_interval: Duration,
     /// The cluster settings. Prophet replaces them at runtime.
     pub settings: ClusterSettings,
     /// The maximum size of a key in bytes.
@@ -429,7 +429,7 @@ pub struct StoreConfig {
     /// The maximum number of concurrent outgoing raft snapshots. The limit on concurrent exports is half of this.
     pub snapshots_max: usize,
     /// The maximum number of unacknowledged snapshot chunks that this store may have in flight.
-    pub snapshot_chunks_max: u32,
+    pub snapshot_chunks_in_flight_max: u32,
     /// The interval at which replicas check with Prophet that they are still members of their shards.
     pub membership_check_interval: Duration,
     /// The memory limit, in bytes, for the change history that serves watches.
@@ -443,8 +443,8 @@ impl StoreConfig {
     pub fn new(config: &Config, settings: ClusterSettings) -> StoreConfig {
         StoreConfig {
             group: GroupConfig::new(config),
-            store_heartbeat: config.replication.store_heartbeat_duration,
-            shard_heartbeat: config.replication.shard_heartbeat_duration,
+            store_heartbeat_interval: config.replication.store_heartbeat_duration,
+            shard_heartbeat_interval: config.replication.shard_heartbeat_duration,
             settings,
             key_bytes_max: config.limits.key_bytes_max,
             value_bytes_max: config.limits.value_bytes_max,
@@ -455,9 +455,9 @@ impl StoreConfig {
             min_unfenced_replica: ReplicaId::NONE,
             snapshot_chunk_bytes: config.snapshot.snap_chunk_size.min(config.limits.chunk_bytes_max()),
             snapshots_max: config.limits.outgoing_snapshots_max(),
-            snapshot_chunks_max: config.snapshot.max_concurrency_snap_chunks as u32,
+            snapshot_chunks_in_flight_max: config.snapshot.max_concurrency_snap_chunks as u32,
             membership_check_interval: config.replication.shard_state_check_duration,
-            history_bytes_max: config.limits.history_bytes_max(),
+            history_bytes_max: config.limits.watch_history_bytes_max(),
             backup_history_bytes_max: config.limits.backup_history_bytes_max(),
         }
     }
@@ -465,9 +465,9 @@ impl StoreConfig {
 
 /// An incremental update to a [`StoreStatus`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct StatusChange {
+pub struct StoreStatusDelta {
     /// Routes that are new or have changed.
-    pub changed: Vec<ShardRoute>,
+    pub changed_routes: Vec<ShardRoute>,
     /// Shards that no longer have a usable replica on this store.
     pub removed: Vec<ShardId>,
     /// The full set of quarantined replicas with their reasons, or `None` if the set is unchanged.

@@ -19,7 +19,7 @@ impl Store {
     pub(super) fn enforce_log_budget(&mut self) -> u64 {
         let budget = LOG_BYTES_MAX
             .get()
-            .min(self.disk.space.available().map_or(u64::MAX, |free| free / LOG_BUDGET_SPACE_DIVISOR));
+            .min(self.disk_state.space.available_bytes().map_or(u64::MAX, |free| free / LOG_BUDGET_SPACE_DIVISOR));
         let total = self.replicas.groups().map(|(_, group)| group.log_bytes()).sum();
         if total > budget {
             probe!(Overload, "the raft logs of a store are over their budget");

@@ -58,7 +58,7 @@ pub use inspect::{
     rescue::{RescuedItem, RescuedTtl, rescue, rescue_past_corrupt_pages},
 };
 pub use io::{
-    CorruptionStatus, DetachedScan, Input, OverdueTxnKeys, Send, StatusChange, StoreConfig, StoreReady, StoreStats,
+    CorruptionStatus, DetachedScan, Input, OverdueTxnKeys, Send, StoreStatusDelta, StoreConfig, StoreReady, StoreStats,
     StoreStatus,
 };
 pub use keyspace::orphaned_ranges::stored_orphaned_ranges;
@@ -71,7 +71,7 @@ pub use ticket::Ticket;
 use self::{
     activity::LoadMeter,
     change::{
-        absorb::Absorptions, last_copies::LastCopyChecks, merge::Merges, recover::QuorumLossRecoveries, split::Splits,
+        absorb::MergeTargets, last_copies::LastCopyChecks, merge::Merges, recover::QuorumLossRecoveries, split::Splits,
     },
     context::Context,
     copying::CopyPacer,
@@ -82,15 +82,15 @@ use self::{
         replica::{Replicas, StateKind},
     },
     panic_guard::catch_panic,
-    readers::Readers,
+    readers::ReadJobScheduler,
     ready_cycle::CycleState,
     requests::{
-        consistent_snapshots::ConsistentSnapshots, exports::Exports, locks::LockScheduler, polls::Polls,
-        throttle::Throttle,
+        consistent_snapshots::ConsistentSnapshots, exports::Exports, locks::LockScheduler, polls::PendingWatchPolls,
+        throttle::WriteThrottle,
     },
     snapshot::{receive::IncomingSnapshots, send::OutgoingSnapshots},
     tokens::Proposer,
-    ttl::Ttls,
+    ttl::TtlScheduler,
 };
 use crate::{
     engine::{EngineError, Table, View},
@@ -104,33 +104,33 @@ use crate::{
 pub struct Store {
     replicas: Replicas,
     cx: Context,
-    jobs: Jobs,
-    lifecycle: Lifecycle,
-    peers: Peers,
-    disk: DiskState,
+    jobs: BackgroundJobs,
+    replica_lifecycle: Lifecycle,
+    peers: PeerStoreState,
+    disk_state: DiskState,
     cycle: CycleState,
-    reports: ReportingState,
+    reporting_state: ReportingState,
 }
 
 /// The long-running jobs of a store, such as snapshots and splits, with the budgets that all shards share for them and
 /// the sets of shards that have such work.
 #[derive(Default)]
-struct Jobs {
+struct BackgroundJobs {
     incoming_snapshots: IncomingSnapshots,
     outgoing_snapshots: OutgoingSnapshots,
     splits: Splits,
     merges: Merges,
-    absorptions: Absorptions,
-    ttls: Ttls,
+    merge_targets: MergeTargets,
+    ttls: TtlScheduler,
     load_meter: LoadMeter,
     history_budget: HistoryBudget,
-    watch_polls: Polls,
-    locks: LockScheduler,
+    watch_polls: PendingWatchPolls,
+    lock_scheduler: LockScheduler,
     consistent_snapshots: ConsistentSnapshots,
     exports: Exports,
     last_copy_checks: LastCopyChecks,
     recoveries: QuorumLossRecoveries,
-    readers: Readers,
+    background_reads: ReadJobScheduler,
     copy_pacer: CopyPacer,
     /// Whether the next `SweepTombstones` command, which deletes rows under a range tombstone, should be proposed. Set
     /// when a range deletion or an earlier sweep is applied.
@@ -141,12 +141,12 @@ struct Jobs {
 
 /// What a store knows about the other stores, and the read confirmations that it exchanges with them.
 #[derive(Default)]
-struct Peers {
+struct PeerStoreState {
     liveness: peer_stores::PeerStores,
-    with_full_disk: full_peers::FullPeers,
+    stores_low_on_disk: full_peers::StoresLowOnDisk,
     /// The flow control window for the bytes in flight to each other store.
     send_windows: SendWindows,
-    read_confirmations: confirm::Confirmations,
+    read_confirmations: confirm::ReadConfirmationQueues,
 }
 
 /// The condition of a store's disk: its free space, its flush lag, and the corruption found on it.
@@ -154,7 +154,7 @@ struct Peers {
 struct DiskState {
     space: disk_space::DiskSpace,
     corruption: corruption::CorruptionTracker,
-    throttle: Throttle,
+    write_throttle: WriteThrottle,
     /// Evidence of the first diverged raft log that any replica has detected.
     log_divergence: Option<LogDivergence>,
 }
@@ -162,7 +162,7 @@ struct DiskState {
 /// What a store last reported to its node, and when its next heartbeats to Prophet are due.
 #[derive(Default)]
 struct ReportingState {
-    status: status::ReportedStatus,
+    status: status::ReportedReplicaStatus,
     timers: heartbeat::HeartbeatTimers,
 }
 
@@ -179,14 +179,14 @@ impl Store {
         let mut store = Store {
             replicas: Replicas::default(),
             cx: Context::new(id, incarnation, config, rng.fork(), KeySpace::open(view)?),
-            jobs: Jobs::default(),
-            lifecycle: Lifecycle::default(),
-            peers: Peers::default(),
-            disk: DiskState::default(),
+            jobs: BackgroundJobs::default(),
+            replica_lifecycle: Lifecycle::default(),
+            peers: PeerStoreState::default(),
+            disk_state: DiskState::default(),
             cycle: CycleState::default(),
-            reports: ReportingState::default(),
+            reporting_state: ReportingState::default(),
         };
-        store.cx.keys.garbage.restart_grace_period(store.cx.config.group.election_ticks as u64);
+        store.cx.key_space.garbage.restart_grace_period(store.cx.config.group.election_ticks as u64);
         store.read_tombstones(view)?;
         for row in view.scan(Table::Group, &[], &[])? {
             let (key, _) = row?;
@@ -201,13 +201,13 @@ impl Store {
 
     /// Returns the id of this store.
     pub fn id(&self) -> StoreId {
-        self.cx.id
+        self.cx.store_id
     }
 
     /// Returns the evidence of a diverged raft log, if a replica has detected one. The node must then exit, because the
     /// logs of other replicas may have diverged unnoticed.
     pub fn log_divergence(&self) -> Option<LogDivergence> {
-        self.disk.log_divergence
+        self.disk_state.log_divergence
     }
 
     /// Records that the cluster has reached `version`. The recorded version never decreases, even if a new Prophet
@@ -223,7 +223,7 @@ impl Store {
 
     /// Emits a trace event for a raft message, a request or an order from Prophet that was not processed because it is
     /// stale or premature.
-    fn trace_stale(&mut self, shard: ShardId, kind: StaleMessage) {
+    fn trace_stale_message(&mut self, shard: ShardId, kind: StaleMessage) {
         self.cx.out.trace_events.push(TraceEvent::StaleMessage { shard, kind });
     }
 
@@ -254,7 +254,7 @@ impl Store {
             match catch_panic(|| work(&mut open.group)) {
                 Ok(true) => {
                     self.cx.dirty_shards.insert(shard);
-                    self.reports.status.mark_dirty(shard);
+                    self.reporting_state.status.mark_dirty(shard);
                 }
                 Ok(false) => {}
                 Err(fault) => failed.push((shard, fault.0)),
@@ -275,20 +275,20 @@ impl Store {
         let proposed = self.with_group(shard, |group| group.propose(token, command));
         self.mark_dirty(shard);
         proposed.unwrap_or(Err(Refused::NotLeader))?;
-        self.cx.proposal_tokens.assign(token, shard, proposer);
+        self.cx.proposal_tokens.record_proposer(token, shard, proposer);
         Ok(token)
     }
 
     /// Schedules the raft group of `shard` for the next ready cycle, and for the next status report.
     fn mark_dirty(&mut self, shard: ShardId) {
         self.cx.dirty_shards.insert(shard);
-        self.reports.status.mark_dirty(shard);
+        self.reporting_state.status.mark_dirty(shard);
     }
 
     /// Returns the status of all replicas, for the router and for administrators.
     pub fn status(&self) -> StoreStatus {
         StoreStatus {
-            store: self.cx.id,
+            store: self.cx.store_id,
             routes: self.replicas.groups().filter_map(|(_, group)| route(group)).collect(),
             quarantined: self.replicas.quarantine_reasons(),
         }
@@ -303,7 +303,7 @@ impl Store {
         {
             // The in-memory state machine may be ahead of the view, so read the stats from the same view as the rows.
             let Some(row) = ApplyState::read(view, id)?.filter(ApplyState::is_initialised) else { continue };
-            let machine = KvMachine::decode(&row.machine)?;
+            let machine = KvMachine::decode(&row.machine_metadata)?;
             invariant!(machine.shard().id == id, "{id}: stored metadata belongs to another shard");
             if group.machine().is_some() && !machine.verify_stats(view)? {
                 mismatched.push(id);

@@ -23,7 +23,7 @@ const PEER_REFRESHES_PER_ELECTION_TIMEOUT: u64 = 2;
 #[derive(Default)]
 pub(super) struct PeerStores {
     /// The number of ticks since this store started.
-    pub ticks: u64,
+    pub ticks_since_start: u64,
     neighbours: BTreeSet<StoreId>,
     /// Stores that have sent an "alive" message since this store last sent its own.
     alive_senders: BTreeSet<StoreId>,
@@ -71,7 +71,7 @@ impl Store {
 
     /// Records that a message from `store` arrived. If that store was considered lost, wakes the groups shared with it.
     pub(super) fn record_contact(&mut self, store: StoreId) {
-        self.peers.liveness.last_contact.insert(store, self.peers.liveness.ticks);
+        self.peers.liveness.last_contact.insert(store, self.peers.liveness.ticks_since_start);
         self.peers.liveness.awaiting_first_contact.remove(&store);
         if self.peers.liveness.lost.remove(&store) {
             log::info!(store = self.peers.liveness.name_of(store), "a store answers again");
@@ -81,9 +81,9 @@ impl Store {
 
     /// Sends "alive" messages to the peer stores when due, and detects the peers that have gone silent.
     pub(super) fn tick_peer_stores(&mut self) {
-        self.peers.liveness.ticks += 1;
+        self.peers.liveness.ticks_since_start += 1;
         self.peers.liveness.wall_clock_sent_to.clear();
-        let ticks = self.peers.liveness.ticks;
+        let ticks = self.peers.liveness.ticks_since_start;
         let timeout = self.cx.config.group.election_ticks as u64;
         if ticks.is_multiple_of((timeout / PEER_REFRESHES_PER_ELECTION_TIMEOUT).max(1)) {
             self.refresh_neighbours();
@@ -123,7 +123,7 @@ impl Store {
 
     fn own_wall_clock(&self) -> Option<u64> {
         let may_send = self.cx.cluster_version >= ClusterVersion::SAFE_DEFAULTS;
-        self.jobs.ttls.wall_clocks.store_time(self.cx.id, self.cx.now).filter(|_| may_send)
+        self.jobs.ttls.wall_clocks.store_time(self.cx.store_id, self.cx.now).filter(|_| may_send)
     }
 
     /// Sends `store` an extra "alive" message that carries the wall clock, at most once per tick.
@@ -137,8 +137,8 @@ impl Store {
         let shards = self.replicas.groups().filter_map(|(_, group)| group.machine()).map(|machine| machine.shard());
         let peers = shards.flat_map(|shard| shard.peers.iter().map(|peer| peer.store));
         let all = peers.chain(self.replicas.stores_of_quarantined_peers());
-        let neighbours: BTreeSet<_> = all.filter(|store| *store != self.cx.id).collect();
-        let ticks = self.peers.liveness.ticks;
+        let neighbours: BTreeSet<_> = all.filter(|store| *store != self.cx.store_id).collect();
+        let ticks = self.peers.liveness.ticks_since_start;
         for store in &neighbours {
             if let Entry::Vacant(entry) = self.peers.liveness.last_contact.entry(*store) {
                 entry.insert(ticks);

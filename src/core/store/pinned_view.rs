@@ -11,13 +11,13 @@ const VIEW_AGE_TICKS_MAX: u64 = 18_000;
 pub struct PinnedView {
     view: View,
     /// The ticks since the view was pinned.
-    ticks: u64,
+    age_ticks: u64,
     idle_ticks: u64,
 }
 
 impl PinnedView {
     pub fn new(view: &View) -> PinnedView {
-        PinnedView { view: view.clone(), ticks: 0, idle_ticks: 0 }
+        PinnedView { view: view.clone(), age_ticks: 0, idle_ticks: 0 }
     }
 
     pub fn get(&self) -> &View {
@@ -25,7 +25,7 @@ impl PinnedView {
     }
 
     pub fn tick(&mut self) {
-        self.ticks += 1;
+        self.age_ticks += 1;
         self.idle_ticks += 1;
     }
 
@@ -41,6 +41,6 @@ impl PinnedView {
 
     /// Returns whether the view has reached its maximum age, and should be released.
     pub fn is_expired(&self) -> bool {
-        self.ticks >= VIEW_AGE_TICKS_MAX
+        self.age_ticks >= VIEW_AGE_TICKS_MAX
     }
 }

@@ -8,7 +8,7 @@ use raft::eraftpb::{Message, MessageType};
 
 use super::{
     Input, Send, Store, StoreReady, copying::SyncMode, corruption, disk_space, lifecycle::replica::StateKind,
-    panic_guard::catch_replica_fault, readers::job::ReadOutput, requests::polls::PollSources,
+    panic_guard::catch_replica_fault, readers::job::ReadOutput, requests::polls::WatchPollReplicas,
 };
 use crate::{
     engine::{Batch, BlockingMode, EngineError, View},
@@ -35,7 +35,7 @@ const CYCLE_ROW_BYTES_PER_BATCH_BYTE: u64 = 64;
 #[derive(Default)]
 pub(super) struct CycleState {
     /// Shards whose raft group wrote to the current batch. Empty between `advance` and the next `ready`.
-    in_batch: Vec<ShardId>,
+    shards_in_current_batch: Vec<ShardId>,
     /// Shards whose raft group wrote to the last committed batch.
     shards_in_last_batch: Vec<ShardId>,
     /// Entries that local leaders have appended but that are not durable yet. Each item holds the batch number, the
@@ -68,33 +68,33 @@ impl Store {
                 self.apply_settings(*orders.settings);
                 orders.shards_to_create.into_iter().for_each(|shard| self.create_first_replica(shard));
                 self.jobs.recoveries.set_shards_without_quorum(orders.lost_quorum_shards);
-                orders.recover.into_iter().for_each(|recovery| self.recover(recovery));
+                orders.recoveries_to_run.into_iter().for_each(|recovery| self.recover(recovery));
             }
-            Input::ShardOrders(orders) => self.execute_orders(orders),
+            Input::OperatorCommands(orders) => self.execute_orders(orders),
             Input::SplitIds { shard, ids } => self.jobs.splits.on_ids(shard, ids, &self.replicas, &mut self.cx),
             Input::RemovedByPeer(removal) => self.on_removal_from_peer(removal),
             Input::RemovedByProphet(removal) => self.on_removal(removal, None),
-            Input::OrphanedKeysServed(served) => self.cx.keys.orphans_served_elsewhere.extend(served),
+            Input::OrphanedKeysServed(served) => self.cx.key_space.orphans_served_elsewhere.extend(served),
             Input::StoreAlive { store, without, wall_clock } => self.on_alive_message(store, without, wall_clock),
-            Input::Fullness(store, fullness) => {
-                self.peers.with_full_disk.record(store, fullness, self.peers.liveness.ticks)
+            Input::PeerDiskFullness(store, fullness) => {
+                self.peers.stores_low_on_disk.record(store, fullness, self.peers.liveness.ticks_since_start)
             }
             Input::LeadershipConfirmations { store, confirmations } => self.queue_confirmations(store, confirmations),
-            Input::Read(result) => self.on_read_result(*result),
+            Input::ReadJobFinished(result) => self.on_read_result(*result),
             Input::ConsistentSnapshot(ticket, snapshot_id, step) => {
                 self.step_consistent_snapshot(ticket, snapshot_id, *step)
             }
             Input::WritePauseTimer { snapshot, has_expired } => {
                 let must_end = self.jobs.consistent_snapshots.on_pause_timer(snapshot, has_expired);
                 if must_end {
-                    self.end_pause(snapshot);
+                    self.end_write_pause(snapshot);
                 }
             }
             Input::Poll(ticket, poll) => {
-                let sources = PollSources::new(&self.replicas, self.cx.proposal_tokens.last());
+                let sources = WatchPollReplicas::new(&self.replicas, self.cx.proposal_tokens.last());
                 self.jobs.watch_polls.poll(ticket, *poll, &sources, &mut self.cx);
             }
-            Input::BoundaryOrders(orders) => orders.into_iter().for_each(|order| self.execute_boundary_order(order)),
+            Input::SplitAndMergeCommands(orders) => orders.into_iter().for_each(|order| self.start_split_or_merge(order)),
             Input::AbsorbResponse { shard, response } => {
                 self.on_absorb_response(shard, response.map(|response| *response))
             }
@@ -103,7 +103,7 @@ impl Store {
             Input::StatsMismatch(shard) => {
                 self.quarantine(shard, "stored rows do not match the replica's checksum".into())
             }
-            Input::DiskRequest(ticket, wants_hashes) => self.handle_disk_request(ticket, wants_hashes),
+            Input::DiskReportRequest(ticket, wants_hashes) => self.handle_disk_request(ticket, wants_hashes),
             Input::ReportAllShards => self.report_all_shards(),
             Input::Unreachable(store) => self.on_store_unreachable(store),
             Input::StoreExited(store) => self.on_store_exited(store),
@@ -158,7 +158,7 @@ impl Store {
         // Dropping entries on a full disk is safe, because the leader resends them.
         if self.must_drop_append(&inner) {
             probe!(Commits, "a follower on a full disk drops entries");
-            self.record_dropped_entry(shard);
+            self.record_dropped_raft_entry(shard);
             return;
         }
         if inner.get_msg_type() == MessageType::MsgRequestVote && self.replicas[shard].ttl.has_clock() {
@@ -178,7 +178,7 @@ impl Store {
             fork = group.log_divergence();
             group.has_work()
         });
-        self.disk.log_divergence = self.disk.log_divergence.or(fork);
+        self.disk_state.log_divergence = self.disk_state.log_divergence.or(fork);
         // A shard with TTLs needs a ready cycle even without raft work, to check for expired keys.
         if has_work == Some(true) || self.replicas[shard].ttl.has_clock() {
             self.cx.dirty_shards.insert(shard);
@@ -191,23 +191,23 @@ impl Store {
         let are_writes_paused = self.jobs.consistent_snapshots.is_paused();
         !self.cx.dirty_shards.is_empty()
             || !self.peers.read_confirmations.is_empty()
-            || !self.lifecycle.pending_creations.is_empty()
+            || !self.replica_lifecycle.pending_creations.is_empty()
             || !self.replicas.in_state(StateKind::Creating).is_empty()
             || self.replicas.removed().next().is_some()
-            || !self.cx.keys.orphans_served_elsewhere.is_empty()
+            || !self.cx.key_space.orphans_served_elsewhere.is_empty()
             || self.jobs.recoveries.has_pending_orphan_recoveries()
             || !self.jobs.copy_pacer.is_paused() && self.has_rows_to_copy()
-            || self.jobs.outgoing_snapshots.has_work(&self.cx.config, &self.jobs.readers)
-            || !are_writes_paused && self.jobs.splits.has_work(&self.jobs.readers)
-            || self.jobs.merges.has_work(&self.replicas, &self.jobs.readers, are_writes_paused)
-            || self.jobs.absorptions.has_work(&self.merge_key_arbiter())
-            || self.jobs.ttls.has_work(&self.replicas, &self.jobs.readers)
+            || self.jobs.outgoing_snapshots.has_work(&self.cx.config, &self.jobs.background_reads)
+            || !are_writes_paused && self.jobs.splits.has_work(&self.jobs.background_reads)
+            || self.jobs.merges.has_work(&self.replicas, &self.jobs.background_reads, are_writes_paused)
+            || self.jobs.merge_targets.has_work(&self.merge_range_claim_checker())
+            || self.jobs.ttls.has_work(&self.replicas, &self.jobs.background_reads)
             || self.jobs.watch_polls.has_work()
-            || !are_writes_paused && self.jobs.locks.has_work()
-            || self.jobs.consistent_snapshots.has_work(&self.replicas, &self.jobs.readers)
-            || self.jobs.exports.has_work(&self.jobs.readers)
-            || self.jobs.last_copy_checks.has_work(&self.jobs.readers)
-            || self.jobs.readers.has_work()
+            || !are_writes_paused && self.jobs.lock_scheduler.has_work()
+            || self.jobs.consistent_snapshots.has_work(&self.replicas, &self.jobs.background_reads)
+            || self.jobs.exports.has_work(&self.jobs.background_reads)
+            || self.jobs.last_copy_checks.has_work(&self.jobs.background_reads)
+            || self.jobs.background_reads.has_work()
             || !self.cx.out.is_empty()
     }
 
@@ -224,12 +224,12 @@ impl Store {
     /// Runs one ready cycle: fills `batch` and returns the messages to send. The caller must commit the batch and call
     /// [`Self::advance`] before the next input.
     pub fn ready(&mut self, batch: &mut Batch) -> Result<StoreReady, EngineError> {
-        assert!(self.cycle.in_batch.is_empty(), "ready before advance");
+        assert!(self.cycle.shards_in_current_batch.is_empty(), "ready before advance");
         self.take_reader_error()?;
         let blocking_mode =
-            if self.jobs.readers.is_enabled() { BlockingMode::Unspecified } else { BlockingMode::Blocking };
+            if self.jobs.background_reads.uses_reader_threads() { BlockingMode::Unspecified } else { BlockingMode::Blocking };
         blocking_mode.run(|| self.run_phases(batch))?;
-        self.send_jobs();
+        self.dispatch_read_jobs();
         Ok(std::mem::take(&mut self.cx.out))
     }
 
@@ -240,21 +240,21 @@ impl Store {
         //    before this batch creates more.
         self.open_created_replicas(batch.view())?;
         let view = batch.view().clone();
-        self.write_creations(batch)?;
+        self.write_pending_replicas(batch)?;
 
         // 2. Run the jobs that propose commands, or compare the view with the in-memory state machines. The view
         //    and the state machines agree only until phase 4 applies entries; that phase also appends these proposals.
         //    Consistent snapshots run first, because a shard with a pending proposal cannot join one.
         self.work_on_consistent_snapshots(&view)?;
         if !self.jobs.consistent_snapshots.is_paused() {
-            self.work_on_locks(&view)?;
+            self.process_pending_lock_work(&view)?;
             self.work_on_splits(&view)?;
         }
         self.work_on_merges(&view)?;
-        for order in self.jobs.last_copy_checks.work(&view, &mut self.jobs.readers, &self.replicas, &self.cx)? {
+        for order in self.jobs.last_copy_checks.continue_scans(&view, &mut self.jobs.background_reads, &self.replicas, &self.cx)? {
             self.execute_order(order);
         }
-        self.work_on_ttls(&view)?;
+        self.advance_key_expiry(&view)?;
         // Confirm reads only after the removal of expired keys is proposed. Otherwise a read index could precede the
         // removal, and the read would return an expired key.
         self.process_confirmations();
@@ -272,7 +272,7 @@ impl Store {
         // 4. Run the raft groups, which append and apply entries and respond to requests.
         let read_bytes_max = CYCLE_LOG_BYTES_MAX.get() / self.cx.dirty_shards.len().max(1) as u64;
         self.cycle.row_read_bytes_left =
-            CYCLE_ROW_BYTES_MAX.get().min(CYCLE_ROW_BYTES_PER_BATCH_BYTE * self.cx.config.group.batch_bytes_max.max(1));
+            CYCLE_ROW_BYTES_MAX.get().min(CYCLE_ROW_BYTES_PER_BATCH_BYTE * self.cx.config.group.proposal_batch_bytes_max.max(1));
         if let Some(last) = self.cycle.budget_exhausted_by.take() {
             for shard in self.cx.dirty_shards.split_off(&ShardId(last.0 + 1)) {
                 self.run_shard(shard, read_bytes_max, batch)?;
@@ -286,7 +286,7 @@ impl Store {
         //    reads, which have priority over exports for the response memory.
         let failed = self.jobs.outgoing_snapshots.read_and_send_chunks(
             &self.cx.config,
-            &mut self.jobs.readers,
+            &mut self.jobs.background_reads,
             &mut self.cx.out,
         )?;
         self.quarantine_all(failed);
@@ -294,7 +294,7 @@ impl Store {
             && let Some((export, pinned)) = self.jobs.exports.next_page_request()
         {
             planted!(ExportFromNewest, let pinned = view.clone());
-            let page = self.jobs.exports.begin_page(export, pinned, &self.replicas, &self.cx);
+            let page = self.jobs.exports.begin_page_read(export, pinned, &self.replicas, &self.cx);
             self.read_page(page.shard(), || ReadOutput::ExportPage(page.read()))?;
         }
         // Release the key range that was reserved for an incoming snapshot no earlier than this. By now raft has
@@ -312,20 +312,20 @@ impl Store {
 
         // 7. Report the results of the earlier phases. Read confirmations are sent after the appends, so that a
         //    follower already has the entries up to its read index.
-        let sources = PollSources::new(&self.replicas, self.cx.proposal_tokens.last());
+        let sources = WatchPollReplicas::new(&self.replicas, self.cx.proposal_tokens.last());
         self.jobs.watch_polls.respond_to_changed_polls(&sources, &mut self.cx.out);
         self.send_confirmations();
-        self.reports.status.report(&self.replicas, &mut self.cx.out);
+        self.reporting_state.status.send_status_changes(&self.replicas, &mut self.cx.out);
         Ok(())
     }
 
     /// Runs the raft group of `shard`, and tags a corrupt page error with that shard. The tag covers the whole run,
     /// because serving a read can hit a corrupt page just as applying an entry can.
     fn run_shard(&mut self, shard: ShardId, read_bytes_max: u64, batch: &mut Batch) -> Result<(), EngineError> {
-        self.run_group(shard, read_bytes_max, batch).map_err(|error| corruption::attribute_to_shard(error, shard))
+        self.process_raft_group(shard, read_bytes_max, batch).map_err(|error| corruption::attribute_to_shard(error, shard))
     }
 
-    fn run_group(&mut self, shard: ShardId, read_bytes_max: u64, batch: &mut Batch) -> Result<(), EngineError> {
+    fn process_raft_group(&mut self, shard: ShardId, read_bytes_max: u64, batch: &mut Batch) -> Result<(), EngineError> {
         let Some(replica) = self.replicas.get_mut(shard) else { return Ok(()) };
         let Some(group) = replica.active_mut() else { return Ok(()) };
         group.start_direct_round(|store, request| {
@@ -339,9 +339,9 @@ impl Store {
         }
         group.limit_log_reads(read_bytes_max);
         group.limit_row_reads(self.cycle.row_read_bytes_left);
-        group.set_has_observer(self.cx.traces_requests);
-        if self.jobs.readers.is_enabled() {
-            group.enable_cold_deferral();
+        group.set_observed_by_simulator(self.cx.traces_requests);
+        if self.jobs.background_reads.uses_reader_threads() {
+            group.enable_deferral_on_cache_miss();
         }
         // Open an undo scope in the batch, so that the group's writes can be discarded if it fails.
         batch.begin_undo_scope();
@@ -355,24 +355,24 @@ impl Store {
                 }
                 self.cycle.row_read_bytes_left = group.row_read_bytes_left();
                 if group.take_route_changed() {
-                    self.reports.status.mark_dirty(shard);
+                    self.reporting_state.status.mark_dirty(shard);
                 }
-                self.cycle.in_batch.push(shard);
-                let awaits_merge_keys = group.pending_range_claim().is_some();
+                self.cycle.shards_in_current_batch.push(shard);
+                let awaits_merge_keys = group.shard_awaiting_free_range().is_some();
                 let miss = group.take_cache_miss();
-                let log_miss = group.take_log_miss();
+                let log_miss = group.take_log_cache_miss();
                 if group.stalled_key().is_some() {
-                    self.disk.corruption.stalled.insert(shard);
+                    self.disk_state.corruption.stalled_shards.insert(shard);
                 }
                 if group.machine().is_some_and(KvMachine::has_pending_range_work) {
                     self.jobs.shards_with_range_work.insert(shard);
                 }
                 if let Some(appended) = replica.record_changes() {
                     self.jobs.copy_pacer.record_client_activity(self.cx.now);
-                    self.jobs.history_budget.charge(shard, appended, &mut self.replicas, &self.cx.config);
+                    self.jobs.history_budget.charge_appended_changes(shard, appended, &mut self.replicas, &self.cx.config);
                 }
                 if awaits_merge_keys {
-                    self.jobs.absorptions.record_waiting_replica(shard);
+                    self.jobs.merge_targets.record_waiting_replica(shard);
                 }
                 if let Some(miss) = miss {
                     self.prefetch_entries(shard, miss, batch.view());
@@ -407,8 +407,8 @@ impl Store {
         if let Some(entry) = ready.last_timestamped_entry {
             self.jobs.ttls.set_clock(replica, entry, self.cx.now);
         }
-        self.jobs.ttls.close_clock_gap(replica, &self.cx);
-        let corruption = self.serve_reads(shard, ready.reads, batch.view(), false)?;
+        self.jobs.ttls.advance_clock_past_downtime(replica, &self.cx);
+        let corruption = self.serve_reads(shard, ready.ready_reads, batch.view(), false)?;
         for token in ready.refused_reads {
             let response = self.refuse_read(token);
             self.cx.out.send_before_commit.extend(response);
@@ -425,13 +425,13 @@ impl Store {
         self.cx.out.trace_events.extend(ready.trace_events);
         let replica = &mut self.replicas[shard];
         self.jobs.ttls.begin_scan(replica, &self.cx);
-        replica.revalidate_queues(&mut self.cx);
+        replica.prune_stale_lock_queues(&mut self.cx);
         ready.events.into_iter().try_for_each(|event| self.handle_event(shard, event, batch))?;
         // Start snapshots and handle corruption last, because both may quarantine the replica. The group's output is
         // already in the batch and stays valid.
         for snapshot in snapshots {
             if let Err(to) = self.jobs.outgoing_snapshots.begin(snapshot, batch.view(), &mut self.cx) {
-                self.end_snapshot(to, false);
+                self.finish_outgoing_snapshot(to, false);
             }
         }
         corruption.into_iter().for_each(|reason| self.quarantine(shard, reason));
@@ -466,7 +466,7 @@ impl Store {
     fn handle_event(&mut self, id: ShardId, event: Event, batch: &mut Batch) -> Result<(), EngineError> {
         match event {
             Event::DescriptorChanged { shard, removed } => {
-                self.cx.keys.set_owner(id, &shard.range);
+                self.cx.key_space.set_owner(id, &shard.range);
                 let group = self.replicas.group(id).expect("replica exists after applying an entry");
                 let is_newest = group.machine().is_some_and(|machine| machine.shard().epoch == shard.epoch);
                 let replica = group.replica();
@@ -492,7 +492,7 @@ impl Store {
     /// waiting for that commit.
     pub fn advance(&mut self) -> Vec<Send> {
         let mut sends = Vec::new();
-        let written_shards = std::mem::take(&mut self.cycle.in_batch);
+        let written_shards = std::mem::take(&mut self.cycle.shards_in_current_batch);
         for &shard in &written_shards {
             let Some((released, has_work)) = self.with_group(shard, |group| (group.advance(), group.has_work())) else {
                 continue;
@@ -513,8 +513,8 @@ impl Store {
     ///
     /// The batch is visible in views, but is not durable until [`Self::synced`]. The caller must hold back the messages
     /// that depend on the commit until then.
-    pub fn advance_staged(&mut self, batch: u64) -> Vec<Send> {
-        for &shard in &self.cycle.in_batch {
+    pub fn advance_before_sync(&mut self, batch: u64) -> Vec<Send> {
+        for &shard in &self.cycle.shards_in_current_batch {
             let own_entries = self.replicas.group_mut(shard).and_then(Group::on_written_unsynced);
             self.cycle.unsynced_leader_appends.extend(own_entries.map(|last| (batch, shard, last)));
         }
@@ -534,5 +534,5 @@ impl Store {
 }
 
 fn to_raft_send(outgoing: Outgoing) -> Send {
-    Send::Raft { to: outgoing.message.to.store, bulk: outgoing.bulk, message: outgoing.message }
+    Send::Raft { to: outgoing.message.to.store, bulk: outgoing.uses_bulk_channel, message: outgoing.message }
 }

@@ -26,7 +26,7 @@ pub struct StoredReplica {
     /// The shard descriptor.
     pub shard: Shard,
     /// The index of the last applied log entry.
-    pub applied: u64,
+    pub applied_index: u64,
     /// The index of the last entry that was truncated from the log.
     pub truncated_index: u64,
     stats: ShardStats,
@@ -38,10 +38,10 @@ impl StoredReplica {
     pub fn read(view: &View, shard: ShardId) -> Result<Option<StoredReplica>, EngineError> {
         let row = view.get(Table::Group, &group_key(shard))?;
         let row = row.and_then(|row| decode::<ApplyState>(&row).ok()).filter(ApplyState::is_initialised);
-        let machine = row.as_ref().and_then(|row| KvMachine::decode(&row.machine).ok());
+        let machine = row.as_ref().and_then(|row| KvMachine::decode(&row.machine_metadata).ok());
         Ok(row.zip(machine).map(|(row, machine)| StoredReplica {
             shard: machine.shard().clone(),
-            applied: row.applied,
+            applied_index: row.applied,
             truncated_index: row.truncated_index,
             stats: machine.stats(),
         }))
@@ -51,7 +51,7 @@ impl StoredReplica {
     /// the replica that now owns `key`, and zero if there is no such replica either.
     pub fn applied_index(view: &View, shard: ShardId, key: &[u8]) -> Result<u64, EngineError> {
         if let Some(replica) = StoredReplica::read(view, shard)? {
-            return Ok(replica.applied);
+            return Ok(replica.applied_index);
         }
         let is_merged = view.get(Table::Tombstone, &group_key(shard))?.is_some()
             && Self::shard_containing_key(view, key)?.is_some();
@@ -104,8 +104,8 @@ pub struct Scrub {
     /// The key at which to resume: all replicas before it are scrubbed. `None` after the last replica.
     next_key: Option<Vec<u8>>,
     /// A cached list of the remaining replicas. Splits, merges and moves may have made it stale.
-    remaining: VecDeque<Shard>,
-    current: Option<ReplicaScan>,
+    remaining_replicas: VecDeque<Shard>,
+    current_replica_scan: Option<ReplicaScan>,
     /// The unread key ranges of the snapshots that were in progress when the scrub began.
     incoming_ranges: Vec<KeyRange>,
     /// The other tables that remain to be read, and the next key to read in the first of them.
@@ -113,7 +113,7 @@ pub struct Scrub {
     /// The total size of the keys and values of all replicas when the scrub began, in bytes.
     pub bytes_total: u64,
     /// The number of replicas when the scrub began.
-    pub replicas: usize,
+    pub replica_count: usize,
 }
 
 /// The scrub's progress through one replica, whose rows are all read from the same view.
@@ -123,14 +123,14 @@ struct ReplicaScan {
     unread_range: KeyRange,
     /// The stats of the rows read so far. `None` if they cannot be verified, because a value is corrupt or a snapshot
     /// is replacing the rows.
-    stats: Option<ShardStats>,
+    scanned_row_stats: Option<ShardStats>,
 }
 
 /// The result of one step of a [`Scrub`].
 #[derive(Debug, Default)]
 pub struct ScrubStep {
     /// The bytes of user keys and values that the step read.
-    pub bytes: u64,
+    pub bytes_read: u64,
     /// A shard whose rows do not match its stats, if the step found one.
     pub stats_mismatch: Option<ShardId>,
 }
@@ -146,8 +146,8 @@ impl Scrub {
             next_key: Some(from),
             remaining_tables: (tables, Vec::new()),
             bytes_total,
-            replicas,
-            ..Scrub::for_tables()
+            replica_count: replicas,
+            ..Scrub::for_file_without_shards()
         })
     }
 
@@ -159,15 +159,15 @@ impl Scrub {
     }
 
     /// Creates a scrub of all tables of a file that contains no shards.
-    pub fn for_tables() -> Scrub {
+    pub fn for_file_without_shards() -> Scrub {
         Scrub {
             next_key: None,
-            remaining: VecDeque::new(),
-            current: None,
+            remaining_replicas: VecDeque::new(),
+            current_replica_scan: None,
             incoming_ranges: Vec::new(),
             remaining_tables: (Table::ALL.iter().copied().collect(), Vec::new()),
             bytes_total: 0,
-            replicas: 0,
+            replica_count: 0,
         }
     }
 
@@ -178,41 +178,41 @@ impl Scrub {
 
     /// Returns the key at which the scrub will resume, if it is between two replicas. The scrub holds no view at that
     /// point, so it can pause for a long time.
-    pub fn resume_key(&self) -> Option<&[u8]> {
-        self.next_key.as_deref().filter(|_| self.current.is_none())
+    pub fn resume_key_between_replicas(&self) -> Option<&[u8]> {
+        self.next_key.as_deref().filter(|_| self.current_replica_scan.is_none())
     }
 
     /// Reads about `bytes_max` more bytes. `view` must be a current view of the engine.
     pub fn step(&mut self, view: View, bytes_max: u64) -> Result<ScrubStep, EngineError> {
-        if self.current.is_none() {
-            self.current = self.next_replica(&view)?;
+        if self.current_replica_scan.is_none() {
+            self.current_replica_scan = self.next_replica(&view)?;
         }
-        let Some(mut reading) = self.current.take() else {
+        let Some(mut reading) = self.current_replica_scan.take() else {
             return self.read_non_replica_rows(&view, bytes_max).map(|()| ScrubStep::default());
         };
-        let (bytes, is_done) = read_rows(&reading.view, &mut reading.unread_range, &mut reading.stats, bytes_max)?;
+        let (bytes, is_done) = read_rows(&reading.view, &mut reading.unread_range, &mut reading.scanned_row_stats, bytes_max)?;
         if !is_done {
-            self.current = Some(reading);
-            return Ok(ScrubStep { bytes, stats_mismatch: None });
+            self.current_replica_scan = Some(reading);
+            return Ok(ScrubStep { bytes_read: bytes, stats_mismatch: None });
         }
         let StoredReplica { shard, stats, .. } = reading.replica;
         // The last shard has an empty end key. `next_key` then becomes `None`, so that the scrub moves on to the other
         // tables without looking for another replica.
         self.next_key = Some(shard.range.end).filter(|end| !end.is_empty());
-        Ok(ScrubStep { bytes, stats_mismatch: reading.stats.is_some_and(|found| found != stats).then_some(shard.id) })
+        Ok(ScrubStep { bytes_read: bytes, stats_mismatch: reading.scanned_row_stats.is_some_and(|found| found != stats).then_some(shard.id) })
     }
 
     fn next_replica(&mut self, view: &View) -> Result<Option<ReplicaScan>, EngineError> {
         let Some(from) = self.next_key.clone() else { return Ok(None) };
         // Shards split, merge and move during a scrub, so use the cached list only if its next shard still contains
         // `next_key`.
-        let listed = self.remaining.pop_front().map(|shard| StoredReplica::read(view, shard.id)).transpose()?.flatten();
+        let listed = self.remaining_replicas.pop_front().map(|shard| StoredReplica::read(view, shard.id)).transpose()?.flatten();
         let mut replica = listed.filter(|replica| replica.shard.range.contains(&from));
         if replica.is_none() {
             let is_ahead = |shard: &Shard| shard.range.end.is_empty() || shard.range.end > from;
             let mut ahead = stored_replicas(view)?.into_iter().filter(|replica| is_ahead(&replica.shard));
             replica = ahead.next();
-            self.remaining = ahead.map(|replica| replica.shard).collect();
+            self.remaining_replicas = ahead.map(|replica| replica.shard).collect();
         }
         planted!(ScrubSkipsLastShard, let replica = replica.filter(|replica| !replica.shard.range.end.is_empty()));
         let Some(replica) = replica else {
@@ -222,7 +222,7 @@ impl Scrub {
         let is_installing = view.get(Table::Install, &group_key(replica.shard.id))?.is_some();
         let unread_range = replica.shard.range.clone();
         let stats = (!is_installing).then(ShardStats::default);
-        Ok(Some(ReplicaScan { view: view.clone(), replica, unread_range, stats }))
+        Ok(Some(ReplicaScan { view: view.clone(), replica, unread_range, scanned_row_stats: stats }))
     }
 
     fn read_non_replica_rows(&mut self, view: &View, mut bytes_left: u64) -> Result<(), EngineError> {

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Send, StatusChange, StoreReady, lifecycle::replica::Replicas, route};
+use super::{Send, StoreStatusDelta, StoreReady, lifecycle::replica::Replicas, route};
 use crate::types::{Epoch, ReplicaId, ShardId};
 
 /// The epoch, leader and term of a shard. A change to any of them is reported as a new route.
@@ -10,16 +10,16 @@ type Leadership = (Epoch, ReplicaId, u64);
 
 /// The replica status that was last reported to the node, and what may have changed since.
 #[derive(Default)]
-pub(super) struct ReportedStatus {
+pub(super) struct ReportedReplicaStatus {
     leaderships: BTreeMap<ShardId, Leadership>,
-    dirty: BTreeSet<ShardId>,
+    dirty_shards: BTreeSet<ShardId>,
     has_quarantine_changed: bool,
 }
 
-impl ReportedStatus {
+impl ReportedReplicaStatus {
     /// Marks the replica of `shard` as possibly changed, so that the next report checks it.
     pub fn mark_dirty(&mut self, shard: ShardId) {
-        self.dirty.insert(shard);
+        self.dirty_shards.insert(shard);
     }
 
     /// Records that a replica was quarantined, or that a quarantined replica was destroyed.
@@ -28,16 +28,16 @@ impl ReportedStatus {
     }
 
     /// Sends the status changes since the last call, if there are any.
-    pub fn report(&mut self, replicas: &Replicas, out: &mut StoreReady) {
-        let mut change = StatusChange::default();
-        for shard in std::mem::take(&mut self.dirty) {
+    pub fn send_status_changes(&mut self, replicas: &Replicas, out: &mut StoreReady) {
+        let mut change = StoreStatusDelta::default();
+        for shard in std::mem::take(&mut self.dirty_shards) {
             let group = replicas.group(shard);
             match group.and_then(|group| Some((group, group.machine()?.shard().epoch))) {
                 Some((group, epoch)) => {
                     let (leader, term) = group.leadership_for_routes();
                     let leadership = (epoch, leader, term);
                     if self.leaderships.insert(shard, leadership) != Some(leadership) {
-                        change.changed.extend(route(group));
+                        change.changed_routes.extend(route(group));
                     }
                 }
                 None if self.leaderships.remove(&shard).is_some() => change.removed.push(shard),
@@ -47,7 +47,7 @@ impl ReportedStatus {
         if std::mem::take(&mut self.has_quarantine_changed) {
             change.quarantined = Some(replicas.quarantine_reasons());
         }
-        if change != StatusChange::default() {
+        if change != StoreStatusDelta::default() {
             out.send_before_commit.push(Send::Status(change));
         }
     }

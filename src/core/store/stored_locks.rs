@@ -9,14 +9,14 @@ use crate::{
 };
 
 /// The maximum number of rows examined for one page. Only rows with a lock, a TTL or a write id are examined.
-const EXAMINED_ROWS_MAX: usize = 16_384;
+const ROWS_EXAMINED_PER_PAGE_MAX: usize = 16_384;
 /// A page ends once its keys reach this many bytes.
 const PAGE_KEY_BYTES_MAX: usize = 256 << 10;
 
 /// Returns a page of the keys that transactions have write-locked, starting at `from`, across all replicas in `view`.
 pub fn stored_locks(view: &View, from: &[u8]) -> Result<LockPage, EngineError> {
     let replicas = stored_replicas(view)?;
-    let flagged = view.keys_with_metadata(from, &[], EXAMINED_ROWS_MAX)?;
+    let flagged = view.keys_with_metadata(from, &[], ROWS_EXAMINED_PER_PAGE_MAX)?;
     let mut locks = Vec::new();
     let mut bytes = 0;
     for key in flagged.keys {
@@ -25,7 +25,7 @@ pub fn stored_locks(view: &View, from: &[u8]) -> Result<LockPage, EngineError> {
         }
         // Skip keys outside all replicas: the rows of a removed replica keep their locks until they are deleted.
         if let Some(header) = RowHeader::read(view, &key)?
-            && let Some((owner, _)) = header.row.write_lock()
+            && let Some((owner, _)) = header.row_without_value.write_lock()
             && replicas.iter().any(|replica| replica.shard.range.contains(&key))
         {
             bytes += key.len() + owner.primary.len();

@@ -8,7 +8,7 @@ use crate::types::ShardId;
 /// The job that made an internal proposal and is waiting for its outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Proposer {
-    Expiry,
+    KeyExpiry,
     ClockUpdate,
     Split,
     FreezeForMerge,
@@ -17,19 +17,19 @@ pub enum Proposer {
 }
 
 /// Issues unique tokens for proposals and reads, and tracks which job made each internal proposal.
-pub struct Tokens {
+pub struct RequestTokenAllocator {
     /// The most recently issued token.
     last: u64,
     proposers: BTreeMap<u64, (ShardId, Proposer)>,
 }
 
-impl Default for Tokens {
-    fn default() -> Tokens {
-        Tokens { last: 1, proposers: BTreeMap::new() }
+impl Default for RequestTokenAllocator {
+    fn default() -> RequestTokenAllocator {
+        RequestTokenAllocator { last: 1, proposers: BTreeMap::new() }
     }
 }
 
-impl Tokens {
+impl RequestTokenAllocator {
     #[inline]
     pub fn issue(&mut self) -> u64 {
         self.last += 1;
@@ -41,7 +41,7 @@ impl Tokens {
     }
 
     /// Records that the raft group of `shard` accepted a proposal from `proposer` under `token`.
-    pub fn assign(&mut self, token: u64, shard: ShardId, proposer: Proposer) {
+    pub fn record_proposer(&mut self, token: u64, shard: ShardId, proposer: Proposer) {
         assert!(token <= self.last, "{shard}: token {token} was not issued");
         let before = self.proposers.insert(token, (shard, proposer));
         assert!(before.is_none(), "{shard}: token {token} is used twice");
@@ -58,7 +58,7 @@ impl Tokens {
     }
 
     /// Returns the shard of each pending internal proposal.
-    pub fn shards(&self) -> impl Iterator<Item = ShardId> {
+    pub fn shards_with_pending_proposals(&self) -> impl Iterator<Item = ShardId> {
         self.proposers.values().map(|(shard, _)| *shard)
     }
 
@@ -74,11 +74,11 @@ mod tests {
 
     #[test]
     fn proposer_is_returned_once_unless_replica_is_gone() {
-        let mut tokens = Tokens::default();
+        let mut tokens = RequestTokenAllocator::default();
         let [split, lost, _] = [(1, Proposer::Split), (2, Proposer::TombstoneSweep), (3, Proposer::TombstoneSweep)]
             .map(|(shard, by)| {
                 let token = tokens.issue();
-                tokens.assign(token, ShardId(shard), by);
+                tokens.record_proposer(token, ShardId(shard), by);
                 token
             });
         tokens.remove_shard(ShardId(2));

@@ -8,12 +8,12 @@ use matrixkv_backup::{Closed, Keyspace, Keyspaces};
 use matrixkv_base::types::abbreviate_key;
 use matrixkv_client::Failure;
 use matrixkv_etcd::{
-    REQUEST_BYTES,
+    WRITE_REQUEST_BYTES_MAX,
     proto::{DELETE, Event, RangeResponse},
-    rows::{Head, current_value, lease_value},
+    rows::{Head, encode_key_row_value, encode_lease_row_value},
 };
 
-use super::source::{Endpoint, Source, UNBOUNDED};
+use super::source::{Endpoint, Source, UNBOUNDED_RANGE_KEY};
 use crate::{out::print_line, progress};
 
 /// The number of keys in the first page. etcd cannot limit a page by bytes, so each later limit is derived from the
@@ -21,7 +21,7 @@ use crate::{out::print_line, progress};
 const FIRST_PAGE_KEYS: usize = 16;
 const PAGE_KEYS_MAX: usize = 2000;
 /// The target size of a page.
-const PAGE_BYTES: usize = 8 << 20;
+const TARGET_PAGE_BYTES: usize = 8 << 20;
 /// The number of lease TTLs that are requested concurrently.
 const LEASE_CONCURRENCY: usize = 32;
 
@@ -31,17 +31,17 @@ const EXPIRED_LEASE_TTL_SECONDS: i64 = 2;
 
 /// The revision and leases of the source at the start of the import. Leases are tracked separately, because granting
 /// one does not raise the revision.
-struct SourceState {
+struct SourceClusterState {
     revision: i64,
     leases: BTreeSet<i64>,
 }
 
-impl SourceState {
-    async fn read(source: &Source) -> Result<SourceState, Failure> {
+impl SourceClusterState {
+    async fn read(source: &Source) -> Result<SourceClusterState, Failure> {
         // Read the leases before the revision. In the other order, a lease that expired between the two reads would be
         // missing from the list, although its keys still exist at the revision.
         let leases = source.leases().await?;
-        Ok(SourceState { revision: source.revision().await?, leases })
+        Ok(SourceClusterState { revision: source.revision().await?, leases })
     }
 
     /// Returns the leases that have expired or been revoked at the source since this state was read. Fails if the
@@ -68,16 +68,16 @@ fn source_changed_error() -> Failure {
 
 pub(super) async fn import(keyspaces: &Keyspaces<'_>, name: &str, from: Endpoint) -> Result<(), Failure> {
     let source = Source::open(from).await?;
-    let state = SourceState::read(&source).await?;
+    let state = SourceClusterState::read(&source).await?;
     // Read one key first, so that a user without access to all keys fails before the target keyspace is closed.
-    source.page(UNBOUNDED, 1, state.revision).await?;
+    source.page(UNBOUNDED_RANGE_KEY, 1, state.revision).await?;
     let mut closed = keyspaces.close(name).await?;
     let title = Keyspace::title_of(name);
     let revision = state.revision;
     let copied = async {
         copy_leases(&source, &state, &mut closed).await?;
         let keys = copy_keys(&source, &state, keyspaces, name, &mut closed).await?;
-        let expire = |id| (closed.rows.lease(id), Some(lease_value(id, EXPIRED_LEASE_TTL_SECONDS)));
+        let expire = |id| (closed.rows.lease_key(id), Some(encode_lease_row_value(id, EXPIRED_LEASE_TTL_SECONDS)));
         let expired = Vec::from_iter(state.removed_leases(&source).await?.into_iter().map(expire));
         closed.write(&expired).await?;
         closed.open(Head { revision, compacted: revision, applied: revision, ..Head::default() }, Vec::new()).await?;
@@ -90,11 +90,11 @@ pub(super) async fn import(keyspaces: &Keyspaces<'_>, name: &str, from: Endpoint
     Ok(())
 }
 
-async fn copy_leases(source: &Source, state: &SourceState, closed: &mut Closed<'_>) -> Result<(), Failure> {
+async fn copy_leases(source: &Source, state: &SourceClusterState, closed: &mut Closed<'_>) -> Result<(), Failure> {
     let rows = &closed.rows;
     let row = |id: i64| async move {
         let ttl = source.granted_ttl(id).await?.unwrap_or(EXPIRED_LEASE_TTL_SECONDS);
-        Ok::<_, Failure>((rows.lease(id), Some(lease_value(id, ttl))))
+        Ok::<_, Failure>((rows.lease_key(id), Some(encode_lease_row_value(id, ttl))))
     };
     let changes: Vec<_> =
         stream::iter(state.leases.iter().copied()).map(row).buffered(LEASE_CONCURRENCY).try_collect().await?;
@@ -104,13 +104,13 @@ async fn copy_leases(source: &Source, state: &SourceState, closed: &mut Closed<'
 /// Copies all keys and their lease attachments, page by page. Returns the number of keys.
 async fn copy_keys(
     source: &Source,
-    state: &SourceState,
+    state: &SourceClusterState,
     keyspaces: &Keyspaces<'_>,
     name: &str,
     closed: &mut Closed<'_>,
 ) -> Result<usize, Failure> {
     let bar = progress::spinner("importing");
-    let mut start = UNBOUNDED;
+    let mut start = UNBOUNDED_RANGE_KEY;
     let mut limit = FIRST_PAGE_KEYS;
     let mut keys = 0;
     let mut longest = 0;
@@ -125,21 +125,21 @@ async fn copy_keys(
             }
             let pair_bytes = kv.key.len() + kv.value.len();
             // The etcd layer rejects larger writes, so a client could never update such a key.
-            if pair_bytes > REQUEST_BYTES {
+            if pair_bytes > WRITE_REQUEST_BYTES_MAX {
                 let reason = format!(
-                    "{} has {pair_bytes} bytes with its value, which exceeds the limit of {REQUEST_BYTES}",
+                    "{} has {pair_bytes} bytes with its value, which exceeds the limit of {WRITE_REQUEST_BYTES_MAX}",
                     abbreviate_key(&kv.key)
                 );
                 return Err(Failure::Invalid(format!("the key {reason}")));
             }
             bytes += pair_bytes;
-            changes.push((closed.rows.current_value_key(&kv.key), Some(current_value(kv))));
+            changes.push((closed.rows.current_value_key(&kv.key), Some(encode_key_row_value(kv))));
         }
         for kv in kvs.iter().filter(|kv| kv.lease != 0) {
             if !state.leases.contains(&kv.lease) {
                 return Err(source_changed_error());
             }
-            changes.push((closed.rows.attachment(kv.lease, &kv.key), Some(Bytes::new())));
+            changes.push((closed.rows.lease_attachment_key(kv.lease, &kv.key), Some(Bytes::new())));
         }
         closed.write(&changes).await?;
         keys += kvs.len();
@@ -152,6 +152,6 @@ async fn copy_keys(
         let last =
             kvs.last().ok_or_else(|| Failure::NotNow("the source has sent an empty page before the last".into()))?;
         start = [&last.key[..], b"\0"].concat().into();
-        limit = (kvs.len() * PAGE_BYTES / bytes).clamp(1, PAGE_KEYS_MAX.min(2 * limit));
+        limit = (kvs.len() * TARGET_PAGE_BYTES / bytes).clamp(1, PAGE_KEYS_MAX.min(2 * limit));
     }
 }

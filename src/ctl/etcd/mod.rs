@@ -91,7 +91,7 @@ pub(super) async fn run(env: &Platform, nodes: &[String], command: EtcdCommand) 
                 print_line!("the keyspace {} belongs to {user}", Keyspace::title_of(""));
                 Ok(CommandStatus::Done)
             }
-            EtcdCommand::Delete { keyspace, yes } => delete(&keyspaces, &keyspace, yes).await,
+            EtcdCommand::Delete { keyspace, yes } => delete_keyspace(&keyspaces, &keyspace, yes).await,
         }
     };
     running.await.unwrap_or_else(|failure| {
@@ -120,7 +120,7 @@ fn state_name(keyspace: &Keyspace) -> &'static str {
     match keyspace.head() {
         None => "damaged",
         Some(head) if head.is_closed => "closed",
-        Some(head) if head.is_unused() => "unused",
+        Some(head) if head.is_open_and_never_written() => "unused",
         Some(_) => "serving",
     }
 }
@@ -134,7 +134,7 @@ async fn list(tool: &ToolClient, keyspaces: &Keyspaces<'_>) -> Result<CommandSta
     // Ignore errors, since the list is useful without the statistics.
     let measured = tool.get::<api::keyspaces::Keyspaces>("/keyspaces").await.unwrap_or_default().keyspaces;
     let columns = [&["keyspace", "user", "revision", "compacted", "state"][..], &STATS_COLUMNS].concat();
-    let mut table = show::table(&columns);
+    let mut table = show::table_with_header(&columns);
     let mut objects = Vec::new();
     for keyspace in &all {
         let user = if keyspace.name.is_empty() { default_owner.as_deref() } else { Some(keyspace.name.as_str()) };
@@ -165,7 +165,7 @@ async fn list(tool: &ToolClient, keyspaces: &Keyspaces<'_>) -> Result<CommandSta
     Ok(CommandStatus::Done)
 }
 
-async fn delete(keyspaces: &Keyspaces<'_>, title: &str, is_confirmed: bool) -> Result<CommandStatus, Failure> {
+async fn delete_keyspace(keyspaces: &Keyspaces<'_>, title: &str, is_confirmed: bool) -> Result<CommandStatus, Failure> {
     let Some(keyspace) = keyspaces.list().await?.into_iter().find(|keyspace| keyspace.title() == title) else {
         eprintln!("matrixkv: there is no keyspace {title:?}; `ctl etcd list` shows them");
         return Ok(CommandStatus::NotFound);

@@ -26,9 +26,9 @@ use crate::values;
 /// etcd's default client port.
 const PORT: u16 = 2379;
 /// The timeout of one call to the source.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const SOURCE_CALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// etcd's marker for an unbounded range. As `key` it selects from the first key, and as `range_end` up to the last.
-pub(super) const UNBOUNDED: Bytes = Bytes::from_static(b"\0");
+pub(super) const UNBOUNDED_RANGE_KEY: Bytes = Bytes::from_static(b"\0");
 
 /// The options that name the source.
 #[derive(Debug, Args)]
@@ -78,7 +78,7 @@ impl SourceArgs {
         let [ca, cert, key] =
             [self.from_ca, self.from_cert, self.from_key].map(|path| path.as_deref().map(expand_home));
         let tls = ca.map(|ca| Tls::load(TlsFiles { ca, own: cert.zip(key) }, true)).transpose()?;
-        let password = self.from_password.as_deref().map(values::token).transpose()?;
+        let password = self.from_password.as_deref().map(values::parse_token).transpose()?;
         let login = self.from_user.zip(password).map(|(name, password)| AuthenticateRequest { name, password });
         Ok(Endpoint { address, tls: tls.map(Tls::for_http2), login })
     }
@@ -128,7 +128,7 @@ impl Source {
 
     /// Returns the source's current revision.
     pub async fn revision(&self) -> Result<i64, Failure> {
-        let request = RangeRequest { key: UNBOUNDED, count_only: true, ..RangeRequest::default() };
+        let request = RangeRequest { key: UNBOUNDED_RANGE_KEY, count_only: true, ..RangeRequest::default() };
         let RangeResponse { header, .. } = self.call("KV/Range", &request).await?;
         let revision = header.map(|header| header.revision).filter(|revision| *revision > 0);
         revision.ok_or_else(|| Failure::NotNow(format!("{} responded without a revision", self.address)))
@@ -136,7 +136,7 @@ impl Source {
 
     /// Reads up to `limit` keys, starting at `key`, as of `revision`.
     pub async fn page(&self, key: Bytes, limit: i64, revision: i64) -> Result<RangeResponse, Failure> {
-        self.call("KV/Range", &RangeRequest { key, range_end: UNBOUNDED, limit, revision, ..RangeRequest::default() })
+        self.call("KV/Range", &RangeRequest { key, range_end: UNBOUNDED_RANGE_KEY, limit, revision, ..RangeRequest::default() })
             .await
     }
 
@@ -152,8 +152,8 @@ impl Source {
             return Ok(last == after);
         }
         let watch = async {
-            let key = UNBOUNDED;
-            let range_end = UNBOUNDED;
+            let key = UNBOUNDED_RANGE_KEY;
+            let range_end = UNBOUNDED_RANGE_KEY;
             let start_revision = after + 1;
             let create = WatchCreateRequest { key, range_end, start_revision, prev_kv: true, ..Default::default() };
             let request = WatchRequest { create_request: Some(create), ..WatchRequest::default() };
@@ -192,9 +192,9 @@ impl Source {
     /// Awaits `call` for up to [`TIMEOUT`], and adds the method and address to any error.
     async fn with_timeout<R>(&self, method: &str, call: impl Future<Output = Result<R, Status>>) -> Result<R, Failure> {
         let failed = |error: String| Failure::NotNow(format!("{method} at {}: {error}", self.address));
-        let response = within(&self.env, TIMEOUT, call).await;
+        let response = within(&self.env, SOURCE_CALL_TIMEOUT, call).await;
         response
-            .ok_or_else(|| failed(format!("no answer within {TIMEOUT:?}")))?
+            .ok_or_else(|| failed(format!("no answer within {SOURCE_CALL_TIMEOUT:?}")))?
             .map_err(|status| failed(status.to_string()))
     }
 }

@@ -57,7 +57,7 @@ pub struct IssuedCertificate {
 }
 
 /// Creates the certificate and key of a new CA.
-pub fn create() -> Result<IssuedCertificate> {
+pub fn create_ca_certificate() -> Result<IssuedCertificate> {
     let key = KeyPair::generate().context(ISSUE_FAILED)?;
     let certificate = authority_params()?.self_signed(&key).context(ISSUE_FAILED)?;
     Ok(IssuedCertificate { certificate, key })

@@ -60,8 +60,8 @@ impl Secret {
 }
 
 /// Writes a new secret that only its owner can read. An existing file is never replaced.
-pub fn create(path: &Path) -> Result<()> {
-    let IssuedCertificate { certificate, key } = authority::create()?;
+pub fn create_file(path: &Path) -> Result<()> {
+    let IssuedCertificate { certificate, key } = authority::create_ca_certificate()?;
     let mut random = [0; TOKEN_BYTES];
     SystemRandom::new().fill(&mut random).map_err(|_| anyhow!("the system's random number generator failed"))?;
     let token = hex::encode(random);

@@ -68,7 +68,7 @@ pub(crate) async fn follow(env: &Platform, nodes: &[String], args: &BackupArgs) 
         Err(why) => return usage_error(&why),
     };
     let following = Following { env: env.clone(), nodes: nodes.into(), storages, args: args.clone() };
-    let stopped = interrupt::catch(env, interrupt::GRACE_PERIOD_MAX);
+    let stopped = interrupt::catch_stop_signals(env, interrupt::GRACE_PERIOD_MAX);
     let outcome: Result<(), String> = async {
         // This refuses a place that has a single backup, before anything is written there.
         Run::next(env, &following.storages, &root).map_err(|error| error.to_string())?;

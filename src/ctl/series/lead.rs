@@ -38,7 +38,7 @@ impl Candidate {
             names => names?,
         };
         let last = names.iter().filter_map(|name| number_in(name)).max().unwrap_or_default();
-        let name = format!("{:09}-{:016x}", last.saturating_add(1), env.rng().id());
+        let name = format!("{:09}-{:016x}", last.saturating_add(1), env.rng().nonzero_id());
         let hold = storages.hold_with_heartbeat(&folder.join(&name), HEARTBEAT_INTERVAL)?;
         Ok(Candidate { storages: storages.clone(), folder, name, hold: Some(hold) })
     }

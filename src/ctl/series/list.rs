@@ -40,7 +40,7 @@ pub(crate) fn list(disk: Arc<dyn Disk>, root: &Path) -> CommandStatus {
         Err(why) => return progress::failed(&why),
     };
     let periods = catalog.periods();
-    let mut table = show::table(&["backup", "time", "state", "kind", "keys", "size", "cluster"]);
+    let mut table = show::table_with_header(&["backup", "time", "state", "kind", "keys", "size", "cluster"]);
     let mut objects = Vec::new();
     for member in &members {
         let time = format_timestamp(member.time);
@@ -85,7 +85,7 @@ fn print_periods(periods: &[Period]) {
     if periods.is_empty() {
         return;
     }
-    let mut table = show::table(&["restorable from", "to", "points", "cluster"]);
+    let mut table = show::table_with_header(&["restorable from", "to", "points", "cluster"]);
     for period in periods {
         table.add_row([
             format_timestamp(period.from),

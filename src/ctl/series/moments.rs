@@ -202,7 +202,7 @@ pub(crate) fn open_chain(env: &Platform, storages: &Storages, chain: &Chain) -> 
     let _marks = Vec::from_iter(later.map(mark));
     let full = open(&MarkingStorage::new(storages), [&chain.points[0].folder])?;
     let mut fold = Fold::new(full, chain, Place::new(&Scratch::new(env), Path::new("")))?;
-    let bar = progress::bar(chain.points.len(), "reading points");
+    let bar = progress::new_progress_bar(chain.points.len(), "reading points");
     let mut last_sound: Option<&Point> = None;
     for points in chain.points.chunks(DOWNLOADS) {
         for (point, piece) in points.iter().zip(first_pieces(storages, points)) {

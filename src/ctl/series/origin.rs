@@ -11,7 +11,7 @@ use std::{collections::BTreeSet, time::Duration};
 use matrixkv_client::{
     api::{cluster::Prophet, status::Status},
     http::host_of,
-    tool::parse,
+    tool::parse_json_response,
 };
 use matrixkv_env::{Platform, within};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -35,7 +35,7 @@ pub(super) struct Origin {
 }
 
 async fn get<T: DeserializeOwned>(env: &Platform, nodes: &[String], path: &str) -> Option<T> {
-    parse(&send_request(env, nodes, "GET", path, &[]).await.ok()?).ok()
+    parse_json_response(&send_request(env, nodes, "GET", path, &[]).await.ok()?).ok()
 }
 
 fn addresses(prophet: Prophet) -> Vec<String> {
@@ -82,7 +82,7 @@ impl Origin {
         let Some(Ok(answer)) = within(env, TIMEOUT, send_request(env, &nodes, "GET", "/prophet", &[])).await else {
             return false;
         };
-        match parse::<Prophet>(&answer) {
+        match parse_json_response::<Prophet>(&answer) {
             Ok(prophet) => prophet.cluster_id == cluster && !self.shares_member(&addresses(prophet)),
             Err(_) => matches!(answer.status, 401 | 403 | 503),
         }

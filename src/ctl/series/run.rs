@@ -74,7 +74,7 @@ impl Run {
         }
         let last = names.iter().filter_map(|name| parse_sequence(name)).max().unwrap_or_default();
         let time = env.unix_time();
-        let name = run_dir_name(last.saturating_add(1), time, env.rng().id() as u16);
+        let name = run_dir_name(last.saturating_add(1), time, env.rng().nonzero_id() as u16);
         Ok(Run::named(storages, root, name, time))
     }
 

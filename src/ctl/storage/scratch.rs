@@ -32,7 +32,7 @@ fn in_temporary_folder(error: io::Error) -> io::Error {
 
 impl Scratch {
     pub fn new(env: &Platform) -> Scratch {
-        Scratch { files: Arc::default(), salt: env.rng().id() }
+        Scratch { files: Arc::default(), salt: env.rng().nonzero_id() }
     }
 }
 

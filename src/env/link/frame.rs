@@ -21,10 +21,10 @@ pub const ENVELOPE_OVERHEAD_BYTES_MAX: u64 = 62;
 
 const REASON_BYTES_MAX: usize = 512;
 
-const HELLO: u8 = 1;
-const ENVELOPE: u8 = 2;
-const REFUSAL: u8 = 3;
-const GOODBYE: u8 = 4;
+const HELLO_FRAME_KIND: u8 = 1;
+const ENVELOPE_FRAME_KIND: u8 = 2;
+const REFUSAL_FRAME_KIND: u8 = 3;
+const GOODBYE_FRAME_KIND: u8 = 4;
 
 /// A decoded frame.
 #[derive(Debug)]
@@ -44,22 +44,22 @@ pub fn put_hello(out: &mut Vec<u8>, hello: &Hello) {
     let mut content = MAGIC.to_vec();
     content.extend(hello.protocol.to_le_bytes());
     content.extend(encode(&(hello.identity, hello.channel)));
-    put(out, HELLO, &content);
+    put_frame(out, HELLO_FRAME_KIND, &content);
 }
 
 /// Appends an envelope frame to `out`. The caller must enforce the frame size limit, see [`body_bytes`].
 pub fn put_envelope(out: &mut Vec<u8>, envelope: &Envelope) {
-    put_with(out, ENVELOPE, |out| encode_into(envelope, out));
+    put_frame_with(out, ENVELOPE_FRAME_KIND, |out| encode_into(envelope, out));
 }
 
 /// Appends a refusal frame, which tells the peer why its connection is rejected, to `out`. A long reason is truncated.
 pub fn put_refusal(out: &mut Vec<u8>, reason: &str) {
-    put(out, REFUSAL, &reason.as_bytes()[..reason.floor_char_boundary(REASON_BYTES_MAX)]);
+    put_frame(out, REFUSAL_FRAME_KIND, &reason.as_bytes()[..reason.floor_char_boundary(REASON_BYTES_MAX)]);
 }
 
 /// Appends a goodbye frame, which tells the peer that this node is shutting down, to `out`.
 pub fn put_goodbye(out: &mut Vec<u8>, goodbye: Goodbye) {
-    put(out, GOODBYE, &encode(&goodbye));
+    put_frame(out, GOODBYE_FRAME_KIND, &encode(&goodbye));
 }
 
 /// Returns the encoded size of `body` in bytes, without encoding it.
@@ -67,11 +67,11 @@ pub fn body_bytes(body: &Body) -> u64 {
     encoded_bytes(body) as u64
 }
 
-pub(super) fn put(out: &mut Vec<u8>, kind: u8, content: &[u8]) {
-    put_with(out, kind, |out| out.extend_from_slice(content));
+pub(super) fn put_frame(out: &mut Vec<u8>, kind: u8, content: &[u8]) {
+    put_frame_with(out, kind, |out| out.extend_from_slice(content));
 }
 
-fn put_with(out: &mut Vec<u8>, kind: u8, append_content: impl FnOnce(&mut Vec<u8>)) {
+fn put_frame_with(out: &mut Vec<u8>, kind: u8, append_content: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
     out.extend([0; HEADER_BYTES]);
     out.push(kind);
@@ -124,10 +124,10 @@ fn checksum(length: [u8; 4], payload: &[u8]) -> u32 {
 
 fn decode_payload(payload: &[u8]) -> Result<Frame, LinkRefusal> {
     match payload.split_first() {
-        Some((&HELLO, content)) => read_hello(content).map(Frame::Hello),
-        Some((&ENVELOPE, content)) => decode(content).map(Frame::Envelope).map_err(malformed),
-        Some((&REFUSAL, content)) => Ok(Frame::Refusal(String::from_utf8_lossy(content).into_owned())),
-        Some((&GOODBYE, content)) => decode(content).map(Frame::Goodbye).map_err(malformed),
+        Some((&HELLO_FRAME_KIND, content)) => read_hello(content).map(Frame::Hello),
+        Some((&ENVELOPE_FRAME_KIND, content)) => decode(content).map(Frame::Envelope).map_err(malformed),
+        Some((&REFUSAL_FRAME_KIND, content)) => Ok(Frame::Refusal(String::from_utf8_lossy(content).into_owned())),
+        Some((&GOODBYE_FRAME_KIND, content)) => decode(content).map(Frame::Goodbye).map_err(malformed),
         Some((kind, _)) => Err(LinkRefusal::Malformed(format!("unknown frame type {kind}"))),
         None => Err(LinkRefusal::Malformed("missing frame type".into())),
     }

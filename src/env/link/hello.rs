@@ -15,23 +15,23 @@ pub(super) const MAGIC: [u8; 8] = *b"MATRIXKV";
 
 /// The protocol number that a node normally sends in its hello (handshake). Releases up to 0.1.7 send this number and
 /// reject any other.
-pub const PROTOCOL: u32 = protocol(ClusterVersion::FIRST);
+pub const DEFAULT_PROTOCOL_NUMBER: u32 = protocol_number(ClusterVersion::FIRST);
 
 /// The protocol number that a node sends after it has migrated the data of a release before 0.1.7, to lock out nodes
 /// that still run such a release. Those nodes reject a handshake with this number, and send no messages without a
 /// completed handshake.
-const PROTOCOL_AFTER_MIGRATION: u32 = protocol(ClusterVersion::OLDEST);
+const PROTOCOL_NUMBER_AFTER_MIGRATION: u32 = protocol_number(ClusterVersion::OLDEST);
 
 /// Builds a protocol number. The upper bits hold the cluster version that the peer must support, and the low byte holds
 /// the version of the message encoding.
-const fn protocol(needed: ClusterVersion) -> u32 {
-    ((needed.0 as u32) << 8) | wire::VERSION as u32
+const fn protocol_number(needed: ClusterVersion) -> u32 {
+    ((needed.0 as u32) << 8) | wire::ENCODING_VERSION as u32
 }
 
 /// Fails unless this build supports the protocol number `theirs` from a peer's hello.
 pub(super) fn check_protocol(theirs: u32) -> Result<(), LinkRefusal> {
-    let mut known = (ClusterVersion::FIRST.0..=ClusterVersion::BUILD.0).map(ClusterVersion).map(protocol);
-    if known.any(|protocol| protocol == theirs) { Ok(()) } else { Err(LinkRefusal::Protocol { theirs }) }
+    let mut known = (ClusterVersion::FIRST.0..=ClusterVersion::BUILD.0).map(ClusterVersion).map(protocol_number);
+    if known.any(|protocol| protocol == theirs) { Ok(()) } else { Err(LinkRefusal::ProtocolMismatch { theirs }) }
 }
 
 /// The first frame that each side sends on a connection, to identify itself.
@@ -48,19 +48,19 @@ pub struct Hello {
 impl Hello {
     /// Creates a hello with the normal protocol number.
     pub fn new(identity: Identity, channel: Channel) -> Self {
-        Self { protocol: PROTOCOL, identity, channel }
+        Self { protocol: DEFAULT_PROTOCOL_NUMBER, identity, channel }
     }
 
     /// Creates a hello from this node's current identity. If the node must lock out older builds, the hello carries a
     /// protocol number that those builds reject.
     pub fn for_node(own: &SharedIdentity, channel: Channel) -> Self {
-        let protocol = if own.locks_out_old_builds() { PROTOCOL_AFTER_MIGRATION } else { PROTOCOL };
+        let protocol = if own.locks_out_old_builds() { PROTOCOL_NUMBER_AFTER_MIGRATION } else { DEFAULT_PROTOCOL_NUMBER };
         Self { protocol, identity: own.get(), channel }
     }
 
     /// Returns whether this hello may follow `before` on the same connection. Only the cluster and store ids may
     /// change, and only from unset to set.
-    pub(super) fn may_follow(&self, before: &Hello) -> bool {
+    pub(super) fn is_valid_update_of(&self, before: &Hello) -> bool {
         let new = &self.identity;
         let old = &before.identity;
         self.channel == before.channel
@@ -76,12 +76,12 @@ impl Hello {
 pub enum LinkRefusal {
     #[error("the sender is not a MatrixKV peer")]
     NotAPeer,
-    #[error("protocol versions {theirs:#x} and {PROTOCOL:#x} do not mix: the nodes run different releases")]
-    Protocol { theirs: u32 },
+    #[error("protocol versions {theirs:#x} and {DEFAULT_PROTOCOL_NUMBER:#x} do not mix: the nodes run different releases")]
+    ProtocolMismatch { theirs: u32 },
     #[error("the handshake lacks a node token or an incarnation")]
     MissingIdentity,
     #[error("{theirs} and {ours} do not mix: an address points into another cluster")]
-    Cluster { ours: ClusterId, theirs: ClusterId },
+    ClusterMismatch { ours: ClusterId, theirs: ClusterId },
     #[error(
         "{node} came as {incarnation} after {highest} was seen: an old copy of its data folder, or a late connection"
     )]
@@ -117,7 +117,7 @@ pub fn check_hello(ours: &Identity, theirs: &Hello, channels: &[Channel]) -> Res
     if !channels.contains(channel) {
         return Err(LinkRefusal::WrongChannel(*channel));
     }
-    check_not_own_copy(ours, identity)
+    check_not_cloned_data_dir(ours, identity)
 }
 
 /// Fails if the two nodes belong to different clusters. A node without a cluster may connect to any cluster in order to
@@ -126,12 +126,12 @@ pub(super) fn check_same_cluster(ours: &Identity, theirs: &Identity) -> Result<(
     if ours.cluster.is_none() || theirs.cluster.is_none() || ours.cluster == theirs.cluster {
         return Ok(());
     }
-    Err(LinkRefusal::Cluster { ours: ours.cluster, theirs: theirs.cluster })
+    Err(LinkRefusal::ClusterMismatch { ours: ours.cluster, theirs: theirs.cluster })
 }
 
 /// Fails if the peer has this node's token (the id of its data directory) but a different incarnation (start count).
 /// The one with the lower incarnation then runs on a copy of the data directory. A node may connect to itself.
-fn check_not_own_copy(ours: &Identity, theirs: &Identity) -> Result<(), LinkRefusal> {
+fn check_not_cloned_data_dir(ours: &Identity, theirs: &Identity) -> Result<(), LinkRefusal> {
     let Identity { node, incarnation, .. } = *theirs;
     match ours.node == node {
         true if incarnation < ours.incarnation => {

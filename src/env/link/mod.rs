@@ -23,7 +23,7 @@ mod stamp;
 use bytes::BytesMut;
 use frame::Frame;
 pub use frame::{ENVELOPE_OVERHEAD_BYTES_MAX, FIRST_FRAME_BYTES_MAX, body_bytes, put_envelope, put_hello, put_refusal};
-pub use hello::{Hello, LinkRefusal, PROTOCOL, check_hello};
+pub use hello::{Hello, LinkRefusal, DEFAULT_PROTOCOL_NUMBER, check_hello};
 use matrixkv_base::wire::{Body, Goodbye};
 pub use stamp::{EnvelopeStamper, check_envelope};
 
@@ -105,7 +105,7 @@ impl Link {
     }
 
     /// Decodes the next event, or returns `None` if more bytes are needed. `ours` is this node's current identity.
-    pub fn next(&mut self, ours: &Identity) -> Result<Option<LinkEvent>, CloseReason> {
+    pub fn next_event(&mut self, ours: &Identity) -> Result<Option<LinkEvent>, CloseReason> {
         if let Some(reason) = &self.close_reason {
             return Err(reason.clone());
         }
@@ -135,7 +135,7 @@ impl Link {
 
     fn on_hello(&mut self, ours: &Identity, hello: Hello) -> Result<LinkEvent, CloseReason> {
         self.claimed_identity = Some(hello.identity);
-        if self.peer.as_ref().is_some_and(|before| !hello.may_follow(before)) {
+        if self.peer.as_ref().is_some_and(|before| !hello.is_valid_update_of(before)) {
             return Err(LinkRefusal::InconsistentHello.into());
         }
         check_hello(ours, &hello, &self.channels)?;

@@ -21,7 +21,7 @@ impl EnvelopeStamper {
     /// Wraps `body` in an envelope for the receiver's incarnation (process run) `to`. Sequence numbers start at 1.
     /// `durable_batch` is the number of durable write batches in the sender's data directory, from which peers detect a
     /// stale copy of it.
-    pub fn envelope(&self, ours: &Identity, durable_batch: u64, to: Incarnation, body: Body) -> Envelope {
+    pub fn wrap_in_envelope(&self, ours: &Identity, durable_batch: u64, to: Incarnation, body: Body) -> Envelope {
         assert!(
             !ours.node.is_none() && !ours.incarnation.is_none(),
             "cannot send without a node token and an incarnation"
@@ -50,5 +50,5 @@ pub fn check_envelope(ours: &Identity, theirs: &Identity, envelope: &Envelope) -
         return Err(LinkRefusal::MisdirectedEnvelope { from, from_incarnation, to_incarnation });
     }
     check_same_cluster(ours, theirs)?;
-    Ok(EnvelopeSender { identity: *theirs, seq, durable_batch })
+    Ok(EnvelopeSender { identity: *theirs, seq, durable_batch_count: durable_batch })
 }

@@ -12,8 +12,8 @@ use super::*;
 
 const BYTES_MAX: u64 = 1 << 16;
 
-const OURS: Identity = identity(1, 9, 4);
-const THEIRS: Identity = identity(2, 9, 7);
+const OWN_IDENTITY: Identity = identity(1, 9, 4);
+const PEER_IDENTITY: Identity = identity(2, 9, 7);
 
 const fn identity(node: u64, cluster: u64, incarnation: u64) -> Identity {
     Identity {
@@ -36,9 +36,9 @@ fn body(call: u64, value: &[u8]) -> Body {
 fn peer_bytes(values: &[Vec<u8>]) -> Vec<u8> {
     let stamp = EnvelopeStamper::default();
     let mut out = Vec::new();
-    put_hello(&mut out, &Hello::new(THEIRS, Channel::Client));
+    put_hello(&mut out, &Hello::new(PEER_IDENTITY, Channel::Client));
     for (call, value) in values.iter().enumerate() {
-        put_envelope(&mut out, &stamp.envelope(&THEIRS, 0, OURS.incarnation, body(call as u64, value)));
+        put_envelope(&mut out, &stamp.wrap_in_envelope(&PEER_IDENTITY, 0, OWN_IDENTITY.incarnation, body(call as u64, value)));
     }
     out
 }
@@ -46,9 +46,9 @@ fn peer_bytes(values: &[Vec<u8>]) -> Vec<u8> {
 /// Returns the events expected from the uncorrupted bytes of [`peer_bytes`].
 fn expected_events(values: &[Vec<u8>]) -> Vec<LinkEvent> {
     let sent = values.iter().zip(1..).map(|(value, seq)| {
-        LinkEvent::Envelope(EnvelopeSender { identity: THEIRS, seq, durable_batch: 0 }, body(seq - 1, value))
+        LinkEvent::Envelope(EnvelopeSender { identity: PEER_IDENTITY, seq, durable_batch_count: 0 }, body(seq - 1, value))
     });
-    [LinkEvent::Hello(THEIRS, Channel::Client)].into_iter().chain(sent).collect()
+    [LinkEvent::Hello(PEER_IDENTITY, Channel::Client)].into_iter().chain(sent).collect()
 }
 
 fn link() -> Link {
@@ -61,11 +61,11 @@ fn feed<'a>(link: &mut Link, chunks: impl IntoIterator<Item = &'a [u8]>) -> (Vec
     for chunk in chunks {
         link.input().extend_from_slice(chunk);
         loop {
-            match link.next(&OURS) {
+            match link.next_event(&OWN_IDENTITY) {
                 Ok(Some(event)) => events.push(event),
                 Ok(None) => break,
                 Err(close_reason) => {
-                    assert_eq!(link.next(&OURS), Err(close_reason.clone()), "a closed link must stay closed");
+                    assert_eq!(link.next_event(&OWN_IDENTITY), Err(close_reason.clone()), "a closed link must stay closed");
                     return (events, Some(close_reason));
                 }
             }
@@ -74,20 +74,20 @@ fn feed<'a>(link: &mut Link, chunks: impl IntoIterator<Item = &'a [u8]>) -> (Vec
     (events, None)
 }
 
-fn refusal(bytes: &[u8]) -> LinkRefusal {
+fn expect_refusal(bytes: &[u8]) -> LinkRefusal {
     match feed(&mut link(), [bytes]).1 {
         Some(CloseReason::RejectPeer(refusal)) => refusal,
         other => panic!("not refused: {other:?}"),
     }
 }
 
-fn values() -> impl Strategy<Value = Vec<Vec<u8>>> {
+fn arbitrary_values() -> impl Strategy<Value = Vec<Vec<u8>>> {
     prop::collection::vec(prop::collection::vec(any::<u8>(), 0..200), 0..8)
 }
 
 proptest! {
     #[test]
-    fn decoding_is_independent_of_chunking(values in values(), chunk_sizes in prop::collection::vec(1usize..50, 1..100)) {
+    fn decoding_is_independent_of_chunking(values in arbitrary_values(), chunk_sizes in prop::collection::vec(1usize..50, 1..100)) {
         let bytes = peer_bytes(&values);
         let mut chunks = Vec::new();
 let mut rest = bytes.as_slice();
@@ -101,7 +101,7 @@ let mut rest = bytes.as_slice();
     }
 
     #[test]
-    fn a_flipped_bit_is_always_detected(values in values(), at in any::<prop::sample::Index>(), bit in 0u8..8) {
+    fn a_flipped_bit_is_always_detected(values in arbitrary_values(), at in any::<prop::sample::Index>(), bit in 0u8..8) {
         let mut bytes = peer_bytes(&values);
         let at = at.index(bytes.len());
         bytes[at] ^= 1u8 << bit;
@@ -115,7 +115,7 @@ let mut rest = bytes.as_slice();
     }
 
     #[test]
-    fn truncated_frames_are_not_decoded(values in values(), at in any::<prop::sample::Index>()) {
+    fn truncated_frames_are_not_decoded(values in arbitrary_values(), at in any::<prop::sample::Index>()) {
         let bytes = peer_bytes(&values);
         let length = at.index(bytes.len());
         let complete = expected_events(&values);
@@ -132,7 +132,7 @@ let mut rest = bytes.as_slice();
     #[test]
     fn random_payload_in_a_valid_frame_closes_the_link(kind in 0u8..5, noise in prop::collection::vec(any::<u8>(), 0..200)) {
         let mut bytes = peer_bytes(&[]);
-        frame::put(&mut bytes, kind, &noise);
+        frame::put_frame(&mut bytes, kind, &noise);
         let (events, close_reason) = feed(&mut link(), [bytes.as_slice()]);
         prop_assert!(close_reason.is_some() && events.len() == 1);
     }
@@ -147,9 +147,9 @@ let mut rest = bytes.as_slice();
 #[test]
 fn largest_envelope_header_fits_the_overhead() {
     let largest =
-        Identity { node: NodeToken(u64::MAX), store: StoreId(u64::MAX), incarnation: Incarnation(u64::MAX), ..OURS };
+        Identity { node: NodeToken(u64::MAX), store: StoreId(u64::MAX), incarnation: Incarnation(u64::MAX), ..OWN_IDENTITY };
     let body = body(1, b"value");
-    let mut envelope = EnvelopeStamper::default().envelope(&largest, u64::MAX, Incarnation(u64::MAX), body.clone());
+    let mut envelope = EnvelopeStamper::default().wrap_in_envelope(&largest, u64::MAX, Incarnation(u64::MAX), body.clone());
     envelope.seq = u64::MAX;
     let mut out = Vec::new();
     put_envelope(&mut out, &envelope);
@@ -168,66 +168,66 @@ fn an_announced_length_allocates_nothing() {
     bytes = peer_bytes(&[]);
     bytes.extend((BYTES_MAX as u32 + 1).to_le_bytes());
     bytes.extend([0; 4]);
-    assert_eq!(refusal(&bytes), LinkRefusal::TooLong { bytes: BYTES_MAX + 1, bytes_max: BYTES_MAX });
+    assert_eq!(expect_refusal(&bytes), LinkRefusal::TooLong { bytes: BYTES_MAX + 1, bytes_max: BYTES_MAX });
 }
 
 #[test]
 fn another_protocol_is_refused() {
-    assert_eq!(refusal(b"GET / HTTP/1.1\r\n\r\n"), LinkRefusal::NotAPeer);
-    assert_eq!(refusal(&[0; 8]), LinkRefusal::NotAPeer);
+    assert_eq!(expect_refusal(b"GET / HTTP/1.1\r\n\r\n"), LinkRefusal::NotAPeer);
+    assert_eq!(expect_refusal(&[0; 8]), LinkRefusal::NotAPeer);
     let mut other_magic = Vec::new();
-    frame::put(&mut other_magic, 1, b"MATRIXKW and so on");
-    assert_eq!(refusal(&other_magic), LinkRefusal::NotAPeer);
+    frame::put_frame(&mut other_magic, 1, b"MATRIXKW and so on");
+    assert_eq!(expect_refusal(&other_magic), LinkRefusal::NotAPeer);
 
     let mut other_protocol = Vec::new();
-    put_hello(&mut other_protocol, &Hello { protocol: 77, ..Hello::new(THEIRS, Channel::Client) });
-    assert_eq!(refusal(&other_protocol), LinkRefusal::Protocol { theirs: 77 });
+    put_hello(&mut other_protocol, &Hello { protocol: 77, ..Hello::new(PEER_IDENTITY, Channel::Client) });
+    assert_eq!(expect_refusal(&other_protocol), LinkRefusal::ProtocolMismatch { theirs: 77 });
 }
 
 #[test]
 fn nothing_comes_before_the_hello() {
     let mut bytes = Vec::new();
-    put_envelope(&mut bytes, &EnvelopeStamper::default().envelope(&THEIRS, 0, OURS.incarnation, body(1, b"")));
-    assert_eq!(refusal(&bytes), LinkRefusal::NoHello);
+    put_envelope(&mut bytes, &EnvelopeStamper::default().wrap_in_envelope(&PEER_IDENTITY, 0, OWN_IDENTITY.incarnation, body(1, b"")));
+    assert_eq!(expect_refusal(&bytes), LinkRefusal::NoHello);
 }
 
 #[test]
 fn envelope_of_another_incarnation_is_rejected() {
     let hello = peer_bytes(&[]);
     let stamp = EnvelopeStamper::default();
-    let next = Identity { incarnation: Incarnation(THEIRS.incarnation.0 + 1), ..THEIRS };
-    let other_store = Identity { store: StoreId(77), ..THEIRS };
+    let next = Identity { incarnation: Incarnation(PEER_IDENTITY.incarnation.0 + 1), ..PEER_IDENTITY };
+    let other_store = Identity { store: StoreId(77), ..PEER_IDENTITY };
     for envelope in [
-        stamp.envelope(&THEIRS, 0, Incarnation(OURS.incarnation.0 - 1), body(1, b"")),
-        stamp.envelope(&next, 0, OURS.incarnation, body(1, b"")),
-        stamp.envelope(&other_store, 0, OURS.incarnation, body(1, b"")),
-        stamp.envelope(&identity(3, 9, 1), 0, OURS.incarnation, body(1, b"")),
+        stamp.wrap_in_envelope(&PEER_IDENTITY, 0, Incarnation(OWN_IDENTITY.incarnation.0 - 1), body(1, b"")),
+        stamp.wrap_in_envelope(&next, 0, OWN_IDENTITY.incarnation, body(1, b"")),
+        stamp.wrap_in_envelope(&other_store, 0, OWN_IDENTITY.incarnation, body(1, b"")),
+        stamp.wrap_in_envelope(&identity(3, 9, 1), 0, OWN_IDENTITY.incarnation, body(1, b"")),
     ] {
         let mut bytes = hello.clone();
         put_envelope(&mut bytes, &envelope);
-        assert_matches!(refusal(&bytes), LinkRefusal::MisdirectedEnvelope { .. }, "{envelope:?}");
+        assert_matches!(expect_refusal(&bytes), LinkRefusal::MisdirectedEnvelope { .. }, "{envelope:?}");
     }
 }
 
 #[test]
 fn second_hello_may_only_fill_in_missing_ids() {
-    let unregistered = Identity { cluster: ClusterId::NONE, store: StoreId::NONE, ..THEIRS };
+    let unregistered = Identity { cluster: ClusterId::NONE, store: StoreId::NONE, ..PEER_IDENTITY };
     let send = |hellos: &[Identity]| {
         let mut bytes = Vec::new();
         hellos.iter().for_each(|identity| put_hello(&mut bytes, &Hello::new(*identity, Channel::Client)));
         bytes
     };
-    assert_eq!(feed(&mut link(), [send(&[unregistered, THEIRS]).as_slice()]).1, None);
-    assert_eq!(refusal(&send(&[THEIRS, unregistered])), LinkRefusal::InconsistentHello);
+    assert_eq!(feed(&mut link(), [send(&[unregistered, PEER_IDENTITY]).as_slice()]).1, None);
+    assert_eq!(expect_refusal(&send(&[PEER_IDENTITY, unregistered])), LinkRefusal::InconsistentHello);
     assert_eq!(
-        refusal(&send(&[unregistered, Identity { incarnation: Incarnation(8), ..unregistered }])),
+        expect_refusal(&send(&[unregistered, Identity { incarnation: Incarnation(8), ..unregistered }])),
         LinkRefusal::InconsistentHello
     );
-    assert_eq!(refusal(&send(&[unregistered, identity(3, 9, 7)])), LinkRefusal::InconsistentHello);
-    let foreign = Identity { cluster: ClusterId(5), ..THEIRS };
+    assert_eq!(expect_refusal(&send(&[unregistered, identity(3, 9, 7)])), LinkRefusal::InconsistentHello);
+    let foreign = Identity { cluster: ClusterId(5), ..PEER_IDENTITY };
     assert_eq!(
-        refusal(&send(&[unregistered, foreign])),
-        LinkRefusal::Cluster { ours: OURS.cluster, theirs: ClusterId(5) }
+        expect_refusal(&send(&[unregistered, foreign])),
+        LinkRefusal::ClusterMismatch { ours: OWN_IDENTITY.cluster, theirs: ClusterId(5) }
     );
 }
 
@@ -243,23 +243,23 @@ fn the_hello_decides_whether_a_peer_is_accepted() {
     let check = |ours: Identity, theirs: Identity| {
         super::check_hello(&ours, &Hello::new(theirs, Channel::Client), &[Channel::Client])
     };
-    assert_eq!(check(OURS, THEIRS), Ok(()));
-    assert_eq!(check(OURS, THEIRS), Ok(()));
+    assert_eq!(check(OWN_IDENTITY, PEER_IDENTITY), Ok(()));
+    assert_eq!(check(OWN_IDENTITY, PEER_IDENTITY), Ok(()));
     let foreign = identity(3, 5, 1);
-    assert_eq!(check(OURS, foreign), Err(LinkRefusal::Cluster { ours: ClusterId(9), theirs: ClusterId(5) }));
+    assert_eq!(check(OWN_IDENTITY, foreign), Err(LinkRefusal::ClusterMismatch { ours: ClusterId(9), theirs: ClusterId(5) }));
     assert_eq!(check(identity(1, 0, 4), foreign), Ok(()));
-    assert_eq!(check(OURS, identity(4, 0, 1)), Ok(()));
-    assert_eq!(check(OURS, identity(0, 9, 1)), Err(LinkRefusal::MissingIdentity));
-    assert_eq!(check(OURS, identity(4, 9, 0)), Err(LinkRefusal::MissingIdentity));
-    assert_eq!(check(OURS, identity(2, 9, 6)), Ok(()), "a stale copy must reach the fencing check");
-    assert_eq!(check(OURS, identity(2, 9, 8)), Ok(()));
+    assert_eq!(check(OWN_IDENTITY, identity(4, 0, 1)), Ok(()));
+    assert_eq!(check(OWN_IDENTITY, identity(0, 9, 1)), Err(LinkRefusal::MissingIdentity));
+    assert_eq!(check(OWN_IDENTITY, identity(4, 9, 0)), Err(LinkRefusal::MissingIdentity));
+    assert_eq!(check(OWN_IDENTITY, identity(2, 9, 6)), Ok(()), "a stale copy must reach the fencing check");
+    assert_eq!(check(OWN_IDENTITY, identity(2, 9, 8)), Ok(()));
 
-    assert_eq!(check(OURS, OURS), Ok(()));
+    assert_eq!(check(OWN_IDENTITY, OWN_IDENTITY), Ok(()));
     let newer = LinkRefusal::Superseded { node: NodeToken(1), incarnation: Incarnation(4), newer: Incarnation(5) };
-    assert_eq!(check(OURS, identity(1, 9, 5)), Err(newer));
-    assert_matches!(check(OURS, identity(1, 9, 3)), Err(LinkRefusal::OldIncarnation { .. }));
-    let hello = Hello::new(THEIRS, Channel::Raft);
-    let refused = super::check_hello(&OURS, &hello, &[Channel::Client]);
+    assert_eq!(check(OWN_IDENTITY, identity(1, 9, 5)), Err(newer));
+    assert_matches!(check(OWN_IDENTITY, identity(1, 9, 3)), Err(LinkRefusal::OldIncarnation { .. }));
+    let hello = Hello::new(PEER_IDENTITY, Channel::Raft);
+    let refused = super::check_hello(&OWN_IDENTITY, &hello, &[Channel::Client]);
     assert_eq!(refused, Err(LinkRefusal::WrongChannel(Channel::Raft)));
 }
 

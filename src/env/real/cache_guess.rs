@@ -7,9 +7,9 @@ use std::{
 };
 
 /// A read counts as cached if it takes at most this long, plus one nanosecond per byte.
-const CACHED_LATENCY_MAX: Duration = Duration::from_micros(60);
+const CACHED_READ_LATENCY_MAX: Duration = Duration::from_micros(60);
 /// The number of consecutive fast reads after which a file counts as cached again.
-const FAST_READS_UNTIL_CACHED: u32 = 64;
+const FAST_READS_TO_ASSUME_CACHED: u32 = 64;
 
 /// Estimates from read latencies whether one file is in the page cache.
 #[derive(Debug, Default)]
@@ -35,7 +35,7 @@ impl PageCacheEstimator {
 
     /// Runs `read`, which reads `bytes` bytes, and records its latency if latency-based guessing is enabled.
     #[allow(clippy::disallowed_methods, reason = "it measures a system call of the real disk")]
-    pub fn timed<T>(&self, bytes: usize, read: impl FnOnce() -> T) -> T {
+    pub fn run_timed_read<T>(&self, bytes: usize, read: impl FnOnce() -> T) -> T {
         if !self.is_enabled() {
             return read();
         }
@@ -46,8 +46,8 @@ impl PageCacheEstimator {
     }
 
     fn record_latency(&self, bytes: usize, took: Duration) {
-        if took > CACHED_LATENCY_MAX + Duration::from_nanos(bytes as u64) {
-            self.fast_reads_needed.store(FAST_READS_UNTIL_CACHED, Relaxed);
+        if took > CACHED_READ_LATENCY_MAX + Duration::from_nanos(bytes as u64) {
+            self.fast_reads_needed.store(FAST_READS_TO_ASSUME_CACHED, Relaxed);
         } else {
             let _ = self.fast_reads_needed.try_update(Relaxed, Relaxed, |left| left.checked_sub(1));
         }
@@ -65,7 +65,7 @@ mod tests {
         guess.record_latency(1 << 20, micros(500));
         assert!(!guess.is_cold(), "a large read is slow even from the page cache");
         guess.record_latency(4096, micros(500));
-        (1..FAST_READS_UNTIL_CACHED).for_each(|_| guess.record_latency(4096, micros(2)));
+        (1..FAST_READS_TO_ASSUME_CACHED).for_each(|_| guess.record_latency(4096, micros(2)));
         assert!(guess.is_cold());
         guess.record_latency(4096, micros(2));
         assert!(!guess.is_cold());

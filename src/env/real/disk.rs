@@ -49,7 +49,7 @@ impl RealDisk {
 pub struct RealFile {
     file: fs::File,
     path: PathBuf,
-    cache: PageCacheEstimator,
+    page_cache_estimator: PageCacheEstimator,
 }
 
 /// An exclusive file lock. The operating system releases it when the file is closed or the process dies.
@@ -160,7 +160,7 @@ impl Disk for RealDisk {
         // Like `df`, exclude reserved free blocks from the capacity. Otherwise a half-empty disk could look too full to
         // accept a replica.
         let usable = found.f_blocks.saturating_sub(found.f_bfree.saturating_sub(found.f_bavail));
-        Ok(Space { capacity: usable * found.f_frsize, available: found.f_bavail * found.f_frsize })
+        Ok(Space { capacity_bytes: usable * found.f_frsize, available_bytes: found.f_bavail * found.f_frsize })
     }
 
     fn fingerprint(&self, dir: &Path) -> Option<u64> {
@@ -193,7 +193,7 @@ impl File for RealFile {
     }
 
     fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.cache.timed(out.len(), || self.file.read_exact_at(out, offset)).map_err(|error| {
+        self.page_cache_estimator.run_timed_read(out.len(), || self.file.read_exact_at(out, offset)).map_err(|error| {
             let fault = match Errno::from_io_error(&error) {
                 // These errors indicate a bad sector, or a checksum mismatch in a checksumming file system.
                 Some(Errno::IO | Errno::BADMSG) => ReadFault::Unreadable,
@@ -206,18 +206,18 @@ impl File for RealFile {
     }
 
     fn read_cached_at(&self, offset: u64, out: &mut [u8]) -> io::Result<bool> {
-        if !self.cache.is_enabled() {
+        if !self.page_cache_estimator.is_enabled() {
             match os::read_cached(&self.file, offset, out) {
                 Ok(read) => return Ok(read == out.len()),
                 // The file system does not support `RWF_NOWAIT`, or a sandbox forbids the system call.
                 Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL | Errno::PERM | Errno::ACCESS) => {
-                    self.cache.enable()
+                    self.page_cache_estimator.enable()
                 }
                 // Treat any other error as a cache miss. The caller then does a blocking read, which reports the error.
                 Err(_) => return Ok(false),
             }
         }
-        if self.cache.is_cold() { Ok(false) } else { self.read_at(offset, out).map(|()| true) }
+        if self.page_cache_estimator.is_cold() { Ok(false) } else { self.read_at(offset, out).map(|()| true) }
     }
 
     fn read_ahead(&self, offset: u64, bytes: u64) {
@@ -270,7 +270,7 @@ impl File for RealFile {
 
 pub(super) fn open(options: &OpenOptions, path: &Path) -> io::Result<RealFile> {
     let file = options.open(path).map_err(|error| path_error("open", path, error))?;
-    Ok(RealFile { file, path: path.to_owned(), cache: PageCacheEstimator::default() })
+    Ok(RealFile { file, path: path.to_owned(), page_cache_estimator: PageCacheEstimator::default() })
 }
 
 fn entry_name(entry: &fs::DirEntry) -> io::Result<String> {
@@ -315,7 +315,7 @@ mod tests {
         assert_eq!(file.read_at(5, &mut all).unwrap_err().kind(), io::ErrorKind::InvalidData);
         disk.remove(&deep.join("name")).unwrap();
         assert_eq!(disk.open(&deep.join("name")).unwrap_err().kind(), io::ErrorKind::NotFound);
-        let Space { capacity, available } = disk.space(&deep).unwrap();
+        let Space { capacity_bytes: capacity, available_bytes: available } = disk.space(&deep).unwrap();
         assert!(capacity >= available && available > 0);
     }
 

@@ -42,7 +42,7 @@ pub trait CallerFilter: fmt::Debug + Send + Sync {
 /// Sends `reason` to the client and closes the connection, without blocking the caller.
 pub(super) fn refuse(mut stream: TcpStream, reason: &str, protocol: PortKind) {
     log::warn!("a connection is refused: {reason}");
-    let refusal = protocol.refusal(reason);
+    let refusal = protocol.encode_refusal(reason);
     let Ok(permit) = REJECTED_CONNECTION_PERMITS.try_acquire() else {
         // Too many rejected connections are still open, so write the reason and close without waiting. The socket is
         // non-blocking, and the whole refusal fits into its empty send buffer.
@@ -65,7 +65,7 @@ pub(super) fn refuse(mut stream: TcpStream, reason: &str, protocol: PortKind) {
 }
 
 impl PortKind {
-    fn refusal(self, reason: &str) -> Vec<u8> {
+    fn encode_refusal(self, reason: &str) -> Vec<u8> {
         match self {
             PortKind::Http | PortKind::Monitor | PortKind::Etcd => {
                 let body = serde_json::json!({ "error": reason, "code": "denied" }).to_string();

@@ -76,13 +76,13 @@ pub struct RealEnv {
 /// Records the first task that panicked.
 #[derive(Debug)]
 struct FirstPanic {
-    task: OnceLock<&'static str>,
+    task_name: OnceLock<&'static str>,
     signal: SignalSender,
 }
 
 struct RealClock {
     /// The machine's uptime when this clock was created, from which its instants count.
-    start: Duration,
+    uptime_at_creation: Duration,
 }
 
 struct RealExecutor {
@@ -122,10 +122,10 @@ impl RealEnv {
     /// from which addresses the ports accept connections.
     #[doc(hidden)]
     pub fn for_node(tls: Option<Tls>, filter: Option<Arc<dyn CallerFilter>>) -> Self {
-        let first_panic = Arc::new(FirstPanic { task: OnceLock::new(), signal: SignalSender::new() });
-        let network = RealNetwork { dns_cache: DnsCache::default(), tls, filter, simulated: simulated::current() };
+        let first_panic = Arc::new(FirstPanic { task_name: OnceLock::new(), signal: SignalSender::new() });
+        let network = RealNetwork { dns_cache: DnsCache::default(), tls, filter, simulated: simulated::current_network() };
         let platform = Platform::new(PlatformParts {
-            clock: Arc::new(RealClock { start: uptime() }),
+            clock: Arc::new(RealClock { uptime_at_creation: uptime() }),
             executor: Arc::new(RealExecutor { runtime: Handle::current(), first_panic: first_panic.clone() }),
             network: Arc::new(network),
             disk: Arc::new(RealDisk),
@@ -143,7 +143,7 @@ impl RealEnv {
     /// Waits until a spawned task panics, and returns the name of that task.
     pub async fn panicked(&self) -> &'static str {
         self.first_panic.signal.signal().raised().await;
-        self.first_panic.task.get().copied().unwrap_or_default()
+        self.first_panic.task_name.get().copied().unwrap_or_default()
     }
 }
 
@@ -161,7 +161,7 @@ impl Env for RealEnv {
 
 impl Clock for RealClock {
     fn now(&self) -> Instant {
-        Instant::default() + (uptime() - self.start)
+        Instant::default() + (uptime() - self.uptime_at_creation)
     }
 
     fn unix_time(&self) -> Duration {
@@ -179,7 +179,7 @@ impl RealExecutor {
         let first_panic = self.first_panic.clone();
         async move {
             if AssertUnwindSafe(task).catch_unwind().await.is_err() {
-                first_panic.task.get_or_init(|| name);
+                first_panic.task_name.get_or_init(|| name);
                 first_panic.signal.raise();
             }
         }
@@ -226,7 +226,7 @@ impl Executor for RealExecutor {
         Rng::new(RandomState::new().hash_one("rng"))
     }
 
-    fn workers(&self) -> usize {
+    fn parallelism(&self) -> usize {
         self.runtime.metrics().num_workers()
     }
 
@@ -305,7 +305,7 @@ mod tests {
     #[tokio::test]
     async fn rngs_differ_and_clock_advances() {
         let env = RealEnv::new();
-        assert_ne!(env.rng().id(), env.rng().id());
+        assert_ne!(env.rng().nonzero_id(), env.rng().nonzero_id());
         let before = env.now();
         env.sleep(Duration::from_millis(5)).await;
         assert!(env.now() - before >= Duration::from_millis(5));
@@ -338,14 +338,14 @@ mod tests {
 
     #[tokio::test]
     async fn stalled_reads_use_few_threads_and_delay_no_sync() {
-        static ANSWER: std::sync::OnceLock<()> = std::sync::OnceLock::new();
+        static READS_UNBLOCKED: std::sync::OnceLock<()> = std::sync::OnceLock::new();
         let env = RealEnv::new().into_platform();
         let read = || {
-            ANSWER.wait();
+            READS_UNBLOCKED.wait();
             std::thread::current().id()
         };
         let reads: Vec<_> = (0..8 * READ_THREADS_MAX).map(|_| env.offload_to(BlockingPool::Reads, read)).collect();
-        env.offload(|| ANSWER.set(())).await.unwrap();
+        env.offload(|| READS_UNBLOCKED.set(())).await.unwrap();
         let threads: std::collections::HashSet<_> = futures_util::future::join_all(reads).await.into_iter().collect();
         assert!(threads.len() <= READ_THREADS_MAX, "{} threads", threads.len());
     }

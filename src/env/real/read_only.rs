@@ -36,11 +36,11 @@ struct FileOverlay {
 
 /// A shared lock that keeps a node from starting on a data directory while it is being read. Holds `None` if there is
 /// no lock file, which a copied directory may lack.
-struct ReadLock {
+struct SharedDataDirLock {
     _file: Option<fs::File>,
 }
 
-impl Lock for ReadLock {}
+impl Lock for SharedDataDirLock {}
 
 /// An open file of a [`ReadOnlyDisk`]. Writes are visible to later reads, but never reach the disk.
 #[derive(Debug)]
@@ -111,11 +111,11 @@ impl Disk for ReadOnlyDisk {
     fn lock(&self, path: &Path) -> io::Result<Box<dyn Lock>> {
         let file = match fs::File::open(path) {
             Ok(file) => file,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Box::new(ReadLock { _file: None })),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Box::new(SharedDataDirLock { _file: None })),
             Err(error) => return Err(path_error("lock", path, error)),
         };
         match file.try_lock_shared() {
-            Ok(()) => Ok(Box::new(ReadLock { _file: Some(file) })),
+            Ok(()) => Ok(Box::new(SharedDataDirLock { _file: Some(file) })),
             Err(TryLockError::WouldBlock) => Err(io::ErrorKind::WouldBlock.into()),
             Err(TryLockError::Error(error)) => Err(path_error("lock", path, error)),
         }
@@ -138,7 +138,7 @@ impl FileOverlay {
         if offset + out.len() as u64 > self.len {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        for (number, from, part) in pages(offset, out.len()) {
+        for (number, from, part) in split_at_page_boundaries(offset, out.len()) {
             let out = &mut out[part];
             match self.pages.get(&number) {
                 Some(page) => out.copy_from_slice(&page[from..from + out.len()]),
@@ -149,7 +149,7 @@ impl FileOverlay {
     }
 
     fn write_at(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        for (number, from, part) in pages(offset, bytes.len()) {
+        for (number, from, part) in split_at_page_boundaries(offset, bytes.len()) {
             if !self.pages.contains_key(&number) {
                 let mut page = vec![0; PAGE_BYTES as usize];
                 self.read_base(number * PAGE_BYTES, &mut page)?;
@@ -173,7 +173,7 @@ impl FileOverlay {
 
 /// Splits the `len` bytes at `offset` along page boundaries. Yields the page number, the offset within the page, and
 /// the corresponding range of the caller's buffer.
-fn pages(offset: u64, len: usize) -> impl Iterator<Item = (u64, usize, std::ops::Range<usize>)> {
+fn split_at_page_boundaries(offset: u64, len: usize) -> impl Iterator<Item = (u64, usize, std::ops::Range<usize>)> {
     let mut done = 0;
     std::iter::from_fn(move || {
         let at = offset + done as u64;
@@ -186,14 +186,14 @@ fn pages(offset: u64, len: usize) -> impl Iterator<Item = (u64, usize, std::ops:
 }
 
 impl ReadOnlyFile {
-    fn content(&self) -> MutexGuard<'_, FileOverlay> {
+    fn lock_overlay(&self) -> MutexGuard<'_, FileOverlay> {
         self.0.lock().expect("lock poisoned")
     }
 }
 
 impl File for ReadOnlyFile {
     fn len(&self) -> io::Result<u64> {
-        Ok(self.content().len)
+        Ok(self.lock_overlay().len)
     }
 
     fn allocated_bytes(&self) -> io::Result<u64> {
@@ -201,15 +201,15 @@ impl File for ReadOnlyFile {
     }
 
     fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.content().read_at(offset, out)
+        self.lock_overlay().read_at(offset, out)
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        self.content().write_at(offset, bytes)
+        self.lock_overlay().write_at(offset, bytes)
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.content().set_len(len);
+        self.lock_overlay().set_len(len);
         Ok(())
     }
 

@@ -7,7 +7,7 @@ use std::{cell::RefCell, sync::Arc};
 use crate::{ByteStream, IoFuture};
 
 thread_local! {
-    static CURRENT: RefCell<Option<Arc<dyn SimulatedNetwork>>> = const { RefCell::new(None) };
+    static SIMULATED_NETWORK: RefCell<Option<Arc<dyn SimulatedNetwork>>> = const { RefCell::new(None) };
 }
 
 /// A simulated network that replaces TCP and TLS for outbound connections.
@@ -18,13 +18,13 @@ pub trait SimulatedNetwork: Send + Sync {
 
 /// Runs `work`. Every `RealEnv` that `work` creates on this thread connects through `network` for its whole lifetime.
 pub fn with_network<T>(network: Arc<dyn SimulatedNetwork>, work: impl FnOnce() -> T) -> T {
-    let outer = CURRENT.replace(Some(network));
+    let outer = SIMULATED_NETWORK.replace(Some(network));
     let result = work();
-    CURRENT.set(outer);
+    SIMULATED_NETWORK.set(outer);
     result
 }
 
 /// Returns the network of the enclosing [`with_network`] call, if there is one.
-pub(super) fn current() -> Option<Arc<dyn SimulatedNetwork>> {
-    CURRENT.with_borrow(Clone::clone)
+pub(super) fn current_network() -> Option<Arc<dyn SimulatedNetwork>> {
+    SIMULATED_NETWORK.with_borrow(Clone::clone)
 }

@@ -148,7 +148,7 @@ impl RealStream {
             return Poll::Pending;
         }
         let before = buffer.filled().len();
-        let read = ready!(ready!(self.poll_open(context))?.poll_read(context, buffer));
+        let read = ready!(ready!(self.poll_handshake(context))?.poll_read(context, buffer));
         self.is_before_first_read = false;
         Poll::Ready(match (read, &self.transport) {
             (Ok(()), StreamState::Plain(tcp)) => detect_tls_peer(tcp, &buffer.filled()[before..]),
@@ -160,11 +160,11 @@ impl RealStream {
     /// the first write, so this also wakes any blocked reader.
     fn poll_writable(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Pin<&mut dyn Duplex>>> {
         self.reader_awaiting_first_write.take().flatten().into_iter().for_each(Waker::wake);
-        self.poll_open(context)
+        self.poll_handshake(context)
     }
 
     /// Drives a pending handshake, and returns the underlying stream once it is complete.
-    fn poll_open(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Pin<&mut dyn Duplex>>> {
+    fn poll_handshake(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Pin<&mut dyn Duplex>>> {
         if let StreamState::Handshaking(TlsHandshake { outcome, wakers: waiting }) = &mut self.transport {
             if !waiting.iter().any(|waker| waker.will_wake(context.waker())) {
                 waiting.push(context.waker().clone());
@@ -201,7 +201,7 @@ impl AsyncRead for RealStream {
         if self.is_before_first_read {
             return self.poll_first_read(context, buffer);
         }
-        ready!(self.poll_open(context))?.poll_read(context, buffer)
+        ready!(self.poll_handshake(context))?.poll_read(context, buffer)
     }
 }
 
@@ -226,14 +226,14 @@ impl AsyncWrite for RealStream {
         if !self.is_open() {
             return Poll::Ready(Ok(()));
         }
-        ready!(self.poll_open(context))?.poll_flush(context)
+        ready!(self.poll_handshake(context))?.poll_flush(context)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         if !self.is_open() {
             return Poll::Ready(Ok(()));
         }
-        ready!(self.poll_open(context))?.poll_shutdown(context)
+        ready!(self.poll_handshake(context))?.poll_shutdown(context)
     }
 }
 

@@ -11,7 +11,7 @@ use matrixkv_base::{invariant::invariant, log};
 use super::{
     NetworkState,
     connection::{Connection, ConnectionEnd},
-    goodbye::WriteTracker,
+    goodbye::WriteRequestTracker,
     lock,
     outbox::Outbox,
 };
@@ -50,10 +50,10 @@ fn start(shared: &Arc<NetworkState>, listen: &Arc<ListenAddress>, stream: Box<dy
 
 async fn serve(slot: ConnectionSlot, listen: Arc<ListenAddress>, stream: Box<dyn ByteStream>, from: String) {
     let shared = &slot.shared;
-    let end = match Connection::accepted(shared, stream, &listen.channels).await {
+    let end = match Connection::handshake_inbound(shared, stream, &listen.channels).await {
         Ok(connection) => {
             shared.report_contact(connection.peer()).await;
-            connection.run(shared, &ReplyPath::Accepted(slot.number), &slot.outbox, &WriteTracker::default()).await
+            connection.run(shared, &ReplyPath::Accepted(slot.connection_number), &slot.outbox, &WriteRequestTracker::default()).await
         }
         Err(end) => end,
     };
@@ -71,14 +71,14 @@ async fn serve(slot: ConnectionSlot, listen: Arc<ListenAddress>, stream: Box<dyn
 /// Registers an inbound connection and its response queue, and counts it against the connection limit until dropped.
 struct ConnectionSlot {
     shared: Arc<NetworkState>,
-    number: u64,
+    connection_number: u64,
     outbox: Arc<Outbox>,
     carries_writes: bool,
 }
 
 impl ConnectionSlot {
     fn acquire(shared: &Arc<NetworkState>, carries_writes: bool) -> Option<Self> {
-        let mut accepted = lock(&shared.accepted);
+        let mut accepted = lock(&shared.inbound_send_queues);
         if accepted.len() >= shared.limits.connections_max {
             return None;
         }
@@ -90,13 +90,13 @@ impl ConnectionSlot {
             shared.open_write_connections.load(Ordering::Relaxed) <= accepted.len() as u64,
             "more write connections counted than connections are open"
         );
-        Some(Self { shared: shared.clone(), number, outbox, carries_writes })
+        Some(Self { shared: shared.clone(), connection_number: number, outbox, carries_writes })
     }
 }
 
 impl Drop for ConnectionSlot {
     fn drop(&mut self) {
-        lock(&self.shared.accepted).remove(&self.number);
+        lock(&self.shared.inbound_send_queues).remove(&self.connection_number);
         self.shared.open_write_connections.fetch_sub(self.carries_writes.into(), Ordering::Relaxed);
     }
 }

@@ -12,7 +12,7 @@ use matrixkv_base::{
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 
-use super::{HELLO_TIMEOUT, NetworkState, goodbye::WriteTracker, lock, outbox::Outbox};
+use super::{HELLO_TIMEOUT, NetworkState, goodbye::WriteRequestTracker, lock, outbox::Outbox};
 use crate::{
     ByteStream, Channel, Identity, NetworkEvent, ReplyPath,
     failures::TIMED_OUT,
@@ -24,10 +24,10 @@ use crate::{
 };
 
 /// The buffer space in bytes that is reserved for each read.
-const READ_BYTES: usize = 64 << 10;
+const READ_BUFFER_BYTES: usize = 64 << 10;
 
 /// The target size in bytes of one batched write. Frames are never split, so the last one may exceed it.
-const WRITE_BYTES: Threshold<usize> = threshold!("link-write-bytes", 256 << 10);
+const WRITE_BATCH_TARGET_BYTES: Threshold<usize> = threshold!("link-write-bytes", 256 << 10);
 
 /// How long this side keeps reading after it has sent a refusal, waiting for the peer to close. Closing a socket with
 /// unread data sends a TCP reset, which could make the peer lose the refusal.
@@ -44,7 +44,7 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// How long a connection from a foreign cluster is read before it is rejected, to see whether that cluster treats this
 /// node as a Prophet member. That shows in a raft message, and even a Prophet member without a leader sends one (a vote
 /// request) within this time.
-const INSPECT_TIMEOUT: Duration = Duration::from_secs(3);
+const FOREIGN_CLUSTER_READ_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The reason why a connection closed or could not be established.
 pub(super) enum ConnectionEnd {
@@ -86,7 +86,7 @@ struct FrameWriter {
 
 impl Connection {
     /// Performs the handshake on an outbound stream for `channel`: sends a hello, then waits for the peer's.
-    pub(super) async fn dialled(
+    pub(super) async fn handshake_outbound(
         shared: &NetworkState,
         stream: Box<dyn ByteStream>,
         channel: Channel,
@@ -104,7 +104,7 @@ impl Connection {
     }
 
     /// Performs the handshake on an inbound stream: waits for the peer's hello, then sends ours.
-    pub(super) async fn accepted(
+    pub(super) async fn handshake_inbound(
         shared: &NetworkState,
         stream: Box<dyn ByteStream>,
         channels: &[Channel],
@@ -125,13 +125,13 @@ impl Connection {
         if let Err(
             end @ ConnectionEnd::ClosedByProtocol(
                 Some(peer),
-                CloseReason::RejectPeer(link::LinkRefusal::Cluster { .. }),
+                CloseReason::RejectPeer(link::LinkRefusal::ClusterMismatch { .. }),
             ),
         ) = &handshake_result
             && channels == [Channel::Member]
             && lock(&shared.cluster_to_inspect).take_if(|cluster| *cluster == peer.cluster).is_some()
         {
-            if within(&shared.env, INSPECT_TIMEOUT, inspect_foreign_peer(shared, &mut reader, &mut writer))
+            if within(&shared.env, FOREIGN_CLUSTER_READ_TIMEOUT, inspect_foreign_peer(shared, &mut reader, &mut writer))
                 .await
                 .flatten()
                 .is_some()
@@ -176,12 +176,12 @@ impl Connection {
         shared: &Arc<NetworkState>,
         via: &ReplyPath,
         outbox: &Outbox,
-        writes: &WriteTracker,
+        writes: &WriteRequestTracker,
     ) -> ConnectionEnd {
         let Self { mut reader, mut writer, mut link, peer } = self;
         let channel = writer.hello.channel;
         let end = {
-            let mut reading = pin!(read(shared, &mut reader, &mut link, via, channel, writes));
+            let mut reading = pin!(run_read_loop(shared, &mut reader, &mut link, via, channel, writes));
             let draining = async {
                 if matches!(via, ReplyPath::Accepted(_)) && channel.carries_writes() {
                     drain_on_shutdown(shared, writes, outbox).await;
@@ -212,7 +212,7 @@ impl Connection {
 
 /// Waits for the node to start shutting down, then stops accepting envelopes. After the last pending write has its
 /// response, or after a timeout, tells the writer to send the [goodbye frame](super::goodbye).
-async fn drain_on_shutdown(shared: &NetworkState, writes: &WriteTracker, outbox: &Outbox) {
+async fn drain_on_shutdown(shared: &NetworkState, writes: &WriteRequestTracker, outbox: &Outbox) {
     shared.shutting_down.signal().raised().await;
     writes.close();
     let drained = async {
@@ -262,13 +262,13 @@ async fn inspect_foreign_peer(
 }
 
 /// Reads frames and reports them to the node until the connection closes.
-async fn read(
+async fn run_read_loop(
     shared: &NetworkState,
     reader: &mut ReadHalf<Box<dyn ByteStream>>,
     link: &mut Link,
     via: &ReplyPath,
     channel: Channel,
-    writes: &WriteTracker,
+    writes: &WriteRequestTracker,
 ) -> ConnectionEnd {
     loop {
         let result = match shared.next_event(link) {
@@ -293,7 +293,7 @@ async fn read(
 
 async fn fill_input<S: tokio::io::AsyncRead + Unpin>(reader: &mut S, link: &mut Link) -> Result<(), ConnectionEnd> {
     let input = link.input();
-    input.reserve(READ_BYTES);
+    input.reserve(READ_BUFFER_BYTES);
     match reader.read_buf(input).await? {
         0 => Err(ConnectionEnd::Broken("the other side closed".into())),
         _ => Ok(()),
@@ -303,7 +303,7 @@ async fn fill_input<S: tokio::io::AsyncRead + Unpin>(reader: &mut S, link: &mut 
 impl NetworkState {
     /// Decodes the next event of `link`, validating it against this node's current identity.
     fn next_event(&self, link: &mut Link) -> Result<Option<LinkEvent>, ConnectionEnd> {
-        let event = link.next(&self.identity.get());
+        let event = link.next_event(&self.identity.get());
         event.map_err(|reason| ConnectionEnd::ClosedByProtocol(link.claimed_identity(), reason))
     }
 }
@@ -324,14 +324,14 @@ impl FrameWriter {
         shared: &NetworkState,
         peer: Identity,
         outbox: &Outbox,
-        writes: &WriteTracker,
+        writes: &WriteRequestTracker,
     ) -> ConnectionEnd {
         loop {
             outbox.wait_for_message_or_close().await;
             // Yield so that more messages can join the batch. Otherwise each forwarded request would cost a system call
             // on both nodes.
             shared.env.yield_now().await;
-            let bodies = outbox.take(WRITE_BYTES.get() as u64);
+            let bodies = outbox.take(WRITE_BATCH_TARGET_BYTES.get() as u64);
             if bodies.is_empty() && outbox.is_close_requested() {
                 if let Some(goodbye) = writes.goodbye() {
                     frame::put_goodbye(&mut self.frames, goodbye);
@@ -350,7 +350,7 @@ impl FrameWriter {
 
     /// Encodes `bodies` into the write buffer. A new hello precedes them if this node's cluster id, store id or
     /// protocol number has changed.
-    fn encode_envelopes(&mut self, shared: &NetworkState, peer: Identity, bodies: Vec<Body>, writes: &WriteTracker) {
+    fn encode_envelopes(&mut self, shared: &NetworkState, peer: Identity, bodies: Vec<Body>, writes: &WriteRequestTracker) {
         let hello = Hello::for_node(&shared.identity, self.hello.channel);
         let ours = hello.identity;
         let durable = shared.identity.announced_batch_count();
@@ -359,7 +359,7 @@ impl FrameWriter {
             link::put_hello(&mut self.frames, &self.hello);
         }
         for body in bodies {
-            let envelope = shared.stamper.envelope(&ours, durable, peer.incarnation, body);
+            let envelope = shared.stamper.wrap_in_envelope(&ours, durable, peer.incarnation, body);
             writes.record_sent(envelope.seq, &envelope.body);
             link::put_envelope(&mut self.frames, &envelope);
         }
@@ -372,7 +372,7 @@ impl FrameWriter {
         self.has_partial_frame = false;
         self.frames.clear();
         // Release the memory that a large frame needed.
-        self.frames.shrink_to(2 * WRITE_BYTES.get());
+        self.frames.shrink_to(2 * WRITE_BATCH_TARGET_BYTES.get());
         Ok(())
     }
 

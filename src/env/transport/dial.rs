@@ -7,8 +7,8 @@ use matrixkv_base::log;
 use super::{
     CONNECT_TIMEOUT, NetworkState,
     connection::{Connection, ConnectionEnd},
-    dropped,
-    goodbye::WriteTracker,
+    dropped_request_event,
+    goodbye::WriteRequestTracker,
     lock,
     outbox::Outbox,
 };
@@ -89,7 +89,7 @@ impl Dialer {
     /// Closes the queue and removes this peer from the transport. Returns false, and does neither, if an envelope has
     /// been queued in the meantime.
     fn remove_if_idle(&self) -> bool {
-        let mut dialled = lock(&self.shared.dialled);
+        let mut dialled = lock(&self.shared.outbound_send_queues);
         if !self.outbox.close_if_empty() {
             return false;
         }
@@ -103,12 +103,12 @@ impl Dialer {
             || if self.shared.env.network().is_resolving(&self.address) { DNS_TIMED_OUT } else { TIMED_OUT };
         let stream = connect.await.ok_or_else(|| ConnectionEnd::Broken(timeout_reason().into()))?;
         let stream = stream.map_err(|error| ConnectionEnd::Broken(describe_connect_error(&self.address, &error)))?;
-        Connection::dialled(&self.shared, stream, self.channel).await
+        Connection::handshake_outbound(&self.shared, stream, self.channel).await
     }
 
     fn record_failure(&self, end: &ConnectionEnd) {
         let reason = match end {
-            ConnectionEnd::ClosedByProtocol(_, close_reason) => self.shared.explain(close_reason),
+            ConnectionEnd::ClosedByProtocol(_, close_reason) => self.shared.describe_close_reason(close_reason),
             ConnectionEnd::Broken(reason) => reason.clone(),
         };
         lock(&self.shared.failures).record_failure(self.shared.env.now(), self.channel, &self.address, reason);
@@ -123,17 +123,17 @@ impl Dialer {
         self.shared.report(NetworkEvent::PeerUp { channel, address: address.clone(), peer }).await;
         self.shared.report_contact(peer).await;
         let via = ReplyPath::Dialled { channel, address: address.clone() };
-        let writes = WriteTracker::default();
+        let writes = WriteRequestTracker::default();
         let end = connection.run(&self.shared, &via, &self.outbox, &writes).await;
         let has_broken = !self.outbox.is_close_requested();
         self.fail(end).await;
-        self.shared.report(NetworkEvent::PeerLost { channel, address, writes: writes.sent() }).await;
+        self.shared.report(NetworkEvent::PeerLost { channel, address, writes: writes.sent_writes() }).await;
         has_broken
     }
 
     /// Closes the queue, and reports the unsent requests and any refusal.
     async fn fail(&self, end: ConnectionEnd) {
-        for event in self.outbox.close().into_iter().filter_map(|body| dropped(self.channel, &self.address, body)) {
+        for event in self.outbox.close().into_iter().filter_map(|body| dropped_request_event(self.channel, &self.address, body)) {
             self.shared.report(event).await;
         }
         match end {

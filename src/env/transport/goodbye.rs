@@ -21,10 +21,10 @@ const TRACKED_WRITES_MAX: usize = 4096;
 
 /// Tracks the write requests sent and received on one connection.
 #[derive(Default)]
-pub(super) struct WriteTracker(Mutex<WriteTrackerState>);
+pub(super) struct WriteRequestTracker(Mutex<WriteRequestTrackerState>);
 
 #[derive(Default)]
-struct WriteTrackerState {
+struct WriteRequestTrackerState {
     /// The most recent writes that this side has sent, as envelope sequence number and call id.
     sent: VecDeque<(u64, CallId)>,
     /// The highest call id that was evicted from `sent`.
@@ -42,13 +42,13 @@ fn write_call_id(body: &Body) -> Option<CallId> {
     request.is_write().then_some(*call)
 }
 
-impl WriteTracker {
+impl WriteRequestTracker {
     /// Records that this side is sending `body` in the envelope with sequence number `seq`.
     pub fn record_sent(&self, seq: u64, body: &Body) {
         if let Body::Response { call, .. } = body {
             lock(&self.0).pending.remove(call);
         } else if let Some(call) = write_call_id(body) {
-            let WriteTrackerState { sent, highest_evicted_call_id: evicted_max, .. } = &mut *lock(&self.0);
+            let WriteRequestTrackerState { sent, highest_evicted_call_id: evicted_max, .. } = &mut *lock(&self.0);
             if sent.len() == TRACKED_WRITES_MAX
                 && let Some((_, oldest)) = sent.pop_front()
             {
@@ -91,10 +91,10 @@ impl WriteTracker {
     }
 
     /// Returns the writes that this side has sent.
-    pub fn sent(&self) -> SentWrites {
+    pub fn sent_writes(&self) -> SentWrites {
         let state = lock(&self.0);
         SentWrites {
-            recent: state.sent.iter().map(|(_, call)| *call).collect(),
+            recent_call_ids: state.sent.iter().map(|(_, call)| *call).collect(),
             highest_evicted_call: state.highest_evicted_call_id,
         }
     }

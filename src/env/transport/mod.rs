@@ -85,9 +85,9 @@ struct NetworkState {
     limits: NetworkLimits,
     stamper: EnvelopeStamper,
     /// The send queues of outbound connections, by channel and address.
-    dialled: Mutex<BTreeMap<Channel, BTreeMap<String, Arc<Outbox>>>>,
+    outbound_send_queues: Mutex<BTreeMap<Channel, BTreeMap<String, Arc<Outbox>>>>,
     /// The send queues of inbound connections, by connection number.
-    accepted: Mutex<BTreeMap<u64, Arc<Outbox>>>,
+    inbound_send_queues: Mutex<BTreeMap<u64, Arc<Outbox>>>,
     last_accepted_id: AtomicU64,
     /// The number of open inbound connections that may carry writes.
     open_write_connections: AtomicU64,
@@ -114,16 +114,16 @@ impl Transport {
         for listen in &setup.listen {
             listeners.push(env.listen(&listen.address, PortKind::Peers).await?);
         }
-        let (events, events_out) = mpsc::channel(setup.limits.events_max);
-        let (dropped, dropped_out) = mpsc::channel(setup.limits.events_max);
+        let (events, events_out) = mpsc::channel(setup.limits.queued_events_max);
+        let (dropped, dropped_out) = mpsc::channel(setup.limits.queued_events_max);
         let keep_alive = SignalSender::new();
         let shared = Arc::new(NetworkState {
             env,
             identity: setup.identity,
             limits: setup.limits,
             stamper: EnvelopeStamper::default(),
-            dialled: Mutex::default(),
-            accepted: Mutex::default(),
+            outbound_send_queues: Mutex::default(),
+            inbound_send_queues: Mutex::default(),
             last_accepted_id: AtomicU64::new(0),
             open_write_connections: AtomicU64::new(0),
             shutting_down: SignalSender::new(),
@@ -192,7 +192,7 @@ impl Transport {
         match via {
             ReplyPath::Dialled { channel, address } => self.enqueue(*channel, address, body),
             ReplyPath::Accepted(number) => {
-                let outbox = lock(&self.shared.accepted).get(number).cloned();
+                let outbox = lock(&self.shared.inbound_send_queues).get(number).cloned();
                 if outbox.is_none_or(|outbox| outbox.push(body).is_some()) {
                     log::debug!(number, "dropped a response: the connection is closed or its queue is full");
                 }
@@ -249,12 +249,12 @@ impl NetworkState {
 
     /// Returns the send queue for a peer, if one exists.
     fn existing_outbox(&self, channel: Channel, address: &str) -> Option<Arc<Outbox>> {
-        lock(&self.dialled).get(&channel).and_then(|peers| peers.get(address)).cloned()
+        lock(&self.outbound_send_queues).get(&channel).and_then(|peers| peers.get(address)).cloned()
     }
 
     /// Returns the send queue for a peer. On first use, creates the queue and spawns the task that dials and drains it.
     fn outbox(self: &Arc<Self>, channel: Channel, address: &str) -> Arc<Outbox> {
-        let mut dialled = lock(&self.dialled);
+        let mut dialled = lock(&self.outbound_send_queues);
         let peers = dialled.entry(channel).or_default();
         if let Some(outbox) = peers.get(address) {
             return outbox.clone();
@@ -274,7 +274,7 @@ impl NetworkState {
 
     /// Reports a dropped envelope without blocking.
     fn try_report_dropped(&self, channel: Channel, address: &str, body: Body) {
-        if let Some(event) = dropped(channel, address, body)
+        if let Some(event) = dropped_request_event(channel, address, body)
             && self.dropped_message_events.try_send(event).is_err()
         {
             log::warn!(?channel, address, "dropped a request, and cannot notify its caller: the event queue is full");
@@ -292,13 +292,13 @@ impl NetworkState {
     async fn report_refused(&self, peer: Option<Identity>, address: &str, channels: &[Channel], verdict: &CloseReason) {
         let address = address.to_owned();
         let channels = channels.to_vec();
-        let reason = self.explain(verdict);
+        let reason = self.describe_close_reason(verdict);
         self.report(NetworkEvent::Refused { peer, address, channels, reason }).await;
     }
 
     /// Formats the reason for a closed connection for the log. A peer that runs a release before 0.1.7 rejects our
     /// handshake without suggesting a fix, so this node appends the upgrade instructions.
-    fn explain(&self, verdict: &CloseReason) -> String {
+    fn describe_close_reason(&self, verdict: &CloseReason) -> String {
         if matches!(verdict, CloseReason::RejectedByPeer(_)) && self.identity.locks_out_old_builds() {
             return format!(
                 "{verdict}. That node may have a cluster version below {}. If most nodes are migrated already, restart it \
@@ -311,7 +311,7 @@ impl NetworkState {
 }
 
 /// Returns the `Dropped` event for `body` if it is a request. No caller waits for other messages.
-fn dropped(channel: Channel, address: &str, body: Body) -> Option<NetworkEvent> {
+fn dropped_request_event(channel: Channel, address: &str, body: Body) -> Option<NetworkEvent> {
     match body {
         Body::Request { .. } => Some(NetworkEvent::Dropped { channel, address: address.to_owned(), body }),
         _ => None,

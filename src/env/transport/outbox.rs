@@ -19,13 +19,13 @@ use crate::{
 pub(super) struct Outbox {
     limits: NetworkLimits,
     state: Mutex<OutboxState>,
-    filled: Notify,
+    message_queued: Notify,
 }
 
 #[derive(Debug, Default)]
 struct OutboxState {
     /// The queued messages, each with its encoded size in bytes.
-    bodies: VecDeque<(u64, Body)>,
+    queued_messages: VecDeque<(u64, Body)>,
     bytes: u64,
     closed: bool,
     /// Whether the writer should close the connection once the queue is empty.
@@ -34,7 +34,7 @@ struct OutboxState {
 
 impl Outbox {
     pub(super) fn new(limits: NetworkLimits) -> Self {
-        Self { limits, state: Mutex::default(), filled: Notify::new() }
+        Self { limits, state: Mutex::default(), message_queued: Notify::new() }
     }
 
     /// Queues `body`. Returns it instead if the queue is full or closed, or if it exceeds the frame size limit. An
@@ -50,28 +50,28 @@ impl Outbox {
             return Some(body);
         }
         state.bytes += bytes;
-        state.bodies.push_back((bytes, body));
+        state.queued_messages.push_back((bytes, body));
         drop(state);
-        self.filled.notify_one();
+        self.message_queued.notify_one();
         None
     }
 
     /// Resolves when a message is queued or [`Self::request_close`] has been called. Only one task may wait at a time.
     pub(super) async fn wait_for_message_or_close(&self) {
         while self.is_idle() {
-            self.filled.notified().await;
+            self.message_queued.notified().await;
         }
     }
 
     fn is_idle(&self) -> bool {
         let state = self.lock();
-        state.bodies.is_empty() && !state.is_close_requested
+        state.queued_messages.is_empty() && !state.is_close_requested
     }
 
     /// Asks the writer to close its connection once the queue is empty.
     pub(super) fn request_close(&self) {
         self.lock().is_close_requested = true;
-        self.filled.notify_one();
+        self.message_queued.notify_one();
     }
 
     /// Returns whether [`Self::request_close`] was called since the queue was last closed.
@@ -85,20 +85,20 @@ impl Outbox {
         let mut dequeued = Vec::new();
         let mut bytes = 0;
         while bytes < bytes_max {
-            let Some((size, body)) = state.bodies.pop_front() else { break };
+            let Some((size, body)) = state.queued_messages.pop_front() else { break };
             bytes += size;
             dequeued.push(body);
         }
         state.bytes -= bytes;
-        invariant!(state.bytes == 0 || !state.bodies.is_empty(), "an empty outbox counts {} bytes", state.bytes);
+        invariant!(state.bytes == 0 || !state.queued_messages.is_empty(), "an empty outbox counts {} bytes", state.bytes);
         dequeued
     }
 
     /// Removes the request `call` from the queue. Returns true if it was queued.
     pub(super) fn withdraw(&self, call: CallId) -> bool {
         let mut state = self.lock();
-        let Some(at) = state.bodies.iter().position(|(_, body)| body.is_request(call)) else { return false };
-        let (bytes, _) = state.bodies.remove(at).expect("the index is in range");
+        let Some(at) = state.queued_messages.iter().position(|(_, body)| body.is_request(call)) else { return false };
+        let (bytes, _) = state.queued_messages.remove(at).expect("the index is in range");
         state.bytes -= bytes;
         true
     }
@@ -106,13 +106,13 @@ impl Outbox {
     /// Closes the queue and returns the unsent messages.
     pub(super) fn close(&self) -> Vec<Body> {
         let state = mem::replace(&mut *self.lock(), OutboxState { closed: true, ..OutboxState::default() });
-        state.bodies.into_iter().map(|(_, body)| body).collect()
+        state.queued_messages.into_iter().map(|(_, body)| body).collect()
     }
 
     /// Closes the queue if it is empty. Returns whether it is closed.
     pub(super) fn close_if_empty(&self) -> bool {
         let mut state = self.lock();
-        state.closed |= state.bodies.is_empty();
+        state.closed |= state.queued_messages.is_empty();
         state.closed
     }
 
@@ -128,8 +128,8 @@ impl Outbox {
 
 impl OutboxState {
     fn has_capacity(&self, bytes: u64, limits: &NetworkLimits) -> bool {
-        self.bodies.is_empty()
-            || (self.bodies.len() < limits.queue_messages_max && self.bytes + bytes <= limits.queue_bytes_max)
+        self.queued_messages.is_empty()
+            || (self.queued_messages.len() < limits.queue_messages_max && self.bytes + bytes <= limits.queue_bytes_max)
     }
 }
 
@@ -144,7 +144,7 @@ mod tests {
             queue_messages_max: 3,
             queue_bytes_max: 1000,
             frame_bytes_max: 5000,
-            events_max: 1,
+            queued_events_max: 1,
             connections_max: 1,
         })
     }

@@ -7,14 +7,14 @@ use matrixkv_base::{
     config::ClusterSettings,
     types::{Instant, ReplicaId, ShardId, ShardRoute, StoreId},
     wire::{
-        DiskRequest, HotKey, LongLock, MemberInfo, ProphetHealthView, ProphetReply, ProphetRequest, Request, Response,
-        SlowStore, StoreInfo, Top, Traffic,
+        DiskRequest, HotKey, LongHeldLock, MemberInfo, ProphetHealthView, ProphetReply, ProphetRequest, Request, Response,
+        SlowStore, StoreInfo, TopUsageReport, Traffic,
     },
 };
 use matrixkv_core::health::{Diagnosis, HealthPoll, MemberPollStatus, PollResponse, ProphetLeaderStatus};
 use matrixkv_env::{Channel, LinkFailure, within};
 
-use super::verify::Verifier;
+use super::verify::ReplicaVerifier;
 use crate::{
     error::{Error, prophet_unavailable},
     metrics::telemetry::Telemetry,
@@ -48,11 +48,11 @@ impl HealthChecker {
             let health_view = health_view.unwrap_or_else(|| Err(prophet_unavailable("no member responded in time")));
             let has_prophet = health_view.is_ok();
             let poll = self.poll_nodes(health_view);
-            let verifier = Verifier::new(self.router.clone());
+            let verifier = ReplicaVerifier::new(self.router.clone());
             let (poll, long_locks, hot_keys, (last_backup, last_restore_point), orphaned_ranges) = join5(
                 poll,
                 self.long_locks(),
-                self.hot_keys(has_prophet),
+                self.fetch_hot_keys(has_prophet),
                 join(
                     self.fetch_backup_time(has_prophet, ProphetRequest::LastBackup),
                     self.fetch_backup_time(has_prophet, ProphetRequest::LastRestorePoint),
@@ -63,10 +63,10 @@ impl HealthChecker {
             let mut diagnosis = poll.diagnose();
             diagnosis.orphaned_replicas = orphaned_ranges;
             diagnosis.hot_keys = hot_keys;
-            diagnosis.last_backup = last_backup;
-            diagnosis.last_restore_point = last_restore_point;
+            diagnosis.last_backup_unix_secs = last_backup;
+            diagnosis.last_restore_point_unix_secs = last_restore_point;
             diagnosis.add_long_locks(long_locks);
-            self.recheck(&mut diagnosis, started_at, |_| true).await;
+            self.recheck_transient_problems(&mut diagnosis, started_at, |_| true).await;
             diagnosis
         })
     }
@@ -83,25 +83,25 @@ impl HealthChecker {
             };
             let stores = self.poll_stores(stores).await;
             let poll = HealthPoll {
-                leader: ProphetLeaderStatus::WarmingUp,
-                prophet_error: (!cluster.is_fresh).then(|| "no member responded".into()),
+                prophet_leader: ProphetLeaderStatus::WarmingUp,
+                prophet_error: (!cluster.is_fresh_from_prophet).then(|| "no member responded".into()),
                 settings: None,
                 stores: stores.into_iter().map(|(info, response)| (info.id, (info, response))).collect(),
-                members: Vec::new(),
+                prophet_members: Vec::new(),
                 routes,
-                unreachable: Vec::new(),
-                new_data_dirs: Vec::new(),
-                disks: BTreeMap::new(),
+                unreachable_addresses: Vec::new(),
+                addresses_with_new_data_dir: Vec::new(),
+                disk_reports: BTreeMap::new(),
                 slow_stores: Vec::new(),
             };
             let mut diagnosis = poll.diagnose();
-            self.recheck(&mut diagnosis, started_at, |diagnosis| !diagnosis.unavailable_shards().is_empty()).await;
+            self.recheck_transient_problems(&mut diagnosis, started_at, |diagnosis| !diagnosis.unavailable_shards().is_empty()).await;
             diagnosis
         })
     }
 
     /// Polls the stores again while `diagnosis` shows problems that may be transient and `should_recheck` returns true.
-    async fn recheck(&self, diagnosis: &mut Diagnosis, started_at: Instant, should_recheck: fn(&Diagnosis) -> bool) {
+    async fn recheck_transient_problems(&self, diagnosis: &mut Diagnosis, started_at: Instant, should_recheck: fn(&Diagnosis) -> bool) {
         for delay in RECHECK_DELAYS {
             let stores = diagnosis.stores_to_repoll();
             let is_late = self.router.env().now().since(started_at) + delay > PROPHET_TIMEOUT;
@@ -114,10 +114,10 @@ impl HealthChecker {
     }
 
     /// Returns the request counts of each active store, or `None` for a store that does not respond.
-    pub fn traffic(&self) -> BoxFuture<'_, Vec<(StoreId, Option<Traffic>)>> {
+    pub fn request_counts_by_store(&self) -> BoxFuture<'_, Vec<(StoreId, Option<Traffic>)>> {
         Box::pin(async move {
             let mut stores: Vec<StoreInfo> = self.router.address_book().stores.values().cloned().collect();
-            stores.retain(|info| !info.state.is_gone());
+            stores.retain(|info| !info.state.is_lost_or_removed());
             let responses = stores.into_iter().map(async |info| {
                 let call = self.router.rpc().call(
                     Channel::Client,
@@ -135,10 +135,10 @@ impl HealthChecker {
     }
 
     /// Returns the top sources of load on each active store, or `None` for a store that does not respond.
-    pub fn top_reports(&self) -> BoxFuture<'_, Vec<(StoreInfo, Option<Top>)>> {
+    pub fn collect_top_load_reports(&self) -> BoxFuture<'_, Vec<(StoreInfo, Option<TopUsageReport>)>> {
         Box::pin(async move {
             let mut stores: Vec<StoreInfo> = self.router.address_book().stores.values().cloned().collect();
-            stores.retain(|info| !info.state.is_gone());
+            stores.retain(|info| !info.state.is_lost_or_removed());
             let responses = stores.into_iter().map(async |info| {
                 let rpc = self.router.rpc();
                 let address = &info.client_address;
@@ -155,19 +155,19 @@ impl HealthChecker {
     pub fn shard_loads(&self) -> BoxFuture<'_, BTreeMap<ShardId, f64>> {
         Box::pin(async move {
             let mut stores: Vec<StoreInfo> = self.router.address_book().stores.values().cloned().collect();
-            stores.retain(|info| !info.state.is_gone());
+            stores.retain(|info| !info.state.is_lost_or_removed());
             let responses = stores.into_iter().map(async |info| {
                 let rpc = self.router.rpc();
                 let address = &info.client_address;
-                match rpc.call(Channel::Client, address, Request::ShardLoad, self.peer_timeout()).await {
+                match rpc.call(Channel::Client, address, Request::RequestCountsByShard, self.peer_timeout()).await {
                     Ok(Response::ShardLoad(store, load)) if store == info.id => Some(load),
                     _ => None,
                 }
             });
             let mut rates = BTreeMap::new();
             for load in join_all(responses).await.into_iter().flatten() {
-                let seconds = load.window.as_secs_f64().max(1.0);
-                for (shard, requests) in load.requests {
+                let seconds = load.measurement_period.as_secs_f64().max(1.0);
+                for (shard, requests) in load.requests_by_shard {
                     *rates.entry(shard).or_default() += requests as f64 / seconds;
                 }
             }
@@ -201,15 +201,15 @@ impl HealthChecker {
     /// Returns the other active stores in id order, starting after this node's and wrapping around. Empty until this
     /// node has registered its store, because it may not query peers before then.
     fn other_stores(&self) -> Vec<StoreInfo> {
-        let own = self.router.store();
+        let own = self.router.own_store_id();
         let mut stores: Vec<StoreInfo> = self.router.address_book().stores.values().cloned().collect();
-        stores.retain(|info| !own.is_none() && info.id != own && !info.state.is_gone());
+        stores.retain(|info| !own.is_none() && info.id != own && !info.state.is_lost_or_removed());
         stores.sort_by_key(|info| info.id < own);
         stores
     }
 
     fn peer_timeout(&self) -> Duration {
-        self.router.rpc().extend_timeout(PEER_TIMEOUT)
+        self.router.rpc().add_round_trip_margin(PEER_TIMEOUT)
     }
 
     /// Requests an optional part of the diagnosis from Prophet. Returns `None` if Prophet is unavailable or slow.
@@ -228,9 +228,9 @@ impl HealthChecker {
     }
 
     /// Collects the locks that have been held too long, from all nodes that respond in time.
-    async fn long_locks(&self) -> Vec<LongLock> {
+    async fn long_locks(&self) -> Vec<LongHeldLock> {
         let responses = self.router.store_addresses().into_iter().map(async |address| {
-            match self.router.rpc().call(Channel::Client, &address, Request::LongLocks, self.peer_timeout()).await {
+            match self.router.rpc().call(Channel::Client, &address, Request::LongHeldLocks, self.peer_timeout()).await {
                 Ok(Response::LongLocks(locks)) => locks,
                 _ => Vec::new(),
             }
@@ -238,7 +238,7 @@ impl HealthChecker {
         join_all(responses).await.concat()
     }
 
-    async fn hot_keys(&self, has_prophet: bool) -> Vec<HotKey> {
+    async fn fetch_hot_keys(&self, has_prophet: bool) -> Vec<HotKey> {
         match self.fetch_optional(has_prophet, ProphetRequest::HotKeys).await {
             Some(ProphetReply::HotKeys(keys)) => keys,
             _ => Vec::new(),
@@ -255,7 +255,7 @@ impl HealthChecker {
 
     /// Fetches Prophet's view of the cluster for a health check.
     async fn fetch_health_view(&self) -> Result<ProphetHealthView, Error> {
-        if self.router.store().is_none() {
+        if self.router.own_store_id().is_none() {
             self.router.prophet().call(ProphetRequest::Settings).await?;
             return Err(prophet_unavailable("this node is not registered yet"));
         }
@@ -283,7 +283,7 @@ impl HealthChecker {
             let response = self.poll_member(&member, silence.is_some()).await;
             (member, response, silence)
         }));
-        let verifier = Verifier::new(self.router.clone());
+        let verifier = ReplicaVerifier::new(self.router.clone());
         let disks = verifier.disk_reports(DiskRequest::Report);
         let slow = self.slow_stores(prophet_error.is_none());
         let (stores, members, disks, slow_stores) = join4(self.poll_stores(stores), members, disks, slow).await;
@@ -293,25 +293,25 @@ impl HealthChecker {
         let new_data_dirs = LinkFailure::new_data_dir_addresses(&failures);
         let unreachable = failures.into_iter().map(|link| (link.address, link.reason)).collect();
         HealthPoll {
-            leader,
+            prophet_leader: leader,
             prophet_error,
             settings,
             stores,
-            members,
+            prophet_members: members,
             routes,
-            unreachable,
-            new_data_dirs,
-            disks,
+            unreachable_addresses: unreachable,
+            addresses_with_new_data_dir: new_data_dirs,
+            disk_reports: disks,
             slow_stores,
         }
     }
 
     /// Returns the `stores` that are neither removed nor lost, with this node's own address brought up to date.
     fn stores_to_poll(&self, mut stores: Vec<StoreInfo>) -> Vec<StoreInfo> {
-        stores.retain(|store| !store.state.is_gone());
+        stores.retain(|store| !store.state.is_lost_or_removed());
         // If this node restarted at a new address, Prophet still lists the old one until it receives the node's next
         // heartbeat.
-        if let Some(own) = stores.iter_mut().find(|store| store.id == self.router.store()) {
+        if let Some(own) = stores.iter_mut().find(|store| store.id == self.router.own_store_id()) {
             own.client_address = self.router.rpc().own_address().into();
         }
         stores
@@ -340,7 +340,7 @@ impl HealthChecker {
     /// lost its data directory. `is_silent` is set if Prophet's leader gets no messages from it.
     async fn poll_member(&self, member: &MemberInfo, is_silent: bool) -> MemberPollStatus {
         let request = Request::Prophet(ProphetRequest::Settings);
-        let store = self.router.store();
+        let store = self.router.own_store_id();
         let own = self.router.address_book().stores.get(&store).map(|store| store.node);
         match self.router.rpc().call(Channel::Prophet, &member.rpc_address, request, self.peer_timeout()).await {
             Ok(Response::Prophet(ProphetReply::Settings(_) | ProphetReply::NotLeader(Some(_)))) if !is_silent => {

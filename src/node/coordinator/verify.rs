@@ -34,9 +34,9 @@ const COMPARISON_POLL_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct ReplicaComparison {
     /// Shards whose voters have all reported hashes, and whose replicas have the same state.
-    pub equal: BTreeSet<ShardId>,
+    pub consistent_shards: BTreeSet<ShardId>,
     /// Shards with two replicas that differ at the same index.
-    pub different: BTreeSet<ShardId>,
+    pub diverged_shards: BTreeSet<ShardId>,
     /// Shards with a voter that reported no hashes, or with replicas that share no log index with the others.
     pub inconclusive_shards: BTreeSet<ShardId>,
 }
@@ -49,13 +49,13 @@ type VotersByShard = BTreeMap<ShardId, BTreeSet<StoreId>>;
 type HashHistory = BTreeMap<ShardId, BTreeMap<u64, BTreeMap<StoreId, u64>>>;
 
 /// Queries the stores for disk reports, and coordinates data verification and replica comparison.
-pub(crate) struct Verifier {
+pub(crate) struct ReplicaVerifier {
     router: Router,
 }
 
-impl Verifier {
-    pub fn new(router: Router) -> Verifier {
-        Verifier { router }
+impl ReplicaVerifier {
+    pub fn new(router: Router) -> ReplicaVerifier {
+        ReplicaVerifier { router }
     }
 
     /// Returns the orphaned ranges of each responding store: the rows that it has kept from former replicas.
@@ -79,14 +79,14 @@ impl Verifier {
 
     async fn call_stores(&self, request: Request) -> Vec<(StoreInfo, Option<Response>)> {
         let mut stores: Vec<StoreInfo> = self.router.address_book().stores.values().cloned().collect();
-        stores.retain(|info| !info.state.is_gone());
+        stores.retain(|info| !info.state.is_lost_or_removed());
         // Keep only the newest store per address: a node that restarted with an empty data directory is a new store at
         // the old address.
         let last: BTreeMap<_, _> = stores.into_iter().map(|info| (info.client_address.clone(), info)).collect();
         let responses = last.into_values().map(async |info| {
             let rpc = self.router.rpc();
             let call =
-                rpc.call(Channel::Client, &info.client_address, request.clone(), rpc.extend_timeout(PEER_TIMEOUT));
+                rpc.call(Channel::Client, &info.client_address, request.clone(), rpc.add_round_trip_margin(PEER_TIMEOUT));
             let response = call.await.ok();
             (info, response)
         });
@@ -102,7 +102,7 @@ impl Verifier {
                 && let Some(store) = health_report.store
             {
                 shards.extend(
-                    store.led_shards.into_iter().map(|heartbeat| heartbeat.route.shard).chain(store.leaderless),
+                    store.led_shards.into_iter().map(|heartbeat| heartbeat.route.shard).chain(store.leaderless_shards),
                 );
             }
         }
@@ -110,7 +110,7 @@ impl Verifier {
         // map that is collected below.
         shards.sort_by_key(|shard| (shard.epoch.version, shard.epoch.conf_ver));
         let address_book = self.router.address_book();
-        let is_in_use = |store: &StoreId| !address_book.stores.get(store).is_some_and(|info| info.state.is_gone());
+        let is_in_use = |store: &StoreId| !address_book.stores.get(store).is_some_and(|info| info.state.is_lost_or_removed());
         let stores = |shard: &Shard| shard.voters().map(|peer| peer.store).filter(is_in_use).collect();
         shards.iter().map(|shard| (shard.id, stores(shard))).collect()
     }
@@ -135,7 +135,7 @@ impl Verifier {
         let mut polls_left = POLLS_AWAITING_REPAIR;
         loop {
             self.router.env().sleep(PROGRESS_POLL_INTERVAL).await;
-            buggify!(Refills, "verification-poll-late");
+            buggify!(QuarantineRecovery, "verification-poll-late");
             let reports = self.disk_reports(DiskRequest::Report).await.into_iter().filter_map(|(_, report)| report);
             let reports: BTreeMap<_, _> = reports.map(|report| (report.store, report)).collect();
             let mut is_done = true;
@@ -206,12 +206,12 @@ impl ReplicaComparison {
             let shared = || earlier[&shard].values().filter(|by_store| by_store.len() > 1);
             let has_all_voters = voters.get(&shard).is_some_and(|voters| voters.is_subset(&stores));
             if shared().any(|by_store| by_store.values().min() != by_store.values().max()) {
-                self.equal.remove(&shard);
-                self.different.insert(shard);
-            } else if self.different.contains(&shard) || self.equal.contains(&shard) {
+                self.consistent_shards.remove(&shard);
+                self.diverged_shards.insert(shard);
+            } else if self.diverged_shards.contains(&shard) || self.consistent_shards.contains(&shard) {
                 continue;
-            } else if has_all_voters && are_all_compared(&stores, &earlier[&shard]) {
-                self.equal.insert(shard);
+            } else if has_all_voters && are_all_replicas_compared(&stores, &earlier[&shard]) {
+                self.consistent_shards.insert(shard);
             } else {
                 self.inconclusive_shards.insert(shard);
             }
@@ -223,7 +223,7 @@ impl ReplicaComparison {
 /// Returns whether the replicas on `stores` have all been compared with each other, directly or through other replicas.
 /// Two replicas are compared if they reported a hash for the same log index. Two separate pairs are not enough, because
 /// they may differ from each other.
-fn are_all_compared(stores: &BTreeSet<StoreId>, by_index: &BTreeMap<u64, BTreeMap<StoreId, u64>>) -> bool {
+fn are_all_replicas_compared(stores: &BTreeSet<StoreId>, by_index: &BTreeMap<u64, BTreeMap<StoreId, u64>>) -> bool {
     let mut linked: BTreeSet<StoreId> = stores.first().copied().into_iter().collect();
     for _ in stores {
         for by_store in by_index.values() {
@@ -259,7 +259,7 @@ mod tests {
     /// Returns a result in which shard 1 is equal, shard 2 differs and shard 3 is undecided.
     fn equal_different_and_undecided() -> ReplicaComparison {
         let [equal, different, undecided] = [1, 2, 3].map(|id| BTreeSet::from([ShardId(id)]));
-        ReplicaComparison { equal, different, inconclusive_shards: undecided }
+        ReplicaComparison { consistent_shards: equal, diverged_shards: different, inconclusive_shards: undecided }
     }
 
     #[test]

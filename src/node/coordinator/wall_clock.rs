@@ -7,7 +7,7 @@ use matrixkv_base::{
     types::ClusterVersion,
     wire::{Request, Response, StoreInfo},
 };
-use matrixkv_core::shard::WallTime;
+use matrixkv_core::shard::WallClockBounds;
 use matrixkv_env::Channel;
 
 use crate::router::Router;
@@ -22,7 +22,7 @@ pub async fn majority_wall_time(router: &Router) -> Option<u64> {
         return None;
     }
     let mut stores: Vec<StoreInfo> = router.address_book().stores.values().cloned().collect();
-    stores.retain(|info| !info.state.is_gone());
+    stores.retain(|info| !info.state.is_lost_or_removed());
     let responses = stores.iter().map(async |info| {
         match router.rpc().call(Channel::Client, &info.client_address, Request::WallClock, WALL_CLOCK_TIMEOUT).await {
             Ok(Response::WallClock(store, unix_millis)) if store == info.id => Some(unix_millis),
@@ -30,5 +30,5 @@ pub async fn majority_wall_time(router: &Router) -> Option<u64> {
         }
     });
     let mut clocks: Vec<u64> = join_all(responses).await.into_iter().flatten().collect();
-    WallTime::from_majority(&mut clocks, stores.len()).map(|wall| wall.earliest)
+    WallClockBounds::from_majority(&mut clocks, stores.len()).map(|wall| wall.earliest_unix_millis)
 }

@@ -21,13 +21,13 @@ pub(crate) async fn maintain_peers_file(context: Arc<Context>) -> Result<(), Nod
         match cluster_survives_node_loss(&context) {
             Some(true) => {
                 let contacts = current_contacts(&context);
-                if saved.as_ref() != Some(&contacts) && files.save_contacts(&contacts).await? {
+                if saved.as_ref() != Some(&contacts) && files.save_peer_contacts(&contacts).await? {
                     saved = Some(contacts);
                 }
                 has_file = true;
             }
             Some(false) if has_file => {
-                files.remove_contacts().await?;
+                files.remove_peer_contacts().await?;
                 (has_file, saved) = (false, None);
             }
             _ => {}
@@ -39,7 +39,7 @@ pub(crate) async fn maintain_peers_file(context: Arc<Context>) -> Result<(), Nod
 fn current_contacts(context: &Context) -> PeerContacts {
     let Identity { cluster, store, .. } = context.identity.get();
     let address_book = context.address_book();
-    let in_use = address_book.stores.values().filter(|store| !store.state.is_gone());
+    let in_use = address_book.stores.values().filter(|store| !store.state.is_lost_or_removed());
     PeerContacts { cluster, store, addresses: in_use.map(|store| store.client_address.clone()).collect() }
 }
 
@@ -49,7 +49,7 @@ fn cluster_survives_node_loss(context: &Context) -> Option<bool> {
     let address_book = context.address_book();
     let own = context.identity.get().node;
     let replicas = address_book.settings.as_ref()?.max_replicas;
-    let stores = address_book.stores.values().filter(|store| !store.state.is_gone()).count();
+    let stores = address_book.stores.values().filter(|store| !store.state.is_lost_or_removed()).count();
     let voters = || address_book.members.iter().filter(|member| member.voter);
     let can_spare_member = voters().count() >= REDUNDANT_VOTERS_MIN || voters().all(|member| member.node != own);
     Some(replicas >= REDUNDANT_VOTERS_MIN && stores >= REDUNDANT_VOTERS_MIN && can_spare_member)

@@ -7,7 +7,7 @@ use matrixkv_base::{
     buggify::buggify,
     planted,
     types::ShardId,
-    wire::{DiskReply, DiskReport, DiskRequest, Response, Verification},
+    wire::{DiskReply, DiskReport, DiskRequest, Response, VerificationProgress},
 };
 use matrixkv_core::{
     engine::{CorruptValue, Engine, EngineError, Table, ValueId},
@@ -17,7 +17,7 @@ use matrixkv_core::{
 use matrixkv_env::BlockingPool;
 
 use super::{
-    disk_state::{CopySearchOutcome, DiskState},
+    disk_state::{IntactValueSearchOutcome, DiskState},
     value_search::ValueLookup,
 };
 use crate::{
@@ -42,13 +42,13 @@ impl DiskRequestHandler {
         let wants_hashes = request == DiskRequest::ReplicaHashes;
         match request {
             DiskRequest::FetchRowCopy { shard, key, hash, start } => {
-                return self.clone().send_copy(ticket, shard, key, hash, start);
+                return self.clone().respond_with_intact_value(ticket, shard, key, hash, start);
             }
-            DiskRequest::OrphanedRanges => return self.clone().send_orphaned_ranges(ticket),
-            DiskRequest::Locks { from } => return self.clone().send_locks(ticket, from),
+            DiskRequest::OrphanedRanges => return self.clone().respond_with_orphaned_ranges(ticket),
+            DiskRequest::Locks { from } => return self.clone().respond_with_stored_locks(ticket, from),
             DiskRequest::Verify => {
                 let mut report = state.report();
-                report.verification = Some(Verification::default());
+                report.verification = Some(VerificationProgress::default());
                 state.is_verification_requested.store(true, Ordering::Release);
                 state.wake_scrub.notify_one();
             }
@@ -58,7 +58,7 @@ impl DiskRequestHandler {
             }
             DiskRequest::Report | DiskRequest::ReplicaHashes => {}
         }
-        if !self.store.send(store::Input::DiskRequest(store::Ticket(ticket), wants_hashes)) {
+        if !self.store.send(store::Input::DiskReportRequest(store::Ticket(ticket), wants_hashes)) {
             // Report quarantined files even though no store is running. While Prophet is down, a node that has
             // quarantined its files cannot register a new store, and the preview of a disaster recovery must still
             // learn of those files.
@@ -90,7 +90,7 @@ impl DiskRequestHandler {
         self.store.respond(ticket, Response::Disk(reply));
     }
 
-    fn send_orphaned_ranges(self, ticket: u64) {
+    fn respond_with_orphaned_ranges(self, ticket: u64) {
         self.context.env.clone().spawn("send the remnants", async move {
             let engine = self.context.engine.clone();
             let orphaned_ranges = self
@@ -98,11 +98,11 @@ impl DiskRequestHandler {
                 .env
                 .offload_to(BlockingPool::Reads, move || store::stored_orphaned_ranges(&engine.view()))
                 .await;
-            self.respond(ticket, orphaned_ranges.map_or_else(|_| search_undecided_reply(), DiskReply::OrphanedRanges));
+            self.respond(ticket, orphaned_ranges.map_or_else(|_| inconclusive_search_reply(), DiskReply::OrphanedRanges));
         });
     }
 
-    fn send_locks(self, ticket: u64, from: Bytes) {
+    fn respond_with_stored_locks(self, ticket: u64, from: Bytes) {
         self.context.env.clone().spawn("send the locks", async move {
             let engine = self.context.engine.clone();
             let page = self
@@ -110,11 +110,11 @@ impl DiskRequestHandler {
                 .env
                 .offload_to(BlockingPool::Reads, move || store::stored_locks(&engine.view(), &from))
                 .await;
-            self.respond(ticket, page.map_or_else(|_| search_undecided_reply(), DiskReply::Locks));
+            self.respond(ticket, page.map_or_else(|_| inconclusive_search_reply(), DiskReply::Locks));
         });
     }
 
-    fn send_copy(self, ticket: u64, shard: ShardId, key: Bytes, hash: u64, start: Bytes) {
+    fn respond_with_intact_value(self, ticket: u64, shard: ShardId, key: Bytes, hash: u64, start: Bytes) {
         self.context.env.clone().spawn("send a copy", async move {
             buggify!(Corruption, "value-copy-late");
             let engine = self.context.engine.clone();
@@ -132,29 +132,29 @@ impl DiskRequestHandler {
                     .look_up_live(&self.context.env, &self.context.config, id.clone())
                     .await
                 {
-                    ValueLookup::Found(value) => return self.respond(ticket, DiskReply::Copy(value)),
-                    ValueLookup::Inconclusive => return self.respond(ticket, search_undecided_reply()),
+                    ValueLookup::Found(value) => return self.respond(ticket, DiskReply::RowCopy(value)),
+                    ValueLookup::Inconclusive => return self.respond(ticket, inconclusive_search_reply()),
                     ValueLookup::Missing => {}
                 }
             }
             let disk_state = self.disk_state.clone();
-            let find = move || find_copy(&engine, &disk_state, shard, &key, hash, &start);
+            let find = move || find_intact_value(&engine, &disk_state, shard, &key, hash, &start);
             let found = self.context.env.offload_to(BlockingPool::Reads, find).await;
             let reply = match found {
-                Ok(copy @ DiskReply::Copy(_)) => copy,
+                Ok(copy @ DiskReply::RowCopy(_)) => copy,
                 Ok(no_copy) => {
                     match self
                         .disk_state
-                        .quarantined_values
+                        .quarantined_value_log_searcher
                         .look_up_quarantined(&self.context.env, &self.context.config, id)
                         .await
                     {
-                        ValueLookup::Found(value) => DiskReply::Copy(value),
+                        ValueLookup::Found(value) => DiskReply::RowCopy(value),
                         ValueLookup::Missing => no_copy,
-                        ValueLookup::Inconclusive => search_undecided_reply(),
+                        ValueLookup::Inconclusive => inconclusive_search_reply(),
                     }
                 }
-                Err(_) => search_undecided_reply(),
+                Err(_) => inconclusive_search_reply(),
             };
             self.respond(ticket, reply);
         });
@@ -163,13 +163,13 @@ impl DiskRequestHandler {
 
 /// Returns the reply to use when this node cannot tell yet whether it has a copy of a requested value. The reply is an
 /// empty disk report, which the requester counts as neither a copy nor the lack of one.
-fn search_undecided_reply() -> DiskReply {
+fn inconclusive_search_reply() -> DiskReply {
     DiskReply::Report(Box::default())
 }
 
 /// Looks for a copy of a peer's corrupt value in the stored rows and in the raft log, and returns the reply for the
 /// peer.
-fn find_copy(
+fn find_intact_value(
     engine: &Engine,
     disk_state: &DiskState,
     shard: ShardId,
@@ -180,7 +180,7 @@ fn find_copy(
     let found = engine.find_value_by_hash(key, hash).transpose();
     let found = found.or_else(|| rebuild_row_with_header(&engine.view(), key, hash, start).transpose());
     let is_also_corrupt = match found.transpose() {
-        Ok(Some(copy)) => return Ok(DiskReply::Copy(copy)),
+        Ok(Some(copy)) => return Ok(DiskReply::RowCopy(copy)),
         Ok(None) => false,
         Err(error @ EngineError::CorruptValue(_)) => {
             // Fail with the read error unless this node's copy is confirmed to be corrupt. The error may be transient,
@@ -203,15 +203,15 @@ fn find_copy(
     let view = engine.view();
     let followed = StoredReplica::shard_or_unsplit_parent(&view, shard, key)?;
     let blocked_by = match store::find_row_in_log(&view, followed, key, hash, start)? {
-        LogSearchResult::Found(copy) => return Ok(DiskReply::Copy(copy)),
+        LogSearchResult::Found(copy) => return Ok(DiskReply::RowCopy(copy)),
         LogSearchResult::Missing { blocked_by } => blocked_by,
     };
     // A transaction in this node's log may write the last copy of the requested value, but be blocked on the repair of
     // another key. Reply that the search is undecided until the repair of that other key has failed too.
     let search = |key: &[u8]| disk_state.copy_search_outcomes().get(key).copied();
-    if blocked_by.iter().any(|key| search(key) != Some(CopySearchOutcome::NoReplicaHasCopy)) {
+    if blocked_by.iter().any(|key| search(key) != Some(IntactValueSearchOutcome::NoReplicaHasCopy)) {
         disk_state.begin_repair();
-        return Ok(search_undecided_reply());
+        return Ok(inconclusive_search_reply());
     }
     // The key may still be in this node's replica of the parent shard, which has yet to apply the split that created
     // the requested shard. The requester cannot tell that this replica lags, so reply that the search is undecided,
@@ -221,8 +221,8 @@ fn find_copy(
     let has_other_row = match view.get(Table::Data, key) {
         // This node's copy is corrupt too, but a lagging replica may still recreate the value by applying its log. The
         // requester may have truncated too much of its own log to notice that, so reply that the search is undecided.
-        Err(EngineError::CorruptValue(_)) if search(key) == Some(CopySearchOutcome::AwaitsReplica) => {
-            return Ok(search_undecided_reply());
+        Err(EngineError::CorruptValue(_)) if search(key) == Some(IntactValueSearchOutcome::AwaitsReplica) => {
+            return Ok(inconclusive_search_reply());
         }
         // Reply that this node's copy is corrupt too only if that copy is still the key's current row. Otherwise a
         // later log entry has replaced it.
@@ -231,7 +231,7 @@ fn find_copy(
         row => row?.is_some(),
     };
     if will_split {
-        return Ok(search_undecided_reply());
+        return Ok(inconclusive_search_reply());
     }
     Ok(DiskReply::NoCopy { applied: StoredReplica::applied_index(&view, shard, key)?, has_other_row })
 }

@@ -15,7 +15,7 @@ use crate::data::data_dir::{PROPHET_FILE, STORE_FILE};
 
 /// The outcome of asking all replicas for a copy of a corrupt value, when none of them had one.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum CopySearchOutcome {
+pub(super) enum IntactValueSearchOutcome {
     /// No replica has a copy or can obtain one.
     NoReplicaHasCopy,
     /// A lagging replica may still recreate the value by applying entries that are still in this node's raft log.
@@ -30,7 +30,7 @@ pub(crate) struct DiskState {
     report: Mutex<DiskReport>,
     /// The outcome of the last search for each corrupt value, by key. A key is listed only if every replica has
     /// responded, and none with a copy.
-    searches: Mutex<BTreeMap<Bytes, CopySearchOutcome>>,
+    intact_value_searches: Mutex<BTreeMap<Bytes, IntactValueSearchOutcome>>,
     pub(super) wake_repair: Notify,
     /// Whether an administrator has asked to delete the keys whose values are corrupt on all replicas.
     pub(super) must_discard_lost_values: AtomicBool,
@@ -40,7 +40,7 @@ pub(crate) struct DiskState {
     pub(super) wake_scrub: Notify,
     /// Whether a verification (a full-speed scrub for `ctl verify`) was requested and has not started yet.
     pub(super) is_verification_requested: AtomicBool,
-    pub(super) quarantined_values: ValueLogSearcher,
+    pub(super) quarantined_value_log_searcher: ValueLogSearcher,
     /// Searches the value log that is in use by scanning it. This finds values that cannot be looked up because the
     /// B-tree has a corrupt page.
     pub(super) live_value_log_searcher: ValueLogSearcher,
@@ -71,8 +71,8 @@ impl DiskState {
         self.report.lock().expect("lock poisoned")
     }
 
-    pub(super) fn copy_search_outcomes(&self) -> MutexGuard<'_, BTreeMap<Bytes, CopySearchOutcome>> {
-        self.searches.lock().expect("lock poisoned")
+    pub(super) fn copy_search_outcomes(&self) -> MutexGuard<'_, BTreeMap<Bytes, IntactValueSearchOutcome>> {
+        self.intact_value_searches.lock().expect("lock poisoned")
     }
 
     /// Returns the data directory's engines, each with the name of its data file.

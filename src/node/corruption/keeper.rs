@@ -25,7 +25,7 @@ use super::{disk_state::DiskState, offline_client::OfflineClient, recheck};
 use crate::{
     NodeError, StopSignal,
     context::Context,
-    coordinator::{health::HealthChecker, verify::Verifier},
+    coordinator::{health::HealthChecker, verify::ReplicaVerifier},
     data::{
         corruption_files::CorruptionFiles,
         data_dir::{self, DataDir},
@@ -61,18 +61,18 @@ impl DataDirKeeper {
     }
 
     /// Returns the contents of the corruption marker file, which lists the read errors that made this node exit before.
-    pub fn marker(&self) -> Option<&CorruptionMarker> {
+    pub fn corruption_marker(&self) -> Option<&CorruptionMarker> {
         self.lifecycle.marker()
     }
 
     /// Opens the data directory. Returns `None` if the node was stopped while it was dealing with a disk error.
     pub async fn open(&mut self, build: ClusterVersion, stop: &StopSignal) -> Result<Option<DataDir>, NodeError> {
         let lock = SharedLock::new(data_dir::lock(self.env.disk(), &self.config.dir_data)?);
-        let mut event = Event::Done;
+        let mut event = Event::ActionCompleted;
         let mut surveyor = None;
         loop {
             event = match self.step(event, false)? {
-                Action::Open => match DataDir::open(&self.env, &self.config, build, lock.clone()).await {
+                Action::OpenEngines => match DataDir::open(&self.env, &self.config, build, lock.clone()).await {
                     Ok(opened_dir) => {
                         let next = self.step(Event::EnginesOpened(self.files.read_marker()?), false)?;
                         assert!(matches!(next, Action::AwaitStore), "`run` begins with this action, not {next:?}");
@@ -121,12 +121,12 @@ impl DataDirKeeper {
             // Publish the disk report before executing the action, which may ask the other nodes whether this one can
             // safely abandon its corrupt files. They must already see that intention, or two nodes could abandon their
             // files at once, each relying on the other's replicas.
-            self.publish(&context, &disk_state);
+            self.update_disk_report(&context, &disk_state);
         }
     }
 
     /// Copies the data directory's state into the node's disk report.
-    pub fn publish(&self, context: &Context, disk_state: &DiskState) {
+    pub fn update_disk_report(&self, context: &Context, disk_state: &DiskState) {
         let own = self.lifecycle.report();
         context.metrics.set_has_corrupt_file(own.corrupt_file.is_some());
         let mut report = disk_state.report();
@@ -139,7 +139,7 @@ impl DataDirKeeper {
     /// Feeds `event` to the state machine, and returns the next action. An exit action is returned as an error.
     fn step(&mut self, event: Event, has_failed_engine: bool) -> Result<Action, NodeError> {
         let space = self.env.disk().space(&self.config.dir_data);
-        let is_short_of_space = space.is_ok_and(|space| space.available < 2 * self.config.limits.disk_reserve);
+        let is_short_of_space = space.is_ok_and(|space| space.available_bytes < 2 * self.config.limits.disk_reserve);
         let names = match self.files.status() {
             Ok(names) => names,
             Err(error) if self.lifecycle.state() == DataDirState::Closed => return Err(error),
@@ -159,7 +159,7 @@ impl DataDirKeeper {
     }
 
     async fn change_files(&self, action: Action) -> Result<Event, NodeError> {
-        buggify!(Refills, "file-change-late");
+        buggify!(QuarantineRecovery, "file-change-late");
         match action {
             // If writing the marker fails, report the corruption as the cause of the exit rather than the write error.
             Action::SaveMarker(marker) => self
@@ -176,7 +176,7 @@ impl DataDirKeeper {
             Action::RemoveQuarantined(permit) => self.files.remove_quarantined(permit).await?,
             action => unreachable!("{action:?} changes no file"),
         }
-        Ok(Event::Done)
+        Ok(Event::ActionCompleted)
     }
 
     /// Executes a lifecycle action while the engines cannot be opened. `surveyor` caches the connections to the other
@@ -184,14 +184,14 @@ impl DataDirKeeper {
     async fn perform_without_engines(&self, action: Action, surveyor: &mut Option<ClusterSurveyor>) -> Event {
         if let Action::Sleep(pause) = action {
             self.env.sleep(pause).await;
-            return Event::Done;
+            return Event::ActionCompleted;
         }
         let surveyor = match surveyor {
             Some(surveyor) => surveyor,
             // Report a failure to connect as an incomplete health survey of the cluster, which makes the node exit. The
             // lifecycle expects a survey result here, because its first action that needs a connection is always a
             // survey.
-            None => match self.connect().await {
+            None => match self.connect_to_peers().await {
                 Ok(connected) => surveyor.insert(connected),
                 Err(error) => return Event::Surveyed(ClusterSurvey::incomplete(error.to_string())),
             },
@@ -199,7 +199,7 @@ impl DataDirKeeper {
         surveyor.perform(action).await
     }
 
-    async fn connect(&self) -> Result<ClusterSurveyor, Error> {
+    async fn connect_to_peers(&self) -> Result<ClusterSurveyor, Error> {
         let contacts = self.files.read_peer_contacts().ok_or_else(|| unavailable(
             "it cannot read the addresses of its peers either; if `ctl status` shows that all shards serve, move its data \
              folder away",
@@ -227,21 +227,21 @@ impl DataDirKeeper {
                     Ok(fault) => return Event::Rechecked(fault),
                     // Report the error like that of any other task. The node then exits, unless the error indicates
                     // corruption, in which case it is passed back to this task as a failed read.
-                    Err(error) => drop(context.fatal.try_send(error)),
+                    Err(error) => drop(context.fatal_error_sender.try_send(error)),
                 }
                 pending::<()>().await;
             }
             action => {
                 let Identity { cluster, store, .. } = context.identity.get();
                 let surveyor = ClusterSurveyor { router: context.router.clone(), cluster, store };
-                planted!(QuarantineNeedsOpenStore, let store = context.router.store());
+                planted!(QuarantineNeedsOpenStore, let store = context.router.own_store_id());
                 // The router calls Prophet only once it knows this node's store id. Set the id here, because the
                 // corruption may have kept the store from opening, and thus from setting it.
                 context.router.set_store(store, cluster);
                 return surveyor.perform(action).await;
             }
         }
-        Event::Done
+        Event::ActionCompleted
     }
 }
 
@@ -250,10 +250,10 @@ impl ClusterSurveyor {
         match action {
             Action::SurveyCluster => {
                 let diagnosis = HealthChecker::new(self.router.clone()).diagnose().await;
-                buggify!(Refills, "survey-answer-late", diagnosis);
+                buggify!(QuarantineRecovery, "survey-answer-late", diagnosis);
                 Event::Surveyed(ClusterSurvey::new(&diagnosis, self.cluster, self.store))
             }
-            Action::Verify => Event::StoresVerified(Verifier::new(self.router.clone()).verify_all().await),
+            Action::VerifyAllStores => Event::StoresVerified(ReplicaVerifier::new(self.router.clone()).verify_all().await),
             action => unreachable!("{action:?} does not query other nodes"),
         }
     }
@@ -273,7 +273,7 @@ pub(crate) fn corruption_event(
             (NodeError::Disk(_), Some(EngineError::CorruptFile(fault, read))) => (fault, read),
             (error, _) => return Err(error),
         };
-    let file_fault = FileFault { message: message.clone(), fault, is_zeroed, shard };
+    let file_fault = FileFault { message: message.clone(), kind: fault, is_zeroed, shard };
     Ok(Event::ReadFailed { fault, line: file_fault, message })
 }
 

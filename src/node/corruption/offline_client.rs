@@ -19,7 +19,7 @@ use matrixkv_base::{
 use matrixkv_env::{Channel, Identity, NetworkEvent, NetworkSetup, Platform, SharedIdentity, Transport};
 use tokio::sync::mpsc;
 
-use crate::router::{AddressBook, ProphetClient, Router, Rpc};
+use crate::router::{AddressBook, ProphetClient, Router, RpcClient};
 
 /// The timeout for a call to another node, including the time to connect.
 const PEER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -27,15 +27,15 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 /// An RPC client for a node that is not running.
 pub(super) struct OfflineClient {
     env: Platform,
-    rpc: Rpc,
+    rpc: RpcClient,
     identity: SharedIdentity,
 }
 
 impl OfflineClient {
     /// Creates a client with a new random node token.
     pub async fn connect(env: &Platform, config: &Config, cluster: ClusterId) -> io::Result<Self> {
-        let node = NodeToken(env.rng().id() >> 11);
-        let incarnation = Incarnation::NONE.next(env.rng().id());
+        let node = NodeToken(env.rng().nonzero_id() >> 11);
+        let incarnation = Incarnation::NONE.next(env.rng().nonzero_id());
         Self::connect_as(env, config, Identity { cluster, node, store: StoreId::NONE, incarnation }).await
     }
 
@@ -47,7 +47,7 @@ impl OfflineClient {
         let setup = NetworkSetup { identity: identity.clone(), listen: Vec::new(), limits: (&config.limits).into() };
         let (network, mut events) = Transport::start(env.clone(), setup).await?;
         // Calls to the node's own address fail immediately, because the receiver of the local channel is dropped.
-        let rpc = Rpc::new(env.clone(), network, config.addr_advertise_client.clone(), mpsc::channel(1).0);
+        let rpc = RpcClient::new(env.clone(), network, config.addr_advertise_client.clone(), mpsc::channel(1).0);
         let calls = rpc.clone();
         env.spawn("receive answers", async move {
             while let Some(event) = events.recv().await {

@@ -3,14 +3,14 @@
 
 use std::sync::Arc;
 
-use matrixkv_core::engine::{BlockCheck, Engine};
+use matrixkv_core::engine::{BlockCheckResult, Engine};
 use matrixkv_env::ReadFault;
 
 use super::disk_state::DiskState;
 use crate::{NodeError, context::Context};
 
 /// The number of bytes that are read at a time.
-const STEP_BYTES: u64 = 1 << 20;
+const READ_CHUNK_BYTES: u64 = 1 << 20;
 
 /// Rereads the data files, and returns the first fault that persists. The reads bypass the engines, which would fail
 /// permanently on an error.
@@ -20,7 +20,7 @@ pub(super) async fn find_remaining_fault(
     counts_wrong_bytes: bool,
 ) -> Result<Option<ReadFault>, NodeError> {
     for (name, engine) in disk_state.engines(&context.engine) {
-        if let Some(fault) = check_blocks(context, engine, name, counts_wrong_bytes).await? {
+        if let Some(fault) = recheck_file_blocks(context, engine, name, counts_wrong_bytes).await? {
             return Ok(Some(fault));
         }
         if engine.has_value_log() && !are_values_readable(context, name).await? {
@@ -30,7 +30,7 @@ pub(super) async fn find_remaining_fault(
     Ok(None)
 }
 
-async fn check_blocks(
+async fn recheck_file_blocks(
     context: &Context,
     engine: &Engine,
     name: &str,
@@ -41,8 +41,8 @@ async fn check_blocks(
         let engine = engine.clone();
         let disk = context.env.shared_disk();
         let path = context.config.dir_data.join(name);
-        let read = context.env.offload(move || engine.verify_blocks(&*disk, &path, at, STEP_BYTES));
-        let BlockCheck { next_offset, fault } = read.await?;
+        let read = context.env.offload(move || engine.verify_blocks(&*disk, &path, at, READ_CHUNK_BYTES));
+        let BlockCheckResult { next_offset, first_read_error: fault } = read.await?;
         match fault.as_ref().and_then(ReadFault::from_error) {
             Some(ReadFault::WrongBytes) if !counts_wrong_bytes => {}
             Some(fault) => return Ok(Some(fault)),
@@ -58,12 +58,12 @@ async fn check_blocks(
 async fn are_values_readable(context: &Context, name: &str) -> Result<bool, NodeError> {
     let disk = context.env.disk();
     let path = context.config.dir_data.join(name).with_extension("values");
-    let file = Arc::new(disk.open(&path).map_err(NodeError::disk)?);
-    let length = file.len().map_err(NodeError::disk)?;
-    for at in (0..length).step_by(STEP_BYTES as usize) {
+    let file = Arc::new(disk.open(&path).map_err(NodeError::from_disk_error)?);
+    let length = file.len().map_err(NodeError::from_disk_error)?;
+    for at in (0..length).step_by(READ_CHUNK_BYTES as usize) {
         let file = file.clone();
         let read =
-            context.env.offload(move || file.read_at(at, &mut vec![0; STEP_BYTES.min(length - at) as usize])).await;
+            context.env.offload(move || file.read_at(at, &mut vec![0; READ_CHUNK_BYTES.min(length - at) as usize])).await;
         // Count only I/O errors. A flush may have truncated the file in the meantime, which causes a different error.
         if read.is_err_and(|error| ReadFault::from_error(&error) == Some(ReadFault::Unreadable)) {
             return Ok(false);

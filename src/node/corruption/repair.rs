@@ -28,26 +28,26 @@ use matrixkv_core::{
 };
 use matrixkv_env::{BlockingPool, Channel, within};
 
-use super::disk_state::{CopySearchOutcome, DiskState};
+use super::disk_state::{IntactValueSearchOutcome, DiskState};
 use crate::{NodeError, context::Context, data::data_dir::put_meta, driver::mailbox::StoreMailbox};
 
 /// The `Table::Meta` key of the row that lists the unrepaired keys, so that a restart finds them without a scrub.
 const CORRUPT_KEYS_ROW: &[u8] = b"damage";
 /// The maximum number of unrepaired keys that are persisted.
-const SAVED_KEYS_MAX: usize = 1024;
+const PERSISTED_CORRUPT_KEYS_MAX: usize = 1024;
 /// The maximum number of unrepaired keys that a disk report lists.
-const REPORTED_KEYS_MAX: usize = 100;
+const REPORTED_CORRUPT_KEYS_MAX: usize = 100;
 
 /// The maximum number of values that are repaired concurrently. Each response may carry a value of the maximum size.
 const CONCURRENT_REPAIRS_MAX: usize = 8;
 /// The timeout for a peer's response.
 const PEER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delay before the repair of a value is retried.
-const RETRY_AFTER: Duration = Duration::from_millis(500);
+const REPAIR_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The minimum delay between two rounds of repairing corrupt values, which limits the load on the peers.
-const ROUND_PAUSE: Duration = Duration::from_millis(5);
+const REPAIR_ROUND_DELAY: Duration = Duration::from_millis(5);
 /// The interval at which the store is told about progress while many values are being repaired.
-const PUBLISH_INTERVAL: Duration = Duration::from_millis(100);
+const PROGRESS_REPORT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A corrupt value that has not been repaired yet.
 struct PendingRepair {
@@ -80,9 +80,9 @@ impl RowOwners {
 struct Repairer {
     context: Arc<Context>,
     disk_state: Arc<DiskState>,
-    store: StoreMailbox,
+    store_mailbox: StoreMailbox,
     /// The corrupt values that await repair, by their offset in the value log.
-    pending: BTreeMap<u64, PendingRepair>,
+    pending_repairs_by_offset: BTreeMap<u64, PendingRepair>,
     /// The list of corrupt values that was last sent to the store, or `None` if it must be sent again even without a
     /// change.
     sent_to_store: Option<BTreeMap<Bytes, CorruptionStatus>>,
@@ -104,8 +104,8 @@ pub(crate) async fn run(
     let mut repairer = Repairer {
         context: context.clone(),
         disk_state: disk_state.clone(),
-        store,
-        pending,
+        store_mailbox: store,
+        pending_repairs_by_offset: pending,
         sent_to_store,
         published_at,
         persisted_corrupt_keys: saved_keys,
@@ -119,16 +119,16 @@ pub(crate) async fn run(
             repairer.publish_corrupt_values().await?;
         }
         repairer.attempt_repairs(due).await?;
-        if !is_busy || context.env.now().since(repairer.published_at) >= PUBLISH_INTERVAL {
+        if !is_busy || context.env.now().since(repairer.published_at) >= PROGRESS_REPORT_INTERVAL {
             repairer.publish_corrupt_values().await?;
         }
-        context.env.sleep(ROUND_PAUSE).await;
+        context.env.sleep(REPAIR_ROUND_DELAY).await;
         let woken = disk_state.wake_repair.notified();
-        if repairer.pending.is_empty() && repairer.sent_to_store.is_some() && context.engine.corrupt_value_count() == 0
+        if repairer.pending_repairs_by_offset.is_empty() && repairer.sent_to_store.is_some() && context.engine.corrupt_value_count() == 0
         {
             woken.await;
         } else if !is_busy {
-            within(&context.env, RETRY_AFTER / 2, woken).await;
+            within(&context.env, REPAIR_RETRY_DELAY / 2, woken).await;
         }
     }
 }
@@ -152,7 +152,7 @@ impl Repairer {
     /// values to attempt next, which are those whose retry is most overdue.
     fn next_values_to_repair(&mut self) -> Vec<u64> {
         let now = self.context.env.now();
-        let mut before = std::mem::take(&mut self.pending);
+        let mut before = std::mem::take(&mut self.pending_repairs_by_offset);
         let must_discard = self.disk_state.must_discard_lost_values.swap(false, Ordering::AcqRel);
         for value in self.context.engine.corrupt_values() {
             let known = before.remove(&value.offset()).filter(|known| known.value.hash() == value.hash());
@@ -165,12 +165,12 @@ impl Repairer {
             if must_discard && pending_repair.repair_state == RepairState::Lost {
                 (pending_repair.repair_state, pending_repair.retry_at) = (RepairState::Discarded, now);
             }
-            self.pending.insert(pending_repair.value.offset(), pending_repair);
+            self.pending_repairs_by_offset.insert(pending_repair.value.offset(), pending_repair);
         }
         for finished in before.values() {
             self.disk_state.copy_search_outcomes().remove(&finished.value.key);
         }
-        let due = self.pending.iter().filter(|(_, pending_repair)| pending_repair.retry_at <= now);
+        let due = self.pending_repairs_by_offset.iter().filter(|(_, pending_repair)| pending_repair.retry_at <= now);
         let mut due: Vec<_> = due.map(|(offset, pending_repair)| (pending_repair.retry_at, *offset)).collect();
         due.sort_unstable();
         due.into_iter().take(CONCURRENT_REPAIRS_MAX).map(|(_, offset)| offset).collect()
@@ -184,24 +184,24 @@ impl Repairer {
         let owners = self.context.env.offload(move || RowOwners::read(&engine.view())).await?;
         buggify!(Corruption, "repair-late");
         for offset in &offsets {
-            let pending_repair = self.pending.get_mut(offset).expect("the repair is pending");
-            let now = owners.owner_of(&pending_repair.value.key).map(|owner| (owner.shard.id, owner.applied));
+            let pending_repair = self.pending_repairs_by_offset.get_mut(offset).expect("the repair is pending");
+            let now = owners.owner_of(&pending_repair.value.key).map(|owner| (owner.shard.id, owner.applied_index));
             // Reset the recorded applied index if a split or merge has moved the key, because that index refers to the
             // log of the key's previous shard.
             if pending_repair.applied_at_detection.map(|(shard, _)| shard) != now.map(|(shard, _)| shard) {
                 pending_repair.applied_at_detection = now;
             }
         }
-        let results = join_all(offsets.iter().map(|offset| self.attempt_repair(&self.pending[offset], &owners))).await;
+        let results = join_all(offsets.iter().map(|offset| self.attempt_repair(&self.pending_repairs_by_offset[offset], &owners))).await;
         for (offset, repair_state) in offsets.into_iter().zip(results) {
             let Some(repair_state) = repair_state? else {
-                let finished = self.pending.remove(&offset).expect("the repair is pending");
+                let finished = self.pending_repairs_by_offset.remove(&offset).expect("the repair is pending");
                 self.disk_state.copy_search_outcomes().remove(&finished.value.key);
                 self.sent_to_store = None;
                 continue;
             };
-            let pending_repair = self.pending.get_mut(&offset).expect("the repair is pending");
-            pending_repair.retry_at = self.context.env.now() + RETRY_AFTER;
+            let pending_repair = self.pending_repairs_by_offset.get_mut(&offset).expect("the repair is pending");
+            pending_repair.retry_at = self.context.env.now() + REPAIR_RETRY_DELAY;
             if repair_state == RepairState::Lost && pending_repair.repair_state == RepairState::Discarded {
                 delete_lost_key(&self.context, &pending_repair.value);
                 continue;
@@ -240,8 +240,8 @@ impl Repairer {
             }
             // Count a peer as having responded even if it cannot tell yet whether it has a copy. Otherwise two replicas
             // that are both stalled at a corrupt value would wait for each other forever.
-            let mut search = (!replies.contains(&None)).then_some(CopySearchOutcome::NoReplicaHasCopy);
-            let applied_at_detection = pending_repair.applied_at_detection.map_or(owner.applied, |(_, index)| index);
+            let mut search = (!replies.contains(&None)).then_some(IntactValueSearchOutcome::NoReplicaHasCopy);
+            let applied_at_detection = pending_repair.applied_at_detection.map_or(owner.applied_index, |(_, index)| index);
             let mut replies = replies;
             for (store, reply) in others.iter().zip(&mut replies) {
                 // Wait only for a replica that can catch up from the log. One that is further behind needs a raft
@@ -252,14 +252,14 @@ impl Repairer {
                 if is_behind && !self.is_replica_stalled(*store, owner.shard.id).await {
                     probe!(Corruption, "a damaged value waits for a replica that is behind");
                     *reply = None;
-                    search = Some(CopySearchOutcome::AwaitsReplica);
+                    search = Some(IntactValueSearchOutcome::AwaitsReplica);
                 }
             }
             match search {
                 Some(search) => self.disk_state.copy_search_outcomes().insert(value.key.clone(), search),
                 None => self.disk_state.copy_search_outcomes().remove(&value.key),
             };
-            repair_state = repair_state_from(&replies, owner.applied);
+            repair_state = repair_state_from_replies(&replies, owner.applied_index);
             if repair_state == RepairState::Lost {
                 let other_replies = self.request_from_non_replicas(owner, value).await;
                 if self.repair_from(&other_replies, value).await? {
@@ -268,7 +268,7 @@ impl Repairer {
                 // Look up the shard's epoch in the route cache, because the shard may have moved to stores that this
                 // replica does not know about.
                 let routed = self.context.router.routes().find(&value.key).map(|route| route.shard.epoch);
-                let is_superseded = repair_state_from(&other_replies, owner.applied) == RepairState::Superseded
+                let is_superseded = repair_state_from_replies(&other_replies, owner.applied_index) == RepairState::Superseded
                     || has_newer_shard(routed, owner.shard.epoch, replies.iter().chain(&other_replies).flatten());
                 // A node that is still searching, or that did not respond, may have the last copy.
                 let is_undecided = other_replies.iter().any(|reply| matches!(reply, None | Some(DiskReply::Report(_))));
@@ -297,7 +297,7 @@ impl Repairer {
         let engine = self.context.engine.clone();
         let corrupt = value.clone();
         let is_needed = owner.is_some() || is_arriving;
-        if is_needed && self.context.env.offload(move || engine.is_current(&corrupt)).await? {
+        if is_needed && self.context.env.offload(move || engine.is_current_value(&corrupt)).await? {
             return Ok(Some(repair_state));
         }
         self.context.engine.forget_corrupt_value(value);
@@ -317,7 +317,7 @@ impl Repairer {
 
     async fn repair_from(&self, replies: &[Option<DiskReply>], value: &CorruptValue) -> Result<bool, EngineError> {
         for reply in replies {
-            if let Some(DiskReply::Copy(copy)) = reply
+            if let Some(DiskReply::RowCopy(copy)) = reply
                 && self.repair(value, Some(copy.clone())).await?
             {
                 return Ok(true);
@@ -327,12 +327,12 @@ impl Repairer {
     }
 
     async fn request_copy(&self, store: StoreId, owner: &StoredReplica, value: &CorruptValue) -> Option<DiskReply> {
-        if self.context.address_book().stores.get(&store)?.state.is_gone() {
+        if self.context.address_book().stores.get(&store)?.state.is_lost_or_removed() {
             return Some(DiskReply::NoCopy { applied: 0, has_other_row: false });
         }
         let key = value.key.clone();
         let hash = value.hash();
-        let start = value.prefix();
+        let start = value.intact_value_prefix();
         self.call(store, DiskRequest::FetchRowCopy { shard: owner.shard.id, key, hash, start }).await
     }
 
@@ -360,7 +360,7 @@ impl Repairer {
         if is_repaired {
             self.disk_state.copy_search_outcomes().remove(&value.key);
             log::warn!(key = abbreviate_key(&value.key), "repaired a damaged value in store.values");
-            self.disk_state.report().repaired += 1;
+            self.disk_state.report().repaired_value_count += 1;
             self.context.metrics.record_value_repair();
         }
         Ok(is_repaired)
@@ -374,24 +374,24 @@ impl Repairer {
                 value.key.clone(),
                 CorruptionStatus {
                     repair_state: *repair_state,
-                    can_overwrite: version_of_corrupt_value(value).is_some(),
+                    can_overwrite_value: version_of_corrupt_value(value).is_some(),
                 },
             )
         };
-        let all: BTreeMap<_, _> = self.pending.values().map(corrupt).collect();
+        let all: BTreeMap<_, _> = self.pending_repairs_by_offset.values().map(corrupt).collect();
         if self.sent_to_store.as_ref() == Some(&all) {
             return Ok(());
         }
         let mut keys: Vec<_> = all.iter().map(|(key, corrupt)| (key.clone(), corrupt.repair_state)).collect();
         keys.sort_by_key(|(_, repair_state)| *repair_state < RepairState::Lost);
-        let saved: BTreeSet<_> = keys.iter().take(SAVED_KEYS_MAX).map(|(key, _)| key.clone()).collect();
-        keys.truncate(REPORTED_KEYS_MAX);
+        let saved: BTreeSet<_> = keys.iter().take(PERSISTED_CORRUPT_KEYS_MAX).map(|(key, _)| key.clone()).collect();
+        keys.truncate(REPORTED_CORRUPT_KEYS_MAX);
         self.context.metrics.set_corrupt_value_count(all.len() as u64);
         {
             let mut report = self.disk_state.report();
-            (report.corrupt_values, report.keys) = (all.len() as u64, keys);
+            (report.corrupt_values, report.corrupt_keys) = (all.len() as u64, keys);
         }
-        self.sent_to_store = self.store.send(store::Input::CorruptValues(all.clone())).then_some(all);
+        self.sent_to_store = self.store_mailbox.send(store::Input::CorruptValues(all.clone())).then_some(all);
         if saved != self.persisted_corrupt_keys {
             put_meta(&self.context.env, &self.context.engine, CORRUPT_KEYS_ROW, encode(&saved)).await?;
             self.persisted_corrupt_keys = saved;
@@ -402,7 +402,7 @@ impl Repairer {
 
 /// Derives a value's repair state from the peers' `replies`, none of which contains a copy. `own` is the local
 /// replica's applied index.
-fn repair_state_from(replies: &[Option<DiskReply>], own: u64) -> RepairState {
+fn repair_state_from_replies(replies: &[Option<DiskReply>], own: u64) -> RepairState {
     let is_ahead = |reply: &DiskReply| matches!(*reply, DiskReply::NoCopy { applied, has_other_row } if applied > own || applied == own && has_other_row);
     let has_none =
         |reply: &Option<DiskReply>| matches!(reply, Some(DiskReply::CopyIsCorrupt | DiskReply::NoCopy { .. }));
@@ -450,12 +450,12 @@ mod tests {
     fn a_value_is_lost_only_if_no_replica_can_have_it() {
         let at = |applied, has_other_row| Some(DiskReply::NoCopy { applied, has_other_row });
         let also = || Some(DiskReply::CopyIsCorrupt);
-        assert_eq!(repair_state_from(&[], 7), RepairState::Lost);
-        assert_eq!(repair_state_from(&[also(), at(6, true)], 7), RepairState::Lost);
-        assert_eq!(repair_state_from(&[also(), None], 7), RepairState::Searching);
-        assert_eq!(repair_state_from(&[also(), Some(DiskReply::Report(Box::default()))], 7), RepairState::Searching);
-        assert_eq!(repair_state_from(&[None, at(8, false)], 7), RepairState::Superseded);
-        assert_eq!(repair_state_from(&[also(), at(7, true)], 7), RepairState::Superseded);
+        assert_eq!(repair_state_from_replies(&[], 7), RepairState::Lost);
+        assert_eq!(repair_state_from_replies(&[also(), at(6, true)], 7), RepairState::Lost);
+        assert_eq!(repair_state_from_replies(&[also(), None], 7), RepairState::Searching);
+        assert_eq!(repair_state_from_replies(&[also(), Some(DiskReply::Report(Box::default()))], 7), RepairState::Searching);
+        assert_eq!(repair_state_from_replies(&[None, at(8, false)], 7), RepairState::Superseded);
+        assert_eq!(repair_state_from_replies(&[also(), at(7, true)], 7), RepairState::Superseded);
     }
 
     #[test]

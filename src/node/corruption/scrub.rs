@@ -10,7 +10,7 @@ use matrixkv_base::{
     buggify::buggify,
     probe::probe,
     threshold::{Threshold, threshold},
-    wire::{Verification, decode, encode},
+    wire::{VerificationProgress, decode, encode},
 };
 use matrixkv_core::{
     data_dir_lifecycle::POLL_INTERVAL,
@@ -31,7 +31,7 @@ use crate::{
 /// The `Table::Meta` key of the row that stores the background scrub's [`ScrubPosition`].
 const POSITION_ROW: &[u8] = b"scrub";
 /// The number of bytes that one scrub step reads.
-const STEP_BYTES: Threshold<u64> = threshold!("scrub-step-bytes", 256 << 10);
+const SCRUB_STEP_BYTES: Threshold<u64> = threshold!("scrub-step-bytes", 256 << 10);
 /// The number of bytes of redb's file that are checked at a time. No flush can start during a check.
 const BLOCK_CHECK_BYTES: u64 = 1 << 20;
 /// The maximum time that a verification (`ctl verify`) waits for a WAL flush, which a steady load may postpone.
@@ -39,12 +39,12 @@ const FLUSH_WAIT_MAX: Duration = Duration::from_secs(60);
 /// The background scrub's pause after a step, as a multiple of the step's duration and at least [`PAUSE_MIN`]. This
 /// makes the scrub yield when clients keep the disk or the CPU busy.
 const PAUSE_TO_WORK_RATIO: u32 = 19;
-const PAUSE_MIN: Duration = Duration::from_millis(5);
+const SCRUB_STEP_PAUSE_MIN: Duration = Duration::from_millis(5);
 /// The scrub's position is persisted only if the wait before the next replica is longer than this. With shorter waits
 /// the scrub advances quickly, so losing its position in a restart costs little time.
-const SAVE_POSITION_PAUSE_MIN: Duration = Duration::from_secs(10);
+const CHECKPOINT_PAUSE_THRESHOLD: Duration = Duration::from_secs(10);
 /// The longest time that the scrub task sleeps before it checks its schedule again.
-const SLEEP_MAX: Duration = Duration::from_secs(600);
+const SCHEDULE_CHECK_INTERVAL_MAX: Duration = Duration::from_secs(600);
 /// The delay before each scrub step while the engine's list of corrupt values is more than half full, so that repairs
 /// can catch up.
 const REPAIR_BACKLOG_DELAY: Duration = Duration::from_secs(1);
@@ -87,8 +87,8 @@ pub(crate) async fn run(
         // Keep the next scrub at most one interval away, even if the wall clock was set back or the configured interval
         // was lowered.
         position.due = position.due.min(context.env.unix_time() + interval);
-        let wait = if interval.is_zero() { SLEEP_MAX } else { position.due.saturating_sub(context.env.unix_time()) };
-        within(&context.env, wait.min(SLEEP_MAX), disk_state.wake_scrub.notified()).await;
+        let wait = if interval.is_zero() { SCHEDULE_CHECK_INTERVAL_MAX } else { position.due.saturating_sub(context.env.unix_time()) };
+        within(&context.env, wait.min(SCHEDULE_CHECK_INTERVAL_MAX), disk_state.wake_scrub.notified()).await;
         if disk_state.has_corrupt_file() {
             // Do not scrub while this node is known to have a corrupt file. A scrub would only hit the corrupt page
             // again, and stop a node that a quorum may need.
@@ -97,12 +97,12 @@ pub(crate) async fn run(
             }
         }
         if disk_state.is_verification_requested.swap(false, Ordering::AcqRel) {
-            buggify!(Refills, "verification-late");
+            buggify!(QuarantineRecovery, "verification-late");
             scrubber.verify().await?;
         } else if !interval.is_zero() && position.due <= context.env.unix_time() {
             (position, is_saved) = (scrubber.scrub_next_replica(position.from, interval).await?, false);
         }
-        let is_far = position.due > context.env.unix_time() + SAVE_POSITION_PAUSE_MIN;
+        let is_far = position.due > context.env.unix_time() + CHECKPOINT_PAUSE_THRESHOLD;
         if !is_saved && is_far {
             put_meta(&context.env, &context.engine, POSITION_ROW, encode(&position)).await?;
             is_saved = true;
@@ -116,39 +116,39 @@ impl Scrubber {
     async fn scrub_next_replica(&self, from: Vec<u8>, interval: Duration) -> Result<ScrubPosition, EngineError> {
         let env = &self.context.env;
         let began = self.context.env.unix_time();
-        let mut scrub = self.begin(from.clone()).await?;
-        let due = began + interval / scrub.replicas.max(1) as u32;
+        let mut scrub = self.start_scrub(from.clone()).await?;
+        let due = began + interval / scrub.replica_count.max(1) as u32;
         let mut engine = &self.context.engine;
         let mut next = self.prophet_engine.as_ref();
         while !self.disk_state.is_verification_requested.load(Ordering::Acquire) {
             buggify!(Corruption, "scrub-late");
             let step_began = env.now();
-            (scrub, _) = self.step(engine, scrub).await?;
+            (scrub, _) = self.run_scrub_step(engine, scrub).await?;
             // Measure the step's duration before calling `check_blocks`, whose own pauses must not count as work.
             let step_duration = env.now().since(step_began);
-            if let Some(from) = scrub.resume_key() {
+            if let Some(from) = scrub.resume_key_between_replicas() {
                 return Ok(ScrubPosition { from: from.to_vec(), due });
             }
             if scrub.is_done() {
-                if !self.check_blocks(engine, true).await? {
+                if !self.verify_data_file_blocks(engine, true).await? {
                     break;
                 }
                 let Some(prophet) = next.take() else {
                     probe!(Corruption, "a slow scrub has read all data of a node");
                     return Ok(ScrubPosition { from: Vec::new(), due });
                 };
-                (engine, scrub) = (prophet, Scrub::for_tables());
+                (engine, scrub) = (prophet, Scrub::for_file_without_shards());
             }
-            self.pause(step_duration).await;
+            self.pause_after_step(step_duration).await;
         }
         Ok(ScrubPosition { from, due })
     }
 
     /// Pauses after a step of the background scrub. On a slow disk the pause can last minutes, so a verification
     /// request interrupts it.
-    async fn pause(&self, step_duration: Duration) {
+    async fn pause_after_step(&self, step_duration: Duration) {
         let DiskState { wake_scrub, is_verification_requested: must_verify, .. } = &*self.disk_state;
-        within(&self.context.env, (step_duration * PAUSE_TO_WORK_RATIO).max(PAUSE_MIN), wake_scrub.notified()).await;
+        within(&self.context.env, (step_duration * PAUSE_TO_WORK_RATIO).max(SCRUB_STEP_PAUSE_MIN), wake_scrub.notified()).await;
         // The wait above may have consumed the wake-up for a verification request. Notify again, so that the next wait
         // returns immediately too.
         if must_verify.load(Ordering::Acquire) {
@@ -158,26 +158,26 @@ impl Scrubber {
 
     /// Reads all data at full speed. A later verification request aborts this pass and starts a new one.
     async fn verify(&self) -> Result<(), EngineError> {
-        let store_scrub = self.begin(Vec::new()).await?;
-        let mut progress = Verification { bytes_total: store_scrub.bytes_total, ..Verification::default() };
-        let prophet_scrub = self.prophet_engine.iter().map(|engine| (engine, Scrub::for_tables()));
+        let store_scrub = self.start_scrub(Vec::new()).await?;
+        let mut progress = VerificationProgress { bytes_total: store_scrub.bytes_total, ..VerificationProgress::default() };
+        let prophet_scrub = self.prophet_engine.iter().map(|engine| (engine, Scrub::for_file_without_shards()));
         for (engine, mut scrub) in [(&self.context.engine, store_scrub)].into_iter().chain(prophet_scrub) {
             while !scrub.is_done() {
                 let scrubbed;
-                (scrub, scrubbed) = self.step(engine, scrub).await?;
-                progress.bytes_read += scrubbed.bytes;
+                (scrub, scrubbed) = self.run_scrub_step(engine, scrub).await?;
+                progress.bytes_read += scrubbed.bytes_read;
                 progress.mismatched_shards.extend(scrubbed.stats_mismatch);
                 if !self.publish_progress(&progress) {
                     return Ok(());
                 }
             }
-            if !self.check_blocks(engine, false).await? {
+            if !self.verify_data_file_blocks(engine, false).await? {
                 return Ok(());
             }
         }
         self.wait_for_rewrites().await?;
         probe!(Corruption, "a node has verified all its data");
-        self.publish_progress(&Verification { is_done: true, ..progress });
+        self.publish_progress(&VerificationProgress { is_done: true, ..progress });
         Ok(())
     }
 
@@ -188,25 +188,25 @@ impl Scrubber {
         let until = self.context.env.now() + FLUSH_WAIT_MAX;
         loop {
             // Skip Prophet's file on a node that is not a member: nothing flushes it there, and nothing needs it.
-            let is_member = matches!(self.data_dir.lock().await.record.membership, Membership::Member(_));
+            let is_member = matches!(self.data_dir.lock().await.node_record.membership, Membership::Member(_));
             let mut is_repairing = false;
             for engine in
                 std::iter::once(&self.context.engine).chain(self.prophet_engine.as_ref().filter(|_| is_member))
             {
                 engine.check_disk_health()?;
                 is_repairing |=
-                    engine.is_scrub_repair_pending() && (engine.is_rewrite_due() || self.context.env.now() < until);
+                    engine.is_scrub_repair_pending() && (engine.needs_repair_rewrite() || self.context.env.now() < until);
             }
             if !is_repairing {
                 return Ok(());
             }
-            self.context.env.sleep(PAUSE_MIN * 20).await;
+            self.context.env.sleep(SCRUB_STEP_PAUSE_MIN * 20).await;
         }
     }
 
     /// Checks the blocks of the data file of `engine`, with the background scrub's pauses if `is_slow` is set. Returns
     /// `false` if interrupted by a verification request, which checks all blocks itself.
-    async fn check_blocks(&self, engine: &Engine, is_slow: bool) -> Result<bool, EngineError> {
+    async fn verify_data_file_blocks(&self, engine: &Engine, is_slow: bool) -> Result<bool, EngineError> {
         let env = &self.context.env;
         let is_store = std::ptr::eq(engine, &self.context.engine);
         let path = self.context.config.dir_data.join(if is_store { STORE_FILE } else { PROPHET_FILE });
@@ -221,7 +221,7 @@ impl Scrubber {
             let began = env.now();
             next = env.offload(move || engine.scrub_blocks(&*disk, &path, offset, BLOCK_CHECK_BYTES)).await?;
             if is_slow {
-                self.pause(env.now().since(began)).await;
+                self.pause_after_step(env.now().since(began)).await;
             }
         }
         Ok(true)
@@ -229,7 +229,7 @@ impl Scrubber {
 
     /// Publishes the `progress` of a verification in the disk report. Returns `false` instead if another verification
     /// was requested meanwhile, which must start over to cover the rows that this one has already read.
-    fn publish_progress(&self, progress: &Verification) -> bool {
+    fn publish_progress(&self, progress: &VerificationProgress) -> bool {
         let mut report = self.disk_state.report();
         let is_current = !self.disk_state.is_verification_requested.load(Ordering::Acquire);
         if is_current {
@@ -238,7 +238,7 @@ impl Scrubber {
         is_current
     }
 
-    async fn begin(&self, from: Vec<u8>) -> Result<Scrub, EngineError> {
+    async fn start_scrub(&self, from: Vec<u8>) -> Result<Scrub, EngineError> {
         let engine = self.context.engine.clone();
         let begin = move || {
             let view = engine.view();
@@ -247,14 +247,14 @@ impl Scrubber {
         self.context.env.offload(begin).await
     }
 
-    async fn step(&self, engine: &Engine, mut scrub: Scrub) -> Result<(Scrub, ScrubStep), EngineError> {
+    async fn run_scrub_step(&self, engine: &Engine, mut scrub: Scrub) -> Result<(Scrub, ScrubStep), EngineError> {
         if engine.corrupt_value_count() > CORRUPT_VALUES_MAX / 2 {
             self.context.env.sleep(REPAIR_BACKLOG_DELAY).await;
         }
         let engine = engine.clone();
-        let step = move || scrub.step(engine.view(), STEP_BYTES.get()).map(|scrubbed| (scrub, scrubbed));
+        let step = move || scrub.step(engine.view(), SCRUB_STEP_BYTES.get()).map(|scrubbed| (scrub, scrubbed));
         let (scrub, scrubbed) = self.context.env.offload(step).await?;
-        self.context.metrics.record_scrubbed_bytes(scrubbed.bytes);
+        self.context.metrics.record_scrubbed_bytes(scrubbed.bytes_read);
         if self.context.engine.take_has_new_corruption() {
             self.disk_state.begin_repair();
         }

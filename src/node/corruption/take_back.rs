@@ -38,7 +38,7 @@ use crate::{
 };
 
 /// The number of bytes that each step of the integrity check reads.
-const STEP_BYTES: u64 = 1 << 20;
+const INTEGRITY_CHECK_STEP_BYTES: u64 = 1 << 20;
 
 /// The names of the other nodes, by their `addr-client`. A node whose name is unknown is listed under its address
 /// instead.
@@ -86,10 +86,10 @@ pub async fn restore_quarantined_files(
     let _lock = data_dir::lock(env.disk(), dir)?;
     let mut lifecycle = DataDirLifecycle::default();
     // Finish a pending quarantine first: the node may have abandoned its files and not restarted since.
-    if let Action::QuarantineFiles(permit) = lifecycle.step(env.now(), Event::Done, &files.status()?) {
+    if let Action::QuarantineFiles(permit) = lifecycle.step(env.now(), Event::ActionCompleted, &files.status()?) {
         files.quarantine(permit).await?;
     }
-    let number = files.quarantined_sets()?.pop_last();
+    let number = files.quarantined_file_set_numbers()?.pop_last();
     let number = number.ok_or_else(|| rejected(format!("{} has no files that were set aside", dir.display())))?;
     let path = |name| files.quarantined_path(number, name);
     let not_intact = |reason: TakeBackError| {
@@ -98,35 +98,35 @@ pub async fn restore_quarantined_files(
             path(STORE_FILE).display()
         ))
     };
-    let engine = open(reader, &path(STORE_FILE))
+    let engine = open_engine_if_exists(reader, &path(STORE_FILE))
         .map_err(not_intact)?
         .ok_or_else(|| not_intact(missing_file_error(STORE_FILE)))?;
-    let prophet = open(reader, &path(PROPHET_FILE)).map_err(not_intact)?;
+    let prophet = open_engine_if_exists(reader, &path(PROPHET_FILE)).map_err(not_intact)?;
     let (record, address_book, ..) = data_dir::read_metadata(&engine).map_err(|error| not_intact(error.into()))?;
     let last = record.as_ref().map(|record| record.incarnation).unwrap_or_default();
     fencing_errors::ensure_not_fenced(config, fencing_errors::saved_fence_reason(config, &address_book, last))?;
-    let mut record = data_dir::record_for_start(env, config, ClusterVersion::BUILD, record)?;
+    let mut record = data_dir::prepare_node_record(env, config, ClusterVersion::BUILD, record)?;
     if matches!(record.membership, Membership::Member(_)) && prophet.is_none() {
         return Err(not_intact(missing_file_error(PROPHET_FILE)));
     }
     verify_all_rows(&engine, Scrub::for_store(&engine.view(), Vec::new())).map_err(not_intact)?;
-    prophet.iter().try_for_each(|prophet| verify_all_rows(prophet, Ok(Scrub::for_tables()))).map_err(not_intact)?;
+    prophet.iter().try_for_each(|prophet| verify_all_rows(prophet, Ok(Scrub::for_file_without_shards()))).map_err(not_intact)?;
     record.append_data_dir_version(&engine, prophet.as_ref());
     // Collect the peers' addresses from the quarantined `store.peers` file as well as from the address book. The
     // address book is persisted a few seconds later than that file, so it may lack some peers.
-    let addresses = files.quarantined_contacts(number).map(|contacts| contacts.addresses).unwrap_or_default();
+    let addresses = files.read_quarantined_peer_contacts(number).map(|contacts| contacts.addresses).unwrap_or_default();
     let mut known: PeerNames = addresses.into_iter().map(|address| (address.clone(), address)).collect();
     for store in address_book.stores.into_values() {
         add_peer(&mut known, store, record.store);
     }
-    let successor = local_successor(reader, dir)?;
+    let successor = describe_rejoined_identity(reader, dir)?;
     let mut evidence = UnquarantineEvidence {
         store: record.store,
         versions: record.versions.clone(),
-        successor,
+        replacement_description: successor,
         ..UnquarantineEvidence::default()
     };
-    if evidence.successor.is_none() {
+    if evidence.replacement_description.is_none() {
         let identity = Identity { cluster: record.cluster, node: record.node, store: record.store, incarnation: last };
         query_peers(env, config, identity, known, stopped, &mut evidence).await?;
     }
@@ -143,7 +143,7 @@ fn missing_file_error(name: &str) -> TakeBackError {
 }
 
 /// Opens the engine at `path`, or returns `None` if the file does not exist.
-fn open(reader: &dyn Disk, path: &Path) -> Result<Option<Engine>, TakeBackError> {
+fn open_engine_if_exists(reader: &dyn Disk, path: &Path) -> Result<Option<Engine>, TakeBackError> {
     match reader.open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         _ => Ok(Some(Engine::open(reader, path)?)),
@@ -153,7 +153,7 @@ fn open(reader: &dyn Disk, path: &Path) -> Result<Option<Engine>, TakeBackError>
 fn verify_all_rows(engine: &Engine, scrub: Result<Scrub, EngineError>) -> Result<(), TakeBackError> {
     let mut scrub = scrub?;
     while !scrub.is_done() {
-        if let Some(shard) = scrub.step(engine.view(), STEP_BYTES)?.stats_mismatch {
+        if let Some(shard) = scrub.step(engine.view(), INTEGRITY_CHECK_STEP_BYTES)?.stats_mismatch {
             return Err(rejected(format!("the rows of {shard} do not match their checksum")));
         }
     }
@@ -165,11 +165,11 @@ fn verify_all_rows(engine: &Engine, scrub: Result<Scrub, EngineError>) -> Result
 
 /// Describes the store or Prophet member that the node has become with the files that it created after the quarantine.
 /// Returns `None` if it has not rejoined.
-fn local_successor(reader: &dyn Disk, dir: &Path) -> Result<Option<String>, TakeBackError> {
+fn describe_rejoined_identity(reader: &dyn Disk, dir: &Path) -> Result<Option<String>, TakeBackError> {
     let unknown = |reason: TakeBackError| {
         rejected(format!("the node may have joined the cluster again with its present files: {reason}"))
     };
-    let Some(engine) = open(reader, &dir.join(STORE_FILE)).map_err(unknown)? else { return Ok(None) };
+    let Some(engine) = open_engine_if_exists(reader, &dir.join(STORE_FILE)).map_err(unknown)? else { return Ok(None) };
     match data_dir::read_metadata(&engine).map_err(|error| unknown(error.into()))?.0 {
         Some(record) if !record.store.is_none() => Ok(Some(record.store.to_string())),
         Some(record) if record.membership != Membership::None => Ok(Some("a new member of Prophet".into())),
@@ -199,10 +199,10 @@ async fn query_peers(
         let (knowledge, more) = client.fetch_inventories(&new).await;
         let is_successor =
             |store: &&StoreInfo| store.raft_address == config.addr_advertise_raft && store.id > own.store;
-        evidence.successor = knowledge.stores.iter().find(is_successor).map(|store| store.id.to_string());
+        evidence.replacement_description = knowledge.stores.iter().find(is_successor).map(|store| store.id.to_string());
         evidence.is_store_lost_or_removed =
-            knowledge.stores.iter().any(|store| store.id == own.store && store.state.is_gone());
-        if evidence.is_store_lost_or_removed || evidence.successor.is_some() {
+            knowledge.stores.iter().any(|store| store.id == own.store && store.state.is_lost_or_removed());
+        if evidence.is_store_lost_or_removed || evidence.replacement_description.is_some() {
             return Ok(());
         }
         responded.extend(more);
@@ -252,7 +252,7 @@ async fn query_peers(
 }
 
 fn add_peer(known: &mut PeerNames, store: StoreInfo, own: StoreId) {
-    if store.id != own && !store.state.is_gone() {
+    if store.id != own && !store.state.is_lost_or_removed() {
         known.insert(store.client_address, store.name);
     }
 }

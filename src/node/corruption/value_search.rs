@@ -26,7 +26,7 @@ use crate::data::{corruption_files::CorruptionFiles, data_dir::STORE_FILE};
 /// The maximum number of values whose search state is remembered.
 const REMEMBERED_VALUES_MAX: usize = 65_536;
 /// The number of bytes that a search reads at a time.
-const CHUNK_BYTES: u64 = 1 << 20;
+const SEARCH_CHUNK_BYTES: u64 = 1 << 20;
 
 /// Where a value was found: the value log file, and the value's byte range in it. The range excludes the row header
 /// that the [`ValueId`] already holds.
@@ -43,9 +43,9 @@ pub(super) enum ValueLookup {
 #[derive(Default)]
 struct ValueSearcherState {
     /// The values that the next search will look for.
-    wanted: Vec<ValueId>,
+    pending_value_ids: Vec<ValueId>,
     /// The state of every requested value: `None` until its search has finished, and then its location if it was found.
-    results: BTreeMap<ValueId, Option<Option<ValueLogLocation>>>,
+    search_results: BTreeMap<ValueId, Option<Option<ValueLogLocation>>>,
     is_searching: bool,
 }
 
@@ -71,7 +71,7 @@ impl ValueLogSearcher {
         if let ValueLookup::Found(_) = lookup {
             // Forget the location of the value, because the value may have moved since the search. If it has, the
             // requesting peer rejects the bytes and retries, which must start a new search.
-            self.state().results.remove(&id);
+            self.state().search_results.remove(&id);
         }
         lookup
     }
@@ -80,7 +80,7 @@ impl ValueLogSearcher {
         if paths.is_empty() {
             return ValueLookup::Missing;
         }
-        let known = self.state().results.get(&id).cloned();
+        let known = self.state().search_results.get(&id).cloned();
         match known {
             Some(Some(Some((path, range)))) => {
                 let disk = env.shared_disk();
@@ -104,37 +104,37 @@ impl ValueLogSearcher {
     /// Queues a value for the next search. Returns whether the caller must start the search task.
     fn enqueue(&self, id: ValueId) -> bool {
         let mut state = self.state();
-        if state.results.len() == REMEMBERED_VALUES_MAX {
-            state.results.retain(|_, result| result.is_none());
+        if state.search_results.len() == REMEMBERED_VALUES_MAX {
+            state.search_results.retain(|_, result| result.is_none());
         }
-        if state.results.len() < REMEMBERED_VALUES_MAX && state.results.insert(id.clone(), None).is_none() {
-            state.wanted.push(id);
+        if state.search_results.len() < REMEMBERED_VALUES_MAX && state.search_results.insert(id.clone(), None).is_none() {
+            state.pending_value_ids.push(id);
         }
         !std::mem::replace(&mut state.is_searching, true)
     }
 
     async fn search_all(self, env: Platform, paths: Vec<PathBuf>) {
-        while let Some(wanted) = self.take_wanted() {
-            let found = search(&env, &paths, ValueSearch::new(wanted.clone(), row_header_bytes)).await;
+        while let Some(wanted) = self.take_pending_value_ids() {
+            let found = search_value_logs(&env, &paths, ValueSearch::new(wanted.clone(), row_header_bytes)).await;
             if let Err(error) = &found {
                 log::warn!(%error, "failed to search a value log for copies of damaged values");
             }
             let mut state = self.state();
             for id in wanted {
                 match &found {
-                    Ok(found) => state.results.insert(id.clone(), Some(found.get(&id).cloned())),
+                    Ok(found) => state.search_results.insert(id.clone(), Some(found.get(&id).cloned())),
                     // The search failed. Forget that this value was requested, so that the next request for it starts a
                     // new search.
-                    Err(_) => state.results.remove(&id),
+                    Err(_) => state.search_results.remove(&id),
                 };
             }
         }
     }
 
-    fn take_wanted(&self) -> Option<Vec<ValueId>> {
+    fn take_pending_value_ids(&self) -> Option<Vec<ValueId>> {
         let mut state = self.state();
-        state.is_searching = !state.wanted.is_empty();
-        state.is_searching.then(|| std::mem::take(&mut state.wanted))
+        state.is_searching = !state.pending_value_ids.is_empty();
+        state.is_searching.then(|| std::mem::take(&mut state.pending_value_ids))
     }
 
     fn state(&self) -> MutexGuard<'_, ValueSearcherState> {
@@ -142,7 +142,7 @@ impl ValueLogSearcher {
     }
 }
 
-async fn search(
+async fn search_value_logs(
     env: &Platform,
     paths: &[PathBuf],
     wanted: ValueSearch,
@@ -151,10 +151,10 @@ async fn search(
     let mut found = BTreeMap::new();
     for path in paths {
         let file = Arc::<dyn File>::from(env.disk().open(path)?);
-        for start in (0..file.len()?).step_by(CHUNK_BYTES as usize) {
+        for start in (0..file.len()?).step_by(SEARCH_CHUNK_BYTES as usize) {
             let file = file.clone();
             let wanted = wanted.clone();
-            let in_chunk = env.offload(move || wanted.find(&*file, start..start + CHUNK_BYTES)).await?;
+            let in_chunk = env.offload(move || wanted.find(&*file, start..start + SEARCH_CHUNK_BYTES)).await?;
             found.extend(in_chunk.into_iter().map(|(id, range)| (id, (path.clone(), range))));
         }
     }

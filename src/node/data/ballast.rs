@@ -11,14 +11,14 @@ use matrixkv_env::Disk;
 const FILE_NAME: &str = "ballast";
 
 /// The maximum size of the ballast file, which is roughly the number of bytes that a node writes at startup.
-const BYTES_MAX: u64 = 128 << 20;
+const BALLAST_FILE_BYTES_MAX: u64 = 128 << 20;
 
 /// The disk space in bytes to reserve for replaying the WAL at startup, per row that one WAL segment can hold. This is
 /// three redb pages: one for each of the two segments, since each row may dirty a page, and one as a margin for
 /// everything else.
-const REPLAY_BYTES_PER_ROW: u64 = 3 * 4096;
+const WAL_REPLAY_BYTES_PER_ROW: u64 = 3 * 4096;
 /// The minimum row capacity of a WAL segment, no matter how little space is reserved.
-const SEGMENT_ROWS_MIN: u64 = 2048;
+const WAL_SEGMENT_ROWS_MIN: u64 = 2048;
 
 /// The size in bytes of each write to the ballast file.
 const CHUNK_BYTES: u64 = 1 << 20;
@@ -28,18 +28,18 @@ const CHUNKS_PER_SYNC: u64 = 8;
 /// Returns the size in bytes of the ballast file, which reserves disk space for the node's next start. It is at most a
 /// quarter of `reserve` (the disk reserve), because a small reserve implies a small disk.
 fn ballast_file_bytes(reserve: u64) -> u64 {
-    BYTES_MAX.min(reserve / 4)
+    BALLAST_FILE_BYTES_MAX.min(reserve / 4)
 }
 
 /// Returns the maximum number of rows per WAL segment such that deleting the ballast file frees enough space to replay
 /// the WAL at startup.
 pub(super) fn wal_segment_rows_max(reserve: u64) -> usize {
-    (ballast_file_bytes(reserve) / REPLAY_BYTES_PER_ROW).max(SEGMENT_ROWS_MIN) as usize
+    (ballast_file_bytes(reserve) / WAL_REPLAY_BYTES_PER_ROW).max(WAL_SEGMENT_ROWS_MIN) as usize
 }
 
 /// Deletes the ballast file, which reserves disk space, if the node would otherwise lack the space to start.
 pub(super) fn remove_if_disk_full(disk: &dyn Disk, dir: &Path, reserve: u64) -> io::Result<()> {
-    let available = disk.space(dir)?.available;
+    let available = disk.space(dir)?.available_bytes;
     if available >= ballast_file_bytes(reserve) || !disk.list(dir)?.iter().any(|name| name == FILE_NAME) {
         return Ok(());
     }
@@ -53,7 +53,7 @@ pub(crate) fn ensure_exists(disk: &dyn Disk, dir: &Path, reserve: u64) -> io::Re
     let path = dir.join(FILE_NAME);
     let length = ballast_file_bytes(reserve);
     let found = disk.open(&path).and_then(|file| file.len()).unwrap_or(0);
-    if found >= length || disk.space(dir).map_or(0, |space| space.available) < reserve + length {
+    if found >= length || disk.space(dir).map_or(0, |space| space.available_bytes) < reserve + length {
         return Ok(());
     }
     fill(disk, &path, length).or_else(|error| match error.kind() {
@@ -67,7 +67,7 @@ pub(crate) fn ensure_exists(disk: &dyn Disk, dir: &Path, reserve: u64) -> io::Re
 /// Fills the file with random bytes, because a compressing file system would not reserve space for compressible ones.
 fn fill(disk: &dyn Disk, path: &Path, length: u64) -> io::Result<()> {
     let mut rng = Rng::new(length);
-    let chunk: Vec<u8> = (0..=CHUNK_BYTES.min(length) / 8).flat_map(|_| rng.id().to_le_bytes()).collect();
+    let chunk: Vec<u8> = (0..=CHUNK_BYTES.min(length) / 8).flat_map(|_| rng.nonzero_id().to_le_bytes()).collect();
     let file = disk.create(path)?;
     while file.len()? < length {
         file.write_at(file.len()?, &chunk)?;

@@ -23,8 +23,8 @@ use matrixkv_base::{
     types::{ClusterId, StoreId},
 };
 use matrixkv_core::data_dir_lifecycle::{
-    AbandonFilesPermit, ClearMarker, CorruptionMarker, DataDirStatus, FileFault, FilePermit, QuarantineFiles,
-    RemoveQuarantined, UnquarantineFiles,
+    AbandonFilesPermit, ClearMarkerPermit, CorruptionMarker, DataDirStatus, FileFault, FileChangePermit, QuarantineFilesPermit,
+    RemoveQuarantinedPermit, UnquarantineFilesPermit,
 };
 use matrixkv_env::Platform;
 use serde::{Deserialize, Serialize};
@@ -83,15 +83,15 @@ impl CorruptionFiles {
     }
 
     fn has_file(&self, is_match: impl Fn(&str) -> bool) -> Result<bool, NodeError> {
-        Ok(self.env.disk().list(&self.data_dir).map_err(NodeError::disk)?.iter().any(|name| is_match(name)))
+        Ok(self.env.disk().list(&self.data_dir).map_err(NodeError::from_disk_error)?.iter().any(|name| is_match(name)))
     }
 
     /// Returns the data directory's status as far as the file names show it. The remaining fields are `false`.
     pub fn status(&self) -> Result<DataDirStatus, NodeError> {
-        let names = self.env.disk().list(&self.data_dir).map_err(NodeError::disk)?;
+        let names = self.env.disk().list(&self.data_dir).map_err(NodeError::from_disk_error)?;
         Ok(DataDirStatus {
             is_abandoned: names.iter().any(|name| name == ABANDONED_FILE),
-            has_peers: names.iter().any(|name| name == PEERS_FILE),
+            has_peers_file: names.iter().any(|name| name == PEERS_FILE),
             has_quarantined_files: names.iter().any(|name| name.starts_with(QUARANTINE_PREFIX)),
             ..DataDirStatus::default()
         })
@@ -113,8 +113,8 @@ impl CorruptionFiles {
     }
 
     /// Returns the numbers of the quarantined file sets. Later sets have higher numbers.
-    pub fn quarantined_sets(&self) -> Result<BTreeSet<u32>, NodeError> {
-        Ok(file_set_numbers(&self.env.disk().list(&self.data_dir).map_err(NodeError::disk)?, QUARANTINE_PREFIX))
+    pub fn quarantined_file_set_numbers(&self) -> Result<BTreeSet<u32>, NodeError> {
+        Ok(file_set_numbers(&self.env.disk().list(&self.data_dir).map_err(NodeError::from_disk_error)?, QUARANTINE_PREFIX))
     }
 
     /// Returns the path of the file `name` in the quarantined set `number`.
@@ -129,25 +129,25 @@ impl CorruptionFiles {
 
     /// Reads the peer addresses from the `store.peers` file of the quarantined file set `number`. Returns `None` if the
     /// file is missing, empty or unreadable.
-    pub fn quarantined_contacts(&self, number: u32) -> Option<PeerContacts> {
+    pub fn read_quarantined_peer_contacts(&self, number: u32) -> Option<PeerContacts> {
         serde_json::from_slice(&self.env.disk().read(&self.quarantined_path(number, PEERS_FILE)).ok()?).ok()
     }
 
     /// Reads the corruption marker file, which lists the read errors that made this node exit before.
     pub fn read_marker(&self) -> Result<Option<CorruptionMarker>, NodeError> {
-        let read = || self.env.disk().read(&self.data_dir.join(MARKER_FILE)).map_err(NodeError::disk);
+        let read = || self.env.disk().read(&self.data_dir.join(MARKER_FILE)).map_err(NodeError::from_disk_error);
         let text = self.has_file(|name| name == MARKER_FILE)?.then(read).transpose()?;
         Ok(text.map(|text| String::from_utf8_lossy(&text).lines().map(FileFault::parse).collect()))
     }
 
     /// Runs `work` on a disk thread, and then syncs the directory.
-    async fn change_and_sync(
+    async fn modify_and_sync_dir(
         &self,
         work: impl FnOnce(&Self) -> io::Result<()> + Send + 'static,
     ) -> Result<(), NodeError> {
         let files = self.clone();
         let change = move || work(&files).and_then(|()| files.env.disk().sync_dir(&files.data_dir));
-        self.env.offload(change).await.map_err(NodeError::disk)
+        self.env.offload(change).await.map_err(NodeError::from_disk_error)
     }
 
     fn write(&self, name: &str, text: &str) -> io::Result<()> {
@@ -161,10 +161,10 @@ impl CorruptionFiles {
 
     /// Writes `contacts` to `store.peers`. Returns `false` if the disk is full, in which case the file keeps its old
     /// content or is left empty.
-    pub async fn save_contacts(&self, contacts: &PeerContacts) -> Result<bool, NodeError> {
+    pub async fn save_peer_contacts(&self, contacts: &PeerContacts) -> Result<bool, NodeError> {
         let text = serde_json::to_string(contacts).expect("contacts serialize to JSON");
         let has_file = self.has_peers_file()?;
-        self.change_and_sync(move |files| {
+        self.modify_and_sync_dir(move |files| {
             let path = files.data_dir.join(PEERS_TEMP_FILE);
             let file = files.env.disk().create(&path);
             match file.and_then(|file| file.write_at(0, text.as_bytes()).and_then(|()| file.sync())) {
@@ -178,17 +178,17 @@ impl CorruptionFiles {
         Ok(self.read_peer_contacts().as_ref() == Some(contacts))
     }
 
-    pub async fn remove_contacts(&self) -> Result<(), NodeError> {
-        self.change_and_sync(|files| files.env.disk().remove(&files.data_dir.join(PEERS_FILE))).await
+    pub async fn remove_peer_contacts(&self) -> Result<(), NodeError> {
+        self.modify_and_sync_dir(|files| files.env.disk().remove(&files.data_dir.join(PEERS_FILE))).await
     }
 
     pub async fn save_marker(&self, marker: &CorruptionMarker) -> Result<(), NodeError> {
         let marker = marker.clone();
-        self.change_and_sync(move |files| files.write(MARKER_FILE, &marker.text())).await
+        self.modify_and_sync_dir(move |files| files.write(MARKER_FILE, &marker.text())).await
     }
 
-    pub async fn remove_marker(&self, _: FilePermit<ClearMarker>) -> Result<(), NodeError> {
-        self.change_and_sync(|files| files.env.disk().remove(&files.data_dir.join(MARKER_FILE))).await
+    pub async fn remove_marker(&self, _: FileChangePermit<ClearMarkerPermit>) -> Result<(), NodeError> {
+        self.modify_and_sync_dir(|files| files.env.disk().remove(&files.data_dir.join(MARKER_FILE))).await
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
@@ -196,20 +196,20 @@ impl CorruptionFiles {
     }
 
     /// Abandons the data files by writing `store.given-up`, so that the next start quarantines them.
-    pub async fn abandon(&self, permit: FilePermit<AbandonFilesPermit>) -> Result<(), NodeError> {
-        self.change_and_sync(move |files| files.write(ABANDONED_FILE, &permit.message)).await
+    pub async fn abandon(&self, permit: FileChangePermit<AbandonFilesPermit>) -> Result<(), NodeError> {
+        self.modify_and_sync_dir(move |files| files.write(ABANDONED_FILE, &permit.error_message)).await
     }
 
     /// Quarantines the abandoned files of both engines by renaming them to `damaged-N.*`.
-    pub async fn quarantine(&self, _: FilePermit<QuarantineFiles>) -> Result<(), NodeError> {
-        self.change_and_sync(|files| {
+    pub async fn quarantine(&self, _: FileChangePermit<QuarantineFilesPermit>) -> Result<(), NodeError> {
+        self.modify_and_sync_dir(|files| {
             let names = files.env.disk().list(&files.data_dir)?;
             let number = next_file_set_number(&names, QUARANTINE_PREFIX);
             for name in names.iter().filter(|name| is_engine_file(name)) {
                 files.rename(name, &format!("{QUARANTINE_PREFIX}{number}.{name}"))?;
             }
             files.env.disk().sync_dir(&files.data_dir)?;
-            probe!(Refills, "a node sets its damaged files aside");
+            probe!(QuarantineRecovery, "a node sets its damaged files aside");
             log::warn!("renamed the damaged files to {QUARANTINE_PREFIX}{number}.*: this node returns as a new store");
             files.rename(ABANDONED_FILE, &format!("{QUARANTINE_PREFIX}{number}.txt"))
         })
@@ -219,16 +219,16 @@ impl CorruptionFiles {
     /// Moves the latest quarantined set back in place of the current files. Returns the pattern of the displaced files'
     /// new names. After a power failure the call must be repeated: a start in between either fails or quarantines the
     /// files again.
-    pub async fn unquarantine(&self, permit: FilePermit<UnquarantineFiles>) -> Result<String, NodeError> {
-        let number = permit.number;
-        let mut names = self.env.disk().list(&self.data_dir).map_err(NodeError::disk)?;
+    pub async fn unquarantine(&self, permit: FileChangePermit<UnquarantineFilesPermit>) -> Result<String, NodeError> {
+        let number = permit.file_set_number;
+        let mut names = self.env.disk().list(&self.data_dir).map_err(NodeError::from_disk_error)?;
         let quarantined = format!("{QUARANTINE_PREFIX}{number}.");
         let displaced = format!("{DISPLACED_FILE_PREFIX}{}.", next_file_set_number(&names, DISPLACED_FILE_PREFIX));
         let pattern = format!("{displaced}*");
         // Move `store.redb` first. If a power failure left it without its WAL and value log, a retry could not open it,
         // and so could not tell which store it belongs to.
         names.sort_by_key(|name| name != "store.redb");
-        self.change_and_sync(move |files| {
+        self.modify_and_sync_dir(move |files| {
             let rename =
                 |from: &str, to: &str| files.rename(from, to).and_then(|()| files.env.disk().sync_dir(&files.data_dir));
             for name in names.iter().filter(|name| is_engine_file(name)) {
@@ -247,19 +247,19 @@ impl CorruptionFiles {
     }
 
     /// Deletes every quarantined file set that belongs to the cluster in `permit`.
-    pub async fn remove_quarantined(&self, permit: FilePermit<RemoveQuarantined>) -> Result<(), NodeError> {
-        for number in self.quarantined_sets()? {
-            if self.quarantined_contacts(number).is_some_and(|contacts| contacts.cluster == permit.cluster) {
-                probe!(Refills, "a node removes its damaged files after it is refilled");
+    pub async fn remove_quarantined(&self, permit: FileChangePermit<RemoveQuarantinedPermit>) -> Result<(), NodeError> {
+        for number in self.quarantined_file_set_numbers()? {
+            if self.read_quarantined_peer_contacts(number).is_some_and(|contacts| contacts.cluster == permit.cluster) {
+                probe!(QuarantineRecovery, "a node removes its damaged files after it is refilled");
                 log::info!("verified all data: the damaged files that were set aside are removed");
-                self.remove_set(number).await?;
+                self.remove_quarantined_file_set(number).await?;
             }
         }
         Ok(())
     }
 
-    async fn remove_set(&self, number: u32) -> Result<(), NodeError> {
-        self.change_and_sync(move |files| {
+    async fn remove_quarantined_file_set(&self, number: u32) -> Result<(), NodeError> {
+        self.modify_and_sync_dir(move |files| {
             let prefix = format!("{QUARANTINE_PREFIX}{number}.");
             let peers = files.quarantined_path(number, PEERS_FILE);
             let names = files.env.disk().list(&files.data_dir)?;

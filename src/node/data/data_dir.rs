@@ -16,7 +16,7 @@ use matrixkv_core::{
     fencing::{self, FenceReason, Fencing, LocalDataDir},
     migrate::{
         self,
-        format6::{self, DataFile, FileKind},
+        format6::{self, MigrationSourceFile, FileKind},
     },
     restore::RestoreRecord,
 };
@@ -27,7 +27,7 @@ use tokio::sync::Mutex as AsyncMutex;
 use super::{ballast, fencing_errors};
 use crate::{NodeError, router::AddressBook};
 
-const RECORD_KEY: &[u8] = b"node";
+const NODE_RECORD_KEY: &[u8] = b"node";
 pub(super) const ADDRESS_BOOK_KEY: &[u8] = b"book";
 const USERS_KEY: &[u8] = b"users";
 const POLICY_KEY: &[u8] = b"policy";
@@ -42,7 +42,7 @@ pub(crate) const PROPHET_FILE: &str = "prophet.redb";
 /// The size in bytes of the page cache for `prophet.redb`.
 const PROPHET_CACHE_BYTES: usize = 4 << 20;
 /// The maximum size in bytes of a segment of Prophet's WAL.
-const PROPHET_SEGMENT_BYTES: usize = 1 << 20;
+const PROPHET_WAL_SEGMENT_BYTES: usize = 1 << 20;
 
 /// The node's persistent identity and version history, stored as one metadata row.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -74,7 +74,7 @@ impl NodeRecord {
         let is_member = matches!(self.membership, Membership::Member(_));
         let prophet_batches = if is_member { found } else { found.max(self.prophet_batches) };
         let version =
-            DataDirVersion { incarnation: self.incarnation, batch: store.last_batch_at_open() + prophet_batches };
+            DataDirVersion { incarnation: self.incarnation, batch_count: store.last_batch_at_open() + prophet_batches };
         fencing::append_version(&mut self.versions, version);
     }
 }
@@ -98,13 +98,13 @@ pub(crate) struct DataDir {
     pub engine: Engine,
     /// Prophet's engine, on a current or former Prophet node.
     pub prophet: Option<Engine>,
-    pub record: NodeRecord,
+    pub node_record: NodeRecord,
     pub address_book: AddressBook,
     pub policy: Option<ClusterPolicy>,
     /// Whether the node must reject writes because it has not yet seen its new cluster fully replicated.
-    pub is_forming: bool,
+    pub is_cluster_forming: bool,
     /// The restores from volume snapshots that this data directory has been through, as of this start.
-    pub restores: RestoreRecord,
+    pub restore_history: RestoreRecord,
     /// The reason why this data directory was fenced (barred from the cluster, for example as a stale copy) before this
     /// start. A fenced directory opens only to wait for a restore.
     fence_reason: Option<FenceReason>,
@@ -127,7 +127,7 @@ impl DataDir {
         let dir = &config.dir_data;
         free_ballast_if_full(env, config)?;
         let engine = open_engine(env, config, STORE_FILE, lock.clone()).await?;
-        let names = disk.list(dir).map_err(NodeError::disk)?;
+        let names = disk.list(dir).map_err(NodeError::from_disk_error)?;
         let prophet = match config.prophet.prophet_node || names.iter().any(|name| name == PROPHET_FILE) {
             true => Some(open_engine(env, config, PROPHET_FILE, lock).await?),
             false => None,
@@ -153,14 +153,14 @@ impl DataDir {
             put_meta(env, &engine, CLUSTER_FORMING_KEY, vec![1]).await?;
         }
         let is_forming = waits && engine.view().get(Table::Meta, CLUSTER_FORMING_KEY)?.is_some();
-        let mut record = record_for_start(env, config, build, record)?;
+        let mut record = prepare_node_record(env, config, build, record)?;
         record.append_data_dir_version(&engine, prophet.as_ref());
         let mut dir =
-            DataDir { engine, prophet, record, address_book, policy, is_forming, restores, fence_reason, users };
+            DataDir { engine, prophet, node_record: record, address_book, policy, is_cluster_forming: is_forming, restore_history: restores, fence_reason, users };
         // Persist the new cluster version in the same write batch as the new incarnation (start count). Peers detect a
         // stale copy of a data directory by its incarnation and batch count. An extra batch under the old incarnation,
         // followed by a crash, could make a stale copy look up to date.
-        dir.raise_version();
+        dir.raise_to_oldest_supported_version();
         dir.save(env).await?;
         // Upgrade the file format only after the node record, with its raised cluster version, is saved. An older
         // release that cannot read the new format then rejects the data directory because of that cluster version.
@@ -173,17 +173,17 @@ impl DataDir {
 
     /// Raises a data directory from an old release to the oldest cluster version that this build supports. A data
     /// directory without a store gets its version when it registers.
-    fn raise_version(&mut self) {
-        if self.record.store.is_none() {
+    fn raise_to_oldest_supported_version(&mut self) {
+        if self.node_record.store.is_none() {
             return;
         }
-        if migrate::is_pre_migration(self.record.version) {
+        if migrate::is_pre_migration(self.node_record.version) {
             log::info!(
                 "migrating the data folder from {}: no older build opens it from now on, and all nodes must run this build",
-                self.record.version
+                self.node_record.version
             );
         }
-        self.record.version = migrate::migrated_version(self.record.version);
+        self.node_record.version = migrate::migrated_version(self.node_record.version);
         self.address_book.version = migrate::migrated_version(self.address_book.version);
     }
 
@@ -191,8 +191,8 @@ impl DataDir {
     pub async fn save(&mut self, env: &Platform) -> Result<(), EngineError> {
         let batches =
             self.prophet.as_ref().map_or(0, |prophet| prophet.durable_batch_counter().load(Ordering::Acquire));
-        self.record.prophet_batches = self.record.prophet_batches.max(batches);
-        put_meta(env, &self.engine, RECORD_KEY, encode(&self.record)).await
+        self.node_record.prophet_batches = self.node_record.prophet_batches.max(batches);
+        put_meta(env, &self.engine, NODE_RECORD_KEY, encode(&self.node_record)).await
     }
 
     /// Returns the cluster's users as last received from Prophet, or `None` if this node has never received them.
@@ -205,18 +205,18 @@ impl DataDir {
     /// previous run saved.
     pub fn new_fencing(&self, config: &Config) -> Fencing {
         let own = LocalDataDir {
-            node: self.record.node,
-            versions: self.record.versions.clone(),
+            node: self.node_record.node,
+            version_history: self.node_record.versions.clone(),
             disown_incarnation: config.disown_incarnation,
         };
         Fencing::new(own, &self.address_book.versions, self.fence_reason)
     }
 
     pub fn identity(&self) -> SharedIdentity {
-        let NodeRecord { node, incarnation, cluster, store, .. } = self.record;
+        let NodeRecord { node, incarnation, cluster, store, .. } = self.node_record;
         let engines = [Some(&self.engine), self.prophet.as_ref()];
         let durable = engines.into_iter().flatten().map(Engine::durable_batch_counter).collect();
-        let identity = SharedIdentity::with_durable_batches(Identity { cluster, node, store, incarnation }, durable);
+        let identity = SharedIdentity::with_durable_batch_counters(Identity { cluster, node, store, incarnation }, durable);
         identity.set_lock_out_old_builds(migrate::must_lock_out_old_builds(self.address_book.stores.values()));
         identity
     }
@@ -255,12 +255,12 @@ fn check_not_fenced(
 
 fn check_migration(config: &Config, version: ClusterVersion, is_restore: bool) -> Result<(), NodeError> {
     migrate::check_start(config, version, is_restore)
-        .map_err(|reason| NodeError::Start(format!("dir-data = {:?}: {reason}", config.dir_data.display().to_string())))
+        .map_err(|reason| NodeError::StartupFailed(format!("dir-data = {:?}: {reason}", config.dir_data.display().to_string())))
 }
 
 /// Deletes the ballast file, which reserves disk space, if the node would otherwise lack the space to start.
 pub(crate) fn free_ballast_if_full(env: &Platform, config: &Config) -> Result<(), NodeError> {
-    ballast::remove_if_disk_full(env.disk(), &config.dir_data, config.limits.disk_reserve).map_err(NodeError::disk)
+    ballast::remove_if_disk_full(env.disk(), &config.dir_data, config.limits.disk_reserve).map_err(NodeError::from_disk_error)
 }
 
 /// Opens or creates the engine with the data file `name`. If that file has format 6, migrates the data directory first.
@@ -270,18 +270,18 @@ async fn open_engine(
     name: &'static str,
     lock: SharedLock,
 ) -> Result<Engine, NodeError> {
-    match open_current(env, config, name, lock.clone()).await {
+    match open_current_format_engine(env, config, name, lock.clone()).await {
         Err(error) if format6::needs_migration(&error) => {}
         opened => return Ok(opened?),
     }
     check_migration(config, format6::CLUSTER_VERSION, config.restored.is_some())?;
     migrate_format6(env, config, lock.clone()).await?;
-    Ok(open_current(env, config, name, lock).await?)
+    Ok(open_current_format_engine(env, config, name, lock).await?)
 }
 
 async fn migrate_format6(env: &Platform, config: &Config, lock: SharedLock) -> Result<(), EngineError> {
-    let parts = [(PROPHET_FILE, FileKind::prophet(&config.cluster)), (STORE_FILE, FileKind::Store)];
-    let parts = parts.map(|(name, content)| DataFile { name, content, segment_bytes: segment_bytes(config, name) });
+    let parts = [(PROPHET_FILE, FileKind::for_prophet_member(&config.cluster)), (STORE_FILE, FileKind::Store)];
+    let parts = parts.map(|(name, content)| MigrationSourceFile { name, content, segment_bytes: wal_segment_bytes(config, name) });
     let disk = env.shared_disk();
     let dir = config.dir_data.clone();
     let began = env.now();
@@ -297,13 +297,13 @@ async fn migrate_format6(env: &Platform, config: &Config, lock: SharedLock) -> R
 }
 
 /// Returns the WAL segment size in bytes for the engine with the data file `name`.
-fn segment_bytes(config: &Config, name: &str) -> usize {
-    let bytes = config.limits.segment_bytes();
-    if name == STORE_FILE { bytes } else { bytes.min(PROPHET_SEGMENT_BYTES) }
+fn wal_segment_bytes(config: &Config, name: &str) -> usize {
+    let bytes = config.limits.wal_segment_bytes();
+    if name == STORE_FILE { bytes } else { bytes.min(PROPHET_WAL_SEGMENT_BYTES) }
 }
 
 /// Opens or creates an engine in the current file format.
-async fn open_current(
+async fn open_current_format_engine(
     env: &Platform,
     config: &Config,
     name: &'static str,
@@ -315,11 +315,11 @@ async fn open_current(
     let space = env.disk().space(&config.dir_data).map_err(|error| EngineError::Disk(error.to_string()))?;
     // Checkpoint while opening if the disk is nearly full, because the space that deleting the ballast file freed may
     // be gone by the next flush.
-    let is_disk_short = space.available <= 2 * limits.disk_reserve;
+    let is_disk_short = space.available_bytes <= 2 * limits.disk_reserve;
     let options = match name {
         STORE_FILE => EngineOptions {
-            cache_bytes: limits.cache_bytes(),
-            segment_bytes: segment_bytes(config, name),
+            cache_bytes: limits.page_cache_bytes(),
+            segment_bytes: wal_segment_bytes(config, name),
             segment_rows: ballast::wal_segment_rows_max(limits.disk_reserve),
             sorted_run_bytes_max: limits.deferred_rows_bytes_max(),
             checkpoint_on_open: is_disk_short,
@@ -327,12 +327,12 @@ async fn open_current(
         // Prophet's file is small.
         _ => EngineOptions {
             cache_bytes: PROPHET_CACHE_BYTES,
-            segment_bytes: segment_bytes(config, name),
+            segment_bytes: wal_segment_bytes(config, name),
             checkpoint_on_open: is_disk_short,
             ..EngineOptions::default()
         },
     };
-    env.offload(move || Engine::open_with(&*disk, &path, &options).map(|engine| engine.with_lock(lock))).await
+    env.offload(move || Engine::open_with(&*disk, &path, &options).map(|engine| engine.with_data_dir_lock(lock))).await
 }
 
 /// Records that the node has seen its cluster replicated, so that later starts do not wait for that again.
@@ -391,7 +391,7 @@ pub fn data_dir_warning(env: &Platform, disk: &dyn Disk, config: &Config) -> Res
     config.prophet.prophet_node.then(|| open(PROPHET_FILE)).transpose()?;
     let (record, address_book, ..) = read_metadata(&engine)?;
     check_not_fenced(config, record.as_ref(), &address_book, &read_restores(&engine)?)?;
-    let record = record_for_start(env, config, ClusterVersion::BUILD, record)?;
+    let record = prepare_node_record(env, config, ClusterVersion::BUILD, record)?;
     Ok(unlisted_member_warning(config).filter(|_| matches!(record.membership, Membership::Member(_))))
 }
 
@@ -408,11 +408,11 @@ pub(crate) fn unlisted_member_warning(config: &Config) -> Option<String> {
 /// Creates the data directory if it is missing, and locks it against other processes.
 pub(crate) fn lock(disk: &dyn Disk, dir: &Path) -> Result<Box<dyn Lock>, NodeError> {
     let start = |what: &str, error: std::io::Error| {
-        NodeError::Start(format!("dir-data = {:?}: {what}: {error}", dir.display().to_string()))
+        NodeError::StartupFailed(format!("dir-data = {:?}: {what}: {error}", dir.display().to_string()))
     };
     disk.create_private_dir(dir, &is_own_file).map_err(|error| start("cannot be made", error))?;
     disk.lock(&dir.join("LOCK")).map_err(|error| match error.kind() {
-        std::io::ErrorKind::WouldBlock => NodeError::Start(format!(
+        std::io::ErrorKind::WouldBlock => NodeError::StartupFailed(format!(
             "dir-data = {:?} is in use by another matrixkv process; stop it, or give this node a folder of its own",
             dir.display().to_string()
         )),
@@ -425,7 +425,7 @@ type NodeMetadata = (Option<NodeRecord>, AddressBook, Option<Vec<User>>, Option<
 
 pub(crate) fn read_metadata(engine: &Engine) -> Result<NodeMetadata, EngineError> {
     let view = engine.view();
-    let record = view.get(Table::Meta, RECORD_KEY)?.map(|row| decode(&row)).transpose()?;
+    let record = view.get(Table::Meta, NODE_RECORD_KEY)?.map(|row| decode(&row)).transpose()?;
     // Ignore an address book that fails to decode, because rebuilding it only costs time.
     let address_book = view.get(Table::Meta, ADDRESS_BOOK_KEY)?.and_then(|row| decode(&row).ok()).unwrap_or_default();
     let users = view.get(Table::Meta, USERS_KEY)?.map(|row| decode(&row)).transpose()?;
@@ -435,7 +435,7 @@ pub(crate) fn read_metadata(engine: &Engine) -> Result<NodeMetadata, EngineError
 
 /// Checks the stored record `found` against the configuration and the build, and returns it with its incarnation (start
 /// count) incremented. Creates a record if there is none.
-pub(crate) fn record_for_start(
+pub(crate) fn prepare_node_record(
     env: &Platform,
     config: &Config,
     build: ClusterVersion,
@@ -443,11 +443,11 @@ pub(crate) fn record_for_start(
 ) -> Result<NodeRecord, NodeError> {
     let is_chosen = |name: &String| config.prophet.is_name_chosen && *name != Config::default().prophet.name;
     let name = Some(config.prophet.name.clone()).filter(is_chosen);
-    let random = env.rng().id();
+    let random = env.rng().nonzero_id();
     let Some(mut record) = found else {
         // Keep the token within 53 bits, so that JSON readers which use doubles represent it exactly.
         let node = NodeToken(random >> 11);
-        let incarnation = Incarnation::NONE.next(env.rng().id());
+        let incarnation = Incarnation::NONE.next(env.rng().nonzero_id());
         return Ok(NodeRecord {
             node,
             incarnation,
@@ -461,7 +461,7 @@ pub(crate) fn record_for_start(
         });
     };
     if build < record.version {
-        return Err(NodeError::Start(format!(
+        return Err(NodeError::StartupFailed(format!(
             "dir-data = {:?} has {}, and this build knows {} at most: all nodes of the cluster ran a newer build; start \
              that one",
             config.dir_data.display().to_string(),
@@ -472,7 +472,7 @@ pub(crate) fn record_for_start(
     if let (Some(ours), Some(theirs)) = (&name, &record.name)
         && ours != theirs
     {
-        return Err(NodeError::Start(format!(
+        return Err(NodeError::StartupFailed(format!(
             "dir-data = {:?} belongs to the node {theirs:?}, and prophet.name (or host) says {ours:?}; one of the two is wrong",
             config.dir_data.display().to_string()
         )));
@@ -489,7 +489,7 @@ pub(crate) fn record_for_start(
     // exception is a configuration with `peers`: the node then still has the addresses that a member needs, and
     // continues as one.
     if matches!(record.membership, Membership::Member(_)) && !config.prophet.prophet_node && config.peers.is_empty() {
-        return Err(NodeError::Start(format!(
+        return Err(NodeError::StartupFailed(format!(
             "prophet.prophet-node = false, but this data folder holds a Prophet member; it cannot be left out silently. \
              Start the node as a member, and run `matrixkv ctl prophet remove {}` first, or again",
             config.prophet.name
@@ -503,7 +503,7 @@ pub(crate) fn record_for_start(
 /// Returns the error with which a node exits if its data directory holds a second cluster, although the node is a
 /// member of the cluster `first`.
 pub(crate) fn second_cluster_error(config: &Config, first: ClusterId, incarnation: Incarnation) -> NodeError {
-    NodeError::Identity(format!(
+    NodeError::DataDirRejected(format!(
         "dir-data = {:?} holds a second cluster: this node founded or joined it with an empty folder, although it is a \
          member of the running {first}. The writes to this node since then are in no other place, and \
          `matrixkv inspect --rows` prints them; move the folder away and keep it, also on a node that has joined this one, \
@@ -532,12 +532,12 @@ mod tests {
         let env = RealEnv::new().into_platform();
         let mut config = Config::default();
         config.prophet.prophet_node = true;
-        let first = record_for_start(&env, &config, ClusterVersion::BUILD, None).unwrap();
+        let first = prepare_node_record(&env, &config, ClusterVersion::BUILD, None).unwrap();
         let refused = Some(NodeRecord { membership: Membership::SecondCluster(ClusterId(7)), ..first });
-        let reason = record_for_start(&env, &config, ClusterVersion::BUILD, refused.clone()).unwrap_err();
+        let reason = prepare_node_record(&env, &config, ClusterVersion::BUILD, refused.clone()).unwrap_err();
         assert!(reason.to_string().ends_with("disown-incarnation = 1"), "{reason}");
         config.disown_incarnation = 1;
-        let record = record_for_start(&env, &config, ClusterVersion::BUILD, refused).unwrap();
+        let record = prepare_node_record(&env, &config, ClusterVersion::BUILD, refused).unwrap();
         assert_matches!(record.membership, Membership::Member(_));
     }
 
@@ -547,12 +547,12 @@ mod tests {
     #[test]
     fn hidden_batches_are_announced_only_with_the_next_one() {
         let batches = Arc::new(std::sync::atomic::AtomicU64::new(10));
-        let identity = SharedIdentity::with_durable_batches(Identity::default(), vec![batches.clone()]);
+        let identity = SharedIdentity::with_durable_batch_counters(Identity::default(), vec![batches.clone()]);
         for _ in 0..2 {
-            identity.hide_last_batch_from_peers(batches.fetch_add(1, Ordering::Relaxed));
+            identity.withhold_last_batch_from_peers(batches.fetch_add(1, Ordering::Relaxed));
             assert_eq!(identity.announced_batch_count(), 10);
         }
-        identity.hide_last_batch_from_peers(batches.fetch_add(2, Ordering::Relaxed));
+        identity.withhold_last_batch_from_peers(batches.fetch_add(2, Ordering::Relaxed));
         assert_eq!(identity.announced_batch_count(), 14, "a batch other than the hidden one was committed");
     }
 
@@ -567,7 +567,7 @@ mod tests {
         let mut dir = open(&env, &config).await;
         let prophet = dir.prophet.clone().unwrap();
         put_meta(&env, &prophet, b"key", Vec::new()).await.unwrap();
-        dir.record.membership = Membership::Removed(ReplicaId(1));
+        dir.node_record.membership = Membership::Removed(ReplicaId(1));
         dir.save(&env).await.unwrap();
         let announced = dir.identity().announced_batch_count();
         drop((dir, prophet));
@@ -576,7 +576,7 @@ mod tests {
             env.disk().remove(&dir_data.join(name)).unwrap();
         }
         let dir = open(&env, &config).await;
-        assert!(dir.record.versions.last().unwrap().batch >= announced);
+        assert!(dir.node_record.versions.last().unwrap().batch_count >= announced);
     }
 
     /// The lock must last as long as the engine, because a flush runs on its own thread and may outlive the node's
@@ -609,6 +609,6 @@ mod tests {
         assert_eq!(identity.announced_batch_count(), before + 1);
         drop((dir, prophet));
         let dir = open(&env, &config).await;
-        assert!(dir.record.versions.last().unwrap().batch > before);
+        assert!(dir.node_record.versions.last().unwrap().batch_count > before);
     }
 }

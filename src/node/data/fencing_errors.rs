@@ -37,7 +37,7 @@ pub(crate) fn saved_fence_reason(
     last_run: Incarnation,
 ) -> Option<FenceReason> {
     FenceReason::from_saved(&address_book.versions, last_run)
-        .filter(|fence_reason| config.disown_incarnation < fence_reason.incarnation_to_override())
+        .filter(|fence_reason| config.disown_incarnation < fence_reason.disown_incarnation_min())
 }
 
 /// Fails with the node's exit error if `saved`, the result of [`saved_fence_reason`], has a reason.
@@ -49,9 +49,9 @@ pub(crate) fn ensure_not_fenced(config: &Config, saved: Option<FenceReason>) -> 
 /// peer that reported this data directory as a stale copy, or its store as removed.
 pub(crate) fn fenced_error(config: &Config, fence_reason: FenceReason, witness: &str) -> NodeError {
     let dir = config.dir_data.display().to_string();
-    let number = fence_reason.incarnation_to_override();
+    let number = fence_reason.disown_incarnation_min();
     match fence_reason {
-        FenceReason::StaleCopy(incarnation) => NodeError::Identity(format!(
+        FenceReason::StaleCopy(incarnation) => NodeError::DataDirRejected(format!(
             "dir-data = {dir:?} is an old copy: {witness} heard of writes in {incarnation} which this folder does not \
              hold, so this node must not take part. {REJOIN_AS_NEW_STORE_ADVICE}. {RESTORE_ADVICE}. If this folder is the original and a copy has run \
              in its place, disown-incarnation = {number} lets it start and gives up what the copy has acknowledged; read \
@@ -71,7 +71,7 @@ pub(crate) fn fenced_error(config: &Config, fence_reason: FenceReason, witness: 
 pub(crate) fn forked_log_error(config: &Config, LogDivergence { shard, index }: LogDivergence) -> NodeError {
     let dir = config.dir_data.display().to_string();
     let group = if shard == ShardId::METADATA { "Prophet".into() } else { shard.to_string() };
-    NodeError::Identity(format!(
+    NodeError::DataDirRejected(format!(
         "dir-data = {dir:?} has a forked log: the leader of {group} has another entry at index {index} than this node \
          has committed, so the other nodes went on from older data. This folder may have the only copy of acknowledged \
          writes, which `matrixkv inspect --rows` prints. {RESTORE_ADVICE}. That discards the writes since the restore. You can also go \
@@ -106,7 +106,7 @@ pub(crate) fn add_bootstrap_warning(config: &Config, error: NodeError) -> NodeEr
         )
     };
     match error {
-        NodeError::Identity(reason) if would_bootstrap => NodeError::Identity(warn(reason)),
+        NodeError::DataDirRejected(reason) if would_bootstrap => NodeError::DataDirRejected(warn(reason)),
         NodeError::StoreRemoved(reason) if would_bootstrap => NodeError::StoreRemoved(warn(reason)),
         other => other,
     }

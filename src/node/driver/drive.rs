@@ -15,7 +15,7 @@ use matrixkv_base::{
     threshold::{Threshold, threshold},
     types::{DiskEvent, Instant, SteadyClock, TraceEvent},
 };
-use matrixkv_core::engine::{Batch, Engine, EngineError, FlushLag, LiveBytes, View, rows_scanned};
+use matrixkv_core::engine::{Batch, Engine, EngineError, FlushLag, LiveDataSize, View, rows_scanned};
 use matrixkv_env::{BlockingPool, CpuWork, Platform, Space, within};
 use tokio::sync::mpsc;
 
@@ -33,10 +33,10 @@ use crate::{metrics::Metrics, status::LastTick};
 const INPUTS_PER_CYCLE: Threshold<usize> = threshold!("turn-inputs", 1024);
 /// The input bytes after which a ready cycle accepts no more inputs. The cycle's write batch and messages hold several
 /// copies of these bytes.
-const BYTES_PER_CYCLE: Threshold<usize> = threshold!("turn-input-bytes", 4 << 20);
+const INPUT_BYTES_PER_CYCLE: Threshold<usize> = threshold!("turn-input-bytes", 4 << 20);
 /// The lower bound for the input bytes that one ready cycle may accept, a limit that shrinks below [`BYTES_PER_CYCLE`]
 /// if WAL segments are small.
-const BYTES_PER_CYCLE_MIN: usize = 128 << 10;
+const INPUT_BYTES_PER_CYCLE_MIN: usize = 128 << 10;
 
 /// The maximum number of ticks by which the state machine's time advances between two clock readings. Without this cap,
 /// a clock jump or a paused process would make all peers look unresponsive.
@@ -45,7 +45,7 @@ const CLOCK_JUMP_TICKS_MAX: u32 = 10;
 /// The number of ticks for which the driver keeps running while a sync is queued behind the engine's own flush. Such a
 /// disk is busy rather than stalled, and an election would only fail the writes in flight. Meanwhile the shards commit
 /// with a quorum of followers.
-const FLUSH_BLOCKED_SYNC_TICKS_MAX: u32 = 30;
+const SYNC_BEHIND_FLUSH_TICKS_MAX: u32 = 30;
 
 /// A state machine that [`drive`] can run: Store or Prophet.
 pub(crate) trait DrivenMachine: Send + 'static {
@@ -74,7 +74,7 @@ pub(crate) trait DrivenMachine: Send + 'static {
     fn advance(&mut self) -> Vec<Self::Send>;
     /// Replaces [`Self::advance`] after a write batch was staged, which means that it is synced in the background and
     /// not durable yet. `_batch` is its number.
-    fn advance_staged(&mut self, _batch: u64) -> Vec<Self::Send> {
+    fn advance_before_sync(&mut self, _batch: u64) -> Vec<Self::Send> {
         unreachable!("this state machine does not stage batches")
     }
     /// Reports that all write batches up to and including the number `_batch` are durable.
@@ -99,7 +99,7 @@ pub(crate) trait DrivenMachine: Send + 'static {
         false
     }
     /// Returns the size of the live rows, or `None` if the state machine does not track it.
-    fn live_bytes(&self) -> Option<LiveBytes> {
+    fn live_bytes(&self) -> Option<LiveDataSize> {
         None
     }
     /// Reports the reusable bytes inside the data files, and the free disk space in bytes that the next flush may need.
@@ -124,7 +124,7 @@ pub(crate) struct DriverSetup {
     /// The directory that contains the engine's files.
     pub data_dir: PathBuf,
     /// The disk space in bytes to keep free (`limits.disk-reserve`).
-    pub disk_reserve: u64,
+    pub disk_reserve_bytes: u64,
     /// Runs the engine's flushes in the background.
     pub flusher: Flusher,
     /// The node's metrics.
@@ -153,17 +153,17 @@ pub(crate) async fn drive<M: DrivenMachine>(
         deliver,
         steady_clock,
         next_tick,
-        last_flushing_at: Instant::default(),
+        last_flush_activity_at: Instant::default(),
         slow_sync_tolerated_until: Instant::default(),
         view: None,
         syncs,
         pacer,
-        work: CpuWork::default(),
+        pending_cpu_work: CpuWork::default(),
     };
     // Opening the engine may have left a full WAL segment to flush.
     driver.setup.flusher.start_if_needed(&driver.env, &driver.engine);
     while !driver.machine.has_stopped() && driver.receive_inputs(inbox).await {
-        driver.work().await?;
+        driver.run_due_work().await?;
     }
     Ok(driver.machine)
 }
@@ -177,7 +177,7 @@ struct Driver<M: DrivenMachine, D> {
     steady_clock: SteadyClock,
     next_tick: Instant,
     /// The last tick at which the flusher was writing.
-    last_flushing_at: Instant,
+    last_flush_activity_at: Instant,
     /// After a sync has waited for a flush, the next sync has a backlog of entries to write. A sync that starts by this
     /// time may therefore be slow without counting as a stalled disk.
     slow_sync_tolerated_until: Instant,
@@ -187,7 +187,7 @@ struct Driver<M: DrivenMachine, D> {
     syncs: SyncQueue<M::Send>,
     pacer: BackgroundPacer,
     /// The inputs, bytes and scanned rows accumulated for the next ready cycle, from which its CPU time is estimated.
-    work: CpuWork,
+    pending_cpu_work: CpuWork,
 }
 
 impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
@@ -218,8 +218,8 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
             .fold(self.next_tick, Instant::min);
         // Limit the input of this ready cycle to a fraction of a WAL segment. The entries and rows that it writes must
         // fit into the segment together with those of the preceding cycles.
-        let room = self.engine.segment_bytes() / if lag == FlushLag::None { 4 } else { 16 };
-        let bytes_max = BYTES_PER_CYCLE.get().min(room.max(BYTES_PER_CYCLE_MIN));
+        let room = self.engine.wal_segment_bytes() / if lag == FlushLag::None { 4 } else { 16 };
+        let bytes_max = INPUT_BYTES_PER_CYCLE.get().min(room.max(INPUT_BYTES_PER_CYCLE_MIN));
         while count < INPUTS_PER_CYCLE.get() && bytes < bytes_max {
             let next = match inbox.try_recv() {
                 Ok(next) => Some(next),
@@ -246,8 +246,8 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
             let now = self.machine_time(clock);
             self.machine.step(now, input);
         }
-        self.work.inputs += count as u64;
-        self.work.bytes += bytes as u64;
+        self.pending_cpu_work.input_count += count as u64;
+        self.pending_cpu_work.bytes += bytes as u64;
         true
     }
 
@@ -261,7 +261,7 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
 
     /// Does the work that is due after the inputs: handles a completed sync, ticks, runs a ready cycle and starts the
     /// next sync.
-    async fn work(&mut self) -> Result<(), EngineError> {
+    async fn run_due_work(&mut self) -> Result<(), EngineError> {
         let is_tick = self.env.now() >= self.next_tick;
         if is_tick && self.is_sync_overdue() {
             probe!(Commits, "a store waits for a sync that has taken a whole tick");
@@ -272,7 +272,7 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         if let Some((synced, began)) = self.syncs.take_completed(&self.engine) {
             let space = synced.inspect_err(|error| self.report_disk_error(error))?;
             self.setup.metrics.record_commit(self.env.now().since(began));
-            self.on_synced();
+            self.on_disk_sync_completed();
             self.on_disk_space(space).await?;
         }
         if is_tick {
@@ -297,18 +297,18 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
     fn is_sync_overdue(&mut self) -> bool {
         let now = self.env.now();
         let tick = self.setup.tick_interval;
-        if self.setup.flusher.is_writing() {
-            self.last_flushing_at = now;
+        if self.setup.flusher.is_flushing_or_shrinking() {
+            self.last_flush_activity_at = now;
         }
         let Some(began) = self.syncs.in_flight_since().filter(|began| now.since(*began) >= tick) else { return false };
         // Check whether a flush was writing at any time since this sync began. Even if that flush has finished, the
         // sync may still be queued on the disk behind its last write.
-        let waits_for_flush = self.last_flushing_at >= began;
+        let waits_for_flush = self.last_flush_activity_at >= began;
         if waits_for_flush {
             self.slow_sync_tolerated_until = now + tick;
         }
         let is_delay_expected = waits_for_flush || began <= self.slow_sync_tolerated_until;
-        let may_continue = is_delay_expected && now.since(began) < tick * FLUSH_BLOCKED_SYNC_TICKS_MAX;
+        let may_continue = is_delay_expected && now.since(began) < tick * SYNC_BEHIND_FLUSH_TICKS_MAX;
         probe!(Commits, may_continue, "a store goes on while a sync waits behind its flush");
         !may_continue
     }
@@ -326,7 +326,7 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         self.machine.step(now, M::tick());
         if let Some(slack) = self.setup.flusher.poll_reusable_bytes(&self.env, &self.engine, self.machine.live_bytes())
         {
-            self.machine.report_reclaimable_space(slack, self.engine.space_needed_for_flush(self.setup.disk_reserve));
+            self.machine.report_reclaimable_space(slack, self.engine.space_needed_for_flush(self.setup.disk_reserve_bytes));
         }
         Ok(())
     }
@@ -341,12 +341,12 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         let began = self.env.now();
         let scanned_before = rows_scanned();
         let CycleOutput { send_before_commit, send_after_commit, mut trace_events } = self.machine.ready(&mut batch)?;
-        self.work.rows_scanned += rows_scanned() - scanned_before;
-        self.work.bytes += batch.bytes();
+        self.pending_cpu_work.rows_scanned += rows_scanned() - scanned_before;
+        self.pending_cpu_work.bytes += batch.bytes();
         // Report the trace events that do not depend on the commit before any time passes. The simulator's checks
         // assume that an event happened at the time at which it is reported.
         trace_events.extract_if(.., |event| event.precedes_commit()).for_each(|event| self.env.observe(&event));
-        let work = std::mem::take(&mut self.work);
+        let work = std::mem::take(&mut self.pending_cpu_work);
         self.env.compute(work).await;
         self.setup
             .metrics
@@ -357,11 +357,11 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         let mut space = None;
         let bytes = batch.bytes();
         let must_sync = batch.must_sync();
-        let durable = self.engine.last_durable();
+        let durable = self.engine.last_durable_batch();
         if batch.is_empty() {
             self.view = Some(batch.into_view()).filter(|view| !view.has_new_deleted_ranges());
         } else {
-            trace_events.iter().filter_map(TraceEvent::precursor_event).for_each(|event| self.env.observe(&event));
+            trace_events.iter().filter_map(TraceEvent::pre_commit_event).for_each(|event| self.env.observe(&event));
             match if M::CAN_WORK_DURING_SYNC && !batch.must_wait_for_sync() {
                 self.engine.stage(batch)
             } else {
@@ -376,7 +376,7 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         // Emit the trace events that declare new log entries durable only if the engine really synced, regardless of
         // what the state machine assumes.
         let is_new = |event: &mut TraceEvent| matches!(event, TraceEvent::LogPersisted { is_new: true, .. });
-        let is_synced = staged.is_none() && self.engine.last_durable() > durable;
+        let is_synced = staged.is_none() && self.engine.last_durable_batch() > durable;
         let unsynced: Vec<_> = trace_events.extract_if(.., |event| !is_synced && is_new(event)).collect();
         trace_events.iter().for_each(|event| self.emit_trace_event(event));
         staged.into_iter().for_each(|number| self.syncs.require_sync(number));
@@ -385,10 +385,10 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
             staged.is_some() && self.syncs.in_flight_since().is_some(),
             "a store stages entries while it syncs earlier ones"
         );
-        self.syncs.hold(send_after_commit, if staged.is_some() { unsynced } else { Vec::new() });
-        self.send_held();
+        self.syncs.hold_until_synced(send_after_commit, if staged.is_some() { unsynced } else { Vec::new() });
+        self.release_synced_output();
         let released = match staged {
-            Some(number) => self.machine.advance_staged(number),
+            Some(number) => self.machine.advance_before_sync(number),
             None => self.machine.advance(),
         };
         (self.deliver)(&self.machine, released);
@@ -397,19 +397,19 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
     }
 
     /// Handles a completed sync: sends the messages that waited for it, and notifies the state machine.
-    fn on_synced(&mut self) {
-        self.send_held();
+    fn on_disk_sync_completed(&mut self) {
+        self.release_synced_output();
         self.machine.synced(self.syncs.durable_batch);
     }
 
-    fn send_held(&mut self) {
+    fn release_synced_output(&mut self) {
         // Deliver all released messages in one call, so that they can share envelopes.
         let mut all = Vec::new();
         while let Some(HeldOutput { batch, sends, trace_events }) = self.syncs.release() {
-            invariant!(batch <= self.engine.last_durable(), "messages released before batch {batch} is durable");
+            invariant!(batch <= self.engine.last_durable_batch(), "messages released before batch {batch} is durable");
             trace_events
                 .iter()
-                .filter(|_| batch <= self.engine.last_durable())
+                .filter(|_| batch <= self.engine.last_durable_batch())
                 .for_each(|event| self.emit_trace_event(event));
             all.extend(sends);
         }
@@ -423,7 +423,7 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         let began = self.env.now();
         let must_sync = batch.must_sync();
         let is_fast = self.engine.is_fast_commit(&batch);
-        let checkpoints_before = self.engine.forced_checkpoints();
+        let checkpoints_before = self.engine.wal_bypass_count();
         let committer = self.engine.clone();
         let disk = self.env.shared_disk();
         let dir = self.setup.data_dir.clone();
@@ -431,8 +431,8 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         let pool = if is_fast { BlockingPool::Inline } else { BlockingPool::General };
         let space = self.env.offload_to(pool, work).await?;
         self.setup.metrics.record_commit(self.env.now().since(began));
-        if self.engine.forced_checkpoints() > checkpoints_before {
-            self.env.observe(&TraceEvent::Disk(DiskEvent::CommitBypassedWal(self.setup.flusher.file)));
+        if self.engine.wal_bypass_count() > checkpoints_before {
+            self.env.observe(&TraceEvent::Disk(DiskEvent::CommitBypassedWal(self.setup.flusher.data_file_name)));
         }
         if must_sync {
             self.syncs.on_sync_commit();
@@ -449,8 +449,8 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         }
         // Flush early while disk space is low, because redb reuses the pages of deleted rows only after a flush. Below
         // half of the reserve the store rejects deletions too, so a flush would only use up pages.
-        let reserve = self.setup.disk_reserve;
-        if (reserve / 2..reserve).contains(&space.available) && !self.engine.must_flush() {
+        let reserve = self.setup.disk_reserve_bytes;
+        if (reserve / 2..reserve).contains(&space.available_bytes) && !self.engine.must_flush() {
             let engine = self.engine.clone();
             let _guard = self.setup.watchdog.begin_cycle();
             self.env
@@ -475,7 +475,7 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
 
 /// Returns an upper bound on the time that a healthy CPU needs for `work`.
 fn cpu_time_budget(work: &CpuWork) -> Duration {
-    Duration::from_nanos(work.inputs * 50_000 + work.rows_scanned * 5_000 + work.bytes * 10)
+    Duration::from_nanos(work.input_count * 50_000 + work.rows_scanned * 5_000 + work.bytes * 10)
 }
 
 fn report_disk_failure(env: &Platform, error: &EngineError) {
@@ -529,7 +529,7 @@ mod tests {
             watchdog: Watchdog::default(),
             last_tick: LastTick::default(),
             data_dir: dir.clone(),
-            disk_reserve: 0,
+            disk_reserve_bytes: 0,
             flusher: Flusher::new(&dir, "hangs.redb", &matrixkv_base::config::Config::default().limits),
             metrics: Arc::default(),
         };

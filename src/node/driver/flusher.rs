@@ -12,13 +12,13 @@ use matrixkv_base::{
     config::Limits,
     types::{DiskEvent, Instant, TraceEvent},
 };
-use matrixkv_core::engine::{Engine, EngineError, LiveBytes, Reclaimer, ShrinkJob};
+use matrixkv_core::engine::{Engine, EngineError, LiveDataSize, Reclaimer, ShrinkJob};
 use matrixkv_env::Platform;
 
 /// The bounds for the pause between two parts of a flush. A flush that is progressing faster than commits fill the WAL
 /// pauses for twice the duration of its last part, to leave disk and CPU to requests.
-const PAUSE_MIN: Duration = Duration::from_millis(25);
-const PAUSE_MAX: Duration = Duration::from_millis(250);
+const FLUSH_PAUSE_MIN: Duration = Duration::from_millis(25);
+const FLUSH_PAUSE_MAX: Duration = Duration::from_millis(250);
 
 /// The interval between two checks for reclaimable space.
 const RECLAIM_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -27,7 +27,7 @@ const RECLAIM_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Clone)]
 pub(crate) struct Flusher {
     /// The name of the engine's data file.
-    pub file: &'static str,
+    pub data_file_name: &'static str,
     path: PathBuf,
     /// The disk space in bytes to keep free (`limits.disk-reserve`).
     disk_reserve_bytes: u64,
@@ -38,20 +38,20 @@ pub(crate) struct Flusher {
 struct FlusherState {
     is_running: bool,
     /// Whether the background task is in a write-heavy step: flushing or shrinking.
-    is_writing: bool,
+    is_flushing_or_shrinking: bool,
     reclaimer: Reclaimer,
     /// A pending check for reclaimable space. The inner value is the size of the live rows, if the state machine tracks
     /// it.
-    pending_reclaim_check: Option<Option<LiveBytes>>,
+    pending_reclaim_check: Option<Option<LiveDataSize>>,
     /// The reusable bytes inside the data files, as measured by the last check. `None` once the driver has taken the
     /// value.
     reusable_file_bytes: Option<u64>,
-    shrinking: Option<ShrinkJob>,
+    shrink_job: Option<ShrinkJob>,
 }
 
 impl FlusherState {
     fn record_shrink_progress(&mut self, shrinking: ShrinkJob) {
-        self.shrinking = Some(shrinking).filter(|shrinking| !shrinking.is_done());
+        self.shrink_job = Some(shrinking).filter(|shrinking| !shrinking.is_done());
         if shrinking.is_done() {
             self.reclaimer.on_shrink_done(&shrinking);
         }
@@ -68,14 +68,14 @@ impl Flusher {
         let reclaimer = Reclaimer::new(limits.file_slack_max, limits.disk_reserve);
         let state = FlusherState {
             is_running: false,
-            is_writing: false,
+            is_flushing_or_shrinking: false,
             reclaimer,
             pending_reclaim_check: None,
             reusable_file_bytes: None,
-            shrinking: None,
+            shrink_job: None,
         };
         Flusher {
-            file,
+            data_file_name: file,
             path: dir.join(file),
             disk_reserve_bytes: limits.disk_reserve,
             state: Arc::new(Mutex::new(state)),
@@ -91,13 +91,13 @@ impl Flusher {
     }
 
     /// Returns whether a flush or a shrinking of the files is in progress.
-    pub fn is_writing(&self) -> bool {
-        lock(&self.state).is_writing
+    pub fn is_flushing_or_shrinking(&self) -> bool {
+        lock(&self.state).is_flushing_or_shrinking
     }
 
     /// Periodically measures the slack (reusable bytes) in the files, and starts reclaiming space. Called on every
     /// tick. Returns each new measurement once.
-    pub fn poll_reusable_bytes(&mut self, env: &Platform, engine: &Engine, live: Option<LiveBytes>) -> Option<u64> {
+    pub fn poll_reusable_bytes(&mut self, env: &Platform, engine: &Engine, live: Option<LiveDataSize>) -> Option<u64> {
         let mut state = lock(&self.state);
         if env.now().since(self.last_reclaim_check) >= RECLAIM_CHECK_INTERVAL {
             (self.last_reclaim_check, state.pending_reclaim_check) = (env.now(), Some(live));
@@ -118,9 +118,9 @@ impl Flusher {
         let work = FlushTask {
             env: env.clone(),
             engine: engine.clone(),
-            file: self.file,
+            data_file_name: self.data_file_name,
             path: self.path.clone(),
-            reserve: self.disk_reserve_bytes,
+            disk_reserve_bytes: self.disk_reserve_bytes,
             state: self.state.clone(),
         };
         env.spawn("flush", async move {
@@ -136,10 +136,10 @@ impl Flusher {
 struct FlushTask {
     env: Platform,
     engine: Engine,
-    file: &'static str,
+    data_file_name: &'static str,
     path: PathBuf,
     /// The disk space in bytes to keep free (`limits.disk-reserve`).
-    reserve: u64,
+    disk_reserve_bytes: u64,
     state: Arc<Mutex<FlusherState>>,
 }
 
@@ -151,18 +151,18 @@ impl FlushTask {
             let path = self.path.clone();
             let (slack_check, shrinking, mut reclaimer) = {
                 let mut state = lock(&self.state);
-                state.is_writing =
-                    state.pending_reclaim_check.is_none() && (engine.must_flush() || state.shrinking.is_some());
-                (state.pending_reclaim_check.take(), state.shrinking, state.reclaimer)
+                state.is_flushing_or_shrinking =
+                    state.pending_reclaim_check.is_none() && (engine.must_flush() || state.shrink_job.is_some());
+                (state.pending_reclaim_check.take(), state.shrink_job, state.reclaimer)
             };
             // Measure the reclaimable space first, because a busy engine always has something to flush and would starve
             // the check.
             if let Some(live) = slack_check {
                 let slack_check =
-                    move || engine.check_slack(&mut reclaimer, &*disk, &path, live).map(|found| (found, reclaimer));
+                    move || engine.check_reclaimable_space(&mut reclaimer, &*disk, &path, live).map(|found| (found, reclaimer));
                 let ((slack, new_shrink_job), reclaimer) = self.env.offload(slack_check).await?;
                 let mut state = lock(&self.state);
-                (state.reclaimer, state.reusable_file_bytes, state.shrinking) =
+                (state.reclaimer, state.reusable_file_bytes, state.shrink_job) =
                     (reclaimer, Some(slack), shrinking.or(new_shrink_job));
             } else if engine.must_flush() {
                 self.flush().await?;
@@ -171,11 +171,11 @@ impl FlushTask {
                 let began = self.env.now();
                 let shrinking = self.env.offload(move || engine.shrink(&*disk, &path, shrinking)).await?;
                 lock(&self.state).record_shrink_progress(shrinking);
-                self.env.sleep(self.env.now().since(began).min(PAUSE_MIN)).await;
+                self.env.sleep(self.env.now().since(began).min(FLUSH_PAUSE_MIN)).await;
             } else if engine.is_index_incomplete() && self.has_space() {
                 let began = self.env.now();
                 self.env.offload(move || engine.build_index_step()).await?;
-                self.env.sleep(self.env.now().since(began).min(PAUSE_MAX)).await;
+                self.env.sleep(self.env.now().since(began).min(FLUSH_PAUSE_MAX)).await;
             } else if engine.can_release_space() {
                 buggify!(Engine, "space-release-late");
                 self.env.offload(move || engine.release_space()).await?;
@@ -188,12 +188,12 @@ impl FlushTask {
     /// Returns whether the disk has space above the reserve, which deferrable work requires.
     fn has_space(&self) -> bool {
         let dir = self.path.parent().expect("the engine's file has a parent directory");
-        self.env.disk().space(dir).is_ok_and(|space| space.available > self.reserve)
+        self.env.disk().space(dir).is_ok_and(|space| space.available_bytes > self.disk_reserve_bytes)
     }
 
     async fn flush(&self) -> Result<(), EngineError> {
         let env = &self.env;
-        env.observe(&TraceEvent::Disk(DiskEvent::Flushing(self.file)));
+        env.observe(&TraceEvent::Disk(DiskEvent::FlushStarted(self.data_file_name)));
         loop {
             buggify!(Engine, "flush-part-late");
             let began = env.now();
@@ -201,10 +201,10 @@ impl FlushTask {
             let part = move || engine.flush().map(|has_more| (has_more, engine.is_flush_ahead_of_writes()));
             match env.offload(part).await? {
                 (false, _) => {
-                    env.observe(&TraceEvent::Disk(DiskEvent::Flushed(self.file)));
+                    env.observe(&TraceEvent::Disk(DiskEvent::Flushed(self.data_file_name)));
                     return Ok(());
                 }
-                (true, true) => env.sleep((2 * env.now().since(began)).clamp(PAUSE_MIN, PAUSE_MAX)).await,
+                (true, true) => env.sleep((2 * env.now().since(began)).clamp(FLUSH_PAUSE_MIN, FLUSH_PAUSE_MAX)).await,
                 (true, false) => tokio::task::yield_now().await,
             }
         }

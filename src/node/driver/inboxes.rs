@@ -11,7 +11,7 @@ use crate::budget::semaphore;
 /// starve clients.
 const PREFER_CLIENT_EVERY_NTH_INPUT: u32 = 4;
 /// A request counts as small if its size is at most the inbox's byte limit divided by this number.
-const SMALL_REQUEST_INBOX_DIVISOR: usize = 1024;
+const SMALL_REQUEST_SIZE_DIVISOR: usize = 1024;
 
 /// A queued input, with one permit for each of its bytes.
 type QueuedInput<I> = (I, OwnedSemaphorePermit);
@@ -44,16 +44,16 @@ impl<I> InboxSender<I> {
     /// Queues an input of `bytes` bytes. Returns `false` if the inbox is full. An input that exceeds the byte limit is
     /// accepted if no other bytes are queued.
     pub fn send(&self, bytes: usize, input: I) -> bool {
-        self.put(&self.queue, bytes, input)
+        self.try_enqueue(&self.queue, bytes, input)
     }
 
     /// Queues a client request, or returns `false` if there is no room. A large request must leave half of the byte
     /// limit free for other inputs, and a small one a quarter.
     pub fn send_request(&self, bytes: usize, input: I) -> bool {
         let headroom =
-            if bytes > self.bytes_max / SMALL_REQUEST_INBOX_DIVISOR { self.bytes_max / 2 } else { self.bytes_max / 4 };
+            if bytes > self.bytes_max / SMALL_REQUEST_SIZE_DIVISOR { self.bytes_max / 2 } else { self.bytes_max / 4 };
         let fits = self.byte_permits.available_permits() >= (bytes + headroom).min(self.bytes_max);
-        fits && self.put(&self.requests, bytes, input)
+        fits && self.try_enqueue(&self.requests, bytes, input)
     }
 
     /// Queues an input, waiting for a free slot if necessary. The input is not charged against the byte limit, because
@@ -68,7 +68,7 @@ impl<I> InboxSender<I> {
         self.queue.is_closed()
     }
 
-    fn put(&self, queue: &mpsc::Sender<QueuedInput<I>>, bytes: usize, input: I) -> bool {
+    fn try_enqueue(&self, queue: &mpsc::Sender<QueuedInput<I>>, bytes: usize, input: I) -> bool {
         let permit = self.byte_permits.clone().try_acquire_many_owned(bytes.min(self.bytes_max) as u32);
         permit.is_ok_and(|permit| queue.try_send((input, permit)).is_ok())
     }

@@ -37,7 +37,7 @@ pub(crate) struct Mailbox<I> {
     sender: OnceLock<InboxSender<I>>,
     /// The reply destinations of pending requests, by ticket (the id that the state machine returns with its response).
     /// The state machines bound their number.
-    pending: Mutex<BTreeMap<u64, ReplyTo>>,
+    reply_targets_by_ticket: Mutex<BTreeMap<u64, ReplyTo>>,
     next_ticket: AtomicU64,
     network: Transport,
 }
@@ -46,7 +46,7 @@ impl<I: 'static> Mailbox<I> {
     pub fn new(network: Transport) -> Arc<Self> {
         let mailbox = Arc::new(Mailbox {
             sender: OnceLock::new(),
-            pending: Mutex::default(),
+            reply_targets_by_ticket: Mutex::default(),
             next_ticket: AtomicU64::new(0),
             network,
         });
@@ -72,19 +72,19 @@ impl<I: 'static> Mailbox<I> {
 
     /// Returns the number of requests that are waiting for a response.
     pub fn pending_count(&self) -> usize {
-        self.pending.lock().expect("lock poisoned").len()
+        self.reply_targets_by_ticket.lock().expect("lock poisoned").len()
     }
 
     /// Records where to send the response to a request, and returns the ticket (request id) to pass to
     /// [`Self::respond`]. Every ticket must get a response, even if the inbox rejects the request.
     pub fn issue_ticket(&self, reply_to: ReplyTo) -> u64 {
         let ticket = self.next_ticket.fetch_add(1, Ordering::Relaxed);
-        self.pending.lock().expect("lock poisoned").insert(ticket, reply_to);
+        self.reply_targets_by_ticket.lock().expect("lock poisoned").insert(ticket, reply_to);
         ticket
     }
 
     pub fn respond(&self, ticket: u64, response: Response) {
-        let waiting = self.pending.lock().expect("lock poisoned").remove(&ticket);
+        let waiting = self.reply_targets_by_ticket.lock().expect("lock poisoned").remove(&ticket);
         invariant!(waiting.is_some(), "second response to a request: {:.200}", format!("{response:?}"));
         match waiting {
             Some(ReplyTo::Remote(via, call)) => self.network.reply(&via, Body::Response { call, response }),

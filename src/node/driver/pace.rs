@@ -9,7 +9,7 @@ use matrixkv_base::types::Instant;
 /// clients are active.
 const PAUSE_TO_WORK_RATIO: u32 = 4;
 /// The maximum pause after a slice of background work, so that a busy store or a slow disk still receives its replicas.
-const PAUSE_MAX: Duration = Duration::from_millis(50);
+const BACKGROUND_WORK_PAUSE_MAX: Duration = Duration::from_millis(50);
 /// The interval for rechecking a lagging flush while background work or client writes are waiting for it.
 pub(super) const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -22,7 +22,7 @@ impl BackgroundPacer {
     /// Schedules a pause after a ready cycle that did a slice of background work from `began` to `ended` while clients
     /// were active.
     pub fn pause_after_slice(&mut self, began: Instant, ended: Instant) {
-        self.resume_at = ended + (ended.since(began) * PAUSE_TO_WORK_RATIO).min(PAUSE_MAX);
+        self.resume_at = ended + (ended.since(began) * PAUSE_TO_WORK_RATIO).min(BACKGROUND_WORK_PAUSE_MAX);
     }
 
     /// Returns the time to check again if background work must pause, or `None` if it may run. The work also pauses

@@ -24,10 +24,10 @@ pub(super) struct HeldOutput<S> {
 }
 
 struct InFlightSync {
-    work: BoxFuture<'static, SyncResult>,
+    sync_future: BoxFuture<'static, SyncResult>,
     started_at: Instant,
     /// The last batch that this sync is guaranteed to make durable.
-    covered_batch: u64,
+    last_covered_batch: u64,
 }
 
 /// A driver's background syncs, and the output that waits for them. At most one sync is in flight.
@@ -37,8 +37,8 @@ pub(super) struct SyncQueue<S> {
     /// The last batch that has been synced.
     pub durable_batch: u64,
     in_flight: Option<InFlightSync>,
-    completed: Option<(SyncResult, Instant)>,
-    held: VecDeque<HeldOutput<S>>,
+    completed_sync: Option<(SyncResult, Instant)>,
+    outputs_awaiting_sync: VecDeque<HeldOutput<S>>,
 }
 
 impl<S> SyncQueue<S> {
@@ -47,8 +47,8 @@ impl<S> SyncQueue<S> {
             last_batch_needing_sync: 0,
             durable_batch: 0,
             in_flight: None,
-            completed: None,
-            held: VecDeque::new(),
+            completed_sync: None,
+            outputs_awaiting_sync: VecDeque::new(),
         }
     }
 
@@ -66,7 +66,7 @@ impl<S> SyncQueue<S> {
     /// written out as well.
     pub fn start_if_needed(&mut self, env: &Platform, engine: &Engine, dir: &Path, writes_all: bool) {
         let must_sync = self.last_batch_needing_sync > self.durable_batch;
-        if self.in_flight.is_some() || self.completed.is_some() || !(must_sync || writes_all && engine.has_staged()) {
+        if self.in_flight.is_some() || self.completed_sync.is_some() || !(must_sync || writes_all && engine.has_unwritten_batches()) {
             return;
         }
         let engine = engine.clone();
@@ -74,9 +74,9 @@ impl<S> SyncQueue<S> {
         let dir = dir.to_owned();
         let work = env.offload(move || engine.sync(must_sync).map(|()| disk.space(&dir).ok()));
         self.in_flight = Some(InFlightSync {
-            work: Box::pin(work),
+            sync_future: Box::pin(work),
             started_at: env.now(),
-            covered_batch: self.last_batch_needing_sync,
+            last_covered_batch: self.last_batch_needing_sync,
         });
     }
 
@@ -88,36 +88,36 @@ impl<S> SyncQueue<S> {
     /// Resolves when a sync has completed, and never resolves if there is no sync. Cancel-safe.
     pub async fn completed(&mut self) {
         match &mut self.in_flight {
-            Some(InFlightSync { work, started_at, covered_batch }) => {
-                self.completed = Some((work.await, *started_at));
+            Some(InFlightSync { sync_future: work, started_at, last_covered_batch: covered_batch }) => {
+                self.completed_sync = Some((work.await, *started_at));
                 planted!(SyncCoversLater, *covered_batch = self.last_batch_needing_sync);
                 self.durable_batch = self.durable_batch.max(*covered_batch);
                 self.in_flight = None;
             }
-            None if self.completed.is_some() => {}
+            None if self.completed_sync.is_some() => {}
             None => pending().await,
         }
     }
 
     /// Takes the result and the start time of the completed sync, if there is one.
     pub fn take_completed(&mut self, engine: &Engine) -> Option<(SyncResult, Instant)> {
-        let completed = self.completed.take()?;
+        let completed = self.completed_sync.take()?;
         // The sync has also covered the batches that were staged while it waited for a thread.
-        self.durable_batch = self.durable_batch.max(engine.last_durable());
+        self.durable_batch = self.durable_batch.max(engine.last_durable_batch());
         Some(completed)
     }
 
     /// Holds the messages and trace events of the last ready cycle until every batch that needs a sync so far is
     /// durable.
-    pub fn hold(&mut self, sends: Vec<S>, trace_events: Vec<TraceEvent>) {
+    pub fn hold_until_synced(&mut self, sends: Vec<S>, trace_events: Vec<TraceEvent>) {
         if !sends.is_empty() || !trace_events.is_empty() {
-            self.held.push_back(HeldOutput { batch: self.last_batch_needing_sync, sends, trace_events });
+            self.outputs_awaiting_sync.push_back(HeldOutput { batch: self.last_batch_needing_sync, sends, trace_events });
         }
     }
 
     /// Returns the oldest held output if its batch is durable.
     pub fn release(&mut self) -> Option<HeldOutput<S>> {
-        planted!(AcknowledgeBeforeSync, return self.held.pop_front());
-        self.held.pop_front_if(|held| held.batch <= self.durable_batch)
+        planted!(AcknowledgeBeforeSync, return self.outputs_awaiting_sync.pop_front());
+        self.outputs_awaiting_sync.pop_front_if(|held| held.batch <= self.durable_batch)
     }
 }

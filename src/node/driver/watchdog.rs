@@ -27,8 +27,8 @@ pub(crate) struct Watchdog(Arc<CycleCounters>);
 
 #[derive(Debug, Default)]
 struct CycleCounters {
-    started: AtomicU64,
-    finished: AtomicU64,
+    started_cycles: AtomicU64,
+    finished_cycles: AtomicU64,
 }
 
 /// A guard that marks a disk operation as running for the [`Watchdog`] until it is dropped.
@@ -38,15 +38,15 @@ impl Watchdog {
     /// Marks the start of an operation that may hang on the disk, such as a ready cycle or a read. The operation lasts
     /// until the returned guard is dropped.
     pub fn begin_cycle(&self) -> CycleGuard<'_> {
-        self.0.started.fetch_add(1, Ordering::Relaxed);
+        self.0.started_cycles.fetch_add(1, Ordering::Relaxed);
         CycleGuard(&self.0)
     }
 
     /// Returns the number of finished disk operations if any is running, and `None` otherwise. Concurrent scans count
     /// as a single hung operation for as long as none of them finishes.
     fn progress_if_busy(&self) -> Option<u64> {
-        let ended = self.0.finished.load(Ordering::Relaxed);
-        let begun = self.0.started.load(Ordering::Relaxed);
+        let ended = self.0.finished_cycles.load(Ordering::Relaxed);
+        let begun = self.0.started_cycles.load(Ordering::Relaxed);
         (begun > ended).then_some(ended)
     }
 
@@ -72,7 +72,7 @@ impl Watchdog {
 
 impl Drop for CycleGuard<'_> {
     fn drop(&mut self) {
-        self.0.finished.fetch_add(1, Ordering::Relaxed);
+        self.0.finished_cycles.fetch_add(1, Ordering::Relaxed);
     }
 }
 

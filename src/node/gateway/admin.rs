@@ -9,25 +9,25 @@ use matrixkv_base::{
     wire::{AdminRequest, DiskReport, DiskRequest, Op, ProphetRequest, StoreInfo},
 };
 
-use super::{Gateway, viewer::Viewer};
-use crate::{coordinator::verify::Verifier, error::Error};
+use super::{Gateway, viewer::ViewerGateway};
+use crate::{coordinator::verify::ReplicaVerifier, error::Error};
 
 /// A gateway whose caller has the admin role, and so may change the cluster.
-pub struct Admin(Viewer);
+pub struct AdminGateway(ViewerGateway);
 
-impl Deref for Admin {
-    type Target = Viewer;
+impl Deref for AdminGateway {
+    type Target = ViewerGateway;
 
-    fn deref(&self) -> &Viewer {
+    fn deref(&self) -> &ViewerGateway {
         &self.0
     }
 }
 
-impl Admin {
+impl AdminGateway {
     /// Wraps `gateway`, or fails if its caller lacks the admin role.
-    pub fn new(gateway: Gateway) -> Result<Admin, Error> {
+    pub fn new(gateway: Gateway) -> Result<AdminGateway, Error> {
         gateway.caller.require_role(Role::Admin)?;
-        Ok(Admin(Viewer::new(gateway)?))
+        Ok(AdminGateway(ViewerGateway::new(gateway)?))
     }
 
     /// Splits a shard so that `key` starts a new one. Unless `pins_boundary` is set, a later merge may remove the
@@ -36,7 +36,7 @@ impl Admin {
         let description = format!("split at {:?}", String::from_utf8_lossy(&key));
         let split = self.execute(Op::Split { key, pins_boundary });
         if pins_boundary {
-            return self.audit_retried(&description, &description, split).await.map(drop);
+            return self.audit_retryable_command(&description, &description, split).await.map(drop);
         }
         self.audit_repeated(&format!("{description} ahead of a load"), "split shards ahead of a load");
         split.await.map(drop)
@@ -45,7 +45,7 @@ impl Admin {
     /// Merges the shard that begins at `key` into the one before it.
     pub async fn merge(&self, key: Bytes) -> Result<(), Error> {
         let description = format!("merge at {:?}", String::from_utf8_lossy(&key));
-        self.audit_retried(&description, &description, self.measure("merge", self.router.merge(key))).await
+        self.audit_retryable_command(&description, &description, self.run_with_metrics("merge", self.router.merge(key))).await
     }
 
     /// Submits an administrative command to Prophet. Success means that Prophet has accepted the command, not that it
@@ -62,21 +62,21 @@ impl Admin {
         // Audit a request that declares a store lost as one that may be repeated, so that the console's timeline shows
         // a single event for it. `ctl recover` sends one such request per store, and if any is refused, it resends all
         // of them, including those that had succeeded.
-        if matches!(request, AdminRequest::GiveUp(_)) {
+        if matches!(request, AdminRequest::DeclareStoreLost(_)) {
             self.audit_repeated(&request, &describe_command(request));
             return command.await;
         }
-        self.audit_retried(&request, &describe_command(request), command).await
+        self.audit_retryable_command(&request, &describe_command(request), command).await
     }
 
     /// Changes a setting for the whole cluster.
     pub async fn set_cluster_setting(&self, key: String, value: String) -> Result<(), Error> {
         let description = format!("set {key} to {value}");
         let command = self.router.send_prophet_command(ProphetRequest::SetSetting { key, value });
-        self.audit_retried(&description, &description, command).await?;
+        self.audit_retryable_command(&description, &description, command).await?;
         // Refresh this node's copy of the policy (users and settings), so that the change survives a recovery of
         // Prophet.
-        self.access.users_stale.notify_one();
+        self.access.user_refresh_needed.notify_one();
         Ok(())
     }
 
@@ -94,7 +94,7 @@ impl Admin {
         let loss = if accepts_loss { ", and accept its losses" } else { "" };
         let description = format!("go on with the restore {name:?} without {without:?}{loss}");
         self.audit_repeated(&description, &description);
-        match self.status.restore_state().wait.as_mut().filter(|wait| wait.name() == name) {
+        match self.status.restore_state().wait.as_mut().filter(|wait| wait.restore_name() == name) {
             Some(wait) => wait.confirm(without, accepts_loss).map_err(Error::invalid),
             None => Err(Error::invalid(format!("this node does not wait for a restore named {name:?}"))),
         }
@@ -104,7 +104,7 @@ impl Admin {
     pub fn finish_upgrade(&self) {
         let description = "finish the upgrade";
         self.audit_repeated(&description, description);
-        self.status.upgrade.finish();
+        self.status.upgrade_hold.finish_upgrade();
     }
 
     /// Makes all stores verify their data or, with `deletes_lost`, delete the keys whose values are lost. Returns each
@@ -115,7 +115,7 @@ impl Admin {
             false => (DiskRequest::Verify, "verify all data"),
         };
         self.audit(&action);
-        Verifier::new(self.router.clone()).disk_reports(request).await
+        ReplicaVerifier::new(self.router.clone()).disk_reports(request).await
     }
 }
 
@@ -127,7 +127,7 @@ fn describe_command(request: AdminRequest) -> String {
         AdminRequest::Drain(store) => format!("drain {store}"),
         AdminRequest::Undrain(store) => format!("undrain {store}"),
         AdminRequest::RemoveStore(store) => format!("remove {store}"),
-        AdminRequest::GiveUp(store) => format!("give up {store}"),
+        AdminRequest::DeclareStoreLost(store) => format!("give up {store}"),
         AdminRequest::RemoveMember(member) => format!("remove Prophet's member {}", member.0),
     }
 }

@@ -19,7 +19,7 @@ use matrixkv_base::{
     probe::probe,
     threshold::{Threshold, threshold},
     types::{KeyRange, Order},
-    wire::{ConsistentSnapshotId, ScanDetail, Span},
+    wire::{ConsistentSnapshotId, ScanDetail, RevisionSpan},
 };
 
 use super::Gateway;
@@ -30,7 +30,7 @@ use crate::{
 
 /// Maximum number of rounds in which an atomic scan reads its pages and checks them for changes, before it falls back
 /// to a consistent snapshot.
-const ROUNDS_MAX: Threshold<usize> = threshold!("scan-rounds", 3);
+const SCAN_VALIDATION_ROUNDS_MAX: Threshold<usize> = threshold!("scan-rounds", 3);
 /// Maximum number of locked keys that a scan waits for before it falls back to a consistent snapshot. Each wait takes
 /// about one or two commits.
 const LOCK_WAITS_MAX: usize = 3;
@@ -38,7 +38,7 @@ const LOCK_WAITS_MAX: usize = 3;
 /// After that, the scan falls back to a consistent snapshot. The limit matters on slow disks.
 const REREAD_DEADLINE_DIVISOR: u32 = 10;
 /// Maximum number of concurrent change checks for one scan.
-const CONCURRENT_CHECKS_MAX: usize = 128;
+const CONCURRENT_PAGE_VALIDATIONS_MAX: usize = 128;
 
 /// Filters the keys of a scan page by page, so that the scan can cover more keys than one response could hold.
 pub trait KeyFilter: Sync {
@@ -54,7 +54,7 @@ pub trait KeyFilter: Sync {
 
 /// What a scan returns from its ranges: the detail, order, size limits and optional key filter.
 #[derive(Clone, Copy)]
-pub(super) struct ScanSelection<'a> {
+pub(super) struct ScanOptions<'a> {
     pub detail: ScanDetail,
     pub order: Order,
     pub rows_max: usize,
@@ -62,15 +62,15 @@ pub(super) struct ScanSelection<'a> {
     filter: Option<&'a dyn KeyFilter>,
 }
 
-impl<'a> ScanSelection<'a> {
+impl<'a> ScanOptions<'a> {
     pub fn new(detail: ScanDetail, order: Order, rows_max: usize, bytes_max: usize) -> Self {
-        ScanSelection { detail, order, rows_max, bytes_max, filter: None }
+        ScanOptions { detail, order, rows_max, bytes_max, filter: None }
     }
 
     pub fn filtered_keys(filter: &'a dyn KeyFilter) -> Self {
-        ScanSelection {
+        ScanOptions {
             filter: Some(filter),
-            ..ScanSelection::new(ScanDetail::Keys, Order::Ascending, usize::MAX, usize::MAX)
+            ..ScanOptions::new(ScanDetail::Keys, Order::Ascending, usize::MAX, usize::MAX)
         }
     }
 
@@ -93,7 +93,7 @@ impl<'a> ScanSelection<'a> {
     ) -> Result<usize, Error> {
         if let Some(filter) = self.filter {
             rows.retain(|(key, _)| filter.keeps(key));
-            let (keys, bytes) = collector.size();
+            let (keys, bytes) = collector.row_count_and_bytes();
             filter.reserve_memory(keys + rows.len(), bytes + total_row_bytes(&rows))?;
         }
         let count = rows.len();
@@ -121,16 +121,16 @@ type PageRows = Vec<(Bytes, Bytes)>;
 
 /// The state that an atomic scan carries from one read-and-check round to the next.
 #[derive(Default)]
-struct ScanRounds {
+struct AtomicScanState {
     /// The per-shard pages that were unchanged at their last check and need not be read again, by start key.
     unchanged_pages: BTreeMap<Vec<u8>, (CollectedPage, PageRows)>,
     lock_waits: usize,
 }
 
-impl ScanRounds {
+impl AtomicScanState {
     /// Takes a page from an earlier round that is still unchanged, if one begins where `request` does and fits its
     /// limits. Otherwise narrows `request` so that it stops at the next unchanged page.
-    fn take_unchanged_part(&mut self, request: &mut PageRequest) -> Option<ScanPart> {
+    fn take_unchanged_page(&mut self, request: &mut PageRequest) -> Option<ScanPart> {
         let order = request.order;
         while let Some(first) = match order {
             Order::Ascending => self.unchanged_pages.first_entry(),
@@ -154,7 +154,7 @@ impl ScanRounds {
             let (CollectedPage { range, revision, is_atomic, .. }, rows) = first.remove();
             if fits {
                 request.range = range;
-                return Some(ScanPart { rows, next: None, revision, is_atomic, ends_at_lock: false });
+                return Some(ScanPart { rows, next_page_key: None, revision, is_atomic, ends_at_lock: false });
             }
         }
         None
@@ -164,7 +164,7 @@ impl ScanRounds {
 /// Returns the part of `range` that a page covers, given the position `next` that the store reported. Also returns the
 /// position after the page, or `None` at the end of the key space.
 fn covered_range(range: KeyRange, order: Order, next: Option<Bytes>) -> (KeyRange, Option<Bytes>) {
-    let next = next.filter(|next| order.remaining(range.clone(), next).is_some());
+    let next = next.filter(|next| order.remaining_range(range.clone(), next).is_some());
     match (order, next) {
         (Order::Ascending, Some(next)) => (KeyRange { end: next.to_vec(), ..range }, Some(next)),
         (Order::Descending, Some(next)) => (KeyRange { start: next.to_vec(), ..range }, Some(next)),
@@ -178,7 +178,7 @@ impl Gateway {
     pub(super) fn read_ranges_atomically<'a>(
         &'a self,
         mut ranges: Vec<KeyRange>,
-        selection: ScanSelection<'a>,
+        selection: ScanOptions<'a>,
     ) -> BoxFuture<'a, Result<ScanPage, Error>> {
         Box::pin(async move {
             ranges.retain(|range| range.contains(&range.start));
@@ -194,12 +194,12 @@ impl Gateway {
     async fn read_until_unchanged(
         &self,
         ranges: &[KeyRange],
-        selection: ScanSelection<'_>,
+        selection: ScanOptions<'_>,
     ) -> Result<Option<ScanPage>, Error> {
-        let mut rounds = ScanRounds::default();
+        let mut rounds = AtomicScanState::default();
         let mut give_up_at = None;
-        for round in 0..ROUNDS_MAX.get() {
-            let Some((found, parts)) = self.collect_parts(ranges, selection, &mut rounds, round == 0).await? else {
+        for round in 0..SCAN_VALIDATION_ROUNDS_MAX.get() {
+            let Some((found, parts)) = self.collect_shard_pages(ranges, selection, &mut rounds, round == 0).await? else {
                 break;
             };
             planted!(ScanSkipsPageValidation, return Ok(Some(found)));
@@ -230,17 +230,17 @@ impl Gateway {
 
     /// Builds a full response from per-shard pages (parts), reusing the unchanged ones in `rounds` and reading the
     /// others. Returns `None` if the scan hits too many locks.
-    async fn collect_parts(
+    async fn collect_shard_pages(
         &self,
         ranges: &[KeyRange],
-        selection: ScanSelection<'_>,
-        rounds: &mut ScanRounds,
+        selection: ScanOptions<'_>,
+        rounds: &mut AtomicScanState,
         is_first_round: bool,
     ) -> Result<Option<(ScanPage, Vec<CollectedPage>)>, Error> {
         let mut collector = selection.new_collector(ranges);
         let mut parts = Vec::new();
         while let Some(mut request) = selection.next_page(&collector) {
-            let part = match rounds.take_unchanged_part(&mut request) {
+            let part = match rounds.take_unchanged_page(&mut request) {
                 Some(part) => part,
                 None => {
                     // A page's revision is needed only to check later that the page is unchanged. That check is skipped
@@ -248,11 +248,11 @@ impl Gateway {
                     // revision.
                     let is_optional = is_first_round && parts.is_empty();
                     let revision_need =
-                        if is_optional { RevisionRequirement::IfNoExtraRequest } else { RevisionRequirement::Needed };
+                        if is_optional { RevisionRequirement::IfNoExtraRequest } else { RevisionRequirement::Required };
                     self.router.read_part(self.origin(), request.clone(), revision_need).await?
                 }
             };
-            let ScanPart { rows, next, revision, is_atomic, ends_at_lock } = part;
+            let ScanPart { rows, next_page_key: next, revision, is_atomic, ends_at_lock } = part;
             rounds.lock_waits += usize::from(ends_at_lock);
             if rounds.lock_waits > LOCK_WAITS_MAX {
                 return Ok(None);
@@ -266,17 +266,17 @@ impl Gateway {
 
     /// Returns, for each of the per-shard pages in `parts`, whether its keys are unchanged since it was read.
     async fn are_pages_unchanged(&self, parts: &[CollectedPage]) -> Result<Vec<bool>, Error> {
-        let spans = parts.iter().map(|part| Some(Span { range: part.range.clone(), revision: part.revision? }));
+        let spans = parts.iter().map(|part| Some(RevisionSpan { range: part.range.clone(), revision: part.revision? }));
         let checks = stream::iter(Vec::from_iter(spans)).map(|span| async move {
             match span {
-                Some(span) => self.router.is_unchanged(span).await,
+                Some(span) => self.router.is_span_unchanged(span).await,
                 None => Ok(false),
             }
         });
-        checks.buffered(CONCURRENT_CHECKS_MAX).try_collect().await
+        checks.buffered(CONCURRENT_PAGE_VALIDATIONS_MAX).try_collect().await
     }
 
-    async fn read_shared_snapshot(&self, ranges: &[KeyRange], selection: ScanSelection<'_>) -> Result<ScanPage, Error> {
+    async fn read_shared_snapshot(&self, ranges: &[KeyRange], selection: ScanOptions<'_>) -> Result<ScanPage, Error> {
         probe!(Reads, "a scan of busy keys reads a shared cut");
         let (Some(first), Some(last)) = (ranges.first(), ranges.last()) else { return Ok(ScanPage::default()) };
         let needed = KeyRange { start: first.start.clone(), end: last.end.clone() };
@@ -306,7 +306,7 @@ impl Gateway {
         &self,
         snapshot: ConsistentSnapshotId,
         ranges: &[KeyRange],
-        selection: ScanSelection<'_>,
+        selection: ScanOptions<'_>,
     ) -> Result<Result<ScanPage, Error>, Error> {
         let mut collector = selection.new_collector(ranges);
         while let Some(request) = selection.next_page(&collector) {

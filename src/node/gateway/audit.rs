@@ -31,7 +31,7 @@ impl Gateway {
 
     /// Audits and runs a `request` that `matrixkv ctl` retries until it has a definite result. The console's timeline
     /// gets a single event for all retries, with the text `description`.
-    pub(super) async fn audit_retried<T>(
+    pub(super) async fn audit_retryable_command<T>(
         &self,
         command: &(dyn Debug + Sync),
         description: &str,
@@ -39,7 +39,7 @@ impl Gateway {
     ) -> Result<T, Error> {
         self.audit_repeated(command, description);
         let result = request.await;
-        if !result.as_ref().is_err_and(|error| error.is_transient() || error.is_unknown()) {
+        if !result.as_ref().is_err_and(|error| error.is_transient() || error.is_outcome_unknown()) {
             self.metrics.telemetry.mark_command_finished(&self.timeline_message(description));
         }
         result
@@ -62,7 +62,7 @@ impl Gateway {
             self.timeline_message(&format!("delete {keys}")),
         );
         let user = self.caller.name();
-        log::info!(user, from = self.client.address, start, end, "received a request to delete a key range");
+        log::info!(user, from = self.client_counters.address, start, end, "received a request to delete a key range");
     }
 
     fn timeline_message(&self, description: &str) -> String {
@@ -71,6 +71,6 @@ impl Gateway {
     }
 
     fn log_command(&self, command: &dyn Debug) {
-        log::info!(user = self.caller.name(), from = self.client.address, ?command, "received an admin command");
+        log::info!(user = self.caller.name(), from = self.client_counters.address, ?command, "received an admin command");
     }
 }

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use matrixkv_base::{
     types::{ShardId, reserved::is_reserved_key},
-    wire::{KEYS_MAX, Program, StepResult, encoded_bytes},
+    wire::{PROGRAM_KEYS_MAX, Program, StepResult, encoded_bytes},
 };
 
 use super::{Gateway, key_and_size::KeyAndSize};
@@ -29,24 +29,24 @@ impl Gateway {
 
     /// Reads the ascending `keys` in a single attempt, without locks. Each key's flag requests its value. Fails if the
     /// values exceed `bytes_max`.
-    pub async fn read_once(&self, keys: &[(Bytes, bool)], bytes_max: usize) -> Result<UnlockedRead, Error> {
-        self.check_keys(keys.iter().map(|(key, _)| (key, false)), KEYS_MAX)?;
+    pub async fn try_read_without_locks(&self, keys: &[(Bytes, bool)], bytes_max: usize) -> Result<UnlockedRead, Error> {
+        self.check_keys(keys.iter().map(|(key, _)| (key, false)), PROGRAM_KEYS_MAX)?;
         reject_reserved(keys.last().map(|(key, _)| key))?;
         let subject = KeyAndSize(keys.first().map(|(key, _)| key.clone()).unwrap_or_default(), 0);
         let bytes = |read: &UnlockedRead| encoded_bytes(&read.key_states);
-        self.measure_with_key("txn", subject, bytes, self.transactions.read_once(keys, bytes_max)).await
+        self.run_with_key_metrics("txn", subject, bytes, self.transactions.read_keys_without_locks(keys, bytes_max)).await
     }
 
     /// Runs `program` in a single attempt, and returns the results of the completed steps, which are none after a
     /// conflict or a failed condition. With `runs_writes_one_by_one`, each step is a separate write, and the shard may stop after
     /// any of them.
-    pub async fn write_once(&self, program: Program, is_stepwise: bool) -> Result<Vec<StepResult>, Error> {
+    pub async fn write_without_retry(&self, program: Program, is_stepwise: bool) -> Result<Vec<StepResult>, Error> {
         let txn = self.transactions.prepare(program, None, CommitSizeLimit::SingleAttempt, |program, uses| {
             reject_reserved(uses.last().map(|(key, _)| *key))?;
-            self.check_program(program, uses, KEYS_MAX)
+            self.check_program(program, uses, PROGRAM_KEYS_MAX)
         })?;
         let subject = KeyAndSize(txn.keys().next().cloned().unwrap_or_default(), txn.program().bytes());
-        self.measure_with_key("txn", subject, encoded_bytes, self.transactions.run_once(txn, is_stepwise)).await
+        self.run_with_key_metrics("txn", subject, encoded_bytes, self.transactions.run_once(txn, is_stepwise)).await
     }
 }
 

@@ -6,7 +6,7 @@ use matrixkv_base::{
     types::{Incarnation, KeyRange, Order, Role, StoreId},
     wire::{
         ConsistentSnapshotId, ConsistentSnapshotPage, ConsistentSnapshotRow, ExportedPage, PinnedViewId, ScanDetail,
-        TimedValue, encoded_bytes,
+        ValueWithTtl, encoded_bytes,
     },
 };
 
@@ -19,7 +19,7 @@ use crate::{
 
 /// Placeholder for the [`PinnedViewId`] (a store's point-in-time view of one shard) in the position of an export's next
 /// page. An export from a consistent snapshot needs no such view, because the snapshot already fixes its rows.
-const NO_VIEW: PinnedViewId = PinnedViewId { store: StoreId::NONE, incarnation: Incarnation(0), number: 0 };
+const PLACEHOLDER_VIEW_ID: PinnedViewId = PinnedViewId { store: StoreId::NONE, incarnation: Incarnation(0), number: 0 };
 
 impl Gateway {
     /// Takes a consistent snapshot of all keys. Any node can serve its pages, and it expires ten seconds after the last
@@ -33,7 +33,7 @@ impl Gateway {
         if may_back_up && is_restored && self.router.is_etcd_range_reserved().await? {
             self.wait_for_keyspace_repair().await?;
         }
-        self.measure("cut", self.snapshots.begin(&KeyRange::default(), self.caller.name(), may_back_up)).await
+        self.run_with_metrics("cut", self.snapshots.begin(&KeyRange::default(), self.caller.name(), may_back_up)).await
     }
 
     /// Returns the Unix time in milliseconds according to a majority of the nodes. Loading a backup file uses it to
@@ -75,8 +75,8 @@ impl Gateway {
             let parts = self.readable_ranges(range.clone())?;
             let needs_check = self.may_overlap_hidden_etcd_range(&parts);
             let scan = self.scan_snapshot_ranges(snapshot, detail, parts, order, rows_max, bytes_max);
-            let page = self.measure_with_key("scan", KeyAndSize::default(), ScanPage::bytes, scan).await?;
-            if !self.must_discard_page(needs_check, &page).await? {
+            let page = self.run_with_key_metrics("scan", KeyAndSize::default(), ScanPage::bytes, scan).await?;
+            if !self.reveals_reserved_etcd_range(needs_check, &page).await? {
                 return Ok(page);
             }
         }
@@ -104,13 +104,13 @@ impl Gateway {
         snapshot: ConsistentSnapshotId,
         PageRequest { range, order, rows_max, bytes_max, detail }: PageRequest,
     ) -> Result<(Vec<(Bytes, Bytes)>, Option<Bytes>), Error> {
-        let page = self.snapshots.page_with_detail(snapshot, detail, range, order, rows_max, bytes_max).await?;
+        let page = self.snapshots.read_page_with_detail(snapshot, detail, range, order, rows_max, bytes_max).await?;
         let row_value = |(value, millis_left)| match detail {
             ScanDetail::Values => value,
-            ScanDetail::ValuesWithTtls => TimedValue { value, millis_left, stamp: page.ttl_base_unix_ms }.into_row(),
+            ScanDetail::ValuesWithTtls => ValueWithTtl { value, millis_left, ttl_base_unix_millis: page.ttl_base_unix_millis }.into_row(),
             _ => Bytes::new(),
         };
-        Ok((page.rows.into_iter().filter_map(|row| Some((row.key, row_value(row.content?)))).collect(), page.next))
+        Ok((page.rows.into_iter().filter_map(|row| Some((row.key, row_value(row.value_and_ttl_millis?)))).collect(), page.next_page_cursor))
     }
 
     /// Returns the first page of a scan whose pages all reflect the same moment. Takes a consistent snapshot only if a
@@ -129,7 +129,7 @@ impl Gateway {
             let needs_check = self.may_overlap_hidden_etcd_range(&parts);
             let (page, snapshot) =
                 self.first_consistent_page(detail, &range, parts, order, rows_max, bytes_max).await?;
-            if !self.must_discard_page(needs_check, &page).await? {
+            if !self.reveals_reserved_etcd_range(needs_check, &page).await? {
                 return Ok((page, snapshot));
             }
             if let Some(snapshot) = snapshot {
@@ -158,7 +158,7 @@ impl Gateway {
                     Order::Ascending => self.router.page(origin, only, rows_max, bytes_max, detail).await?,
                     Order::Descending => self.router.last_page(origin, only, rows_max, bytes_max, detail).await?,
                 };
-                if let whole @ ScanPage { next: None, .. } = page {
+                if let whole @ ScanPage { next_page_key: None, .. } = page {
                     return Ok((whole, None));
                 }
             } else if parts.is_empty() {
@@ -166,7 +166,7 @@ impl Gateway {
             }
             let snapshot = self.snapshots.begin(range, self.caller.name(), false).await?;
             let page = self.scan_snapshot_ranges(snapshot, detail, parts, order, rows_max, bytes_max).await;
-            if let Ok(ScanPage { next: Some(_), .. }) = page {
+            if let Ok(ScanPage { next_page_key: Some(_), .. }) = page {
                 return Ok((page?, Some(snapshot)));
             }
             self.snapshots.release_snapshot(snapshot);
@@ -176,7 +176,7 @@ impl Gateway {
                 if error.is_transient() { error } else { Error::new(Cause::Unavailable, error.to_string()) }
             })
         };
-        self.measure_with_key("scan", KeyAndSize::default(), |(page, _)| page.bytes(), scan).await
+        self.run_with_key_metrics("scan", KeyAndSize::default(), |(page, _)| page.bytes(), scan).await
     }
 
     /// Exports a page with TTLs from the shard that contains `from` in a consistent snapshot. The page's `next` carries
@@ -189,9 +189,9 @@ impl Gateway {
     ) -> Result<ExportedPage, Error> {
         let range = KeyRange { start: from.to_vec(), end: Vec::new() };
         let mut page = self
-            .export_snapshot_page(self.snapshots.page(snapshot, range, Order::Ascending, u32::MAX, bytes_max))
+            .export_snapshot_page(self.snapshots.read_page(snapshot, range, Order::Ascending, u32::MAX, bytes_max))
             .await?;
-        page.next.take_if(|(next, _)| *next == page.end);
+        page.next_page_cursor.take_if(|(next, _)| *next == page.end);
         self.hide_etcd_range_in_export(page).await
     }
 
@@ -201,11 +201,11 @@ impl Gateway {
         &self,
         reading: BoxFuture<'_, Result<ConsistentSnapshotPage, Error>>,
     ) -> Result<ExportedPage, Error> {
-        let ConsistentSnapshotPage { rows: found, next, end, ttl_base_unix_ms: stamp } =
-            self.measure_with_key("export", KeyAndSize::default(), encoded_bytes, reading).await?;
+        let ConsistentSnapshotPage { rows: found, next_page_cursor: next, end, ttl_base_unix_millis: stamp } =
+            self.run_with_key_metrics("export", KeyAndSize::default(), encoded_bytes, reading).await?;
         let mut rows = Vec::new();
         let mut ttls = Vec::new();
-        for ConsistentSnapshotRow { key, content, .. } in found {
+        for ConsistentSnapshotRow { key, value_and_ttl_millis: content, .. } in found {
             let Some((value, millis_left)) = content else { continue };
             ttls.extend(millis_left.map(|millis| (rows.len(), millis)));
             rows.push((key, value));
@@ -213,8 +213,8 @@ impl Gateway {
         Ok(ExportedPage {
             rows,
             end,
-            next: next.map(|next| (next, NO_VIEW)),
-            ttls: Some(ttls),
+            next_page_cursor: next.map(|next| (next, PLACEHOLDER_VIEW_ID)),
+            ttl_millis_by_row_index: Some(ttls),
             ttl_base_unix_millis: stamp,
         })
     }

@@ -41,9 +41,9 @@ pub struct ClusterMetadata {
     pub users: Vec<User>,
     pub settings: ClusterSettings,
     /// The highest generation of key versions in any shard. Each recovery from quorum loss starts a new generation.
-    pub generation: u64,
+    pub key_version_generation: u64,
     /// Whether the users and settings came from Prophet just now, rather than from this node's cache.
-    pub is_fresh: bool,
+    pub is_fresh_from_prophet: bool,
 }
 
 impl Exporter {
@@ -94,7 +94,7 @@ impl Exporter {
         keys: Vec<Bytes>,
         bytes_max: u32,
     ) -> Result<ExportedPage, Error> {
-        self.export_snapshot_page(Box::pin(self.snapshots.rows(snapshot, keys, bytes_max))).await
+        self.export_snapshot_page(Box::pin(self.snapshots.read_rows_by_key(snapshot, keys, bytes_max))).await
     }
 
     /// Exports the first rows of `range` from a consistent snapshot.
@@ -104,13 +104,13 @@ impl Exporter {
         range: KeyRange,
         bytes_max: u32,
     ) -> Result<ExportedPage, Error> {
-        self.export_snapshot_page(self.snapshots.page(snapshot, range, Order::Ascending, u32::MAX, bytes_max)).await
+        self.export_snapshot_page(self.snapshots.read_page(snapshot, range, Order::Ascending, u32::MAX, bytes_max)).await
     }
 
     /// Returns the cluster's users and settings. Falls back to this node's cache if Prophet is unavailable, because a
     /// backup matters most when part of the cluster is lost.
     pub async fn metadata(&self) -> Result<ClusterMetadata, Error> {
-        let fetch = async { (self.router.users().await, self.router.settings().await) };
+        let fetch = async { (self.router.fetch_users().await, self.router.fetch_settings().await) };
         let (users, settings, is_fresh) = match within(&self.env, PROPHET_TIMEOUT, fetch).await {
             Some((Ok(users), Ok(settings))) => (users, Some(settings), true),
             _ => (self.access.users(), self.router.known_settings(), false),
@@ -121,8 +121,8 @@ impl Exporter {
                 "Prophet does not answer, and this node has no cached copy of the users and settings",
             ));
         };
-        let generation = self.router.routes().max_quorum_losses().max(settings.first_generation);
-        Ok(ClusterMetadata { users, settings, generation, is_fresh })
+        let generation = self.router.routes().highest_quorum_loss_count().max(settings.first_generation);
+        Ok(ClusterMetadata { users, settings, key_version_generation: generation, is_fresh_from_prophet: is_fresh })
     }
 
     /// Prepares a restore by raising all future key versions above those of the backup's cluster, which had reached
@@ -134,10 +134,10 @@ impl Exporter {
             return Err(Error::invalid(format!("generation must be between 0 and {highest}, got {generation}")));
         }
         self.audit(&format!("skip the versions of generation {generation}, for a restore"));
-        self.router.raise_generation(generation + RESTORE_VERSION_GENERATION_GAP).await?;
+        self.router.raise_key_version_generation(generation + RESTORE_VERSION_GENERATION_GAP).await?;
         // Refresh this node's copy of the users and cluster settings, which include the new generation. If Prophet
         // loses its quorum, the generation can then be recovered from that copy.
-        self.access.users_stale.notify_one();
+        self.access.user_refresh_needed.notify_one();
         Ok(())
     }
 

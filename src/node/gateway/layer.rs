@@ -17,7 +17,7 @@ impl Gateway {
     /// Waits until the keyspaces are repaired after a restore, see [`crate::Keyspaces::wait_for_repair`].
     pub(super) async fn wait_for_keyspace_repair(&self) -> Result<(), Error> {
         let Some(keyspaces) = self.router.keyspaces() else { return Ok(()) };
-        keyspaces.wait_for_repair().await
+        keyspaces.wait_for_post_restore_repair().await
     }
 
     /// Returns the keyspace statistics that this node has locally.
@@ -30,7 +30,7 @@ impl Gateway {
     /// `limits.disk-reserve`.
     pub async fn transact_for_etcd(&self, program: Program, may_use_reserve: bool) -> Result<ProgramResult, Error> {
         self.router.require_store()?;
-        let txn = self.transactions.prepare(program, None, CommitSizeLimit::WholeEntry, |_, _| Ok(()))?;
+        let txn = self.transactions.prepare(program, None, CommitSizeLimit::WholeRaftEntry, |_, _| Ok(()))?;
         if may_use_reserve {
             Box::pin(self.transactions.run_with_disk_reserve(&txn)).await
         } else {
@@ -40,14 +40,14 @@ impl Gateway {
 
     /// Runs `request` and records its metrics, for a protocol whose response is already encoded. `key` is the request's
     /// first key, and `bytes` its size.
-    pub fn measure_encoded(
+    pub fn measure_encoded_request(
         &self,
         kind: &'static str,
         key: Bytes,
         bytes: usize,
         request: impl Future<Output = Result<Bytes, Error>>,
     ) -> impl Future<Output = Result<Bytes, Error>> {
-        self.measure_with_key(kind, KeyAndSize(key, bytes), Bytes::len, request)
+        self.run_with_key_metrics(kind, KeyAndSize(key, bytes), Bytes::len, request)
     }
 
     /// Updates the watch metrics: `watchers` is the change in the number of watchers, and `events` the number of events

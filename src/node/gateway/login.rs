@@ -9,7 +9,7 @@ use crate::access::{Caller, Token};
 
 /// Timeout for asking Prophet whether the cluster has users. If there are users, the same timeout applies again to
 /// waiting until this node has received them.
-const USERS_TIMEOUT: Duration = Duration::from_secs(2);
+const USER_LIST_FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval at which a login checks whether this node has received the users.
 const USERS_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -52,20 +52,20 @@ impl Gateway {
     }
 
     /// Queries Prophet for users, and if there are any, waits until this node has received them.
-    pub async fn sync_first_users(&self) -> UserSyncResult {
-        let Some(Ok(users)) = within(&self.env, USERS_TIMEOUT, self.router.users()).await else {
+    pub async fn fetch_initial_users(&self) -> UserSyncResult {
+        let Some(Ok(users)) = within(&self.env, USER_LIST_FETCH_TIMEOUT, self.router.fetch_users()).await else {
             return UserSyncResult::ProphetUnavailable;
         };
         if users.is_some_and(|users| users.is_empty()) {
             return UserSyncResult::UpToDate;
         }
-        self.access.users_stale.notify_one();
+        self.access.user_refresh_needed.notify_one();
         let users_received = async {
             while matches!(self.access.identify(None), Caller::Anonymous) {
                 self.env.sleep(USERS_POLL_INTERVAL).await;
             }
         };
-        within(&self.env, USERS_TIMEOUT, users_received)
+        within(&self.env, USER_LIST_FETCH_TIMEOUT, users_received)
             .await
             .map_or(UserSyncResult::TimedOut, |()| UserSyncResult::UpToDate)
     }

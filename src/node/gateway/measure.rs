@@ -14,8 +14,8 @@ use crate::{
 /// Records a request's metrics on drop, so that a request is also counted if its client disconnects early.
 struct RequestTimer<'a> {
     gateway: &'a Gateway,
-    kind: &'static str,
-    subject: KeyAndSize,
+    request_kind: &'static str,
+    key_and_size: KeyAndSize,
     started_at: Instant,
     outcome: &'static str,
     /// Whether the request hints at an outage: it has not finished, or failed with a transient error or an unknown
@@ -25,11 +25,11 @@ struct RequestTimer<'a> {
 
 impl RequestTimer<'_> {
     fn finish<T>(mut self, result: &Result<T, Error>, bytes: fn(&T) -> usize) {
-        self.subject.1 += result.as_ref().map_or(0, bytes);
-        self.may_indicate_outage = result.as_ref().is_err_and(|error| error.is_transient() || error.is_unknown());
+        self.key_and_size.1 += result.as_ref().map_or(0, bytes);
+        self.may_indicate_outage = result.as_ref().is_err_and(|error| error.is_transient() || error.is_outcome_unknown());
         self.outcome = match result {
             Ok(_) => "done",
-            Err(error) if error.is_unknown() => "unknown",
+            Err(error) if error.is_outcome_unknown() => "unknown",
             Err(error) if error.is_transient() => "refused",
             Err(error) if matches!(error.cause(), Cause::Unauthenticated | Cause::Denied) => "denied",
             Err(_) => "invalid",
@@ -40,30 +40,30 @@ impl RequestTimer<'_> {
     fn record_slow_request(&self, now: Instant) {
         let gateway = self.gateway;
         let took = now.since(self.started_at);
-        let key = &self.subject.0;
-        gateway.metrics.usage.record_slow_request(SlowRequest {
+        let key = &self.key_and_size.0;
+        gateway.metrics.client_usage.record_slow_request(SlowRequest {
             id: 0,
-            began: gateway.env.unix_time().saturating_sub(took),
+            started_at: gateway.env.unix_time().saturating_sub(took),
             took,
-            kind: self.kind.into(),
+            kind: self.request_kind.into(),
             outcome: self.outcome.into(),
             user: gateway.user().into(),
             address: gateway.client_address().into(),
             key: key.clone(),
-            attempts: gateway.router.slow_request_attempts(key, self.started_at),
+            attempt_breakdown: gateway.router.slow_request_attempts(key, self.started_at),
         });
     }
 }
 
 impl Drop for RequestTimer<'_> {
     fn drop(&mut self) {
-        let (gateway, KeyAndSize(key, bytes)) = (self.gateway, &self.subject);
+        let (gateway, KeyAndSize(key, bytes)) = (self.gateway, &self.key_and_size);
         let now = gateway.env.now();
         if self.may_indicate_outage {
             gateway.status.record_failure();
         }
-        gateway.metrics.record_request(self.kind, self.outcome, now.since(self.started_at));
-        gateway.metrics.usage.count(
+        gateway.metrics.record_request(self.request_kind, self.outcome, now.since(self.started_at));
+        gateway.metrics.client_usage.record_request(
             now,
             [gateway.user().as_bytes(), gateway.client_address().as_bytes(), key],
             *bytes as u64,
@@ -77,17 +77,17 @@ impl Drop for RequestTimer<'_> {
 
 impl Gateway {
     /// Runs `request`, and records its latency and outcome under the label `kind`.
-    pub fn measure<T>(
+    pub fn run_with_metrics<T>(
         &self,
         kind: &'static str,
         request: impl Future<Output = Result<T, Error>>,
     ) -> impl Future<Output = Result<T, Error>> {
-        self.measure_with_key(kind, KeyAndSize::default(), |_| 0, request)
+        self.run_with_key_metrics(kind, KeyAndSize::default(), |_| 0, request)
     }
 
     /// Runs and measures `request` like [`Self::measure`], and also records its key and size. `bytes` computes the size
     /// of the response.
-    pub(super) fn measure_with_key<T>(
+    pub(super) fn run_with_key_metrics<T>(
         &self,
         kind: &'static str,
         mut subject: KeyAndSize,
@@ -99,8 +99,8 @@ impl Gateway {
         }
         let timer = RequestTimer {
             gateway: self,
-            kind,
-            subject,
+            request_kind: kind,
+            key_and_size: subject,
             started_at: self.env.now(),
             outcome: "abandoned",
             may_indicate_outage: true,
@@ -127,12 +127,12 @@ impl Gateway {
 
     /// Returns this node's recent slow requests, newest first.
     pub fn slow_requests(&self) -> Vec<SlowRequest> {
-        self.metrics.usage.slow_requests()
+        self.metrics.client_usage.slow_requests()
     }
 
     /// Empties this node's list of slow requests.
     pub fn clear_slow_requests(&self) {
         self.audit(&"forget the slow requests");
-        self.metrics.usage.clear_slow_requests();
+        self.metrics.client_usage.clear_slow_requests();
     }
 }

@@ -27,14 +27,14 @@ mod txn;
 mod users;
 mod viewer;
 
-pub use admin::Admin;
+pub use admin::AdminGateway;
 pub use atomic_scan::KeyFilter;
 pub use exporter::Exporter;
 pub use login::UserSyncResult;
 pub(crate) use requests::ClientServices;
-pub use requests::{Gateway, InFlight, Overloaded};
+pub use requests::{Gateway, InFlightRequestGuard, Overloaded};
 pub use txn::LockedKeys;
-pub use viewer::Viewer;
+pub use viewer::ViewerGateway;
 
 pub use crate::{
     access::{AccessControl, Caller, Token},

@@ -37,7 +37,7 @@ impl Gateway {
 
     /// Returns this node's store id, or `StoreId::NONE` before the store is registered.
     pub fn store(&self) -> StoreId {
-        self.router.store()
+        self.router.own_store_id()
     }
 
     /// Returns this node's cluster id, which is unset until its store has started.
@@ -52,7 +52,7 @@ impl Gateway {
 
     /// Returns whether this node can serve at least one shard.
     pub async fn can_serve(&self) -> bool {
-        self.router.is_ready() && self.router.check_service().await.problem.is_none()
+        self.router.is_ready() && self.router.check_can_serve_requests().await.problem.is_none()
     }
 
     /// Runs all readiness checks. With `is_strict`, the node must also have rejoined its cluster since it started.
@@ -66,7 +66,7 @@ impl Gateway {
             checks.push(ReadinessCheck { name: "users", is_required: true, problem: Some(reason.into()) });
         }
         if is_ready(&checks) {
-            checks.push(self.router.check_service().await);
+            checks.push(self.router.check_can_serve_requests().await);
         }
         checks.extend(self.status.check_peers());
         if self.status.state() == NodeState::DiskFull {
@@ -98,11 +98,11 @@ impl Gateway {
             self.metrics.keyspaces.set(&self.local_keyspaces());
         }
         let values = ScrapeValues {
-            in_flight: self.in_flight.load(Ordering::Relaxed),
-            memory: self.env.resident_bytes(),
+            requests_in_flight: self.in_flight.load(Ordering::Relaxed),
+            resident_memory_bytes: self.env.resident_bytes(),
             cpu_time: self.env.process_cpu_time(),
             certificate_expiry: self.env.network().certificate_expiry(),
-            memory_limit: self.limits.memory_max.unwrap_or_default(),
+            memory_limit_bytes: self.limits.memory_max.unwrap_or_default(),
             time_since_prophet_contact: self.router.time_since_prophet_contact(),
             round_trips: self.router.round_trips(),
         };
@@ -115,7 +115,7 @@ impl Gateway {
         let addresses: Vec<_> = {
             let address_book = self.router.address_book();
             let issuers = address_book.stores.values().filter(|store| may_be_issuer(store.id));
-            issuers.filter(|store| !store.state.is_gone()).map(|store| store.client_address.clone()).collect()
+            issuers.filter(|store| !store.state.is_lost_or_removed()).map(|store| store.client_address.clone()).collect()
         };
         let rpc = self.router.rpc();
         let mut calls = Vec::new();
@@ -124,7 +124,7 @@ impl Gateway {
                 Channel::Client,
                 address,
                 Request::ResolveScanCursor(number),
-                rpc.extend_timeout(CURSOR_LOOKUP_TIMEOUT),
+                rpc.add_round_trip_margin(CURSOR_LOOKUP_TIMEOUT),
             ));
         }
         join_all(calls).await.into_iter().find_map(|response| match response {

@@ -27,12 +27,12 @@ use super::{
 };
 use crate::{
     access::{AccessControl, Caller, Token},
-    budget::Budget,
+    budget::ClientResourcePools,
     coordinator::{
         consistent_snapshot::ConsistentSnapshotCoordinator, health::HealthChecker, recovery::RecoveryCoordinator,
     },
     error::{Cause, Error},
-    metrics::{Metrics, RedisEvent},
+    metrics::{Metrics, RedisMetricEvent},
     router::{self, OpResult, Router},
     status::NodeStatus,
     txn::Transactions,
@@ -45,7 +45,7 @@ pub struct Gateway {
     pub(super) shared: Arc<GatewayShared>,
     pub(super) caller: Caller,
     pub(super) token: Option<Token>,
-    pub(super) client: Arc<ClientCounters>,
+    pub(super) client_counters: Arc<ClientCounters>,
     /// Whether the caller may access the etcd layer's reserved range; see [`Self::with_etcd_access`].
     pub(super) has_etcd_access: bool,
 }
@@ -66,10 +66,10 @@ pub struct GatewayShared {
     pub status: Arc<NodeStatus>,
     /// The `[limits]` section of the node's configuration.
     pub limits: Limits,
-    pub budget: Budget,
+    pub budget: ClientResourcePools,
     pub(super) access: Arc<AccessControl>,
     /// Raised when the node stops.
-    pub stop: Signal,
+    pub stop_signal: Signal,
     pub(super) health: HealthChecker,
     pub(super) recovery: RecoveryCoordinator,
     pub(super) transactions: Arc<Transactions>,
@@ -78,7 +78,7 @@ pub struct GatewayShared {
     watches: Arc<Watches>,
     /// Serializes this node's attempts to reserve the etcd layer's key range, so that they do not compete for the lock
     /// on the row that marks the range as reserved.
-    pub(super) reservation_lock: tokio::sync::Mutex<()>,
+    pub(super) etcd_range_reservation_lock: tokio::sync::Mutex<()>,
     pub(super) in_flight: AtomicUsize,
     clients: ClientTable,
 }
@@ -89,7 +89,7 @@ pub(crate) struct ClientServices {
     pub transactions: Arc<Transactions>,
     pub watches: Arc<Watches>,
     pub snapshots: ConsistentSnapshotCoordinator,
-    budget: Budget,
+    budget: ClientResourcePools,
     access: Arc<AccessControl>,
     metrics: Arc<Metrics>,
     stop: Signal,
@@ -103,9 +103,9 @@ impl ClientServices {
         metrics: Arc<Metrics>,
         stop: Signal,
     ) -> Self {
-        let budget = Budget::new(limits);
+        let budget = ClientResourcePools::new(limits);
         let transactions =
-            Arc::new(Transactions::new(router.clone(), limits, budget.responses.clone(), metrics.clone()));
+            Arc::new(Transactions::new(router.clone(), limits, budget.response_bytes.clone(), metrics.clone()));
         gauge("transactions", &transactions, Transactions::unfinished_count);
         let watches = Arc::new(Watches::new(router.clone(), limits, access.clone(), metrics.clone(), stop.clone()));
         let snapshots = ConsistentSnapshotCoordinator::new(router.clone(), limits);
@@ -114,7 +114,7 @@ impl ClientServices {
 }
 
 /// Counts a request as in flight, both for the node and for its client address, until dropped.
-pub struct InFlight<'a>(#[expect(dead_code, reason = "they are kept for their drop")] [CounterGuard<'a>; 2]);
+pub struct InFlightRequestGuard<'a>(#[expect(dead_code, reason = "they are kept for their drop")] [CounterGuard<'a>; 2]);
 
 /// A guard that decrements a counter on drop.
 struct CounterGuard<'a>(&'a AtomicUsize);
@@ -148,7 +148,7 @@ pub enum Overloaded {
     NodeLimitReached(usize),
     /// The caller's address has reached its limit of requests in flight. Holds that limit.
     #[error("overloaded: {0} requests from this address are in flight (limits.requests-per-client-max)")]
-    Client(usize),
+    ClientLimitReached(usize),
 }
 
 impl From<Overloaded> for Error {
@@ -167,7 +167,7 @@ impl Gateway {
             recovery: RecoveryCoordinator::new(router.clone()),
             limits: limits.clone(),
             status: router.node_status().clone(),
-            reservation_lock: tokio::sync::Mutex::default(),
+            etcd_range_reservation_lock: tokio::sync::Mutex::default(),
             in_flight: AtomicUsize::new(0),
             clients: ClientTable::default(),
             env,
@@ -178,31 +178,31 @@ impl Gateway {
             budget,
             access,
             metrics,
-            stop,
+            stop_signal: stop,
         };
         let shared = Arc::new(shared);
         gauge("requests in flight", &shared, |shared| shared.in_flight.load(Ordering::Relaxed));
-        gauge("requests in flight by address", &shared, |shared| shared.clients.sum(|client| &client.in_flight));
-        gauge("watchers by address", &shared, |shared| shared.clients.sum(|client| &client.watchers));
+        gauge("requests in flight by address", &shared, |shared| shared.clients.sum_over_clients(|client| &client.in_flight));
+        gauge("watchers by address", &shared, |shared| shared.clients.sum_over_clients(|client| &client.watchers));
         gauge("watchers in the metrics", &shared.metrics, |metrics| metrics.watchers.get().unsigned_abs() as usize);
-        Gateway { shared, client: Arc::default(), caller, token: None, has_etcd_access: false }
+        Gateway { shared, client_counters: Arc::default(), caller, token: None, has_etcd_access: false }
     }
 
     /// Returns a gateway for a connection from `address`, which shares that address's limits.
     pub fn for_client(&self, address: &str) -> Gateway {
         // Size the table of client addresses. The HTTP and Redis ports each allow `connections_max` connections, so at
         // most twice that many addresses are connected at once. The table holds twice as many again.
-        Gateway { client: self.clients.get_or_insert(address, 4 * self.limits.connections_max), ..self.clone() }
+        Gateway { client_counters: self.clients.get_or_insert(address, 4 * self.limits.connections_max), ..self.clone() }
     }
 
     /// Records a failed login, and delays the response if the client's address has had too many. Valid tokens are never
     /// delayed, so one client cannot lock out others behind the same proxy.
     pub async fn on_failed_login(&self) {
-        let count = self.client.record_failed_login(self.env.now());
+        let count = self.client_counters.record_failed_login(self.env.now());
         let limit = self.limits.failed_logins_per_client_max;
         if count == limit + 1 {
             log::warn!(
-                from = self.client.address,
+                from = self.client_counters.address,
                 "too many wrong tokens: delaying the responses to failed logins (limits.failed-logins-per-client-max)"
             );
         }
@@ -217,7 +217,7 @@ impl Gateway {
             shared: self.shared.clone(),
             caller: self.access.caller(token),
             token: token.cloned(),
-            client: self.client.clone(),
+            client_counters: self.client_counters.clone(),
             has_etcd_access: false,
         }
     }
@@ -234,11 +234,11 @@ impl Gateway {
 
     /// Returns the client's host address, for logs.
     pub fn client_address(&self) -> &str {
-        &self.client.address
+        &self.client_counters.address
     }
 
     /// Records an event of the Redis port in the metrics.
-    pub fn record_redis_event(&self, event: RedisEvent) {
+    pub fn record_redis_event(&self, event: RedisMetricEvent) {
         self.metrics.record_redis_event(event);
     }
 
@@ -260,15 +260,15 @@ impl Gateway {
     async fn delete_ranges(&self, ranges: &[KeyRange]) -> Result<(), Error> {
         ranges.iter().for_each(|range| self.audit_deletion(range));
         let subject = KeyAndSize(ranges.first().map(|range| range.start.clone().into()).unwrap_or_default(), 0);
-        self.measure_with_key("delete_range", subject, |()| 0, self.delete_outside_etcd_range(ranges)).await
+        self.run_with_key_metrics("delete_range", subject, |()| 0, self.delete_outside_etcd_range(ranges)).await
     }
 
     /// Starts a watch. Every write that is sent after this call returns produces an event.
     pub async fn watch(&self, start: WatchStart, ids: TokenFormat) -> Result<Watcher, Error> {
         let caller = self.caller.clone();
         let token = self.token.clone();
-        let subscriber = Subscriber { caller, token, watchers: self.client.watchers.clone() };
-        self.measure("watch", self.watches.begin(subscriber, start, ids)).await
+        let subscriber = Subscriber { caller, token, client_watcher_count: self.client_counters.watchers.clone() };
+        self.run_with_metrics("watch", self.watches.begin(subscriber, start, ids)).await
     }
 
     /// Reads a key. Returns `None` if the key does not exist.
@@ -303,7 +303,7 @@ impl Gateway {
         let fits = key_bytes + WriteId::BUCKET_BYTES <= self.limits.key_bytes_max;
         let mut id = id.with_overflow_allowed(fits);
         if id.has_idempotency_key_hash() && !self.router.supports_version(ClusterVersion::SAFE_DEFAULTS) {
-            id = id.without_name();
+            id = id.without_idempotency_key();
         }
         match &self.caller {
             Caller::User(user) if id.is_stored_in_key_row() => id.scoped_to_user(&user.name),
@@ -323,7 +323,7 @@ impl Gateway {
     }
 
     fn send(&self, op: Op) -> impl Future<Output = Result<OpResult, Error>> {
-        self.measure_with_key(
+        self.run_with_key_metrics(
             op.name(),
             KeyAndSize::from_op(&op),
             response_bytes,
@@ -333,20 +333,20 @@ impl Gateway {
 
     /// Counts a request as in flight until the result is dropped. Fails if the node or the client address is at its
     /// limit.
-    pub fn try_admit(&self) -> Result<InFlight<'_>, Overloaded> {
+    pub fn try_admit(&self) -> Result<InFlightRequestGuard<'_>, Overloaded> {
         let Limits { requests_in_flight_max: node_max, requests_per_client_max: client_max, .. } = self.limits;
         // Take the node's slot first, and try the client's only if that succeeded. If two requests competed for the
         // last slot of each kind and each won one of them, both would be refused.
         let node_slot =
             CounterGuard::try_increment(&self.in_flight, node_max).ok_or(Overloaded::NodeLimitReached(node_max))?;
         let client_slot =
-            CounterGuard::try_increment(&self.client.in_flight, client_max).ok_or(Overloaded::Client(client_max))?;
-        Ok(InFlight([node_slot, client_slot]))
+            CounterGuard::try_increment(&self.client_counters.in_flight, client_max).ok_or(Overloaded::ClientLimitReached(client_max))?;
+        Ok(InFlightRequestGuard([node_slot, client_slot]))
     }
 
     /// Admits a request like [`Self::try_admit`], and on failure counts a refused request of this `kind` in the
     /// metrics.
-    pub fn admit(&self, kind: &'static str) -> Result<InFlight<'_>, Overloaded> {
+    pub fn admit(&self, kind: &'static str) -> Result<InFlightRequestGuard<'_>, Overloaded> {
         self.try_admit().inspect_err(|_| self.metrics.record_request(kind, "refused", Duration::ZERO))
     }
 }

@@ -12,7 +12,7 @@ use matrixkv_base::{
     planted,
     types::{
         KeyRange,
-        reserved::{RESERVATION_VALUE, RESERVED},
+        reserved::{RESERVATION_VALUE, RESERVED_RANGE_START},
     },
     wire::{Change, Ttl},
 };
@@ -30,7 +30,7 @@ impl Gateway {
         }
         // This scan for client keys is only an optimization. If the range has such keys, the reservation is bound to
         // fail, and each attempt would take the lock and delay the client that uses them.
-        if self.has_no_keys_from(RESERVED.to_vec()).await? {
+        if self.has_no_keys_from(RESERVED_RANGE_START.to_vec()).await? {
             let reserved =
                 within(&self.env, self.limits.request_deadline, Box::pin(self.reserve_etcd_range_if_empty())).await;
             reserved.ok_or_else(|| {
@@ -48,11 +48,11 @@ impl Gateway {
     }
 
     async fn reserve_etcd_range_if_empty(&self) -> Result<(), Error> {
-        let _guard = self.reservation_lock.lock().await;
+        let _guard = self.etcd_range_reservation_lock.lock().await;
         if self.router.is_etcd_range_reserved().await? {
             return Ok(());
         }
-        let key = Bytes::from_static(RESERVED);
+        let key = Bytes::from_static(RESERVED_RANGE_START);
         let value = Bytes::from_static(RESERVATION_VALUE);
         planted!(
             ReserveEtcdRangeWithoutLock,
@@ -61,7 +61,7 @@ impl Gateway {
         let locked = self.lock_etcd_row(key.clone()).await?;
         // Start the scan for existing keys after the row that was just locked. Otherwise the scan would wait for this
         // transaction's own lock.
-        if locked.observed()[&key].found.is_none() && self.has_no_keys_from(KeyRange::of_key(RESERVED).end).await? {
+        if locked.observed()[&key].found.is_none() && self.has_no_keys_from(KeyRange::of_key(RESERVED_RANGE_START).end).await? {
             locked.commit(BTreeMap::from([(key, Change::Put(value, Ttl::Forever))])).await?;
         }
         Ok(())

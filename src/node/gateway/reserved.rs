@@ -24,10 +24,10 @@ use crate::{
 fn may_reveal_etcd_range(page: &ScanPage) -> bool {
     // A page that only counts keys has no rows. Without a `next` key either, the counted keys may extend into the
     // reserved range.
-    let may_count_reserved = page.rows.is_empty() && page.count > 0 && page.next.is_none();
+    let may_count_reserved = page.rows.is_empty() && page.count > 0 && page.next_page_key.is_none();
     // Check both ends, because the highest key of a descending page is its first row.
     let outer_keys = [page.rows.first(), page.rows.last()].into_iter().flatten().map(|(key, _)| key);
-    may_count_reserved || outer_keys.chain(&page.next).any(|key| is_reserved_key(key))
+    may_count_reserved || outer_keys.chain(&page.next_page_key).any(|key| is_reserved_key(key))
 }
 
 impl Gateway {
@@ -47,7 +47,7 @@ impl Gateway {
     /// layer's range until this node has learned that it is reserved.
     pub(super) fn readable_ranges(&self, range: KeyRange) -> Result<Vec<KeyRange>, Error> {
         let parts = self.caller.readable_ranges(range)?;
-        Ok(if self.has_etcd_access { parts } else { self.router.without_reserved(parts) })
+        Ok(if self.has_etcd_access { parts } else { self.router.exclude_reserved_range(parts) })
     }
 
     /// Returns whether the ascending `parts` overlap the etcd layer's range and this caller has no access to it.
@@ -63,7 +63,7 @@ impl Gateway {
     /// Returns whether `page` must be discarded because it may reveal the etcd layer's reserved range. `needs_check` is
     /// the result of [`Self::may_overlap_hidden_etcd_range`] for the scan. The caller repeats the scan, which then
     /// stops before that range.
-    pub(super) async fn must_discard_page(&self, needs_check: bool, page: &ScanPage) -> Result<bool, Error> {
+    pub(super) async fn reveals_reserved_etcd_range(&self, needs_check: bool, page: &ScanPage) -> Result<bool, Error> {
         if needs_check && may_reveal_etcd_range(page) {
             Box::pin(self.router.is_etcd_range_reserved()).await
         } else {
@@ -103,7 +103,7 @@ impl Gateway {
             // concurrent reservation has hidden it; see `super::reservation`.
             match self.router.require_unreserved().await {
                 Ok(()) => result,
-                Err(error) if may_write => Err(error.may_have_happened()),
+                Err(error) if may_write => Err(error.with_unknown_outcome()),
                 Err(error) => Err(error),
             }
         })
@@ -112,18 +112,18 @@ impl Gateway {
     /// Removes the etcd layer's range from an export `page` if it is reserved, as if the key space ended before it.
     pub(super) async fn hide_etcd_range_in_export(&self, mut page: ExportedPage) -> Result<ExportedPage, Error> {
         let kept = page.rows.partition_point(|(key, _)| !is_reserved_key(key));
-        let continues_inside = page.next.as_ref().is_some_and(|(key, _)| is_reserved_key(key));
+        let continues_inside = page.next_page_cursor.as_ref().is_some_and(|(key, _)| is_reserved_key(key));
         let ends_inside = is_reserved_key(&page.end);
         let has_reached = kept < page.rows.len() || continues_inside || ends_inside;
         if self.has_etcd_access || !has_reached || !self.router.is_etcd_range_reserved().await? {
             return Ok(page);
         }
         page.rows.truncate(kept);
-        if let Some(ttls) = &mut page.ttls {
+        if let Some(ttls) = &mut page.ttl_millis_by_row_index {
             ttls.retain(|(index, _)| *index < kept);
         }
         if continues_inside {
-            page.next = None;
+            page.next_page_cursor = None;
         }
         if ends_inside {
             page.end.clear();

@@ -11,7 +11,7 @@ use matrixkv_base::{
 
 use super::{
     Gateway,
-    atomic_scan::{KeyFilter, ScanSelection},
+    atomic_scan::{KeyFilter, ScanOptions},
     key_and_size::KeyAndSize,
 };
 use crate::{access::Caller, error::Error, router::ScanPage};
@@ -36,7 +36,7 @@ impl Gateway {
         rows_max: usize,
         bytes_max: usize,
     ) -> impl Future<Output = Result<ScanPage, Error>> {
-        self.scan_readable(ScanIsolation::PerKey, range, ScanSelection::new(detail, order, rows_max, bytes_max))
+        self.scan_readable(ScanIsolation::PerKey, range, ScanOptions::new(detail, order, rows_max, bytes_max))
     }
 
     /// Scans rows or keys like [`Self::scan`], but atomically: the result reflects a single moment during this call.
@@ -48,7 +48,7 @@ impl Gateway {
         rows_max: usize,
         bytes_max: usize,
     ) -> impl Future<Output = Result<ScanPage, Error>> {
-        self.scan_readable(ScanIsolation::Atomic, range, ScanSelection::new(detail, order, rows_max, bytes_max))
+        self.scan_readable(ScanIsolation::Atomic, range, ScanOptions::new(detail, order, rows_max, bytes_max))
     }
 
     /// Returns all keys in `range` that the caller may read and that `filter` keeps, as of a single moment during this
@@ -63,9 +63,9 @@ impl Gateway {
             }
             let needs_check = self.may_overlap_hidden_etcd_range(&ranges);
             let subject = KeyAndSize(range.start.clone().into(), 0);
-            let scan = self.read_ranges_atomically(ranges, ScanSelection::filtered_keys(filter)).boxed();
-            let found = self.measure_with_key("scan", subject, ScanPage::bytes, scan).await?;
-            if !self.must_discard_page(needs_check, &found).await? {
+            let scan = self.read_ranges_atomically(ranges, ScanOptions::filtered_keys(filter)).boxed();
+            let found = self.run_with_key_metrics("scan", subject, ScanPage::bytes, scan).await?;
+            if !self.reveals_reserved_etcd_range(needs_check, &found).await? {
                 return Ok(found.rows.into_iter().map(|(key, _)| key).collect());
             }
         }
@@ -75,13 +75,13 @@ impl Gateway {
         &self,
         isolation: ScanIsolation,
         range: KeyRange,
-        selection: ScanSelection<'_>,
+        selection: ScanOptions<'_>,
     ) -> Result<ScanPage, Error> {
         loop {
             let ranges = self.readable_ranges(range.clone())?;
             let needs_check = self.may_overlap_hidden_etcd_range(&ranges);
             let page = self.scan_first_range(isolation, ranges, selection).await?;
-            if !self.must_discard_page(needs_check, &page).await? {
+            if !self.reveals_reserved_etcd_range(needs_check, &page).await? {
                 return Ok(page);
             }
         }
@@ -93,9 +93,9 @@ impl Gateway {
         &self,
         isolation: ScanIsolation,
         ranges: Vec<KeyRange>,
-        selection: ScanSelection<'_>,
+        selection: ScanOptions<'_>,
     ) -> Result<ScanPage, Error> {
-        let ScanSelection { detail, order, rows_max, bytes_max, .. } = selection;
+        let ScanOptions { detail, order, rows_max, bytes_max, .. } = selection;
         let mut ranges = ranges.into_iter();
         probe!(
             Protocols,
@@ -116,9 +116,9 @@ impl Gateway {
             (_, Order::Ascending) => self.router.scan_with_origin(origin, first, rows_max, bytes_max, detail).boxed(),
             (_, Order::Descending) => self.router.scan_reverse(origin, first, rows_max, bytes_max, detail).boxed(),
         };
-        let mut page = self.measure_with_key("scan", subject, ScanPage::bytes, scan).await?;
-        if page.next.is_none() {
-            page.next =
+        let mut page = self.run_with_key_metrics("scan", subject, ScanPage::bytes, scan).await?;
+        if page.next_page_key.is_none() {
+            page.next_page_key =
                 order.next(&mut ranges).map(|range| if order == Order::Ascending { range.start.into() } else { start });
         }
         Ok(page)

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use matrixkv_base::{
     types::{ClusterVersion, reserved::is_reserved_key},
     wire::{
-        Change, KEYS_MAX, KeyUse, ObservedKey, Program, ProgramResult, REDIS_TXN_KEYS_MAX, Step, Test, When, Write,
+        Change, PROGRAM_KEYS_MAX, KeyUse, ObservedKey, Program, ProgramResult, REDIS_TXN_KEYS_MAX, Step, KeyCondition, When, Write,
         WriteId, encoded_bytes,
     },
 };
@@ -38,7 +38,7 @@ impl Gateway {
         program: Program,
         id: Option<WriteId>,
     ) -> impl Future<Output = Result<ProgramResult, Error>> {
-        self.transact_with_key_limit(program, id, KEYS_MAX)
+        self.transact_with_key_limit(program, id, PROGRAM_KEYS_MAX)
     }
 
     /// Runs `program` as a transaction with up to [`Self::large_transaction_keys_max`] keys.
@@ -49,7 +49,7 @@ impl Gateway {
     /// Returns the maximum number of keys in a Redis transaction. The limit is higher than usual because a Redis client
     /// cannot split a command without losing atomicity.
     pub fn large_transaction_keys_max(&self) -> usize {
-        if self.router.is_below_version(ClusterVersion::SAFE_DEFAULTS) { KEYS_MAX } else { REDIS_TXN_KEYS_MAX }
+        if self.router.is_below_version(ClusterVersion::SAFE_DEFAULTS) { PROGRAM_KEYS_MAX } else { REDIS_TXN_KEYS_MAX }
     }
 
     async fn transact_with_key_limit(
@@ -58,17 +58,17 @@ impl Gateway {
         id: Option<WriteId>,
         keys_max: usize,
     ) -> Result<ProgramResult, Error> {
-        let id = id.map(|id| self.scope_write_id(id, program.uses().map(|(key, _)| key.len()).max().unwrap_or(0)));
-        if self.has_etcd_access && program.uses().any(|(key, _)| is_reserved_key(key)) {
+        let id = id.map(|id| self.scope_write_id(id, program.key_accesses().map(|(key, _)| key.len()).max().unwrap_or(0)));
+        if self.has_etcd_access && program.key_accesses().any(|(key, _)| is_reserved_key(key)) {
             return Box::pin(self.transact_for_admin_tool(program, id)).await;
         }
         let txn = self.transactions.prepare(program, id, CommitSizeLimit::Small, |program, uses| {
             self.check_program(program, uses, keys_max)
         })?;
         let subject = KeyAndSize(txn.keys().next().cloned().unwrap_or_default(), txn.program().bytes());
-        let may_write = || txn.program().uses().any(|(_, key_use)| key_use.may_write);
+        let may_write = || txn.program().key_accesses().any(|(_, key_use)| key_use.may_write);
         let send = || {
-            self.measure_with_key(
+            self.run_with_key_metrics(
                 "txn",
                 subject,
                 |result: &ProgramResult| encoded_bytes(result),
@@ -92,10 +92,10 @@ impl Gateway {
             None => program,
         };
         let txn = self.transactions.prepare(program, id, CommitSizeLimit::Small, |program, uses| {
-            self.check_program(program, uses, KEYS_MAX)
+            self.check_program(program, uses, PROGRAM_KEYS_MAX)
         })?;
         let subject = KeyAndSize(txn.keys().next().cloned().unwrap_or_default(), txn.program().bytes());
-        let may_write = txn.program().uses().any(|(_, key_use)| key_use.may_write);
+        let may_write = txn.program().key_accesses().any(|(_, key_use)| key_use.may_write);
         let request = async {
             if may_use_reserve {
                 self.transactions.run_with_disk_reserve(&txn).await
@@ -104,7 +104,7 @@ impl Gateway {
             }
         };
         let mut result =
-            self.guard_etcd_range(may_write, || self.measure_with_key("txn", subject, encoded_bytes, request)).await?;
+            self.guard_etcd_range(may_write, || self.run_with_key_metrics("txn", subject, encoded_bytes, request)).await?;
         // Drop the results of the steps that `fence_writers` appended to the program. The client did not send those
         // steps, and expects no results for them.
         if let Some(results) = result.results.as_mut().filter(|_| result.conditions_held) {
@@ -135,7 +135,7 @@ impl Gateway {
         let keys = Vec::from_iter(keys);
         let subject = KeyAndSize(keys.first().map(|(key, _)| key.clone()).unwrap_or_default(), 0);
         let read = || {
-            self.measure_with_key("txn", subject, encoded_bytes, self.transactions.read_atomically(&keys, wants_time))
+            self.run_with_key_metrics("txn", subject, encoded_bytes, self.transactions.read_atomically(&keys, wants_time))
         };
         let observed = if has_reserved_key(&keys) { self.guard_etcd_range(false, read).await? } else { read().await? };
         Ok(keys.into_iter().map(|(key, _)| key).zip(observed).collect())
@@ -151,7 +151,7 @@ impl Gateway {
         let subject = KeyAndSize(uses[0].0.clone(), 0);
         let is_guarded = has_reserved_key(&uses);
         let deadline = self.transactions.deadline();
-        let lock = || self.measure_with_key("hold", subject, |_| 0, self.transactions.lock(uses, deadline));
+        let lock = || self.run_with_key_metrics("hold", subject, |_| 0, self.transactions.lock(uses, deadline));
         let locks = if is_guarded { self.guard_etcd_range(false, lock).await? } else { lock().await? };
         Ok(LockedKeys { gateway: self.clone(), locks })
     }
@@ -174,15 +174,15 @@ impl Gateway {
         revision: u64,
         Write { key, edit, ttl, .. }: Write,
     ) -> Result<bool, Error> {
-        self.check_keys([(&key, true)].into_iter(), KEYS_MAX)?;
+        self.check_keys([(&key, true)].into_iter(), PROGRAM_KEYS_MAX)?;
         let when = version.map_or(When::Absent, When::Version);
         let then = vec![Step::Write(key.clone(), edit, ttl)];
-        let program = Program { conditions: vec![(key.clone(), Test::When(when))], then, otherwise: Vec::new() };
+        let program = Program { conditions: vec![(key.clone(), KeyCondition::When(when))], then, otherwise: Vec::new() };
         let kind = if program.only_removes() { "delete" } else { "set" };
         let subject = KeyAndSize(key.clone(), program.bytes());
         let is_guarded = is_reserved_key(&key);
-        let swap = self.transactions.swap(key, revision, program);
-        let send = || self.measure_with_key(kind, subject, |_| 0, swap);
+        let swap = self.transactions.compare_and_swap(key, revision, program);
+        let send = || self.run_with_key_metrics(kind, subject, |_| 0, swap);
         if is_guarded { self.guard_etcd_range(true, send).await } else { send().await }
     }
 
@@ -212,7 +212,7 @@ impl LockedKeys {
 
     /// Applies `changes` and releases all locks. Success also proves that the locks were held throughout.
     pub async fn commit(self, changes: BTreeMap<Bytes, Change>) -> Result<(), Error> {
-        self.gateway.measure("txn", self.gateway.transactions.commit(self.locks, changes)).await
+        self.gateway.run_with_metrics("txn", self.gateway.transactions.commit(self.locks, changes)).await
     }
 }
 

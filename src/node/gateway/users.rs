@@ -12,7 +12,7 @@ use matrixkv_base::{
 use matrixkv_client::api::{keyspaces::Keyspace, users::NodeKnowledge};
 use matrixkv_env::{Channel, within};
 
-use super::Admin;
+use super::AdminGateway;
 use crate::error::Error;
 
 /// Interval at which a node is polled for whether it has received a user change.
@@ -20,10 +20,10 @@ const USER_CHANGE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Timeout for one poll of whether a node has received a user change.
 const USER_CHANGE_POLL_TIMEOUT: Duration = Duration::from_millis(500);
 
-impl Admin {
+impl AdminGateway {
     /// Returns all users of the cluster.
     pub async fn users(&self) -> Result<Vec<User>, Error> {
-        Ok(self.router.users().await?.unwrap_or_default())
+        Ok(self.router.fetch_users().await?.unwrap_or_default())
     }
 
     /// Creates or replaces the user `name`, or removes it if `user` is `None`. Returns each node with whether it has
@@ -57,12 +57,12 @@ impl Admin {
     /// has them.
     async fn propagate_users(&self, deadline: Instant) -> Vec<NodeKnowledge> {
         let remaining = || deadline.since(self.env.now());
-        self.access.users_stale.notify_one();
+        self.access.user_refresh_needed.notify_one();
         let stamp = async {
             // Refresh the address book, which may lack a node that has just joined.
             self.router.status().await;
             loop {
-                if let Ok(stamp) = self.router.policy_stamp().await {
+                if let Ok(stamp) = self.router.fetch_policy_stamp().await {
                     return stamp;
                 }
                 self.env.sleep(USER_CHANGE_POLL_INTERVAL).await;
@@ -71,7 +71,7 @@ impl Admin {
         let stamp = within(&self.env, remaining(), stamp).await;
         // Deduplicate by address, because a node with a new data directory responds in place of its old store.
         let mut nodes = BTreeMap::new();
-        for store in self.router.address_book().stores.values().filter(|store| !store.state.is_gone()) {
+        for store in self.router.address_book().stores.values().filter(|store| !store.state.is_lost_or_removed()) {
             nodes.insert(store.client_address.clone(), (store.id, store.name.clone()));
         }
         let polls = nodes.into_iter().map(async |(address, (store, name))| {
@@ -98,7 +98,7 @@ impl Admin {
                     Channel::Client,
                     address,
                     Request::HasPolicyVersion(stamp),
-                    rpc.extend_timeout(USER_CHANGE_POLL_TIMEOUT),
+                    rpc.add_round_trip_margin(USER_CHANGE_POLL_TIMEOUT),
                 )
                 .await
             {

@@ -15,7 +15,7 @@ use crate::{
     coordinator::{
         health::HealthChecker,
         recovery::RecoveryPreview,
-        verify::{ReplicaComparison, Verifier},
+        verify::{ReplicaComparison, ReplicaVerifier},
     },
     error::Error,
     router::{ClusterStatus, KnownOperators},
@@ -23,9 +23,9 @@ use crate::{
 
 /// A gateway whose caller has at least the viewer role, and so may inspect the cluster.
 #[derive(Clone)]
-pub struct Viewer(Gateway);
+pub struct ViewerGateway(Gateway);
 
-impl Deref for Viewer {
+impl Deref for ViewerGateway {
     type Target = Gateway;
 
     fn deref(&self) -> &Gateway {
@@ -33,11 +33,11 @@ impl Deref for Viewer {
     }
 }
 
-impl Viewer {
+impl ViewerGateway {
     /// Wraps `gateway`, or fails if its caller lacks the viewer role.
-    pub fn new(gateway: Gateway) -> Result<Viewer, Error> {
+    pub fn new(gateway: Gateway) -> Result<ViewerGateway, Error> {
         gateway.caller.require_role(Role::Viewer)?;
-        Ok(Viewer(gateway))
+        Ok(ViewerGateway(gateway))
     }
 
     /// Returns the cluster's status from Prophet, or the last known status if Prophet does not respond in time.
@@ -48,7 +48,7 @@ impl Viewer {
         for store in &mut status.stores {
             // Ping a draining store directly, because a drain can finish before Prophet notices the missing heartbeats.
             let is_drained_dead = store.state == StoreState::Draining && self.0.router.is_silent(store.id);
-            if store.is_silent() || store.state.is_gone() || is_drained_dead {
+            if store.is_silent() || store.state.is_lost_or_removed() || is_drained_dead {
                 let held = status.routes.iter().filter(|route| route.shard.peer_on(store.id).is_some());
                 (store.shard_count, store.leader_count) = (held.count() as u64, 0);
             }
@@ -68,12 +68,12 @@ impl Viewer {
 
     /// Returns the settings that apply to the whole cluster.
     pub async fn settings(&self) -> Result<ClusterSettings, Error> {
-        self.0.router.settings().await
+        self.0.router.fetch_settings().await
     }
 
     /// Returns Prophet's operators, which move replicas and leaders.
     pub async fn operators(&self) -> Result<KnownOperators, Error> {
-        self.0.router.operators().await
+        self.0.router.fetch_operators().await
     }
 
     /// Returns the statistics of all etcd keyspaces.
@@ -82,7 +82,7 @@ impl Viewer {
     }
 
     /// Returns Prophet's explanation of the current state of `shard`.
-    pub async fn explain(&self, shard: ShardId) -> Result<Vec<String>, Error> {
+    pub async fn explain_shard(&self, shard: ShardId) -> Result<Vec<String>, Error> {
         self.0.router.explain(shard).await
     }
 
@@ -98,11 +98,11 @@ impl Viewer {
 
     /// Returns each store's disk report, or `None` for a store that does not respond.
     pub async fn disk_reports(&self) -> Vec<(StoreInfo, Option<DiskReport>)> {
-        Verifier::new(self.0.router.clone()).disk_reports(DiskRequest::Report).await
+        ReplicaVerifier::new(self.0.router.clone()).disk_reports(DiskRequest::Report).await
     }
 
     /// Compares the hashes of the replicas of each shard.
     pub async fn compare_replicas(&self) -> ReplicaComparison {
-        Verifier::new(self.0.router.clone()).compare().await
+        ReplicaVerifier::new(self.0.router.clone()).compare().await
     }
 }

@@ -15,7 +15,7 @@ use matrixkv_base::{
 };
 
 /// The number of sequence numbers that are remembered per sender.
-const WINDOW_SIZE: Threshold<usize> = threshold!("duplicate-window", 4096);
+const DEDUP_WINDOW_SIZE: Threshold<usize> = threshold!("duplicate-window", 4096);
 /// The maximum number of tracked senders, which is far more than a cluster has nodes.
 const SENDERS_MAX: usize = 1024;
 
@@ -34,7 +34,7 @@ pub(super) struct EnvelopeId {
 struct DedupWindow {
     incarnation: Incarnation,
     /// All sequence numbers up to and including this one count as seen.
-    floor: u64,
+    all_seen_through_seq: u64,
     seen: BTreeSet<u64>,
 }
 
@@ -57,19 +57,19 @@ impl Dedup {
         if envelope_id.incarnation > window.incarnation {
             *window = DedupWindow { incarnation: envelope_id.incarnation, ..DedupWindow::default() };
         }
-        if envelope_id.seq <= window.floor || !window.seen.insert(envelope_id.seq) {
+        if envelope_id.seq <= window.all_seen_through_seq || !window.seen.insert(envelope_id.seq) {
             return false;
         }
-        if window.seen.len() > WINDOW_SIZE.get() {
-            window.floor = window.seen.pop_first().expect("the window is not empty");
+        if window.seen.len() > DEDUP_WINDOW_SIZE.get() {
+            window.all_seen_through_seq = window.seen.pop_first().expect("the window is not empty");
         }
         invariant!(
             window.incarnation == envelope_id.incarnation
-                && (envelope_id.seq <= window.floor || window.seen.contains(&envelope_id.seq)),
+                && (envelope_id.seq <= window.all_seen_through_seq || window.seen.contains(&envelope_id.seq)),
             "an accepted envelope was not recorded as seen"
         );
         invariant!(
-            window.seen.len() <= WINDOW_SIZE.get() && window.seen.first().is_none_or(|first| window.floor < *first),
+            window.seen.len() <= DEDUP_WINDOW_SIZE.get() && window.seen.first().is_none_or(|first| window.all_seen_through_seq < *first),
             "the window of seen envelopes is too long, or reaches below its floor"
         );
         true
@@ -102,10 +102,10 @@ mod tests {
     #[test]
     fn memory_is_bounded_and_evicted_numbers_count_as_seen() {
         let mut dedup = Dedup::default();
-        for seq in 10..10 + 2 * WINDOW_SIZE.get() as u64 {
+        for seq in 10..10 + 2 * DEDUP_WINDOW_SIZE.get() as u64 {
             assert!(dedup.is_new(envelope_id(1, seq)));
         }
         assert!(!dedup.is_new(envelope_id(1, 1)) && !dedup.is_new(envelope_id(1, 11)));
-        assert!(dedup.senders[&NodeToken(1)].seen.len() <= WINDOW_SIZE.get());
+        assert!(dedup.senders[&NodeToken(1)].seen.len() <= DEDUP_WINDOW_SIZE.get());
     }
 }

@@ -37,7 +37,7 @@ use crate::{
 
 /// The error message for a request from another node, if this node is [sealed](super::seal): it is a single node with
 /// users but neither TLS nor a trusted network, so it cannot authenticate other nodes.
-const SEALED_MESSAGE: &str = "this single node has users and no TLS, and takes no requests of other nodes without --secret or \
+const PEERS_REJECTED_MESSAGE: &str = "this single node has users and no TLS, and takes no requests of other nodes without --secret or \
                       security.trusted-networks";
 
 /// Returns whether a node that belongs to no cluster yet may send `body`. It may only respond, join and register.
@@ -49,25 +49,25 @@ fn is_allowed_without_cluster(body: &Body) -> bool {
 /// The task that receives all network events and local calls, and passes each to its handler.
 pub(crate) struct Dispatcher {
     pub context: Arc<Context>,
-    pub store: StoreMailbox,
+    pub store_mailbox: StoreMailbox,
     pub prophet: ProphetMailbox,
-    pub peers: DialledPeers,
+    pub dialled_peers: DialledPeers,
     pub disk_requests: DiskRequestHandler,
     pub health_reporter: HealthReporter,
-    pub users: Arc<PolicySync>,
+    pub policy_sync: Arc<PolicySync>,
     pub transactions: Arc<Transactions>,
     pub watches: Arc<Watches>,
     pub consistent_snapshots: ConsistentSnapshotCoordinator,
     pub last_contacting_peer: watch::Sender<Option<Identity>>,
     pub fencing_gate: FencingGate,
-    pub seal: PeerAdmission,
+    pub peer_admission: PeerAdmission,
     /// Detects duplicates of other nodes' requests, so that each request is executed or forwarded only once.
     pub dedup: Dedup,
     pub forwarder: Forwarder,
     /// The client protocols, which handle the requests of their counterparts on other nodes.
     pub services: Vec<Arc<dyn Service>>,
     /// Prophet's members and leader according to this node's replica of Prophet.
-    pub discovered: watch::Receiver<DiscoveredMembers>,
+    pub discovered_members: watch::Receiver<DiscoveredMembers>,
 }
 
 impl Dispatcher {
@@ -96,10 +96,10 @@ impl Dispatcher {
         match event {
             NetworkEvent::Message { channel, sender, via, body } => self.on_message(channel, sender, via, body),
             NetworkEvent::PeerUp { channel, address, peer } => {
-                self.peers.on_connected(self.context.env.now(), channel, address, peer.node);
+                self.dialled_peers.on_connected(self.context.env.now(), channel, address, peer.node);
             }
             NetworkEvent::PeerLost { channel, address, writes } => {
-                self.peers.on_disconnected(channel, &address);
+                self.dialled_peers.on_disconnected(channel, &address);
                 self.context.router.rpc().on_connection_lost(channel, &address, &writes);
                 self.report_to_store(channel, &address, store::Input::Unreachable);
             }
@@ -136,7 +136,7 @@ impl Dispatcher {
     fn report_to_store(&self, channel: Channel, address: &str, input: impl Fn(StoreId) -> store::Input) {
         if channel == Channel::Raft {
             for store in self.stores_at(address) {
-                self.store.send(input(store));
+                self.store_mailbox.send(input(store));
             }
         }
     }
@@ -169,11 +169,11 @@ impl Dispatcher {
         // A sealed node (a single node with users but no TLS) never calls itself over the network, so this sender is an
         // impostor. Reject it before the fencing check, where the impostor could make this node exit by declaring it
         // stale.
-        if sender.identity.node == self.seal.own_node_token
+        if sender.identity.node == self.peer_admission.own_node_token
             && matches!(via, ReplyPath::Accepted(_))
-            && self.seal.rejects_other_nodes()
+            && self.peer_admission.is_closed_to_other_nodes()
         {
-            return self.refuse(&via, body, SEALED_MESSAGE);
+            return self.refuse(&via, body, PEERS_REJECTED_MESSAGE);
         }
         // The requests listed here must be deduplicated, and are rejected if the sending node has no store yet.
         // Deduplication tracks a limited number of senders, and nodes without a store could otherwise use up those
@@ -214,17 +214,17 @@ impl Dispatcher {
     fn deliver(&mut self, channel: Channel, sender: EnvelopeSender, via: ReplyPath, body: Body) {
         // A sealed node (a single node with users but no TLS) rejects messages from other nodes. Do that only after the
         // fencing check, which must still be able to tell a removed store to exit.
-        if !is_allowed_without_cluster(&body) && self.seal.rejects_other_nodes() {
-            return self.refuse(&via, body, SEALED_MESSAGE);
+        if !is_allowed_without_cluster(&body) && self.peer_admission.is_closed_to_other_nodes() {
+            return self.refuse(&via, body, PEERS_REJECTED_MESSAGE);
         }
         address_change::allow_addresses_in_message(self.context.network.allow_list(), &sender.identity, &via, &body);
         match (channel, body) {
             // A full inbox drops raft messages, which raft retransmits.
             (Channel::Raft | Channel::Bulk, Body::Raft(message)) => {
-                self.store.send(store::Input::Raft(message));
+                self.store_mailbox.send(store::Input::Raft(message));
             }
             (Channel::Raft, Body::RaftBatch(messages)) => {
-                self.store.send(store::Input::RaftBatch(messages));
+                self.store_mailbox.send(store::Input::RaftBatch(messages));
             }
             (Channel::Member, Body::MemberRaft { from, message }) => {
                 let cluster = sender.identity.cluster;
@@ -242,17 +242,17 @@ impl Dispatcher {
             (_, Body::Response { call, response }) => self.context.router.rpc().on_response(&via, call, response),
             (channel, Body::Request { call, request }) => self.on_request(channel, sender, via, call, request),
             (Channel::Bulk, Body::SnapshotChunk(chunk)) => {
-                self.store.send(store::Input::Chunk(chunk));
+                self.store_mailbox.send(store::Input::Chunk(chunk));
             }
             (Channel::Raft, Body::ChunkAck(ack)) => {
-                self.store.send(store::Input::ChunkAck(ack));
+                self.store_mailbox.send(store::Input::ChunkAck(ack));
             }
             (Channel::Raft | Channel::Bulk, Body::Removed(removal)) => {
-                self.store.send(store::Input::RemovedByPeer(removal));
+                self.store_mailbox.send(store::Input::RemovedByPeer(removal));
             }
             (Channel::Raft | Channel::Bulk, Body::StoreAlive { excluded_shards }) => {
                 addresses::request_if_unknown(&self.context, sender.identity, &via);
-                self.store.send(store::Input::StoreAlive {
+                self.store_mailbox.send(store::Input::StoreAlive {
                     store: sender.identity.store,
                     without: excluded_shards,
                     wall_clock: None,
@@ -261,24 +261,24 @@ impl Dispatcher {
             (Channel::Raft, Body::AliveWithWallClock { excluded_shards, unix_millis }) => {
                 addresses::request_if_unknown(&self.context, sender.identity, &via);
                 let wall_clock = Some(unix_millis);
-                self.store.send(store::Input::StoreAlive {
+                self.store_mailbox.send(store::Input::StoreAlive {
                     store: sender.identity.store,
                     without: excluded_shards,
                     wall_clock,
                 });
             }
             (Channel::Raft, Body::Fullness(fullness)) => {
-                self.store.send(store::Input::Fullness(sender.identity.store, fullness));
+                self.store_mailbox.send(store::Input::PeerDiskFullness(sender.identity.store, fullness));
             }
             (Channel::Raft, Body::RequestAddresses) => addresses::send_own_addresses(&self.context, &via),
             (Channel::Member | Channel::Prophet, Body::RequestAddresses) => {
-                address_change::inherit_allow_list(&self.context, &via, self.discovered.clone());
+                address_change::inherit_allow_list(&self.context, &via, self.discovered_members.clone());
             }
             (Channel::Raft, Body::Addresses(store)) => {
                 addresses::on_peer_addresses(&self.context, sender.identity, *store)
             }
             (Channel::Raft, Body::Confirm(confirmations)) => {
-                self.store.send(store::Input::LeadershipConfirmations { store: sender.identity.store, confirmations });
+                self.store_mailbox.send(store::Input::LeadershipConfirmations { store: sender.identity.store, confirmations });
             }
             (channel, _) => {
                 log::warn!(?channel, "a message of an unexpected type for this channel")
@@ -308,14 +308,14 @@ impl Dispatcher {
             | Request::Inventory
             | Request::Traffic
             | Request::TopUsage
-            | Request::ShardLoad
+            | Request::RequestCountsByShard
             | Request::WallClock
             | Request::Telemetry(_)
             | Request::KnowsWatchTokenIssuer(_)
             | Request::HasPolicyVersion(_)
             | Request::ResolveScanCursor(_)
             | Request::IsTxnActive(_)
-            | Request::LongLocks
+            | Request::LongHeldLocks
             | Request::Disk(_)
             | Request::ReleaseSharedSnapshot(_)
             | Request::ConsistentSnapshot(..) => {
@@ -350,7 +350,7 @@ impl Dispatcher {
         }
         match (channel, request) {
             (Channel::Client, Request::Data(request)) => {
-                if self.is_new(&sender) {
+                if self.is_new_envelope(&sender) {
                     return self.queue_in_store(reply_to, request);
                 }
                 probe!(Retries, !request.op.is_read(), "the network delivers a write twice");
@@ -363,13 +363,13 @@ impl Dispatcher {
             (Channel::Client, Request::Forward(forward)) => {
                 // A duplicate would be forwarded in a new envelope, which the receiver could not tell from a new
                 // request.
-                if self.is_new(&sender) {
+                if self.is_new_envelope(&sender) {
                     self.forwarder.forward(sender.identity.node, via, call, *forward);
                 }
             }
             (Channel::Client, request @ Request::Etcd(_)) => {
                 // A duplicate write would be applied again under a new revision.
-                if self.is_new(&sender) {
+                if self.is_new_envelope(&sender) {
                     self.pass_to_service(via, call, &request);
                 }
             }
@@ -393,33 +393,33 @@ impl Dispatcher {
             (Channel::Client, Request::Routes) => {
                 self.context.network.reply(&via, Body::Response { call, response: self.routes() });
             }
-            (Channel::Client, Request::Poll(poll)) => ranges::queue_watch_poll(&self.store, reply_to, poll),
+            (Channel::Client, Request::Poll(poll)) => ranges::queue_watch_poll(&self.store_mailbox, reply_to, poll),
             (Channel::Client, Request::KnowsWatchTokenIssuer(issuer)) => {
                 self.context
                     .network
                     .reply(&via, Body::Response { call, response: self.knows_watch_token_issuer(issuer) });
             }
             (Channel::Client, Request::HasPolicyVersion(stamp)) => {
-                let response = Response::HasPolicyVersion(self.users.knows_policy(stamp));
+                let response = Response::HasPolicyVersion(self.policy_sync.check_policy_version(stamp));
                 self.context.network.reply(&via, Body::Response { call, response });
             }
             (Channel::Client, Request::Disk(request)) => self.disk_requests.handle_request(reply_to, request),
             (Channel::Client, Request::HealthReport) => self.health_reporter.handle_request(reply_to),
             (Channel::Client, Request::Inventory) => {
-                self.context.network.reply(&via, Body::Response { call, response: self.inventory() });
+                self.context.network.reply(&via, Body::Response { call, response: self.inventory_response() });
             }
             (Channel::Client, Request::Traffic) => {
-                self.context.network.reply(&via, Body::Response { call, response: self.health_reporter.traffic() });
+                self.context.network.reply(&via, Body::Response { call, response: self.health_reporter.request_counters_response() });
             }
             (Channel::Client, Request::WallClock) => {
-                self.context.network.reply(&via, Body::Response { call, response: self.wall_clock() });
+                self.context.network.reply(&via, Body::Response { call, response: self.wall_clock_response() });
             }
             (Channel::Client, Request::TopUsage) => {
                 self.context
                     .network
                     .reply(&via, Body::Response { call, response: self.health_reporter.top_load_sources() });
             }
-            (Channel::Client, Request::ShardLoad) => {
+            (Channel::Client, Request::RequestCountsByShard) => {
                 self.context.network.reply(&via, Body::Response { call, response: self.health_reporter.shard_load() });
             }
             (Channel::Client, Request::Telemetry(cursor)) => {
@@ -432,21 +432,21 @@ impl Dispatcher {
                 self.context.network.reply(&via, Body::Response { call, response });
             }
             (Channel::Client, request @ Request::ResolveScanCursor(_)) => self.pass_to_service(via, call, &request),
-            (Channel::Client, Request::LongLocks) => {
-                let response = Response::LongLocks(self.transactions.local_long_locks());
+            (Channel::Client, Request::LongHeldLocks) => {
+                let response = Response::LongLocks(self.transactions.local_long_held_locks());
                 self.context.network.reply(&via, Body::Response { call, response });
             }
             (Channel::Client, Request::ConsistentSnapshot(snapshot, step)) => {
                 // Ignore duplicates. If the steps that pause and resume writes arrived again later, the store would
                 // take its part of the consistent snapshot again, at a different point in time.
-                if self.is_new(&sender) {
-                    transactions::step_consistent_snapshot(&self.context, &self.store, reply_to, snapshot, step);
+                if self.is_new_envelope(&sender) {
+                    transactions::submit_consistent_snapshot_step(&self.context, &self.store_mailbox, reply_to, snapshot, step);
                 }
             }
             (Channel::Client, Request::AcquireSharedSnapshot(needed)) => {
                 // Ignore a duplicate of this request. It would register a second reader of the shared snapshot, and
                 // nobody would ever release that reader.
-                if self.is_new(&sender) {
+                if self.is_new_envelope(&sender) {
                     let context = self.context.clone();
                     let snapshots = self.consistent_snapshots.clone();
                     self.context.env.spawn("share a cut", async move {
@@ -459,7 +459,7 @@ impl Dispatcher {
             (Channel::Client, Request::ReleaseSharedSnapshot(snapshot)) => {
                 // Ignore a duplicate of this request. It would decrement the reader count twice, and so release the
                 // shared snapshot while another reader still uses it.
-                if self.is_new(&sender) {
+                if self.is_new_envelope(&sender) {
                     self.consistent_snapshots.release_shared_snapshot(snapshot);
                     self.context.network.reply(
                         &via,
@@ -495,7 +495,7 @@ impl Dispatcher {
     }
 
     /// Returns whether the envelope described by `sender` arrives for the first time, and records it as seen.
-    fn is_new(&mut self, sender: &EnvelopeSender) -> bool {
+    fn is_new_envelope(&mut self, sender: &EnvelopeSender) -> bool {
         let Identity { node, incarnation, .. } = sender.identity;
         let origin = EnvelopeId { node, incarnation, seq: sender.seq };
         planted!(ProposeDuplicate, {
@@ -510,7 +510,7 @@ impl Dispatcher {
     /// unbounded.
     fn is_repeated_command(&mut self, sender: &EnvelopeSender, request: &ProphetRequest) -> bool {
         planted!(ProposeCommandTwice, return false);
-        request.changes_cluster() && !sender.identity.store.is_none() && !self.is_new(sender)
+        request.changes_cluster() && !sender.identity.store.is_none() && !self.is_new_envelope(sender)
     }
 
     fn queue_in_prophet(&self, reply_to: ReplyTo, node: NodeToken, request: ProphetRequest) {
@@ -522,15 +522,15 @@ impl Dispatcher {
     }
 
     fn queue_in_store(&self, reply_to: ReplyTo, request: DataRequest) {
-        let ticket = store::Ticket(self.store.issue_ticket(reply_to));
+        let ticket = store::Ticket(self.store_mailbox.issue_ticket(reply_to));
         let input = store::Input::Request { ticket, arrived: self.context.env.now(), request };
-        if !self.store.send(input) {
-            let refusal = if self.store.was_opened() {
+        if !self.store_mailbox.send(input) {
+            let refusal = if self.store_mailbox.was_opened() {
                 Refusal::inbox_full()
             } else {
                 Refusal::unavailable("the store is not registered with Prophet yet".into())
             };
-            self.store.respond(ticket.0, Response::Data(DataReply::Refused(refusal)));
+            self.store_mailbox.respond(ticket.0, Response::Data(DataReply::Refused(refusal)));
         }
     }
 
@@ -543,27 +543,27 @@ impl Dispatcher {
         Response::KnowsWatchTokenIssuer(self.watches.knows_issuer(TokenIssuer(issuer)))
     }
 
-    fn wall_clock(&self) -> Response {
+    fn wall_clock_response(&self) -> Response {
         Response::WallClock(self.context.identity.get().store, self.context.env.unix_time().as_millis() as u64)
     }
 
-    fn inventory(&self) -> Response {
-        Response::Inventory(Box::new(self.context.router.inventory(self.users.policy())))
+    fn inventory_response(&self) -> Response {
+        Response::Inventory(Box::new(self.context.router.inventory(self.policy_sync.policy())))
     }
 
     fn on_local_call(&mut self, LocalCall { request, reply }: LocalCall) {
         match request {
             Request::Data(request) => self.queue_in_store(ReplyTo::Local(reply), request),
-            Request::Poll(poll) => ranges::queue_watch_poll(&self.store, ReplyTo::Local(reply), poll),
+            Request::Poll(poll) => ranges::queue_watch_poll(&self.store_mailbox, ReplyTo::Local(reply), poll),
             Request::KnowsWatchTokenIssuer(issuer) => drop(reply.send(self.knows_watch_token_issuer(issuer))),
             Request::HasPolicyVersion(stamp) => {
-                drop(reply.send(Response::HasPolicyVersion(self.users.knows_policy(stamp))))
+                drop(reply.send(Response::HasPolicyVersion(self.policy_sync.check_policy_version(stamp))))
             }
             Request::Routes => drop(reply.send(self.routes())),
             Request::Disk(request) => self.disk_requests.handle_request(ReplyTo::Local(reply), request),
             Request::HealthReport => self.health_reporter.handle_request(ReplyTo::Local(reply)),
             Request::Prophet(request) => {
-                self.queue_in_prophet(ReplyTo::Local(reply), self.seal.own_node_token, request)
+                self.queue_in_prophet(ReplyTo::Local(reply), self.peer_admission.own_node_token, request)
             }
             Request::RelayedProphet { node, request } => self.queue_in_prophet(ReplyTo::Local(reply), node, request),
             Request::Join(_) => unreachable!("requests to join go to the peer addresses of members"),
@@ -575,11 +575,11 @@ impl Dispatcher {
             | Request::Restore(_)
             | Request::AcquireSharedSnapshot(_)
             | Request::ReleaseSharedSnapshot(_) => drop(reply.send(Response::NotForwarded)),
-            Request::Inventory => drop(reply.send(self.inventory())),
-            Request::Traffic => drop(reply.send(self.health_reporter.traffic())),
-            Request::WallClock => drop(reply.send(self.wall_clock())),
+            Request::Inventory => drop(reply.send(self.inventory_response())),
+            Request::Traffic => drop(reply.send(self.health_reporter.request_counters_response())),
+            Request::WallClock => drop(reply.send(self.wall_clock_response())),
             Request::TopUsage => drop(reply.send(self.health_reporter.top_load_sources())),
-            Request::ShardLoad => drop(reply.send(self.health_reporter.shard_load())),
+            Request::RequestCountsByShard => drop(reply.send(self.health_reporter.shard_load())),
             Request::Telemetry(cursor) => drop(reply.send(sampler::telemetry_page(&self.context, &cursor))),
             Request::IsTxnActive(id) => drop(reply.send(Response::IsTxnActive(self.transactions.is_coordinating(id)))),
             Request::ResolveScanCursor(_) => {
@@ -587,10 +587,10 @@ impl Dispatcher {
                     drop(reply.send(response));
                 }
             }
-            Request::LongLocks => drop(reply.send(Response::LongLocks(self.transactions.local_long_locks()))),
-            Request::ConsistentSnapshot(snapshot, step) => transactions::step_consistent_snapshot(
+            Request::LongHeldLocks => drop(reply.send(Response::LongLocks(self.transactions.local_long_held_locks()))),
+            Request::ConsistentSnapshot(snapshot, step) => transactions::submit_consistent_snapshot_step(
                 &self.context,
-                &self.store,
+                &self.store_mailbox,
                 ReplyTo::Local(reply),
                 snapshot,
                 step,

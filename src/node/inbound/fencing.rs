@@ -25,8 +25,8 @@ use crate::{
 /// Limits on the count, bytes and age of the messages that are buffered until the fencing handshake with their sender
 /// completes. A handshake takes one round trip, so older messages are treated as lost.
 const HELD_MESSAGES_MAX: usize = 1024;
-const HELD_BYTES_MAX: usize = 4 << 20;
-const HOLD_TIMEOUT: Duration = Duration::from_secs(1);
+const HELD_MESSAGE_BYTES_MAX: usize = 4 << 20;
+const HELD_MESSAGE_AGE_MAX: Duration = Duration::from_secs(1);
 
 /// A message received from another node.
 pub(super) struct InboundMessage {
@@ -42,8 +42,8 @@ pub(crate) struct FencingGate {
     context: Arc<Context>,
     /// The node incarnations (process runs) whose watch resume tokens this node accepts. Every verified sender is
     /// added, because clients keep its tokens after it has exited.
-    issuers: IssuerRegistry,
-    held: HeldMessages,
+    resume_token_issuers: IssuerRegistry,
+    held_messages: HeldMessages,
 }
 
 impl FencingGate {
@@ -51,7 +51,7 @@ impl FencingGate {
         for (node, version) in &context.address_book().versions.data_dirs {
             issuers.record_peer(TokenIssuer::new(*node, version.incarnation));
         }
-        FencingGate { context, issuers, held: HeldMessages::default() }
+        FencingGate { context, resume_token_issuers: issuers, held_messages: HeldMessages::default() }
     }
 
     /// Returns whether the message can be delivered without further fencing checks, as nearly all can. Any other
@@ -90,21 +90,21 @@ impl FencingGate {
         }
         let mut deliverable = Vec::new();
         if decision.is_admitted {
-            deliverable = self.held.release(now, &from);
+            deliverable = self.held_messages.release(now, &from);
             // The sender has now been admitted, so pass each message that was held back through the fencing check
             // again. Each of them advances the recorded version of the sender's data directory.
             deliverable.retain(|held| self.step(now, held).disposition == Disposition::Deliver);
             if !from.store.is_none() {
-                self.issuers.record_peer(TokenIssuer::new(from.node, from.incarnation));
+                self.resume_token_issuers.record_peer(TokenIssuer::new(from.node, from.incarnation));
             }
         }
         match decision.disposition {
             Disposition::Deliver => deliverable.push(message),
-            Disposition::Hold => self.held.push(now, message),
+            Disposition::Hold => self.held_messages.push(now, message),
             Disposition::Drop => {}
             Disposition::Exit(fence_reason) => {
                 // A full queue means that the node is already exiting.
-                let _ = self.context.fatal.try_send(fencing_errors::fenced_error(
+                let _ = self.context.fatal_error_sender.try_send(fencing_errors::fenced_error(
                     &self.context.config,
                     fence_reason,
                     &name(),
@@ -124,7 +124,7 @@ impl FencingGate {
 #[inline]
 fn caller(sender: &EnvelopeSender) -> Caller {
     let Identity { node, store, incarnation, .. } = sender.identity;
-    Caller { node, store, incarnation, durable_batches: sender.durable_batch }
+    Caller { node, store, incarnation, durable_batch_count: sender.durable_batch_count }
 }
 
 fn caller_status(address_book: &AddressBook, own: &Identity, from: &Identity) -> CallerStatus {
@@ -135,13 +135,13 @@ fn caller_status(address_book: &AddressBook, own: &Identity, from: &Identity) ->
     let is_listed = is_member || has_address && !address_book.unconfirmed.contains(&from.store) || own.store.is_none();
     // Never treat a sender without a cluster id as known, because it could belong to any cluster.
     let is_known = is_listed && !from.cluster.is_none();
-    CallerStatus { is_removed_or_lost: is_sender_removed_or_lost(address_book, from), is_known }
+    CallerStatus { is_removed_or_lost: is_sender_removed_or_lost(address_book, from), is_known_to_cluster: is_known }
 }
 
 fn is_sender_removed_or_lost(address_book: &AddressBook, from: &Identity) -> bool {
     planted!(AcceptRemovedStore, return false);
     match address_book.stores.get(&from.store) {
-        Some(store) => store.node == from.node && store.state.is_gone(),
+        Some(store) => store.node == from.node && store.state.is_lost_or_removed(),
         // Look the sender up by its node token, because a data directory that was copied before it registered has no
         // store id.
         None => address_book.is_gone(from.node),
@@ -169,7 +169,7 @@ impl HeldMessages {
         self.queue.push_back(HeldMessage { message, bytes, arrived_at: now });
         // Evict the oldest messages silently. A rejection would tell the sender that its request had no effect, but a
         // duplicate of that request may still be delivered.
-        while self.queue.len() > HELD_MESSAGES_MAX || self.bytes > HELD_BYTES_MAX {
+        while self.queue.len() > HELD_MESSAGES_MAX || self.bytes > HELD_MESSAGE_BYTES_MAX {
             self.bytes -= self.queue.pop_front().expect("a queue over its limit is not empty").bytes;
         }
     }
@@ -180,7 +180,7 @@ impl HeldMessages {
         let mut released = Vec::new();
         for held in std::mem::take(&mut self.queue) {
             let from = held.message.sender.identity;
-            let is_fresh = now.since(held.arrived_at) <= HOLD_TIMEOUT;
+            let is_fresh = now.since(held.arrived_at) <= HELD_MESSAGE_AGE_MAX;
             if is_fresh && (from.node, from.incarnation) != (admitted.node, admitted.incarnation) {
                 self.queue.push_back(held);
                 continue;
@@ -209,8 +209,8 @@ mod tests {
 
     #[test]
     fn held_messages_are_limited() {
-        let sender = EnvelopeSender { identity: identity(2), seq: 1, durable_batch: 0 };
-        for (waited, released) in [(HOLD_TIMEOUT, HELD_MESSAGES_MAX), (HOLD_TIMEOUT * 2, 0)] {
+        let sender = EnvelopeSender { identity: identity(2), seq: 1, durable_batch_count: 0 };
+        for (waited, released) in [(HELD_MESSAGE_AGE_MAX, HELD_MESSAGES_MAX), (HELD_MESSAGE_AGE_MAX * 2, 0)] {
             let mut held = HeldMessages::default();
             for _ in 0..2 * HELD_MESSAGES_MAX {
                 let message = InboundMessage {
@@ -229,7 +229,7 @@ mod tests {
 
     #[test]
     fn self_introduced_store_does_not_count_as_known() {
-        let is_known = |address_book: &AddressBook, from| caller_status(address_book, &identity(1), &from).is_known;
+        let is_known = |address_book: &AddressBook, from| caller_status(address_book, &identity(1), &from).is_known_to_cluster;
         let store = StoreInfo { id: StoreId(2), node: NodeToken(2), ..StoreInfo::default() };
         let mut address_book = AddressBook::default();
         address_book.update_from_peer(vec![store.clone()]);

@@ -9,7 +9,7 @@ use std::{sync::Arc, time::Duration};
 use matrixkv_base::{
     buggify::buggify,
     types::{CallId, NodeToken},
-    wire::{Body, Forward, Forwarded, Request, Response},
+    wire::{Body, ForwardEnvelope, ForwardedRequest, Request, Response},
 };
 use matrixkv_env::{Channel, ReplyPath};
 use tokio::sync::Semaphore;
@@ -17,9 +17,9 @@ use tokio::sync::Semaphore;
 use crate::{budget::semaphore, context::Context, router::CallError};
 
 /// The maximum number of relayed requests in flight. Their bytes are bounded by the send queue to the receiver.
-const IN_FLIGHT_MAX: usize = 16_384;
+const FORWARDED_IN_FLIGHT_MAX: usize = 16_384;
 /// The maximum time to wait for the response to a relayed request.
-const TIMEOUT_MAX: Duration = Duration::from_secs(60);
+const FORWARD_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
 /// Relays requests on behalf of other nodes.
 pub(crate) struct Forwarder {
@@ -29,7 +29,7 @@ pub(crate) struct Forwarder {
 
 impl Forwarder {
     pub fn new(context: Arc<Context>) -> Self {
-        Forwarder { context, permits: semaphore("forwarded requests", IN_FLIGHT_MAX) }
+        Forwarder { context, permits: semaphore("forwarded requests", FORWARDED_IN_FLIGHT_MAX) }
     }
 
     /// Relays the request `call` from the node `from`, and sends the response back over `via`.
@@ -38,7 +38,7 @@ impl Forwarder {
         from: NodeToken,
         via: ReplyPath,
         call: CallId,
-        Forward { address, timeout, request }: Forward,
+        ForwardEnvelope { address, timeout, request }: ForwardEnvelope,
     ) {
         let permit = self.permits.clone().try_acquire_owned().ok();
         let Some((permit, (channel, request))) = permit.zip(self.relayed_request(from, &address, request)) else {
@@ -47,7 +47,7 @@ impl Forwarder {
         let context = self.context.clone();
         self.context.env.spawn("forward", async move {
             buggify!(Relay, "forwarding-late");
-            let response = match context.router.rpc().call(channel, &address, request, timeout.min(TIMEOUT_MAX)).await {
+            let response = match context.router.rpc().call(channel, &address, request, timeout.min(FORWARD_TIMEOUT_MAX)).await {
                 Ok(response) => response,
                 Err(CallError::NotSent) => Response::NotForwarded,
                 Err(CallError::NoResponse) => Response::NoResponse,
@@ -59,12 +59,12 @@ impl Forwarder {
 
     /// Returns the channel and the request to send to `address`, or `None` if the address book has no receiver there.
     /// That check keeps other nodes from making this one dial a foreign host.
-    fn relayed_request(&self, from: NodeToken, address: &str, request: Forwarded) -> Option<(Channel, Request)> {
+    fn relayed_request(&self, from: NodeToken, address: &str, request: ForwardedRequest) -> Option<(Channel, Request)> {
         let address_book = self.context.address_book();
         let is_known = |channel| address_book.nodes_at(channel, address).next().is_some();
         let (channel, request) = match request {
-            Forwarded::Ping if is_known(Channel::Prophet) => (Channel::Prophet, Request::Ping),
-            Forwarded::Prophet(request) => (Channel::Prophet, Request::RelayedProphet { node: from, request }),
+            ForwardedRequest::Ping if is_known(Channel::Prophet) => (Channel::Prophet, Request::Ping),
+            ForwardedRequest::Prophet(request) => (Channel::Prophet, Request::RelayedProphet { node: from, request }),
             request => (Channel::Client, request.into()),
         };
         is_known(channel).then_some((channel, request))

@@ -24,23 +24,23 @@ pub(crate) struct PeerAdmission {
     pub access: Arc<AccessControl>,
     pub address_book: Arc<Mutex<AddressBook>>,
     /// Prophet's members according to this node's replica, which may be ahead of the address book.
-    pub discovered: watch::Receiver<DiscoveredMembers>,
+    pub discovered_members: watch::Receiver<DiscoveredMembers>,
 }
 
 impl PeerAdmission {
     /// Returns whether the node is currently sealed: it has users, does not trust its peers, and is the only node in
     /// its cluster.
-    pub fn rejects_other_nodes(&self) -> bool {
+    pub fn is_closed_to_other_nodes(&self) -> bool {
         if self.trusts_peers || !self.access.has_users() {
             return false;
         }
         let address_book = lock(&self.address_book);
         !address_book.members.is_empty()
-            && address_book.stores.values().all(|store| store.node == self.own_node_token || store.state.is_gone())
+            && address_book.stores.values().all(|store| store.node == self.own_node_token || store.state.is_lost_or_removed())
             && address_book
                 .members
                 .iter()
-                .chain(&self.discovered.borrow().members)
+                .chain(&self.discovered_members.borrow().members)
                 .all(|member| member.node == self.own_node_token)
     }
 }

@@ -46,19 +46,19 @@ use crate::{
 };
 
 const ALLOW_LIST_ROW: &[u8] = b"allow-list";
-const FINGERPRINT_ROW: &[u8] = b"fingerprint";
+const DATA_DIR_FINGERPRINT_ROW: &[u8] = b"fingerprint";
 
 /// The interval at which a node that has moved to new addresses looks for the new addresses of its peers.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const PEER_ADDRESS_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The timeout for a request to a member's client URL.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
+const MEMBER_REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long a node that has moved keeps its allow-list (the addresses that it may dial) after the list covers all known
 /// nodes. This gives Prophet's members time to persist the new addresses.
 const COMPLETE_ALLOW_LIST_RETENTION: Duration = Duration::from_secs(60);
 /// The time after which a node that has moved logs the stores that it may not dial yet. The warning repeats every
 /// [`WARNING_INTERVAL`].
-const WARN_AFTER: Duration = Duration::from_secs(30);
-const WARNING_INTERVAL: Duration = Duration::from_secs(600);
+const UNDIALABLE_STORES_WARNING_DELAY: Duration = Duration::from_secs(30);
+const UNDIALABLE_STORES_WARNING_INTERVAL: Duration = Duration::from_secs(600);
 /// The placeholder for the addresses of a member that has not been seen since this node moved to new addresses.
 const NO_ADDRESS: &str = "0.0.0.0:0";
 
@@ -73,26 +73,26 @@ struct SavedAllowList {
 /// Detects whether the node runs on the same data directory as in its last run, rather than on a copy. See
 /// `Disk::fingerprint`.
 pub(crate) struct DataDirFingerprint {
-    saved: Option<u64>,
+    saved_fingerprint: Option<u64>,
     current: Option<u64>,
 }
 
 impl DataDirFingerprint {
     pub fn new(context: &Context) -> Result<DataDirFingerprint, EngineError> {
-        let saved = context.engine.view().get(Table::Meta, FINGERPRINT_ROW)?.map(|row| decode(&row)).transpose()?;
-        Ok(DataDirFingerprint { saved, current: context.env.disk().fingerprint(&context.config.dir_data) })
+        let saved = context.engine.view().get(Table::Meta, DATA_DIR_FINGERPRINT_ROW)?.map(|row| decode(&row)).transpose()?;
+        Ok(DataDirFingerprint { saved_fingerprint: saved, current: context.env.disk().fingerprint(&context.config.dir_data) })
     }
 
     fn is_unchanged(&self) -> bool {
-        self.current.is_some() && self.current == self.saved
+        self.current.is_some() && self.current == self.saved_fingerprint
     }
 
     /// Persists the current fingerprint if it differs from the saved one.
     pub async fn save(&mut self, context: &Context) -> Result<(), EngineError> {
         let Some(current) = self.current else { return Ok(()) };
         if !self.is_unchanged() {
-            put_meta(&context.env, &context.engine, FINGERPRINT_ROW, encode(&current)).await?;
-            self.saved = Some(current);
+            put_meta(&context.env, &context.engine, DATA_DIR_FINGERPRINT_ROW, encode(&current)).await?;
+            self.saved_fingerprint = Some(current);
         }
         Ok(())
     }
@@ -108,7 +108,7 @@ pub(crate) struct PendingAddressChange {
 /// Restricts the addresses that this node may dial if it has moved to new addresses, at this start or an earlier one.
 /// If the addresses changed at this start, returns a [`PendingAddressChange`] on which the caller must call `decide`. Must run
 /// before any task dials another node.
-pub(crate) async fn restrict_if_moved(
+pub(crate) async fn restrict_dialling_if_moved(
     context: &Context,
     data_dir: &SharedDataDir,
 ) -> Result<Option<PendingAddressChange>, EngineError> {
@@ -120,7 +120,7 @@ pub(crate) async fn restrict_if_moved(
     // The node counts as moved only if both its raft and its client address changed. The danger is a copy of a data
     // directory that runs alongside its original, which is impossible if the two share an address.
     let has_moved = match old {
-        Some(old) => old.iter().zip(own_addresses(&context.config)).all(|(old, new)| *old != new),
+        Some(old) => old.iter().zip(own_advertised_addresses(&context.config)).all(|(old, new)| *old != new),
         None => has_member_moved(context, data_dir).await?,
     };
     if !has_moved {
@@ -150,13 +150,13 @@ fn set_allow_list(context: &Context, list: Option<BTreeSet<String>>) {
     let config = &context.config;
     let allowed = context.network.allow_list();
     allowed.set(list);
-    allowed.add(own_addresses(config).into_iter().chain(configured_peers(config)));
+    allowed.add(own_advertised_addresses(config).into_iter().chain(configured_peers(config)));
     if config.prophet.prophet_node {
         allowed.add([config.peer_address(), config.client_url_address(), config.prophet.rpc_advertise_addr.clone()]);
     }
 }
 
-fn own_addresses(config: &Config) -> [String; 2] {
+fn own_advertised_addresses(config: &Config) -> [String; 2] {
     [config.addr_advertise_raft.clone(), config.addr_advertise_client.clone()]
 }
 
@@ -184,7 +184,7 @@ impl PendingAddressChange {
         let peers = configured_peers(config);
         let has_moved_alone = if others.iter().flat_map(member_addresses).any(|address| peers.contains(&address)) {
             if let Some(own) = own.first()
-                && node_at(context, own).await == Some(node)
+                && node_at_member_url(context, own).await == Some(node)
             {
                 return Err(original_node_running_error(config, own));
             }
@@ -214,10 +214,10 @@ impl PendingAddressChange {
 /// because the address book lags behind by a few seconds.
 async fn known_members(context: &Context, data_dir: &SharedDataDir) -> Result<Vec<MemberInfo>, EngineError> {
     let data_dir = data_dir.lock().await;
-    if let (Membership::Member(_), Some(engine)) = (data_dir.record.membership, &data_dir.prophet) {
+    if let (Membership::Member(_), Some(engine)) = (data_dir.node_record.membership, &data_dir.prophet) {
         let env = &context.env;
         let config = ProphetConfig::new(&context.config);
-        let prophet = Prophet::open(env.now(), data_dir.record.incarnation, config, env.rng(), &engine.view())?;
+        let prophet = Prophet::open(env.now(), data_dir.node_record.incarnation, config, env.rng(), &engine.view())?;
         let members = prophet.status().members;
         if !members.is_empty() {
             return Ok(members);
@@ -228,8 +228,8 @@ async fn known_members(context: &Context, data_dir: &SharedDataDir) -> Result<Ve
 
 /// Returns the token of the node of this cluster that runs at the member's old client URL, if any. The query uses HTTP,
 /// because a connection between nodes would make that node remember this incarnation, although this node may be a copy.
-async fn node_at(context: &Context, member: &MemberInfo) -> Option<NodeToken> {
-    let status = fetch_bootstrap_status(&context.env, &member.client_url, RESPONSE_TIMEOUT).await.ok()?;
+async fn node_at_member_url(context: &Context, member: &MemberInfo) -> Option<NodeToken> {
+    let status = fetch_bootstrap_status(&context.env, &member.client_url, MEMBER_REQUEST_TIMEOUT).await.ok()?;
     let own = context.identity.get();
     // The member's old client URL may still lead to this very process, under another name. Do not count that as a
     // running original.
@@ -238,7 +238,7 @@ async fn node_at(context: &Context, member: &MemberInfo) -> Option<NodeToken> {
 }
 
 fn original_node_running_error(config: &Config, original: &MemberInfo) -> NodeError {
-    NodeError::Identity(format!(
+    NodeError::DataDirRejected(format!(
         "dir-data = {:?} is an old copy: its original runs at {}, and `peers` or `join` name members of the original's \
          cluster. For a drill, list only the addresses of the copies there, see docs/disasters.md",
         config.dir_data.display().to_string(),
@@ -263,7 +263,7 @@ pub(crate) fn allow_addresses_in_message(allowed: &AllowList, sender: &Identity,
         Body::Response { response, .. } if matches!(via, ReplyPath::Dialled { .. }) => {
             let stores = match response {
                 Response::Prophet(
-                    ProphetReply::StoreHeartbeat(orders) | ProphetReply::StoreWithServedOrphans(orders, _),
+                    ProphetReply::StoreHeartbeat(orders) | ProphetReply::StoreHeartbeatWithServedOrphans(orders, _),
                 ) => &orders.stores,
                 Response::Prophet(ProphetReply::Cluster { stores, .. }) | Response::Routes { stores, .. } => stores,
                 Response::Prophet(ProphetReply::NotLeader(leader)) | Response::Join(JoinReply::NotLeader(leader)) => {
@@ -327,7 +327,7 @@ pub(crate) async fn save_allow_list(context: &Context) -> Result<(), EngineError
         &context.env,
         &context.engine,
         ALLOW_LIST_ROW,
-        encode(&SavedAllowList { own: own_addresses(&context.config), allowed }),
+        encode(&SavedAllowList { own: own_advertised_addresses(&context.config), allowed }),
     )
     .await
 }
@@ -343,7 +343,7 @@ pub(crate) async fn maintain_allow_list(
     let allowed = context.network.allow_list();
     let mut saved = None;
     let mut complete_since = env.now();
-    let mut warn_at = env.now() + WARN_AFTER;
+    let mut warn_at = env.now() + UNDIALABLE_STORES_WARNING_DELAY;
     while let Some(list) = allowed.get() {
         if saved.as_ref() != Some(&list) {
             save_allow_list(&context).await?;
@@ -366,7 +366,7 @@ pub(crate) async fn maintain_allow_list(
             return Ok(remove_allow_list(&context).await?);
         }
         let stores: Vec<_> =
-            missing.iter().filter(|store| !store.state.is_gone()).map(|store| store.full_name()).collect();
+            missing.iter().filter(|store| !store.state.is_lost_or_removed()).map(|store| store.full_name()).collect();
         if !stores.is_empty() && env.now() >= warn_at {
             log::warn!(
                 ?stores,
@@ -374,9 +374,9 @@ pub(crate) async fn maintain_allow_list(
                  originals of a copy would run. If this node is no copy, name a running member at its present address \
                  in `peers`, `join` or `external-etcd`, see docs/reference/copies.md"
             );
-            warn_at = env.now() + WARNING_INTERVAL;
+            warn_at = env.now() + UNDIALABLE_STORES_WARNING_INTERVAL;
         }
-        env.sleep(POLL_INTERVAL).await;
+        env.sleep(PEER_ADDRESS_POLL_INTERVAL).await;
     }
     Ok(())
 }
@@ -389,7 +389,7 @@ async fn discover_members(context: &Context, address_book: &AddressBook) {
     let mut urls: BTreeSet<_> = known.chain(&context.config.prophet.external_etcd).collect();
     urls.retain(|url| host_port(url).is_ok_and(|address| allowed.allows(&address)));
     let fetches = urls.into_iter().map(async |url| {
-        let Ok(found) = fetch_members(&context.env, url, RESPONSE_TIMEOUT).await else { return };
+        let Ok(found) = fetch_members(&context.env, url, MEMBER_REQUEST_TIMEOUT).await else { return };
         let cluster = context.identity.get().cluster;
         if cluster.is_none() || found.cluster == cluster {
             allowed.add(found.members.iter().flat_map(member_addresses).filter(|address| address != NO_ADDRESS));

@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// The delay between two checks of the cluster's replication.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const REPLICATION_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The reason that a node gives for rejecting writes while it has not joined its cluster yet.
 pub(crate) const NOT_JOINED_REASON: &str = "this node has not joined it yet";
@@ -32,7 +32,7 @@ pub(crate) async fn wait_until_formed(context: Arc<Context>) -> Result<(), NodeE
     // of the cluster's replication.
     tokio::select! {
         biased;
-        () = wait_until_replicated(&context) => {}
+        () = wait_until_cluster_replicated(&context) => {}
         () = wait_for_serving_peer(&context) => probe!(Bootstrap, "a new node hears from a peer that its cluster takes writes"),
     }
     clear_forming_flag(&context.env, &context.engine).await?;
@@ -41,9 +41,9 @@ pub(crate) async fn wait_until_formed(context: Arc<Context>) -> Result<(), NodeE
     Ok(())
 }
 
-async fn wait_until_replicated(context: &Context) {
+async fn wait_until_cluster_replicated(context: &Context) {
     loop {
-        if let Some(settings) = context.router.known_settings().filter(|_| !context.router.store().is_none()) {
+        if let Some(settings) = context.router.known_settings().filter(|_| !context.router.own_store_id().is_none()) {
             let status = context.router.status().await;
             let Some(shortfall) = replication_shortfall(&status, context.config.peers.len(), settings.max_replicas)
             else {
@@ -52,14 +52,14 @@ async fn wait_until_replicated(context: &Context) {
             planted!(WriteUnreplicated, return);
             context.status().refuse_writes(&shortfall);
         }
-        context.env.sleep(POLL_INTERVAL).await;
+        context.env.sleep(REPLICATION_POLL_INTERVAL).await;
     }
 }
 
 async fn wait_for_serving_peer(context: &Context) {
     let mut poller = peer_list::PeerPoller::new();
     loop {
-        context.env.sleep(POLL_INTERVAL).await;
+        context.env.sleep(REPLICATION_POLL_INTERVAL).await;
         let cluster = context.router.cluster();
         if cluster.is_none() {
             continue;
@@ -84,7 +84,7 @@ async fn wait_for_serving_peer(context: &Context) {
 /// Returns the first reason why a cluster with this number of `peers` is not fully replicated, or `None` if it is.
 /// `peers` is zero on a node without a peer list.
 fn replication_shortfall(status: &ClusterStatus, peers: usize, max_replicas: usize) -> Option<String> {
-    if !status.is_fresh {
+    if !status.is_fresh_from_prophet {
         return Some("Prophet does not answer".into());
     }
     let members = status.members.iter().filter(|member| member.voter).count();

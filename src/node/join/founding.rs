@@ -28,7 +28,7 @@ use crate::{
     context::Context,
     data::{corruption_files::CorruptionFiles, data_dir::Membership},
     driver::inboxes::Inbox,
-    router::{CallError, Rpc},
+    router::{CallError, RpcClient},
 };
 
 /// The timeout for one member's response to a join request.
@@ -67,7 +67,7 @@ impl ProphetTask {
         loop {
             let decision = if peer_list::has_other_peers(config) && !was_contacted {
                 let responses = poller.poll(&self.context).await;
-                peer_list::decide(config.host.as_deref().unwrap_or_default(), &config.peers, &responses)
+                peer_list::decide_bootstrap(config.host.as_deref().unwrap_or_default(), &config.peers, &responses)
             } else if members.is_empty() {
                 BootstrapDecision::Bootstrap
             } else {
@@ -86,9 +86,9 @@ impl ProphetTask {
                     JoinOutcome::Refused { address, reason, .. } => return Err(join_refused_error(&address, &reason)),
                 },
             };
-            self.report_wait(reason, &mut logged);
+            self.report_why_not_joined(reason, &mut logged);
             if !members.is_empty() {
-                was_contacted |= self.listen_for_members(inbox, &mut members).await?;
+                was_contacted |= self.wait_for_contacting_members(inbox, &mut members).await?;
                 continue;
             }
             // This node knows no member to send a join request to, so it spends the rest of `founding-wait` waiting for
@@ -137,7 +137,7 @@ impl ProphetTask {
     }
 
     /// Reports to clients why this node is not a member yet, and logs the reason if it has changed.
-    fn report_wait(&self, reason: String, logged: &mut String) {
+    fn report_why_not_joined(&self, reason: String, logged: &mut String) {
         if reason != *logged {
             log::info!(reason, "not a member of Prophet yet");
             self.context.status().set_why_not_joined(&reason);
@@ -153,7 +153,7 @@ impl ProphetTask {
     ) -> Result<Option<String>, NodeError> {
         let until = self.context.env.now() + wait;
         while let Some(input) = within(&self.context.env, until.since(self.context.env.now()), inbox.recv()).await {
-            let Some((input, _)) = input else { return Err(NodeError::Start("the node is stopping".into())) };
+            let Some((input, _)) = input else { return Err(NodeError::StartupFailed("the node is stopping".into())) };
             if let Some(member) = self.handle_while_not_running(input) {
                 return Ok(Some(member));
             }
@@ -181,10 +181,10 @@ impl ProphetTask {
 
     async fn bootstrap_cluster(&self, engine: &Engine) -> Result<(), NodeError> {
         // Keep the id within 53 bits, so that JSON readers which use doubles represent it exactly.
-        let cluster = ClusterId(self.context.env.rng().id() >> 11);
+        let cluster = ClusterId(self.context.env.rng().nonzero_id() >> 11);
         let founder = MemberInfo { id: ReplicaId(1), voter: true, ..own_member_info(&self.context) };
         let mut batch = Batch::new(engine.view());
-        let version = self.context.build;
+        let version = self.context.newest_supported_version;
         let settings = self.context.config.cluster.clone();
         Prophet::write_bootstrap(cluster, &founder, version, settings, &mut batch)?;
         self.commit(engine, batch).await?;
@@ -213,23 +213,23 @@ impl ProphetTask {
                 JoinOutcome::Joined => return Ok(true),
                 JoinOutcome::Refused { is_removed: true, .. } => return Ok(false),
                 JoinOutcome::RetryLater(reason) | JoinOutcome::Refused { reason, .. } => {
-                    self.report_wait(reason, &mut logged)
+                    self.report_why_not_joined(reason, &mut logged)
                 }
             }
-            self.listen_for_members(inbox, &mut members).await?;
+            self.wait_for_contacting_members(inbox, &mut members).await?;
         }
     }
 
     /// Sends a join request to each of `members` once, and adds any leader that they refer to.
     async fn try_to_join(&self, engine: &Engine, members: &mut Vec<String>) -> Result<JoinOutcome, NodeError> {
-        let request = JoinRequest { member: own_member_info(&self.context), build: self.context.build };
+        let request = JoinRequest { member: own_member_info(&self.context), supported_cluster_version: self.context.newest_supported_version };
         let mut retry_reason = None;
         for address in members.clone() {
             match send_join_request(self.context.router.rpc(), &address, &request).await {
                 Some(JoinReply::Joined { cluster, id }) => {
                     let mut batch = Batch::new(engine.view());
                     Prophet::erase_replaced_member_log(&mut batch)?;
-                    Prophet::write_joined(id, &mut batch);
+                    Prophet::write_new_member_state(id, &mut batch);
                     self.commit(engine, batch).await?;
                     log::info!(%cluster, %id, "joined Prophet");
                     return self.become_member(cluster, id).await.map(|()| JoinOutcome::Joined);
@@ -255,7 +255,7 @@ impl ProphetTask {
 
     /// Waits before the next join attempt, and adds the members that contact this node in the meantime. Returns whether
     /// any did.
-    async fn listen_for_members(&self, inbox: &mut Inbox<Input>, members: &mut Vec<String>) -> Result<bool, NodeError> {
+    async fn wait_for_contacting_members(&self, inbox: &mut Inbox<Input>, members: &mut Vec<String>) -> Result<bool, NodeError> {
         let until = self.context.env.now() + self.context.env.rng().jitter(JOIN_RETRY_DELAY);
         let mut was_contacted = false;
         while let Some(member) = self.wait_for_member_contact(inbox, until.since(self.context.env.now())).await? {
@@ -279,9 +279,9 @@ impl ProphetTask {
         // joining. A member does not join again after a restart, so it could not inherit the list a second time.
         address_change::save_allow_list(&self.context).await?;
         let mut data_dir = self.data_dir.lock().await;
-        check_cluster(data_dir.record.cluster, cluster)?;
-        data_dir.record.cluster = cluster;
-        data_dir.record.membership = Membership::Member(id);
+        check_cluster(data_dir.node_record.cluster, cluster)?;
+        data_dir.node_record.cluster = cluster;
+        data_dir.node_record.membership = Membership::Member(id);
         data_dir.save(&self.context.env).await?;
         self.context.identity.set_cluster(cluster);
         self.context.status().set_why_not_joined("it is a member of Prophet, and registers its store");
@@ -304,11 +304,11 @@ pub(super) fn own_member_info(context: &Context) -> MemberInfo {
 }
 
 fn join_refused_error(address: &str, reason: &str) -> NodeError {
-    NodeError::Identity(format!("Prophet at {address} refuses this node: {reason}"))
+    NodeError::DataDirRejected(format!("Prophet at {address} refuses this node: {reason}"))
 }
 
 fn bootstrap_refused_error(peer: &Identity) -> NodeError {
-    NodeError::Identity(format!(
+    NodeError::DataDirRejected(format!(
         "this data folder is empty and `join` is empty, but {} of the running {} knows this address: founding a second cluster \
          beside it is refused. Name a member of that cluster in `join`, or in `peers` if that is set; if a new cluster is \
          wanted, give it other addresses",
@@ -316,7 +316,7 @@ fn bootstrap_refused_error(peer: &Identity) -> NodeError {
     ))
 }
 
-async fn send_join_request(rpc: &Rpc, address: &str, request: &JoinRequest) -> Option<JoinReply> {
+async fn send_join_request(rpc: &RpcClient, address: &str, request: &JoinRequest) -> Option<JoinReply> {
     match rpc.call(Channel::Member, address, Request::Join(request.clone()), JOIN_TIMEOUT).await {
         Ok(Response::Join(reply)) => Some(reply),
         Ok(_) | Err(CallError::NotSent | CallError::NoResponse) => None,

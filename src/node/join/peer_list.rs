@@ -108,7 +108,7 @@ fn has_cluster(peer: &BootstrapStatus) -> bool {
 
 /// Decides whether the member `host` of `peers` joins a cluster, bootstraps a new one or waits, given the other peers'
 /// `responses`.
-pub(super) fn decide(host: &str, peers: &[String], responses: &[PeerPollResult]) -> BootstrapDecision {
+pub(super) fn decide_bootstrap(host: &str, peers: &[String], responses: &[PeerPollResult]) -> BootstrapDecision {
     if responses.iter().flatten().any(has_cluster) {
         return BootstrapDecision::Join;
     }
@@ -183,7 +183,7 @@ mod tests {
     #[test]
     fn only_first_peer_bootstraps_and_only_after_all_respond() {
         let peers = peers();
-        let of_first = |last: PeerPollResult| decide("a", &peers, &[Ok(empty("b")), last]);
+        let of_first = |last: PeerPollResult| decide_bootstrap("a", &peers, &[Ok(empty("b")), last]);
         assert_eq!(of_first(Ok(empty("c"))), BootstrapDecision::Bootstrap);
         assert_eq!(of_first(Ok(BootstrapStatus { cluster_id: 7, ..empty("c") })), BootstrapDecision::Join);
         for (last, cause) in [
@@ -194,6 +194,6 @@ mod tests {
         ] {
             assert_matches!(of_first(last), BootstrapDecision::Wait(reason) if reason.contains(cause), "{cause}");
         }
-        assert_matches!(decide("b", &peers, &[Ok(empty("a")), Ok(empty("c"))]), BootstrapDecision::Wait(_));
+        assert_matches!(decide_bootstrap("b", &peers, &[Ok(empty("a")), Ok(empty("c"))]), BootstrapDecision::Wait(_));
     }
 }

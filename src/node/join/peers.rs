@@ -20,7 +20,7 @@ use matrixkv_env::{Channel, PeerVerdict, Platform, Transport};
 use crate::router::AddressBook;
 
 /// The interval at which connections are checked. A connection to the wrong node stays open for at least this long.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const CONNECTION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The time for which a connection stays open if its address is not in the address book. It is long enough for a join.
 const UNKNOWN_ADDRESS_GRACE: Duration = Duration::from_secs(5);
 
@@ -30,13 +30,13 @@ pub(crate) struct DialledPeers(Arc<Mutex<BTreeMap<(Channel, String), DialledPeer
 
 #[derive(Clone, Copy)]
 struct DialledPeer {
-    node: NodeToken,
+    node_token: NodeToken,
     connected_at: Instant,
 }
 
 impl DialledPeers {
     pub fn on_connected(&self, now: Instant, channel: Channel, address: String, node: NodeToken) {
-        self.lock().insert((channel, address), DialledPeer { node, connected_at: now });
+        self.lock().insert((channel, address), DialledPeer { node_token: node, connected_at: now });
     }
 
     pub fn on_disconnected(&self, channel: Channel, address: &str) {
@@ -47,27 +47,27 @@ impl DialledPeers {
     pub fn reaches_wrong_node(&self, address_book: &AddressBook, channel: Channel, address: &str) -> bool {
         let peer = self.lock().get(&(channel, address.to_owned())).copied();
         peer.is_some_and(|peer| {
-            matches!(check_peer(address_book, channel, address, peer.node), PeerVerdict::Wrong { .. })
+            matches!(check_peer(address_book, channel, address, peer.node_token), PeerVerdict::UnexpectedNode { .. })
         })
     }
 
     /// Periodically checks each connection against the address book, and reports the verdict to the network.
-    pub async fn watch(self, env: Platform, network: Transport, address_book: Arc<Mutex<AddressBook>>) {
+    pub async fn verify_peers_periodically(self, env: Platform, network: Transport, address_book: Arc<Mutex<AddressBook>>) {
         loop {
             planted!(KeepWrongPeer, return);
-            env.sleep(CHECK_INTERVAL).await;
+            env.sleep(CONNECTION_CHECK_INTERVAL).await;
             let peers = self.lock().clone();
-            for ((channel, address), DialledPeer { node, connected_at }) in peers {
+            for ((channel, address), DialledPeer { node_token: node, connected_at }) in peers {
                 let verdict = check_peer(&address_book.lock().expect("lock poisoned"), channel, &address, node);
                 let grace = match verdict {
                     PeerVerdict::Expected => Duration::ZERO,
                     PeerVerdict::Unknown => UNKNOWN_ADDRESS_GRACE,
-                    PeerVerdict::Wrong { .. } => CHECK_INTERVAL,
+                    PeerVerdict::UnexpectedNode { .. } => CONNECTION_CHECK_INTERVAL,
                 };
                 if env.now().since(connected_at) >= grace {
                     probe!(
                         Fencing,
-                        matches!(verdict, PeerVerdict::Wrong { .. }),
+                        matches!(verdict, PeerVerdict::UnexpectedNode { .. }),
                         "a connection to the wrong node is closed"
                     );
                     network.record_peer_verdict(channel, &address, node, verdict);
@@ -91,5 +91,5 @@ fn check_peer(address_book: &AddressBook, channel: Channel, address: &str, node:
     }
     let store = address_book.stores.values().find(|store| store.node == node);
     let name = store.map_or_else(|| "one with a new data folder".to_owned(), |store| store.full_name());
-    PeerVerdict::Wrong { reason: format!("another node answers there: {name}"), has_new_data_dir: store.is_none() }
+    PeerVerdict::UnexpectedNode { reason: format!("another node answers there: {name}"), has_new_data_dir: store.is_none() }
 }

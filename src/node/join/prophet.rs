@@ -14,7 +14,7 @@ use matrixkv_core::{
 use matrixkv_env::{Channel, Identity, Signal, Transport};
 use tokio::sync::watch;
 
-use super::discovery::publish;
+use super::discovery::publish_members_if_changed;
 use crate::{
     NodeError,
     context::Context,
@@ -86,7 +86,7 @@ impl ProphetTask {
         self.may_start.raised().await;
         let (membership, engine) = {
             let data_dir = self.data_dir.lock().await;
-            (data_dir.record.membership, data_dir.prophet.clone().expect("a Prophet node has Prophet's engine"))
+            (data_dir.node_record.membership, data_dir.prophet.clone().expect("a Prophet node has Prophet's engine"))
         };
         if membership == Membership::None {
             self.join_or_bootstrap(&engine, &mut inbox).await?;
@@ -102,7 +102,7 @@ impl ProphetTask {
             watchdog: self.watchdog.clone(),
             last_tick: Default::default(),
             data_dir: self.context.config.dir_data.clone(),
-            disk_reserve: self.context.config.limits.disk_reserve,
+            disk_reserve_bytes: self.context.config.limits.disk_reserve,
             flusher: Flusher::new(&self.context.config.dir_data, PROPHET_FILE, &self.context.config.limits),
             metrics: self.context.metrics.clone(),
         };
@@ -110,7 +110,7 @@ impl ProphetTask {
             let mut status = Default::default();
             let deliver = |prophet: &Prophet, sends: Vec<Send>| {
                 sends.into_iter().for_each(|send| deliver_message(&self.context.network, &self.prophet, send));
-                publish(prophet, &mut status, &self.discovery);
+                publish_members_if_changed(prophet, &mut status, &self.discovery);
             };
             let prophet = self.open(&engine)?;
             let prophet =
@@ -141,8 +141,8 @@ impl ProphetTask {
         let Context { env, config, identity, .. } = &*self.context;
         let Identity { node, incarnation, .. } = identity.get();
         let mut prophet =
-            Prophet::open_idle(env.now(), incarnation, ProphetConfig::new(config), env.rng(), &engine.view())?;
-        prophet.resume(node, self.context.status().restore_state().record.plan.as_ref());
+            Prophet::open_without_campaign(env.now(), incarnation, ProphetConfig::new(config), env.rng(), &engine.view())?;
+        prophet.resume_idle_member(node, self.context.status().restore_state().persisted_record.plan.as_ref());
         Ok(prophet)
     }
 
@@ -151,7 +151,7 @@ impl ProphetTask {
         let mut data_dir = self.data_dir.lock().await;
         match exit {
             MemberExit::Removed | MemberExit::Replaced => {
-                data_dir.record.membership = Membership::Removed(id);
+                data_dir.node_record.membership = Membership::Removed(id);
                 data_dir.save(&self.context.env).await?;
                 log::warn!("this node was removed from Prophet and is no longer a member; its store goes on");
                 Ok(())
@@ -159,9 +159,9 @@ impl ProphetTask {
             MemberExit::LogDiverged(fork) => Err(fencing_errors::forked_log_error(&self.context.config, fork)),
             MemberExit::ClusterRunsOlderRelease => Err(UnsupportedVersion.into()),
             MemberExit::BootstrappedSecondCluster(first) => {
-                data_dir.record.membership = Membership::SecondCluster(first);
+                data_dir.node_record.membership = Membership::SecondCluster(first);
                 data_dir.save(&self.context.env).await?;
-                Err(second_cluster_error(&self.context.config, first, data_dir.record.incarnation))
+                Err(second_cluster_error(&self.context.config, first, data_dir.node_record.incarnation))
             }
         }
     }
@@ -181,7 +181,7 @@ pub(crate) fn check_cluster(ours: ClusterId, theirs: ClusterId) -> Result<(), No
     if ours.is_none() || ours == theirs {
         return Ok(());
     }
-    Err(NodeError::Identity(format!(
+    Err(NodeError::DataDirRejected(format!(
         "this data folder belongs to {ours}, and the configured Prophet belongs to {theirs}; use the right addresses or an \
          empty folder"
     )))
@@ -192,7 +192,7 @@ fn deliver_message(network: &Transport, mailbox: &ProphetMailbox, send: Send) {
         Send::Raft { address, from, message } => {
             network.send(Channel::Member, &address, Body::MemberRaft { from, message });
         }
-        Send::Announce { address, from, is_forwarded } => {
+        Send::AnnounceAddresses { address, from, is_forwarded } => {
             network.send(Channel::Member, &address, Body::MemberAnnouncement { from, is_forwarded });
         }
         Send::MemberRemovedNotice { address, id } => network.send(Channel::Member, &address, Body::MemberRemoved(id)),

@@ -31,7 +31,7 @@ use crate::{
 };
 
 /// The delay between two polls of the other nodes.
-const POLL_INTERVAL: Duration = Duration::from_millis(300);
+const PEER_POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// The timeout for a restore response, which contains the descriptors of all replicas of a store.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -41,22 +41,22 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 ///
 /// Returns the member list to serve at the client URL during the wait, so that stores at new addresses can find this
 /// node.
-pub(crate) fn begin(context: &Context, data_dir: &DataDir, store: StoreInfo) -> Result<DiscoveredMembers, EngineError> {
+pub(crate) fn begin_pending_restore(context: &Context, data_dir: &DataDir, store: StoreInfo) -> Result<DiscoveredMembers, EngineError> {
     let Context { env, config, engine, .. } = context;
-    context.status().restore_state().record = data_dir.restores.clone();
-    let Some(name) = pending_restore_name(config, &data_dir.restores) else {
+    context.status().restore_state().persisted_record = data_dir.restore_history.clone();
+    let Some(name) = pending_restore_name(config, &data_dir.restore_history) else {
         if let Some(name) = config.restored.as_ref().filter(|_| !store.id.is_none()) {
             log::warn!(
                 name,
                 "`restored` is ignored, since this name is used. Remove the key; another restore needs a new name"
             );
         }
-        if let Some(plan) = &data_dir.restores.plan {
+        if let Some(plan) = &data_dir.restore_history.plan {
             // Ignore unreadable rows here, because the store handles them when it opens.
             let replicas = stored_replicas(&engine.view()).unwrap_or_default();
             let mut peers = replicas.iter().flat_map(|replica| &replica.shard.peers);
-            context.status().restore_state().was_complete_at_start =
-                peers.all(|peer| peer.replica.0 >= plan.first_id());
+            context.status().restore_state().was_restored_before_startup =
+                peers.all(|peer| peer.replica.0 >= plan.first_allocated_id());
         }
         return Ok(DiscoveredMembers::default());
     };
@@ -65,7 +65,7 @@ pub(crate) fn begin(context: &Context, data_dir: &DataDir, store: StoreInfo) -> 
     let mut report = RestoreReport {
         store,
         replicas: stored_replicas(&engine.view())?.into_iter().map(|replica| replica.shard).collect(),
-        knowledge: ClusterKnowledge {
+        cluster_knowledge: ClusterKnowledge {
             stores,
             version: address_book.version,
             policy: data_dir.policy.clone(),
@@ -74,29 +74,29 @@ pub(crate) fn begin(context: &Context, data_dir: &DataDir, store: StoreInfo) -> 
         last_allocated_id: address_book.last_restore_first_id().unwrap_or(0),
         ..RestoreReport::default()
     };
-    if let (Membership::Member(_), Some(engine)) = (data_dir.record.membership, &data_dir.prophet) {
-        Prophet::open_idle(
+    if let (Membership::Member(_), Some(engine)) = (data_dir.node_record.membership, &data_dir.prophet) {
+        Prophet::open_without_campaign(
             env.now(),
-            data_dir.record.incarnation,
+            data_dir.node_record.incarnation,
             ProphetConfig::new(config),
             env.rng(),
             &engine.view(),
         )?
-        .report_for_restore(own_member_info(context), &mut report);
+        .add_to_restore_report(own_member_info(context), &mut report);
     }
-    let members = report.member.iter().map(|(member, _)| member.clone()).collect();
-    let runs = data_dir.record.versions.iter().map(|version| version.incarnation).collect();
+    let members = report.prophet_member.iter().map(|(member, _)| member.clone()).collect();
+    let runs = data_dir.node_record.versions.iter().map(|version| version.incarnation).collect();
     context.status().restore_state().wait = Some(RestoreWait::new(name.clone(), report, runs));
-    Ok(DiscoveredMembers { cluster: data_dir.record.cluster, leader: ReplicaId::NONE, members })
+    Ok(DiscoveredMembers { cluster: data_dir.node_record.cluster, leader: ReplicaId::NONE, members })
 }
 
 /// Resolves when no restore is pending. Neither the store nor the Prophet member may start before then.
 pub(crate) async fn wait_for_pending_restore(context: &Context) -> Result<(), NodeError> {
     let mut logged = String::new();
-    while let Some(responses) = poll_peers(context).await {
+    while let Some(responses) = poll_peer_restore_states(context).await {
         let outcome = context.status().restore_state().wait.as_mut().and_then(|wait| wait.step(responses));
         match outcome {
-            Some(RestoreWaitOutcome::Participate(plan)) => apply_plan(context, *plan).await?,
+            Some(RestoreWaitOutcome::Participate(plan)) => persist_restore_plan(context, *plan).await?,
             Some(RestoreWaitOutcome::ClusterRestoredWithoutThisNode) => {
                 log::warn!(
                     name = context.config.restored,
@@ -111,7 +111,7 @@ pub(crate) async fn wait_for_pending_restore(context: &Context) -> Result<(), No
                     log::warn!("{reason}");
                     logged = reason;
                 }
-                context.env.sleep(POLL_INTERVAL).await;
+                context.env.sleep(PEER_POLL_INTERVAL).await;
             }
         }
     }
@@ -119,12 +119,12 @@ pub(crate) async fn wait_for_pending_restore(context: &Context) -> Result<(), No
 }
 
 /// Polls the other nodes once, and returns their responses. Returns `None` if no restore is pending.
-async fn poll_peers(context: &Context) -> Option<Vec<RestoreQueryReply>> {
+async fn poll_peer_restore_states(context: &Context) -> Option<Vec<RestoreQueryReply>> {
     let (query, stores, is_complete) = {
         let restore = context.status().restore_state();
         let wait = restore.wait.as_ref()?;
         context.network.allow_list().add(wait.contacted_stores().flat_map(store_addresses));
-        (wait.request(), wait.addresses(), wait.missing().is_empty())
+        (wait.restore_query(), wait.addresses_to_poll(), wait.missing_stores().is_empty())
     };
     let mut targets: Vec<_> = stores.into_iter().map(|address| (Channel::Client, address)).collect();
     if !is_complete {
@@ -133,7 +133,7 @@ async fn poll_peers(context: &Context) -> Option<Vec<RestoreQueryReply>> {
     let rpc = context.router.rpc();
     let calls = targets.iter().map(async |(channel, address)| {
         let request = Request::Restore(Box::new(query.clone()));
-        match rpc.call(*channel, address, request, rpc.extend_timeout(RESPONSE_TIMEOUT)).await {
+        match rpc.call(*channel, address, request, rpc.add_round_trip_margin(RESPONSE_TIMEOUT)).await {
             Ok(Response::Restore(reply)) => Some(reply),
             _ => None,
         }
@@ -154,10 +154,10 @@ async fn configured_members(context: &Context) -> Vec<String> {
 }
 
 /// Persists the restore plan, and lets the node stop waiting for the restore.
-async fn apply_plan(context: &Context, plan: RestorePlan) -> Result<(), EngineError> {
+async fn persist_restore_plan(context: &Context, plan: RestorePlan) -> Result<(), EngineError> {
     probe!(Recovery, "a node takes part in a restore from snapshots");
-    let stores = &plan.knowledge.stores;
-    let in_use = stores.iter().filter(|store| !store.state.is_gone()).flat_map(store_addresses);
+    let stores = &plan.cluster_knowledge.stores;
+    let in_use = stores.iter().filter(|store| !store.state.is_lost_or_removed()).flat_map(store_addresses);
     context.network.allow_list().add(in_use.chain(address_change::member_addresses(&plan.survivor)));
     address_change::save_allow_list(context).await?;
 
@@ -165,10 +165,10 @@ async fn apply_plan(context: &Context, plan: RestorePlan) -> Result<(), EngineEr
         stores: stores.iter().map(|store| (store.id, store.clone())).collect(),
         members: vec![plan.survivor.clone()],
         settings: context.address_book().settings.clone(),
-        version: plan.knowledge.version,
+        version: plan.cluster_knowledge.version,
         ..AddressBook::default()
     };
-    let mut record = context.status().restore_state().record.clone();
+    let mut record = context.status().restore_state().persisted_record.clone();
     record.used_restore_names.push(plan.name.clone());
     record.plan = Some(plan.clone());
     // Write the restore plan and the cleared fencing state (which detects stale data directories) in one batch. A data
@@ -189,7 +189,7 @@ async fn apply_plan(context: &Context, plan: RestorePlan) -> Result<(), EngineEr
         log::warn!(keys = ?loss.range, loss.is_entirely_lost, "these keys may lack writes from before the snapshots; an administrator accepted this loss");
     }
     let mut restore = context.status().restore_state();
-    restore.record = record;
+    restore.persisted_record = record;
     restore.wait = None;
     Ok(())
 }

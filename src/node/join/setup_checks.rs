@@ -19,11 +19,11 @@ use crate::{
 };
 
 /// The delay between two polls of the peers while something looks wrong.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const UNHEALTHY_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay between two polls of the peers while everything looks fine.
 const HEALTHY_POLL_INTERVAL: Duration = Duration::from_secs(20);
 /// The timeout for fetching Prophet's member list from a peer.
-const MEMBERS_TIMEOUT: Duration = Duration::from_secs(4);
+const MEMBER_LIST_FETCH_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Polls the peers for setup mistakes until the node stops, because a peer may start later or with another data
 /// directory.
@@ -45,13 +45,13 @@ pub(crate) async fn watch_peers(context: Arc<Context>, prophet: ProphetMailbox, 
         let data_dirs = if may_be_stuck { registered_data_dirs(&context).await } else { Vec::new() };
         observations.record_poll(&own, responses, &data_dirs);
         let others = observations.other_clusters(&own);
-        if let Some(others) = others.as_ref().filter(|_| others != context.status().other_clusters()) {
+        if let Some(others) = others.as_ref().filter(|_| others != context.status().peers_in_other_clusters()) {
             log::error!("{}; {MULTIPLE_CLUSTERS_HELP}", others.description);
         }
         let is_healthy = is_complete && others.is_none() && unlisted.is_none() && own.takes_writes;
-        context.status().set_other_clusters(others);
+        context.status().set_peers_in_other_clusters(others);
         set_warning(&context, "founder", observations.stuck_bootstrap_warning(&own).as_deref());
-        context.env.sleep(if is_healthy { HEALTHY_POLL_INTERVAL } else { POLL_INTERVAL }).await;
+        context.env.sleep(if is_healthy { HEALTHY_POLL_INTERVAL } else { UNHEALTHY_POLL_INTERVAL }).await;
     }
 }
 
@@ -62,11 +62,11 @@ async fn registered_data_dirs(context: &Context) -> Vec<(String, NodeToken)> {
     let config = &context.config.prophet;
     let own_url = config.prophet_node.then_some(&config.embed_etcd.advertise_client_urls);
     let urls = config.external_etcd.iter().chain(own_url);
-    let lists = join_all(urls.map(|url| fetch_members(&context.env, url, MEMBERS_TIMEOUT))).await;
+    let lists = join_all(urls.map(|url| fetch_members(&context.env, url, MEMBER_LIST_FETCH_TIMEOUT))).await;
     let members = lists.into_iter().flatten().flat_map(|list| list.members);
     let mut data_dirs = Vec::from_iter(members.map(|member| (member.peer_address, member.node)));
     let address_book = context.address_book();
-    let stores = address_book.stores.values().filter(|store| !store.state.is_gone());
+    let stores = address_book.stores.values().filter(|store| !store.state.is_lost_or_removed());
     data_dirs.extend(stores.map(|store| (store.raft_address.clone(), store.node)));
     data_dirs
 }
@@ -144,7 +144,7 @@ impl PeerObservations {
                 "peers belong to another cluster than this node, and have other data: {}",
                 hosts.join(", ")
             ),
-            has_majority_of_peers: 2 * hosts.len() > own.peers.len(),
+            contain_most_configured_peers: 2 * hosts.len() > own.peers.len(),
         })
     }
 
@@ -182,7 +182,7 @@ mod tests {
         let own = status_of("a", 1);
         let mut are_most = |responses| {
             observations.record_poll(&own, responses, &[]);
-            observations.other_clusters(&own).map(|others| others.has_majority_of_peers)
+            observations.other_clusters(&own).map(|others| others.contain_most_configured_peers)
         };
         assert_eq!(are_most(vec![status_of("b", 0), status_of("stranger", 9)]), None);
         assert_eq!(are_most(vec![status_of("b", 1), status_of("c", 3)]), Some(false));

@@ -26,13 +26,13 @@ use crate::{
 };
 
 /// The interval at which the address book is checked for new stores to query.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const NEW_STORES_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The capacity of the channel on which the initial queries report their completion.
 const COMPLETION_QUEUE_LEN: usize = 64;
 /// The initial and the maximum backoff before a node is queried again.
 const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(8));
 /// The timeout for persisting the fencing state when the node exits.
-const SAVE_TIMEOUT: Duration = Duration::from_secs(5);
+const FENCING_STATE_SAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Raises this start's incarnation (start count) above the setting `disown-incarnation` if needed, because Prophet
 /// rejects a lower incarnation than it has already seen for this node.
@@ -41,11 +41,11 @@ pub(crate) async fn skip_disowned_incarnations(
     config: &Config,
     data_dir: &mut DataDir,
 ) -> Result<(), EngineError> {
-    let record = &mut data_dir.record;
+    let record = &mut data_dir.node_record;
     if !is_incarnation_disowned(config, record.incarnation) {
         return Ok(());
     }
-    record.incarnation = Incarnation(config.disown_incarnation).next(env.rng().id());
+    record.incarnation = Incarnation(config.disown_incarnation).next(env.rng().nonzero_id());
     record.versions.last_mut().expect("opening the data directory appends a version").incarnation = record.incarnation;
     data_dir.save(env).await
 }
@@ -54,12 +54,12 @@ pub(crate) async fn skip_disowned_incarnations(
 /// removed. The next start may not reach any peer that knows this.
 pub(crate) async fn save_fence_reason(context: &Context, error: &NodeError) {
     if error.is_store_removed() {
-        context.fencing().fence_as_given_up();
+        context.fencing().fence_as_removed_or_lost();
     }
     if context.fencing().fence_reason().is_none() {
         return;
     }
-    let saved = within(&context.env, SAVE_TIMEOUT, context.save_fencing_state()).await;
+    let saved = within(&context.env, FENCING_STATE_SAVE_TIMEOUT, context.save_fencing_state()).await;
     if !matches!(saved, Some(Ok(()))) {
         log::warn!(
             ?saved,
@@ -70,8 +70,8 @@ pub(crate) async fn save_fence_reason(context: &Context, error: &NodeError) {
 
 /// Persists the last known version (incarnation and count of durable batches) of each peer's data directory, so that
 /// this node can later detect stale copies of them. Called in a graceful shutdown, after the last message.
-pub(crate) async fn save_last_versions(context: &Context) {
-    let saved = within(&context.env, SAVE_TIMEOUT, context.save_fencing_state()).await;
+pub(crate) async fn save_peer_data_dir_versions(context: &Context) {
+    let saved = within(&context.env, FENCING_STATE_SAVE_TIMEOUT, context.save_fencing_state()).await;
     if !matches!(saved, Some(Ok(()))) {
         log::warn!(?saved, "failed to save the last known versions of the other nodes' data folders");
     }
@@ -101,7 +101,7 @@ pub(crate) async fn check_with_peers(context: Arc<Context>, peers: DialledPeers,
         if pending_count == Some(0) && context.fencing().fence_reason().is_none() {
             may_start.raise();
         }
-        if within(&context.env, POLL_INTERVAL, completions.recv()).await.is_some() {
+        if within(&context.env, NEW_STORES_POLL_INTERVAL, completions.recv()).await.is_some() {
             pending_count = pending_count.map(|count| count - 1);
         }
     }
@@ -112,7 +112,7 @@ fn unqueried_stores(context: &Context, queried: &mut BTreeSet<String>) -> Vec<St
     let address_book = context.address_book();
     let own = &context.config.addr_advertise_client;
     queried.retain(|address| address == own || address_book.nodes_at(Channel::Client, address).next().is_some());
-    let stores = address_book.stores.values().filter(|store| !store.state.is_gone());
+    let stores = address_book.stores.values().filter(|store| !store.state.is_lost_or_removed());
     stores.map(|store| &store.client_address).filter(|address| queried.insert((*address).clone())).cloned().collect()
 }
 

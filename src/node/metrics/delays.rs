@@ -9,9 +9,9 @@ use std::{
 use matrixkv_base::types::Instant;
 
 /// Number of recent delay samples that are kept.
-const SAMPLES_MAX: usize = 9;
+const DELAY_SAMPLES_MAX: usize = 9;
 /// Minimum number of recent samples that a median requires.
-const SAMPLES_MIN: usize = 3;
+const MEDIAN_SAMPLES_MIN: usize = 3;
 /// Samples older than this are excluded from the median.
 const SAMPLE_AGE_MAX: Duration = Duration::from_secs(15);
 
@@ -21,7 +21,7 @@ pub(crate) struct DelaySamples(VecDeque<(Instant, Duration)>);
 
 impl DelaySamples {
     pub fn add(&mut self, now: Instant, delay: Duration) {
-        self.0.truncate(SAMPLES_MAX - 1);
+        self.0.truncate(DELAY_SAMPLES_MAX - 1);
         self.0.push_front((now, delay));
     }
 
@@ -35,26 +35,26 @@ impl DelaySamples {
         let recent = self.0.iter().filter(|(at, _)| now.since(*at) <= SAMPLE_AGE_MAX);
         let mut delays: Vec<_> = recent.map(|(_, delay)| *delay).collect();
         delays.sort_unstable();
-        (delays.len() >= SAMPLES_MIN).then(|| delays[(delays.len() - 1) / 2])
+        (delays.len() >= MEDIAN_SAMPLES_MIN).then(|| delays[(delays.len() - 1) / 2])
     }
 }
 
 /// A weighted mean of durations.
 #[derive(Default)]
 pub(crate) struct WeightedMean {
-    micros: AtomicU64,
+    weighted_sum_micros: AtomicU64,
     weight: AtomicU64,
 }
 
 impl WeightedMean {
     fn add(&self, time: Duration, weight: u64) {
-        self.micros.fetch_add((time.as_micros() as u64).saturating_mul(weight), Relaxed);
+        self.weighted_sum_micros.fetch_add((time.as_micros() as u64).saturating_mul(weight), Relaxed);
         self.weight.fetch_add(weight, Relaxed);
     }
 
     /// Returns the mean since the last call, and resets it. `None` if nothing was measured.
     pub fn take(&self) -> Option<Duration> {
-        self.micros.swap(0, Relaxed).checked_div(self.weight.swap(0, Relaxed)).map(Duration::from_micros)
+        self.weighted_sum_micros.swap(0, Relaxed).checked_div(self.weight.swap(0, Relaxed)).map(Duration::from_micros)
     }
 }
 
@@ -65,7 +65,7 @@ pub(crate) struct DriverDelays {
     pub commit_duration: WeightedMean,
     /// Mean time by which a ready cycle exceeded the expected time for its work. Only the excess counts, so that a busy
     /// node is not mistaken for a slow one.
-    pub cycles: WeightedMean,
+    pub ready_cycle_overrun: WeightedMean,
 }
 
 impl DriverDelays {
@@ -74,6 +74,6 @@ impl DriverDelays {
     }
 
     pub fn record_cycle(&self, excess: Duration) {
-        self.cycles.add(excess, 1);
+        self.ready_cycle_overrun.add(excess, 1);
     }
 }

@@ -15,7 +15,7 @@ struct KeyspaceLabel {
 /// A gauge's name, its help text, and a function that returns its value if this node knows it.
 type GaugeSpec = (&'static str, &'static str, fn(&Keyspace) -> Option<i64>);
 
-const GAUGES: [GaugeSpec; 7] = [
+const KEYSPACE_GAUGES: [GaugeSpec; 7] = [
     ("etcd_revision", "The last revision of a keyspace that this node has seen", |it| Some(it.revision)),
     ("etcd_watchers", "Watchers of a keyspace on this node", |it| Some(it.watchers as i64)),
     ("etcd_sequencer", "1 while this node orders the writes of a keyspace", |it| Some(it.sequencer.is_some().into())),
@@ -28,18 +28,18 @@ const GAUGES: [GaugeSpec; 7] = [
 ];
 
 #[derive(Default)]
-pub(crate) struct KeyspaceGauges([Family<KeyspaceLabel, Gauge>; GAUGES.len()]);
+pub(crate) struct KeyspaceGauges([Family<KeyspaceLabel, Gauge>; KEYSPACE_GAUGES.len()]);
 
 impl KeyspaceGauges {
     pub(super) fn register(&self, registry: &mut Registry) {
-        for ((name, help, _), family) in GAUGES.iter().zip(&self.0) {
+        for ((name, help, _), family) in KEYSPACE_GAUGES.iter().zip(&self.0) {
             registry.register(*name, *help, family.clone());
         }
     }
 
     /// Replaces the values of all gauges with those of `keyspaces`.
     pub fn set(&self, keyspaces: &[Keyspace]) {
-        for ((.., value_of), family) in GAUGES.iter().zip(&self.0) {
+        for ((.., value_of), family) in KEYSPACE_GAUGES.iter().zip(&self.0) {
             family.clear();
             for keyspace in keyspaces {
                 if let Some(value) = value_of(keyspace) {

@@ -73,7 +73,7 @@ struct CauseLabel {
 /// A problem on the Redis port that clients may not report themselves.
 #[derive(Clone, Copy, strum::EnumIter, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
-pub enum RedisEvent {
+pub enum RedisMetricEvent {
     /// A connection tried to select a database other than 0.
     SelectRefused,
     /// A connection whose `SELECT` was rejected tried to delete all keys.
@@ -97,7 +97,7 @@ type StateGauges = Family<StateLabel, Gauge>;
 /// Totals of client requests since the node started.
 pub(crate) struct RequestTotals {
     /// Number of requests in each latency bucket of [`latency_buckets`], followed by the number above the last bound.
-    pub buckets: Vec<u64>,
+    pub latency_bucket_counts: Vec<u64>,
     /// Number of requests that were rejected or whose outcome is unknown. Excludes errors that are the client's fault.
     pub errors: u64,
 }
@@ -105,16 +105,16 @@ pub(crate) struct RequestTotals {
 /// All metrics of a node.
 pub struct Metrics {
     pub(crate) driver_delays: DriverDelays,
-    pub(crate) usage: UsageTracker,
+    pub(crate) client_usage: UsageTracker,
     /// The recent samples and events that the web console shows.
     pub telemetry: Telemetry,
     pub(crate) keyspaces: KeyspaceGauges,
     process: ProcessGauges,
     registry: Registry,
     /// The metrics whose labels contain user names. They are not exposed on the monitoring port.
-    private_registry: Registry,
-    slow_causes: Family<CauseLabel, Gauge>,
-    requests: RequestHistograms,
+    per_user_registry: Registry,
+    slowness_by_cause: Family<CauseLabel, Gauge>,
+    request_histograms: RequestHistograms,
     commit_durations: Histogram,
     committed_bytes: Counter,
     throttled_writes: Counter,
@@ -123,7 +123,7 @@ pub struct Metrics {
     entries_applied: Counter,
     elections: Counter,
     leader_step_downs: Counter,
-    snapshots: Counter,
+    snapshots_installed: Counter,
     quarantines: Counter,
     corrupt_values: Gauge,
     corrupt_files: Gauge,
@@ -145,7 +145,7 @@ pub struct Metrics {
     redis_events: Family<EventLabel, Counter>,
     pub(crate) watchers: Gauge,
     watch_events: Counter,
-    read_again_events: Counter,
+    watch_gap_events: Counter,
     watches_ended: Family<CodeLabel, Counter>,
 }
 
@@ -162,14 +162,14 @@ impl Default for Metrics {
     fn default() -> Metrics {
         let mut metrics = Metrics {
             driver_delays: DriverDelays::default(),
-            usage: UsageTracker::default(),
+            client_usage: UsageTracker::default(),
             telemetry: Telemetry::default(),
             keyspaces: KeyspaceGauges::default(),
             process: ProcessGauges::default(),
             registry: Registry::default(),
-            private_registry: Registry::with_prefix("matrixkv"),
-            slow_causes: Family::default(),
-            requests: RequestHistograms::new_with_constructor(latency_histogram),
+            per_user_registry: Registry::with_prefix("matrixkv"),
+            slowness_by_cause: Family::default(),
+            request_histograms: RequestHistograms::new_with_constructor(latency_histogram),
             commit_durations: latency_histogram(),
             committed_bytes: Counter::default(),
             throttled_writes: Counter::default(),
@@ -178,7 +178,7 @@ impl Default for Metrics {
             entries_applied: Counter::default(),
             elections: Counter::default(),
             leader_step_downs: Counter::default(),
-            snapshots: Counter::default(),
+            snapshots_installed: Counter::default(),
             quarantines: Counter::default(),
             corrupt_values: Gauge::default(),
             corrupt_files: Gauge::default(),
@@ -200,7 +200,7 @@ impl Default for Metrics {
             redis_events: Family::default(),
             watchers: Gauge::default(),
             watch_events: Counter::default(),
-            read_again_events: Counter::default(),
+            watch_gap_events: Counter::default(),
             watches_ended: Family::default(),
         };
         metrics.register();
@@ -212,11 +212,11 @@ impl Default for Metrics {
 impl Metrics {
     fn register(&mut self) {
         self.process.register(&mut self.registry);
-        self.keyspaces.register(&mut self.private_registry);
+        self.keyspaces.register(&mut self.per_user_registry);
         let all = self.registry.sub_registry_with_prefix("matrixkv");
         let seconds = || Unit::Seconds;
         let bytes = || Unit::Bytes;
-        all.register_with_unit("request_duration", "Time of a client's request", seconds(), self.requests.clone());
+        all.register_with_unit("request_duration", "Time of a client's request", seconds(), self.request_histograms.clone());
         all.register_with_unit(
             "commit_duration",
             "Time of a commit to disk, sync included",
@@ -236,7 +236,7 @@ impl Metrics {
         all.register("entries_applied", "Raft entries applied", self.entries_applied.clone());
         all.register("elections_won", "Elections that a replica of this node won", self.elections.clone());
         all.register("leaders_resigned", "Leaders that lost touch with a majority", self.leader_step_downs.clone());
-        all.register("snapshots_installed", "Snapshots that replaced a replica's data", self.snapshots.clone());
+        all.register("snapshots_installed", "Snapshots that replaced a replica's data", self.snapshots_installed.clone());
         all.register("replicas_quarantined", "Replicas that were put out of service", self.quarantines.clone());
         all.register("damaged_values", "Damaged values that are not repaired yet", self.corrupt_values.clone());
         all.register("damaged_files", "1 while the node runs with a damaged file", self.corrupt_files.clone());
@@ -247,7 +247,7 @@ impl Metrics {
             bytes(),
             self.scrubbed_bytes.clone(),
         );
-        all.register("slow", "1 while Prophet keeps leaders away from this node, by cause", self.slow_causes.clone());
+        all.register("slow", "1 while Prophet keeps leaders away from this node, by cause", self.slowness_by_cause.clone());
         all.register("splits_applied", "Splits that replicas of this node applied", self.splits.clone());
         all.register("merges_applied", "Merges that replicas of this node applied", self.merges.clone());
         all.register("replicas", "Replicas on this node", self.replicas.clone());
@@ -279,12 +279,12 @@ impl Metrics {
             "Trouble on the Redis port that clients may not report",
             self.redis_events.clone(),
         );
-        for event in RedisEvent::iter() {
+        for event in RedisMetricEvent::iter() {
             self.redis_events.get_or_create(&EventLabel { event: event.into() }).inc_by(0);
         }
         all.register("watchers", "Watches that are open on this node", self.watchers.clone());
         all.register("watch_events", "Changes and listed keys that were sent to watchers", self.watch_events.clone());
-        all.register("watch_read_agains", "Ranges whose changes a watcher has lost", self.read_again_events.clone());
+        all.register("watch_read_agains", "Ranges whose changes a watcher has lost", self.watch_gap_events.clone());
         all.register("watches_ended", "Watches that this node has ended", self.watches_ended.clone());
         for code in ["slow", "forbidden", "unavailable"] {
             self.watches_ended.get_or_create(&CodeLabel { code }).inc_by(0);
@@ -294,7 +294,7 @@ impl Metrics {
     /// Sets the cause for which Prophet considers this node slow, or clears it with `None`.
     pub(crate) fn set_slow_cause(&self, cause: Option<SlowCause>) {
         for one in SlowCause::ALL {
-            self.slow_causes.get_or_create(&CauseLabel { cause: one.label() }).set((cause == Some(one)).into());
+            self.slowness_by_cause.get_or_create(&CauseLabel { cause: one.label() }).set((cause == Some(one)).into());
         }
     }
 
@@ -334,7 +334,7 @@ impl Metrics {
     /// missed) that were sent to a watcher.
     pub(crate) fn record_watch_events(&self, changes: u64, read_agains: u64) {
         self.watch_events.inc_by(changes);
-        self.read_again_events.inc_by(read_agains);
+        self.watch_gap_events.inc_by(read_agains);
     }
 
     /// Counts a watch that this node ended with the error `code`.
@@ -348,19 +348,19 @@ impl Metrics {
     }
 
     /// Counts a problem on the Redis port.
-    pub(crate) fn record_redis_event(&self, event: RedisEvent) {
+    pub(crate) fn record_redis_event(&self, event: RedisMetricEvent) {
         self.redis_events.get_or_create(&EventLabel { event: event.into() }).inc();
     }
 
     /// Records the latency and outcome of a finished client request.
     pub fn record_request(&self, kind: &'static str, outcome: &'static str, took: Duration) {
-        self.requests.get_or_create(&RequestLabels { kind, outcome }).observe(took.as_secs_f64());
+        self.request_histograms.get_or_create(&RequestLabels { kind, outcome }).observe(took.as_secs_f64());
     }
 
     /// Returns the total number of requests so far, and the cumulative count for each upper bound of the latency
     /// histogram.
     pub fn request_counts(&self) -> (u64, Vec<(Duration, u64)>) {
-        let buckets = self.request_totals().buckets;
+        let buckets = self.request_totals().latency_bucket_counts;
         let mut within = Vec::new();
         let mut sum = 0;
         for (limit, count) in latency_buckets().zip(&buckets) {
@@ -375,15 +375,15 @@ impl Metrics {
         // Parse the text format, because the library exposes a histogram's buckets in no other way. Separate counters
         // would slow down every request.
         let mut registry = Registry::default();
-        registry.register("requests", "", self.requests.clone());
+        registry.register("requests", "", self.request_histograms.clone());
         let mut text = String::new();
         encode(&mut text, &registry).expect("writing to a String cannot fail");
         let lines: Vec<_> = text.lines().filter(|line| line.starts_with("requests_bucket")).collect();
-        let mut totals = RequestTotals { buckets: vec![0; latency_buckets().count() + 1], errors: 0 };
+        let mut totals = RequestTotals { latency_bucket_counts: vec![0; latency_buckets().count() + 1], errors: 0 };
         // Each combination of kind and outcome has one cumulative bucket per bound, followed by the `+Inf` bucket.
-        for lines in lines.chunks_exact(totals.buckets.len()) {
+        for lines in lines.chunks_exact(totals.latency_bucket_counts.len()) {
             let mut below = 0;
-            for (total, line) in totals.buckets.iter_mut().zip(lines) {
+            for (total, line) in totals.latency_bucket_counts.iter_mut().zip(lines) {
                 let count = line.rsplit_once(' ').and_then(|(_, count)| count.parse().ok()).unwrap_or(below);
                 *total += count - below;
                 below = count;
@@ -418,7 +418,7 @@ impl Metrics {
             TraceEvent::EntryApplied { .. } => (&self.entries_applied, 1),
             TraceEvent::BecameLeader { shard, .. } if *shard != ShardId::METADATA => (&self.elections, 1),
             TraceEvent::SteppedDown { shard, .. } if *shard != ShardId::METADATA => (&self.leader_step_downs, 1),
-            TraceEvent::SnapshotInstalled { .. } => (&self.snapshots, 1),
+            TraceEvent::SnapshotInstalled { .. } => (&self.snapshots_installed, 1),
             TraceEvent::Quarantined { .. } => (&self.quarantines, 1),
             TraceEvent::Split { .. } => (&self.splits, 1),
             TraceEvent::Merged { .. } => (&self.merges, 1),
@@ -493,7 +493,7 @@ impl Metrics {
         let mut text = String::new();
         encode_registry(&mut text, &self.registry).expect("writing to a String cannot fail");
         if audience == MetricsAudience::Clients {
-            encode_registry(&mut text, &self.private_registry).expect("writing to a String cannot fail");
+            encode_registry(&mut text, &self.per_user_registry).expect("writing to a String cannot fail");
         }
         encode_eof(&mut text).expect("writing to a String cannot fail");
         text

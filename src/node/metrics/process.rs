@@ -18,15 +18,15 @@ use prometheus_client::{
 /// The values that are sampled when Prometheus scrapes the node.
 pub(crate) struct ScrapeValues {
     /// Number of client requests in flight.
-    pub in_flight: usize,
+    pub requests_in_flight: usize,
     /// Resident memory of the process, in bytes.
-    pub memory: u64,
+    pub resident_memory_bytes: u64,
     /// CPU time of all threads of the process.
     pub cpu_time: Duration,
     /// Earliest expiry of any certificate in this node's chain, as time since the Unix epoch.
     pub certificate_expiry: Option<Duration>,
     /// The configured `limits.memory-max`, in bytes.
-    pub memory_limit: u64,
+    pub memory_limit_bytes: u64,
     /// Time since Prophet last responded to this node.
     pub time_since_prophet_contact: Duration,
     /// Name and round-trip time of each reachable peer.
@@ -40,11 +40,11 @@ struct PeerLabel {
 
 #[derive(Default)]
 pub(super) struct ProcessGauges {
-    in_flight: Gauge,
-    memory: Gauge,
+    requests_in_flight: Gauge,
+    resident_memory_bytes: Gauge,
     cpu_time: Counter<f64, AtomicU64>,
     certificate_expiry: Gauge,
-    memory_limit: Gauge,
+    memory_limit_bytes: Gauge,
     time_since_prophet_contact: Gauge<f64, AtomicU64>,
     round_trips: Family<PeerLabel, Gauge<f64, AtomicU64>>,
     /// Serializes scrapes: it is held from [`Self::set`] until the metrics are encoded. Otherwise a scrape could miss
@@ -55,7 +55,7 @@ pub(super) struct ProcessGauges {
 impl ProcessGauges {
     pub fn register(&self, registry: &mut Registry) {
         let memory = "Memory of the process that is in RAM";
-        registry.register_with_unit("process_resident_memory", memory, Unit::Bytes, self.memory.clone());
+        registry.register_with_unit("process_resident_memory", memory, Unit::Bytes, self.resident_memory_bytes.clone());
         registry.register_with_unit("process_cpu", "CPU time of the process", Unit::Seconds, self.cpu_time.clone());
         let own = registry.sub_registry_with_prefix("matrixkv");
         let build = vec![
@@ -67,8 +67,8 @@ impl ProcessGauges {
         let info = Family::<_, Gauge>::default();
         info.get_or_create(&build).set(1);
         own.register("build_info", "The release of this node, and the newest versions that it knows", info);
-        own.register("requests_in_flight", "Requests of clients under way", self.in_flight.clone());
-        own.register_with_unit("memory_limit", "limits.memory-max", Unit::Bytes, self.memory_limit.clone());
+        own.register("requests_in_flight", "Requests of clients under way", self.requests_in_flight.clone());
+        own.register_with_unit("memory_limit", "limits.memory-max", Unit::Bytes, self.memory_limit_bytes.clone());
         let expiry = "When the first certificate of this node's chain expires; zero without TLS";
         own.register_with_unit("certificate_expiry_timestamp", expiry, Unit::Seconds, self.certificate_expiry.clone());
         let silence = "Time since Prophet answered this node";
@@ -78,13 +78,13 @@ impl ProcessGauges {
     }
 
     pub fn set(&self, now: &ScrapeValues) {
-        self.in_flight.set(now.in_flight as i64);
-        self.memory.set(now.memory as i64);
+        self.requests_in_flight.set(now.requests_in_flight as i64);
+        self.resident_memory_bytes.set(now.resident_memory_bytes as i64);
         // The counter stores the bits of a float. `fetch_max` works on them, because positive floats are ordered like
         // their bits.
         self.cpu_time.inner().fetch_max(now.cpu_time.as_secs_f64().to_bits(), Ordering::Relaxed);
         self.certificate_expiry.set(now.certificate_expiry.unwrap_or_default().as_secs() as i64);
-        self.memory_limit.set(now.memory_limit as i64);
+        self.memory_limit_bytes.set(now.memory_limit_bytes as i64);
         self.time_since_prophet_contact.set(now.time_since_prophet_contact.as_secs_f64());
         self.round_trips.clear();
         for (name, time) in &now.round_trips {

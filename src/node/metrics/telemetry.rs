@@ -20,7 +20,7 @@ use std::{
 
 use matrixkv_base::{
     types::{DecisionKind, Instant, ShardId, StoreId, TraceEvent},
-    wire::{EventKind, LoadSample, Record, RecordContent, RunId, RunInfo, TelemetryCursor, TelemetryPage},
+    wire::{EventKind, LoadSample, TelemetryRecord, RecordContent, RunId, NodeRunInfo, TelemetryCursor, TelemetryPage},
 };
 
 /// Interval between two load samples of a node.
@@ -31,8 +31,8 @@ const SAMPLE_AGE_MAX_MS: i64 = 3_600_000;
 /// Maximum number of load samples from all nodes together: one hour for 100 nodes.
 const SAMPLES_MAX: usize = 72_000;
 /// Maximum number of events of each kind, from all nodes together.
-const EVENTS_MAX: usize = 200;
-const TEXT_BYTES_MAX: usize = 300;
+const EVENTS_PER_KIND_MAX: usize = 200;
+const EVENT_TEXT_BYTES_MAX: usize = 300;
 /// Maximum number of records in one page. A page of maximum-length events still fits into the smallest frame limit.
 const PAGE_RECORDS_MAX: usize = 4000;
 /// A shift between the wall clock and the monotonic clock of more than this means that the wall clock was set.
@@ -40,7 +40,7 @@ const CLOCK_JUMP_THRESHOLD_MS: u64 = 1000;
 /// An administrator's command counts as a retry if an unfinished command with the same text was attempted within this
 /// time.
 const COMMAND_RETRY_WINDOW_MS: i64 = 60_000;
-const OPEN_COMMANDS_MAX: usize = 64;
+const UNFINISHED_ADMIN_COMMANDS_MAX: usize = 64;
 
 /// Returns how many timeline events of `kind` a node records between two load samples. Further ones are only counted.
 fn events_per_sample_max(kind: EventKind) -> u64 {
@@ -63,26 +63,26 @@ enum EventClass {
 }
 
 /// The load samples and events that a node recorded between one start and its exit.
-struct RunRecords {
-    info: RunInfo,
+struct ProcessRunTelemetry {
+    info: NodeRunInfo,
     /// Sequence number of the last record that was added. That record may have been dropped since.
-    last_number: u64,
-    records: VecDeque<Record>,
+    last_record_number: u64,
+    records: VecDeque<TelemetryRecord>,
 }
 
 #[derive(Default)]
 struct TelemetryState {
     /// The id of this node's current run (process lifetime). `None` until the node has started.
     own_run_id: Option<RunId>,
-    runs: BTreeMap<RunId, RunRecords>,
+    telemetry_by_run: BTreeMap<RunId, ProcessRunTelemetry>,
     /// For each class of counted events, the time of its latest event and its count since the last load sample.
     event_counts: BTreeMap<EventClass, (i64, u64)>,
     /// Shards that splits created on this node since the last sample. Their first election is not reported separately.
-    new_split_shards: BTreeSet<ShardId>,
+    shards_created_by_splits: BTreeSet<ShardId>,
     /// Commands that a tool may still retry, each with the time of its latest attempt, oldest first.
     retryable_admin_commands: VecDeque<(String, i64)>,
     /// The Unix time in milliseconds at which the monotonic clock was zero.
-    epoch_ms: i64,
+    unix_time_offset_ms: i64,
 }
 
 /// A timeline event, with the name of the node that recorded it.
@@ -102,7 +102,7 @@ pub struct NodeEvent {
 pub struct Telemetry(Mutex<TelemetryState>);
 
 /// Converts `time` to milliseconds on the monotonic clock, the unit that records use.
-pub fn millis(time: Instant) -> i64 {
+pub fn monotonic_millis(time: Instant) -> i64 {
     time.since(Instant::default()).as_millis() as i64
 }
 
@@ -112,21 +112,21 @@ impl Telemetry {
     }
 
     /// Starts recording for this run of the node, and records its start as an event.
-    pub fn begin(&self, info: RunInfo, unix_time: Duration) {
+    pub fn start_recording(&self, info: NodeRunInfo, unix_time: Duration) {
         let mut state = self.lock();
-        let started = info.started;
-        let text = format!("{} has started, with version {}", info.name, info.version);
-        state.epoch_ms = unix_time.as_millis() as i64 - started;
+        let started = info.started_at_ms;
+        let text = format!("{} has started, with version {}", info.node_name, info.version);
+        state.unix_time_offset_ms = unix_time.as_millis() as i64 - started;
         state.own_run_id = Some(info.id);
-        state.runs.insert(info.id, RunRecords { info, last_number: 0, records: VecDeque::new() });
+        state.telemetry_by_run.insert(info.id, ProcessRunTelemetry { info, last_record_number: 0, records: VecDeque::new() });
         state.record_event(started, EventKind::Node, text);
     }
 
     /// Records a timeline event of this node, or only counts it if its kind has exceeded the burst limit.
     pub fn record_event(&self, at: Instant, kind: EventKind, text: String) {
         let mut state = self.lock();
-        if state.count_event(millis(at), EventClass::RateLimited(kind)) <= events_per_sample_max(kind) {
-            state.record_event(millis(at), kind, text);
+        if state.count_event(monotonic_millis(at), EventClass::RateLimited(kind)) <= events_per_sample_max(kind) {
+            state.record_event(monotonic_millis(at), kind, text);
         }
     }
 
@@ -136,12 +136,12 @@ impl Telemetry {
     pub fn record_command_start(&self, at: Instant, text: &str) {
         let mut state = self.lock();
         let open = &mut state.retryable_admin_commands;
-        open.retain(|(_, last)| millis(at) - last <= COMMAND_RETRY_WINDOW_MS);
+        open.retain(|(_, last)| monotonic_millis(at) - last <= COMMAND_RETRY_WINDOW_MS);
         let earlier = open.iter().position(|(other, _)| other == text).and_then(|index| open.remove(index));
-        if open.len() == OPEN_COMMANDS_MAX {
+        if open.len() == UNFINISHED_ADMIN_COMMANDS_MAX {
             open.pop_front();
         }
-        open.push_back((text.to_owned(), millis(at)));
+        open.push_back((text.to_owned(), monotonic_millis(at)));
         drop(state);
         if earlier.is_none() {
             self.record_event(at, EventKind::Command, text.to_owned());
@@ -178,20 +178,20 @@ impl Telemetry {
             }
             TraceEvent::BecameLeader { shard, .. } => {
                 let mut state = self.lock();
-                if !state.new_split_shards.remove(shard) {
-                    state.count_event(millis(now), EventClass::Elections);
+                if !state.shards_created_by_splits.remove(shard) {
+                    state.count_event(monotonic_millis(now), EventClass::Elections);
                 }
             }
             // Split and merge events omit the boundary key, which a viewer may not be allowed to read.
             TraceEvent::Split { left, right, .. } => {
-                self.lock().new_split_shards.insert(right.id);
+                self.lock().shards_created_by_splits.insert(right.id);
                 self.record_event(now, EventKind::Split, format!("{name} has split {} off {}", right.id, left.id));
             }
             TraceEvent::Merged { left, right, .. } => {
                 self.record_event(now, EventKind::Merge, format!("{name} has merged {} into {}", right.id, left.id));
             }
             &TraceEvent::OperatorEnded { kind, is_done } => {
-                self.lock().count_event(millis(now), EventClass::OperatorsEnded { kind, is_done });
+                self.lock().count_event(monotonic_millis(now), EventClass::OperatorsEnded { kind, is_done });
             }
             // Omit the reason: it may contain a key, which a viewer may not be allowed to read.
             TraceEvent::Quarantined { shard, .. } => {
@@ -212,17 +212,17 @@ impl Telemetry {
     /// old records.
     pub fn record_sample(&self, now: Instant, unix_time: Duration, store: StoreId, sample: LoadSample) {
         let mut state = self.lock();
-        let now = millis(now);
+        let now = monotonic_millis(now);
         let epoch_ms = unix_time.as_millis() as i64 - now;
         // Ignore small differences, which arise because the two clocks are never read at the same instant. Otherwise an
         // event's time would vary between responses.
-        if epoch_ms.abs_diff(state.epoch_ms) > CLOCK_JUMP_THRESHOLD_MS {
-            state.epoch_ms = epoch_ms;
+        if epoch_ms.abs_diff(state.unix_time_offset_ms) > CLOCK_JUMP_THRESHOLD_MS {
+            state.unix_time_offset_ms = epoch_ms;
         }
-        if let Some(run) = state.own_run() {
+        if let Some(run) = state.own_run_telemetry() {
             run.info.store = store;
         }
-        state.new_split_shards.clear();
+        state.shards_created_by_splits.clear();
         let name = state.own_name();
         for (class, (at, count)) in std::mem::take(&mut state.event_counts) {
             if let Some((kind, text)) = summarize_event_count(class, count, &name) {
@@ -230,27 +230,27 @@ impl Telemetry {
             }
         }
         state.record(now, RecordContent::RecordContent(sample));
-        state.trim(now);
+        state.drop_oldest_records(now);
     }
 
     /// Returns, for each run (process lifetime) of each node, the sequence number of the last record that this node
     /// has.
     pub fn cursor(&self) -> TelemetryCursor {
-        self.lock().runs.iter().map(|(id, run)| (*id, run.last_number)).collect()
+        self.lock().telemetry_by_run.iter().map(|(id, run)| (*id, run.last_record_number)).collect()
     }
 
     /// Returns the first page of records after `cursor`, to be sent to a peer.
-    pub fn page(&self, now: Instant, store: StoreId, cursor: &TelemetryCursor) -> TelemetryPage {
-        TelemetryPage { store, now: millis(now), runs: self.records_after(cursor, PAGE_RECORDS_MAX) }
+    pub fn page_after_cursor(&self, now: Instant, store: StoreId, cursor: &TelemetryCursor) -> TelemetryPage {
+        TelemetryPage { store, sender_clock_ms: monotonic_millis(now), runs: self.records_after(cursor, PAGE_RECORDS_MAX) }
     }
 
     /// Returns at most `limit` records after `cursor`, grouped by the run (process lifetime) of the node that made
     /// them.
-    pub fn records_after(&self, cursor: &TelemetryCursor, mut limit: usize) -> Vec<(RunInfo, Vec<Record>)> {
+    pub fn records_after(&self, cursor: &TelemetryCursor, mut limit: usize) -> Vec<(NodeRunInfo, Vec<TelemetryRecord>)> {
         let mut runs = Vec::new();
-        for (id, run) in &self.lock().runs {
+        for (id, run) in &self.lock().telemetry_by_run {
             let known = cursor.get(id).copied().unwrap_or_default();
-            let first = run.records.partition_point(|record| record.number <= known);
+            let first = run.records.partition_point(|record| record.sequence_number <= known);
             let records: Vec<_> = run.records.range(first..).take(limit).cloned().collect();
             limit -= records.len();
             if !records.is_empty() {
@@ -263,39 +263,39 @@ impl Telemetry {
     /// Adds the records from a peer's page that this node lacks, and converts their times to this node's clock.
     pub fn merge(&self, now: Instant, page: TelemetryPage) {
         let mut state = self.lock();
-        let shift = millis(now).saturating_sub(page.now);
+        let shift = monotonic_millis(now).saturating_sub(page.sender_clock_ms);
         for (info, records) in page.runs {
             if state.own_run_id == Some(info.id) {
                 continue;
             }
             let store = info.store;
-            let info = RunInfo { started: info.started.saturating_add(shift), ..info };
+            let info = NodeRunInfo { started_at_ms: info.started_at_ms.saturating_add(shift), ..info };
             let run =
-                state.runs.entry(info.id).or_insert(RunRecords { info, last_number: 0, records: VecDeque::new() });
+                state.telemetry_by_run.entry(info.id).or_insert(ProcessRunTelemetry { info, last_record_number: 0, records: VecDeque::new() });
             run.info.store = run.info.store.max(store);
             for record in records {
-                if record.number > run.last_number {
-                    run.last_number = record.number;
-                    run.records.push_back(Record { at: record.at.saturating_add(shift), ..record });
+                if record.sequence_number > run.last_record_number {
+                    run.last_record_number = record.sequence_number;
+                    run.records.push_back(TelemetryRecord { timestamp_ms: record.timestamp_ms.saturating_add(shift), ..record });
                 }
             }
         }
     }
 
     /// Returns the offset that converts the monotonic timestamp of a telemetry record to Unix time, in milliseconds.
-    pub fn epoch_ms(&self) -> i64 {
-        self.lock().epoch_ms
+    pub fn unix_time_offset_ms(&self) -> i64 {
+        self.lock().unix_time_offset_ms
     }
 
     /// Returns the events of all nodes, oldest first.
     pub fn events(&self) -> Vec<NodeEvent> {
         let state = self.lock();
         let mut events = Vec::new();
-        for run in state.runs.values() {
+        for run in state.telemetry_by_run.values() {
             for record in &run.records {
                 if let RecordContent::Event(kind, text) = &record.content {
-                    let unix_ms = record.at.saturating_add(state.epoch_ms);
-                    events.push(NodeEvent { unix_ms, kind: *kind, text: text.clone(), node: run.info.name.clone() });
+                    let unix_ms = record.timestamp_ms.saturating_add(state.unix_time_offset_ms);
+                    events.push(NodeEvent { unix_ms, kind: *kind, text: text.clone(), node: run.info.node_name.clone() });
                 }
             }
         }
@@ -305,12 +305,12 @@ impl Telemetry {
 }
 
 impl TelemetryState {
-    fn own_run(&mut self) -> Option<&mut RunRecords> {
-        self.runs.get_mut(&self.own_run_id?)
+    fn own_run_telemetry(&mut self) -> Option<&mut ProcessRunTelemetry> {
+        self.telemetry_by_run.get_mut(&self.own_run_id?)
     }
 
     fn own_name(&mut self) -> String {
-        self.own_run().map(|run| run.info.name.clone()).unwrap_or_default()
+        self.own_run_telemetry().map(|run| run.info.node_name.clone()).unwrap_or_default()
     }
 
     /// Counts an event, and returns the new count.
@@ -322,41 +322,41 @@ impl TelemetryState {
     }
 
     fn record_event(&mut self, at: i64, kind: EventKind, mut text: String) {
-        if text.len() > TEXT_BYTES_MAX {
-            text = format!("{}…", &text[..text.floor_char_boundary(TEXT_BYTES_MAX)]);
+        if text.len() > EVENT_TEXT_BYTES_MAX {
+            text = format!("{}…", &text[..text.floor_char_boundary(EVENT_TEXT_BYTES_MAX)]);
         }
         self.record(at, RecordContent::Event(kind, text));
     }
 
     fn record(&mut self, at: i64, content: RecordContent) {
-        if let Some(run) = self.own_run() {
-            run.last_number += 1;
-            run.records.push_back(Record { number: run.last_number, at, content });
+        if let Some(run) = self.own_run_telemetry() {
+            run.last_record_number += 1;
+            run.records.push_back(TelemetryRecord { sequence_number: run.last_record_number, timestamp_ms: at, content });
         }
     }
 
     /// Drops the oldest samples, and the oldest events of each kind, until all limits are met.
-    fn trim(&mut self, now: i64) {
-        let kind_of = |record: &Record| match record.content {
+    fn drop_oldest_records(&mut self, now: i64) {
+        let kind_of = |record: &TelemetryRecord| match record.content {
             RecordContent::RecordContent(_) => None,
             RecordContent::Event(kind, _) => Some(kind),
         };
         let mut times: BTreeMap<Option<EventKind>, Vec<i64>> = BTreeMap::new();
-        for record in self.runs.values().flat_map(|run| &run.records) {
-            times.entry(kind_of(record)).or_default().push(record.at);
+        for record in self.telemetry_by_run.values().flat_map(|run| &run.records) {
+            times.entry(kind_of(record)).or_default().push(record.timestamp_ms);
         }
         // The cutoff time for each kind (`None` for samples). Records at or before it are dropped.
         let mut dropped = BTreeMap::from([(None, now - SAMPLE_AGE_MAX_MS)]);
         for (kind, mut times) in times {
-            let limit = if kind.is_some() { EVENTS_MAX } else { SAMPLES_MAX };
+            let limit = if kind.is_some() { EVENTS_PER_KIND_MAX } else { SAMPLES_MAX };
             if let Some(index) = times.len().checked_sub(limit + 1) {
                 let until = dropped.entry(kind).or_insert(i64::MIN);
                 *until = (*until).max(*times.select_nth_unstable(index).1);
             }
         }
         let own = self.own_run_id;
-        self.runs.retain(|id, run| {
-            run.records.retain(|record| dropped.get(&kind_of(record)).is_none_or(|until| record.at > *until));
+        self.telemetry_by_run.retain(|id, run| {
+            run.records.retain(|record| dropped.get(&kind_of(record)).is_none_or(|until| record.timestamp_ms > *until));
             // Release the buffer's spare capacity. The buffer of a dead node receives no more records, but may be kept
             // for the sake of a single event.
             run.records.shrink_to(2 * run.records.len());
@@ -396,16 +396,16 @@ mod tests {
         Instant::default() + Duration::from_secs(seconds)
     }
 
-    fn node(number: u64, started: Instant) -> Telemetry {
+    fn new_node_telemetry(number: u64, started: Instant) -> Telemetry {
         let telemetry = Telemetry::default();
-        let info = RunInfo {
+        let info = NodeRunInfo {
             id: (NodeToken(number), Incarnation(1)),
             store: StoreId(number),
-            name: format!("node{number}"),
+            node_name: format!("node{number}"),
             version: "1".into(),
-            started: millis(started),
+            started_at_ms: monotonic_millis(started),
         };
-        telemetry.begin(info, started.since(Instant::default()));
+        telemetry.start_recording(info, started.since(Instant::default()));
         telemetry
     }
 
@@ -415,36 +415,36 @@ mod tests {
 
     #[test]
     fn event_flood_is_bounded_and_evicts_no_other_kind() {
-        let telemetry = node(1, at(0));
+        let telemetry = new_node_telemetry(1, at(0));
         for round in 1..=1000 {
             (0..10).for_each(|_| telemetry.record_event(at(round * 5), EventKind::Move, "é".repeat(400)));
             sample(&telemetry, round * 5);
         }
         let events = telemetry.events();
-        assert_eq!((events.len(), events[0].kind), (EVENTS_MAX + 1, EventKind::Node));
+        assert_eq!((events.len(), events[0].kind), (EVENTS_PER_KIND_MAX + 1, EventKind::Node));
         assert_eq!(events.last().unwrap().text, "node1 had 7 more move events, not listed here");
-        assert!(events.iter().all(|event| event.text.len() <= TEXT_BYTES_MAX + "…".len()));
+        assert!(events.iter().all(|event| event.text.len() <= EVENT_TEXT_BYTES_MAX + "…".len()));
         assert_eq!(telemetry.records_after(&TelemetryCursor::new(), usize::MAX)[0].1.len(), events.len() + 720);
     }
 
     #[test]
     fn relayed_records_are_deduplicated_and_keep_their_age() {
-        let first = node(1, at(9000));
-        let second = node(2, at(0));
-        let third = node(3, at(0));
+        let first = new_node_telemetry(1, at(9000));
+        let second = new_node_telemetry(2, at(0));
+        let third = new_node_telemetry(3, at(0));
         first.record_event(at(9010), EventKind::Command, "drain".into());
         for _ in 0..2 {
-            second.merge(at(50), first.page(at(9020), StoreId(1), &TelemetryCursor::new()));
-            third.merge(at(7), second.page(at(60), StoreId(2), &third.cursor()));
+            second.merge(at(50), first.page_after_cursor(at(9020), StoreId(1), &TelemetryCursor::new()));
+            third.merge(at(7), second.page_after_cursor(at(60), StoreId(2), &third.cursor()));
         }
         let commands = third.events().into_iter().filter(|event| event.kind == EventKind::Command);
         assert_eq!(commands.map(|event| event.unix_ms).collect::<Vec<_>>(), [-13_000]);
-        assert!(second.page(at(60), StoreId(2), &third.cursor()).runs.is_empty());
+        assert!(second.page_after_cursor(at(60), StoreId(2), &third.cursor()).runs.is_empty());
     }
 
     #[test]
     fn retries_of_an_admin_command_are_recorded_as_one_event() {
-        let telemetry = node(1, at(0));
+        let telemetry = new_node_telemetry(1, at(0));
         for second in 0..100 {
             ["recover", "give up"].iter().for_each(|text| telemetry.record_command_start(at(second), text));
         }

@@ -19,12 +19,12 @@ use std::{
 use bytes::Bytes;
 use matrixkv_base::{
     types::{Instant, ShardId},
-    wire::{ShardLoad, SlowRequest, Top, TopEntry},
+    wire::{ShardLoad, SlowRequest, TopUsageReport, TopEntry},
 };
 
 /// Length of one counting period. A request is reported during the period in which it finishes, and during the next
 /// one.
-const PERIOD: Duration = Duration::from_secs(10);
+const COUNTING_PERIOD: Duration = Duration::from_secs(10);
 /// Number of requests per period that are counted exactly. Later ones are sampled at a decreasing rate.
 const UNSAMPLED_REQUESTS_PER_PERIOD: u64 = 1024;
 /// Lowest sampling rate: on average, at least one in this many requests is counted.
@@ -32,13 +32,13 @@ const SAMPLING_STRIDE_MAX: u64 = 128;
 /// Requests of at least this many bytes are always counted, never sampled.
 const LARGE_REQUEST_BYTES: u64 = 64 << 10;
 /// When a [`UsageTable`] reaches this many names (users, addresses or keys), it is pruned to its busiest ones.
-const NAMES_MAX: usize = 1024;
+const USAGE_TABLE_ENTRIES_MAX: usize = 1024;
 /// A pruned [`UsageTable`] keeps this many of the busiest names by request count, and as many by bytes.
-const BUSIEST_NAMES_KEPT: usize = 128;
+const BUSIEST_ENTRIES_KEPT: usize = 128;
 /// A `ctl top` report lists this many of the busiest users, addresses and keys by request count, as many by bytes, and
 /// as many slow requests.
 const TOP_ENTRIES_REPORTED: usize = 32;
-const NAME_BYTES_MAX: usize = 128;
+const TRACKED_NAME_BYTES_MAX: usize = 128;
 const SLOW_REQUESTS_MAX: usize = 128;
 
 /// Request count and byte count for each name (a user, a client address or a key).
@@ -52,8 +52,8 @@ impl UsageTable {
             *counts = (counts.0 + requests, counts.1 + bytes);
             return;
         }
-        if self.0.len() >= NAMES_MAX {
-            *self = self.busiest(BUSIEST_NAMES_KEPT);
+        if self.0.len() >= USAGE_TABLE_ENTRIES_MAX {
+            *self = self.busiest(BUSIEST_ENTRIES_KEPT);
         }
         self.0.insert(Bytes::copy_from_slice(name), (requests, bytes));
     }
@@ -69,16 +69,16 @@ impl UsageTable {
 }
 
 fn truncate_name(name: &[u8]) -> &[u8] {
-    &name[..name.len().min(NAME_BYTES_MAX)]
+    &name[..name.len().min(TRACKED_NAME_BYTES_MAX)]
 }
 
 #[derive(Default)]
 struct UsagePeriod {
     started_at: Instant,
     /// The counts by user, by client address and by key, in this order.
-    tables: [UsageTable; 3],
+    usage_tables: [UsageTable; 3],
     /// Request count for each shard.
-    shards: BTreeMap<ShardId, u64>,
+    requests_by_shard: BTreeMap<ShardId, u64>,
 }
 
 #[derive(Default)]
@@ -110,13 +110,13 @@ impl UsageTracker {
     }
 
     /// Locks the counts, and first starts a new period if the current one has expired.
-    fn lock_at(&self, now: Instant) -> MutexGuard<'_, UsageCounts> {
+    fn lock_current_counts(&self, now: Instant) -> MutexGuard<'_, UsageCounts> {
         let mut counts = self.lock();
         let age = now.since(counts.current.started_at);
-        if age >= PERIOD {
+        if age >= COUNTING_PERIOD {
             let ended =
                 std::mem::replace(&mut counts.current, UsagePeriod { started_at: now, ..UsagePeriod::default() });
-            counts.previous = (age < 2 * PERIOD).then_some(ended);
+            counts.previous = (age < 2 * COUNTING_PERIOD).then_some(ended);
             self.period_requests.store(0, Relaxed);
         }
         counts
@@ -125,7 +125,7 @@ impl UsageTracker {
     /// Counts a request under its user, client address and key, skipping empty names. `shard` is called only if the
     /// request is sampled.
     #[inline]
-    pub fn count(&self, now: Instant, names: [&[u8]; 3], bytes: u64, shard: impl FnOnce() -> Option<ShardId>) {
+    pub fn record_request(&self, now: Instant, names: [&[u8]; 3], bytes: u64, shard: impl FnOnce() -> Option<ShardId>) {
         let number = self.period_requests.fetch_add(1, Relaxed);
         let stride = if bytes >= LARGE_REQUEST_BYTES {
             1
@@ -138,11 +138,11 @@ impl UsageTracker {
             // Look up the shard before locking the counts: it takes the router's lock, which must not wait for this
             // one.
             let shard = shard();
-            let mut counts = self.lock_at(now);
+            let mut counts = self.lock_current_counts(now);
             if let Some(shard) = shard {
-                *counts.current.shards.entry(shard).or_default() += stride;
+                *counts.current.requests_by_shard.entry(shard).or_default() += stride;
             }
-            let named = counts.current.tables.iter_mut().zip(names).filter(|(_, name)| !name.is_empty());
+            let named = counts.current.usage_tables.iter_mut().zip(names).filter(|(_, name)| !name.is_empty());
             named.for_each(|(table, name)| table.add(name, (stride, stride * bytes)));
         }
     }
@@ -165,29 +165,29 @@ impl UsageTracker {
         self.lock().slow_requests.clear();
     }
 
-    pub fn top(&self, now: Instant) -> Top {
-        let counts = self.lock_at(now);
+    pub fn top(&self, now: Instant) -> TopUsageReport {
+        let counts = self.lock_current_counts(now);
         let busiest = std::array::from_fn(|nth| {
-            let mut table = counts.current.tables[nth].busiest(BUSIEST_NAMES_KEPT);
-            let before = counts.previous.iter().flat_map(|before| before.tables[nth].busiest(BUSIEST_NAMES_KEPT).0);
+            let mut table = counts.current.usage_tables[nth].busiest(BUSIEST_ENTRIES_KEPT);
+            let before = counts.previous.iter().flat_map(|before| before.usage_tables[nth].busiest(BUSIEST_ENTRIES_KEPT).0);
             before.for_each(|(name, counts)| table.add(&name, counts));
-            let busy = |(name, (requests, bytes))| TopEntry { name, requests, bytes };
+            let busy = |(name, (requests, bytes))| TopEntry { name, requests, transferred_bytes: bytes };
             table.busiest(TOP_ENTRIES_REPORTED).0.into_iter().map(busy).collect()
         });
-        Top {
-            window: counts.window(now),
+        TopUsageReport {
+            measurement_period: counts.window(now),
             busiest_users_addresses_keys: busiest,
-            slow: counts.slow_requests.iter().take(TOP_ENTRIES_REPORTED).cloned().collect(),
+            slow_requests: counts.slow_requests.iter().take(TOP_ENTRIES_REPORTED).cloned().collect(),
         }
     }
 
     pub fn shard_load(&self, now: Instant) -> ShardLoad {
-        let counts = self.lock_at(now);
-        let mut requests = counts.current.shards.clone();
-        for (shard, more) in counts.previous.iter().flat_map(|before| &before.shards) {
+        let counts = self.lock_current_counts(now);
+        let mut requests = counts.current.requests_by_shard.clone();
+        for (shard, more) in counts.previous.iter().flat_map(|before| &before.requests_by_shard) {
             *requests.entry(*shard).or_default() += more;
         }
-        ShardLoad { window: counts.window(now), requests: requests.into_iter().collect() }
+        ShardLoad { measurement_period: counts.window(now), requests_by_shard: requests.into_iter().collect() }
     }
 }
 
@@ -201,17 +201,17 @@ mod tests {
         let now = Instant::default();
         for number in 0..400_000_u32 {
             let key = if number % 4 == 0 { b"hot".to_vec() } else { number.to_be_bytes().repeat(50) };
-            usage.count(now, [b"", [b"a", b"b"][number as usize % 2], &key], 10, || Some(ShardId(1)));
+            usage.record_request(now, [b"", [b"a", b"b"][number as usize % 2], &key], 10, || Some(ShardId(1)));
         }
-        usage.count(now, [b"", b"c", b"long"], 1 << 30, || None);
-        assert!(usage.lock().current.tables[2].0.len() <= NAMES_MAX);
-        let [users, addresses, keys] = usage.top(now + PERIOD).busiest_users_addresses_keys;
+        usage.record_request(now, [b"", b"c", b"long"], 1 << 30, || None);
+        assert!(usage.lock().current.usage_tables[2].0.len() <= USAGE_TABLE_ENTRIES_MAX);
+        let [users, addresses, keys] = usage.top(now + COUNTING_PERIOD).busiest_users_addresses_keys;
         let requests = |all: &[TopEntry], name: &[u8]| all.iter().find(|busy| busy.name == name).unwrap().requests;
-        assert!(users.is_empty() && keys.iter().all(|key| key.name.len() <= NAME_BYTES_MAX));
+        assert!(users.is_empty() && keys.iter().all(|key| key.name.len() <= TRACKED_NAME_BYTES_MAX));
         assert!(requests(&addresses, b"a").abs_diff(200_000) < 20_000);
         assert!(requests(&keys, b"hot").abs_diff(100_000) < 15_000 && requests(&keys, b"long") == 1);
-        let [(ShardId(1), of_shard)] = usage.shard_load(now + PERIOD).requests[..] else { panic!("one shard is used") };
+        let [(ShardId(1), of_shard)] = usage.shard_load(now + COUNTING_PERIOD).requests_by_shard[..] else { panic!("one shard is used") };
         assert!(of_shard.abs_diff(400_000) < 40_000);
-        assert!(usage.top(now + 2 * PERIOD).busiest_users_addresses_keys.iter().all(Vec::is_empty));
+        assert!(usage.top(now + 2 * COUNTING_PERIOD).busiest_users_addresses_keys.iter().all(Vec::is_empty));
     }
 }

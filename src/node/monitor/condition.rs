@@ -11,11 +11,11 @@ use crate::{context::Context, corruption::disk_state::DiskState, metrics::DelayS
 /// The average interval between two samples.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 /// The minimum interval between two reports to Prophet.
-const REPORT_INTERVAL: Duration = Duration::from_millis(700);
+const CONDITION_REPORT_INTERVAL: Duration = Duration::from_millis(700);
 
 /// Samples the node's delays periodically, and sends each result to `condition` if the channel has room. Never waits
 /// for Prophet.
-pub(crate) async fn measure_delays(
+pub(crate) async fn sample_node_delays(
     context: Arc<Context>,
     disk_state: Arc<DiskState>,
     condition: mpsc::Sender<NodeCondition>,
@@ -32,7 +32,7 @@ pub(crate) async fn measure_delays(
         let pause = rng.duration(SAMPLE_INTERVAL * 3 / 4, SAMPLE_INTERVAL * 5 / 4);
         env.sleep(pause).await;
         let now = env.now();
-        cpu.add(now, now.since(began + pause).max(driver_delays.cycles.take().unwrap_or_default()));
+        cpu.add(now, now.since(began + pause).max(driver_delays.ready_cycle_overrun.take().unwrap_or_default()));
         driver_delays.commit_duration.take().into_iter().for_each(|took| disk.add(now, took));
         let [cpu, disk] = [&cpu, &disk].map(|samples| samples.median(now).unwrap_or_default());
         let _ = condition.try_send(NodeCondition {
@@ -44,7 +44,7 @@ pub(crate) async fn measure_delays(
 }
 
 /// Reports the measured `conditions` to Prophet, whose response says whether this node counts as slow.
-pub(crate) async fn report_delays(context: Arc<Context>, mut conditions: mpsc::Receiver<NodeCondition>) {
+pub(crate) async fn report_condition_to_prophet(context: Arc<Context>, mut conditions: mpsc::Receiver<NodeCondition>) {
     let mut is_slow = false;
     let mut next = context.env.now();
     while let Some(own) = conditions.recv().await {
@@ -52,7 +52,7 @@ pub(crate) async fn report_delays(context: Arc<Context>, mut conditions: mpsc::R
             continue;
         }
         let store = own.store;
-        next = context.env.now() + REPORT_INTERVAL;
+        next = context.env.now() + CONDITION_REPORT_INTERVAL;
         if let Ok(ProphetReply::SlowStores(all)) =
             context.router.prophet().call(ProphetRequest::SlowStores(Some(own))).await
         {

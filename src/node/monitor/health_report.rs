@@ -20,7 +20,7 @@ use crate::{
 
 /// The interval at which Prophet's leader surveys the cluster's health. Each survey queries all stores about all their
 /// shards.
-const SURVEY_INTERVAL: Duration = Duration::from_secs(10);
+const HEALTH_SURVEY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Responds to requests for this node's health report and load statistics.
 #[derive(Clone)]
@@ -43,17 +43,17 @@ impl HealthReporter {
     pub fn respond(&self, ticket: u64, store: Option<StoreHealthReport>) {
         let failures = self.context.network.failures();
         let notes = [
-            self.context.config.volatile_data_reason.map(|reason| HealthNote::VolatileData.entry(reason)),
-            self.context.status().why_writes_refused().map(|reason| HealthNote::NoWritesYet.entry(&reason)),
-            self.context.status().is_stopping().then(|| HealthNote::ShuttingDown.entry("")),
-            self.context.status().rejoin.why_not_rejoined().map(|reason| HealthNote::NotRejoined.entry(&reason)),
-            self.context.status().rejoin.is_out_of_service().then(|| HealthNote::NotReady.entry("")),
-            self.context.status().other_clusters().map(|others| HealthNote::OtherClusters.entry(&others.description)),
-            self.context.status().why_waiting_for_restore().map(|reason| HealthNote::RestorePending.entry(&reason)),
-            self.ignored_stores().map(|stores| HealthNote::IgnoresOtherStores.entry(&stores)),
-            self.config_warnings().map(|warnings| HealthNote::SuspectConfig.entry(&warnings)),
-            self.context.config.is_standalone().then(|| HealthNote::Standalone.entry("")),
-            self.context.config.console_address().map(|address| HealthNote::ConsoleAddress.entry(&address)),
+            self.context.config.volatile_data_reason.map(|reason| HealthNote::DataDirNotPersistent.with_message(reason)),
+            self.context.status().why_writes_refused().map(|reason| HealthNote::NoWritesYet.with_message(&reason)),
+            self.context.status().is_stopping().then(|| HealthNote::ShuttingDown.with_message("")),
+            self.context.status().rejoin.why_not_rejoined().map(|reason| HealthNote::NotRejoined.with_message(&reason)),
+            self.context.status().rejoin.is_out_of_service().then(|| HealthNote::NotReady.with_message("")),
+            self.context.status().peers_in_other_clusters().map(|others| HealthNote::OtherClusters.with_message(&others.description)),
+            self.context.status().why_waiting_for_restore().map(|reason| HealthNote::RestorePending.with_message(&reason)),
+            self.describe_ignored_stores().map(|stores| HealthNote::IgnoresOtherStores.with_message(&stores)),
+            self.config_warnings().map(|warnings| HealthNote::LikelyMisconfiguration.with_message(&warnings)),
+            self.context.config.is_standalone().then(|| HealthNote::Standalone.with_message("")),
+            self.context.config.console_address().map(|address| HealthNote::ConsoleAddress.with_message(&address)),
         ];
         let health_report = HealthReport {
             name: self.context.config.prophet.name.clone(),
@@ -82,7 +82,7 @@ impl HealthReporter {
         (!warnings.is_empty()).then(|| warnings.join("; "))
     }
 
-    fn ignored_stores(&self) -> Option<String> {
+    fn describe_ignored_stores(&self) -> Option<String> {
         let ignored = self.context.fencing().ignored_stores(self.context.env.now());
         let address_book = self.context.address_book();
         let stores: Vec<_> = ignored
@@ -96,23 +96,23 @@ impl HealthReporter {
     pub fn top_load_sources(&self) -> Response {
         Response::Top(
             self.context.identity.get().store,
-            Box::new(self.context.metrics.usage.top(self.context.env.now())),
+            Box::new(self.context.metrics.client_usage.top(self.context.env.now())),
         )
     }
 
     /// Returns the request load from this node's clients, by shard.
     pub fn shard_load(&self) -> Response {
-        let load = self.context.metrics.usage.shard_load(self.context.env.now());
+        let load = self.context.metrics.client_usage.shard_load(self.context.env.now());
         Response::ShardLoad(self.context.identity.get().store, Box::new(load))
     }
 
     /// Returns this node's request counters.
-    pub fn traffic(&self) -> Response {
+    pub fn request_counters_response(&self) -> Response {
         let identity = self.context.identity.get();
         let (requests, latency_buckets) = self.context.metrics.request_counts();
         let clock = self.context.env.now().since(Instant::default());
         let traffic =
-            Traffic { store: identity.store, incarnation: identity.incarnation, clock, requests, latency_buckets };
+            Traffic { store: identity.store, incarnation: identity.incarnation, monotonic_time: clock, requests, latency_buckets };
         Response::Traffic(Box::new(traffic))
     }
 }
@@ -125,15 +125,15 @@ pub(crate) async fn export_cluster_health(context: Arc<Context>, discovered: wat
         if leads {
             let diagnosis = checker.diagnose().await;
             context.metrics.set_cluster_health(Some(&diagnosis.health()));
-            if let Some(time) = diagnosis.last_backup {
+            if let Some(time) = diagnosis.last_backup_unix_secs {
                 context.metrics.set_last_backup_time(time);
             }
-            if let Some(time) = diagnosis.last_restore_point {
+            if let Some(time) = diagnosis.last_restore_point_unix_secs {
                 context.metrics.set_last_restore_point(time);
             }
         } else {
             context.metrics.set_cluster_health(None);
         }
-        context.env.sleep(SURVEY_INTERVAL).await;
+        context.env.sleep(HEALTH_SURVEY_INTERVAL).await;
     }
 }

@@ -9,38 +9,38 @@ use matrixkv_env::within;
 use crate::router::Router;
 
 /// The interval between two checks for signs of an outage, and between the test reads that confirm one.
-const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+const OUTAGE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// The timeout of a test read. It is as long as that of a client command, so that a slow node keeps its clients.
-const READ_TIMEOUT: Duration = Duration::from_millis(2500);
+const TEST_READ_TIMEOUT: Duration = Duration::from_millis(2500);
 /// The node counts as cut off after this many election timeouts. An election takes up to two, and may be repeated.
-const CUT_OFF_ELECTION_TIMEOUTS: u32 = 5;
+const ISOLATION_ELECTION_TIMEOUTS: u32 = 5;
 /// The minimum time without service before the node counts as cut off. It is long enough for a slow read to succeed.
-const OUTAGE_MIN: Duration = Duration::from_secs(3);
+const OUTAGE_BEFORE_ISOLATION_MIN: Duration = Duration::from_secs(3);
 
 /// Keeps the cut-off flag in the node's status up to date.
-pub(crate) async fn watch(router: Router) {
+pub(crate) async fn monitor_isolation(router: Router) {
     let env = router.env();
     let status = router.node_status();
-    let timeout = OUTAGE_MIN.max(router.election_timeout() * CUT_OFF_ELECTION_TIMEOUTS);
+    let timeout = OUTAGE_BEFORE_ISOLATION_MIN.max(router.election_timeout() * ISOLATION_ELECTION_TIMEOUTS);
     loop {
-        env.sleep(CHECK_INTERVAL).await;
-        let is_suspect = status.take_request_failure_flag() || router.seems_isolated();
+        env.sleep(OUTAGE_CHECK_INTERVAL).await;
+        let is_suspect = status.take_has_recent_failure() || router.seems_isolated();
         let has_served = status.take_has_recent_success();
-        if is_suspect && !has_served && within(env, timeout, wait_for_service(&router)).await.is_none() {
+        if is_suspect && !has_served && within(env, timeout, wait_for_successful_request(&router)).await.is_none() {
             status.set_isolated(true);
-            wait_for_service(&router).await;
+            wait_for_successful_request(&router).await;
             status.set_isolated(false);
         }
     }
 }
 
 /// Resolves once a client request or a test read of some shard succeeds.
-async fn wait_for_service(router: &Router) {
+async fn wait_for_successful_request(router: &Router) {
     // Start each test read without waiting for the earlier ones, so that a read that gets no response delays nothing.
     // Each read times out after `READ_TIMEOUT`, which bounds how many are in flight.
     let mut reads = FuturesUnordered::new();
     while !router.node_status().take_has_recent_success() {
-        reads.push(within(router.env(), READ_TIMEOUT, router.can_read_some_shard()));
+        reads.push(within(router.env(), TEST_READ_TIMEOUT, router.can_read_some_shard()));
         let success = async {
             while let Some(result) = reads.next().await {
                 if result == Some(true) {
@@ -49,7 +49,7 @@ async fn wait_for_service(router: &Router) {
             }
             std::future::pending().await
         };
-        if within(router.env(), CHECK_INTERVAL, success).await.is_some() {
+        if within(router.env(), OUTAGE_CHECK_INTERVAL, success).await.is_some() {
             return;
         }
     }

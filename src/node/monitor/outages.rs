@@ -17,7 +17,7 @@ const OUTAGE_MIN: Duration = Duration::from_secs(2);
 /// The interval between two diagnoses while the trouble lasts.
 const DIAGNOSIS_INTERVAL: Duration = Duration::from_secs(5);
 
-pub(super) async fn watch(context: Arc<Context>) {
+pub(super) async fn monitor_outages(context: Arc<Context>) {
     let env = &context.env;
     let checker = HealthChecker::new(context.router.clone());
     let mut log = OutageLog::default();

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use futures_util::future::join_all;
 use matrixkv_base::{
     log,
-    wire::{Forward, Forwarded, Request, Response, StoreInfo},
+    wire::{ForwardEnvelope, ForwardedRequest, Request, Response, StoreInfo},
 };
 use matrixkv_env::Channel;
 
@@ -18,7 +18,7 @@ const PING_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Checks whether this node has fully rejoined its cluster since it started, each time a strict readiness request asks.
 /// Returns once it has.
-pub(crate) async fn watch(context: Arc<Context>) {
+pub(crate) async fn monitor_until_rejoined(context: Arc<Context>) {
     let rejoin = &context.status().rejoin;
     let checker = HealthChecker::new(context.router.clone());
     loop {
@@ -31,12 +31,12 @@ pub(crate) async fn watch(context: Arc<Context>) {
         };
         let Some(blocker) = blocker else {
             log::info!("rejoined the cluster: its peers reach this node, and no shard lacks a replica because of it");
-            return rejoin.set(RejoinStatus::HasRejoined);
+            return rejoin.publish_status(RejoinStatus::HasRejoined);
         };
-        rejoin.set(if diagnosis.must_serve_before_rejoin(own) {
+        rejoin.publish_status(if diagnosis.must_serve_before_rejoin(own) {
             RejoinStatus::ReadyAsFallback(blocker)
         } else {
-            RejoinStatus::NotYet(blocker)
+            RejoinStatus::NotRejoined(blocker)
         });
         context.env.sleep(CHECK_INTERVAL).await;
     }
@@ -46,11 +46,11 @@ pub(crate) async fn watch(context: Arc<Context>) {
 /// failed connections is not enough, because it is empty until the peer has tried to connect.
 async fn find_peer_that_cannot_ping(context: &Context, peers: Vec<&StoreInfo>) -> Option<String> {
     let address = context.router.rpc().own_address();
-    let timeout = context.router.rpc().extend_timeout(PING_TIMEOUT);
+    let timeout = context.router.rpc().add_round_trip_margin(PING_TIMEOUT);
     let pings = peers.into_iter().map(async |peer| {
-        let ping = Request::Forward(Box::new(Forward { address: address.into(), timeout, request: Forwarded::Ping }));
+        let ping = Request::Forward(Box::new(ForwardEnvelope { address: address.into(), timeout, request: ForwardedRequest::Ping }));
         let response = context.router.rpc().call(Channel::Client, &peer.client_address, ping, timeout * 2).await;
-        let is_reached = matches!(response, Ok(Response::Pong | Response::Stalled));
+        let is_reached = matches!(response, Ok(Response::Pong | Response::StoreStalled));
         (!is_reached).then(|| format!("{} cannot reach this node at {address}", peer.name))
     });
     join_all(pings).await.into_iter().flatten().next()

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use matrixkv_base::{
     types::{Instant, StoreId},
-    wire::{EventKind, LoadSample, Response, RunInfo, TelemetryCursor},
+    wire::{EventKind, LoadSample, Response, NodeRunInfo, TelemetryCursor},
 };
 
 use super::outages;
@@ -16,7 +16,7 @@ use crate::{
 
 /// The number of stores whose telemetry a node copies: those that follow its own store in id order. They also pass on
 /// what they have copied.
-const TELEMETRY_NEIGHBOURS: usize = 3;
+const TELEMETRY_SOURCE_STORE_COUNT: usize = 3;
 /// The delays before the initial telemetry copies, which precede the first sample. There are several because the
 /// neighbours may stop soon in a rolling restart, and the first attempt may come before this node's store is open.
 const INITIAL_TELEMETRY_FETCH_DELAYS: [Duration; 3] =
@@ -24,7 +24,7 @@ const INITIAL_TELEMETRY_FETCH_DELAYS: [Duration; 3] =
 
 /// Returns the telemetry samples and events after `cursor`, which the requesting peer lacks.
 pub(crate) fn telemetry_page(context: &Context, cursor: &TelemetryCursor) -> Response {
-    let page = context.metrics.telemetry.page(context.env.now(), context.identity.get().store, cursor);
+    let page = context.metrics.telemetry.page_after_cursor(context.env.now(), context.identity.get().store, cursor);
     Response::Telemetry(Box::new(page))
 }
 
@@ -32,16 +32,16 @@ pub(crate) fn telemetry_page(context: &Context, cursor: &TelemetryCursor) -> Res
 /// be dropped.
 pub(crate) fn start(context: &Arc<Context>) {
     let identity = context.identity.get();
-    let info = RunInfo {
+    let info = NodeRunInfo {
         id: (identity.node, identity.incarnation),
         store: identity.store,
-        name: context.config.prophet.name.clone(),
+        node_name: context.config.prophet.name.clone(),
         version: env!("CARGO_PKG_VERSION").into(),
-        started: telemetry::millis(context.env.now()),
+        started_at_ms: telemetry::monotonic_millis(context.env.now()),
     };
-    context.metrics.telemetry.begin(info, context.env.unix_time());
+    context.metrics.telemetry.start_recording(info, context.env.unix_time());
     context.env.spawn("sample the load", run(context.clone()));
-    context.env.spawn("look for outages", outages::watch(context.clone()));
+    context.env.spawn("look for outages", outages::monitor_outages(context.clone()));
 }
 
 async fn run(context: Arc<Context>) {
@@ -52,16 +52,16 @@ async fn run(context: Arc<Context>) {
     let mut before = read();
     for pause in INITIAL_TELEMETRY_FETCH_DELAYS {
         env.sleep(pause).await;
-        checker.copy_telemetry(&metrics.telemetry, TELEMETRY_NEIGHBOURS).await;
+        checker.copy_telemetry(&metrics.telemetry, TELEMETRY_SOURCE_STORE_COUNT).await;
     }
     let mut unresponsive = UnresponsiveNeighbours::default();
     loop {
         env.sleep((before.at + telemetry::SAMPLE_INTERVAL).since(env.now())).await;
         let reading = read();
         let sample =
-            LoadSample { memory: env.resident_bytes(), available: metrics.disk_available(), ..reading.since(&before) };
+            LoadSample { resident_memory_bytes: env.resident_bytes(), available_disk_bytes: metrics.disk_available(), ..reading.since(&before) };
         metrics.telemetry.record_sample(reading.at, env.unix_time(), context.identity.get().store, sample);
-        let responses = checker.copy_telemetry(&metrics.telemetry, TELEMETRY_NEIGHBOURS).await;
+        let responses = checker.copy_telemetry(&metrics.telemetry, TELEMETRY_SOURCE_STORE_COUNT).await;
         unresponsive.0.retain(|store, _| responses.iter().any(|(info, _)| info.id == *store));
         for (info, has_responded) in responses {
             if let Some((at, change)) = unresponsive.record_result(reading.at, info.id, has_responded) {
@@ -82,7 +82,7 @@ struct CounterReading {
 impl CounterReading {
     fn since(&self, before: &CounterReading) -> LoadSample {
         let narrow = |count: u64| u32::try_from(count).unwrap_or(u32::MAX);
-        let buckets = self.totals.buckets.iter().zip(&before.totals.buckets);
+        let buckets = self.totals.latency_bucket_counts.iter().zip(&before.totals.latency_bucket_counts);
         let mut requests: Vec<_> = buckets.map(|(now, before)| narrow(now.saturating_sub(*before))).collect();
         while requests.last() == Some(&0) {
             requests.pop();
@@ -91,7 +91,7 @@ impl CounterReading {
         LoadSample {
             window_ms: narrow(self.at.since(before.at).as_millis() as u64),
             requests_by_latency_bucket: requests,
-            errors: narrow(self.totals.errors.saturating_sub(before.totals.errors)),
+            failed_requests: narrow(self.totals.errors.saturating_sub(before.totals.errors)),
             cpu_ms: narrow(self.cpu.saturating_sub(before.cpu).as_millis() as u64),
             ..LoadSample::default()
         }

@@ -11,13 +11,13 @@ const AUTHORITY_INDEX: u64 = 1;
 const AUTHORITY_NAMES: [&[u8]; 2] = [b":authority", &[0xb8, 0x3b, 0x53, 0x39, 0xec, 0x32, 0x7d, 0x7f]];
 /// The byte with which each byte of an `:authority` value is overwritten: the letter X as plain text, and the Huffman
 /// code of X, which is exactly eight bits long.
-const FILLER_BYTES: [u8; 2] = [b'X', 0xfc];
+const AUTHORITY_FILLER_BYTES: [u8; 2] = [b'X', 0xfc];
 
 /// What an HPACK integer encodes.
 #[derive(Clone, Copy)]
 enum HpackIntegerKind {
     /// An integer with no string after it: the table index of a complete field, or a size update of the dynamic table.
-    WithoutLiteral,
+    IndexOrTableSize,
     /// The table index of a header name, or zero if the name follows as a literal.
     NameIndex,
     /// The length of a string literal.
@@ -52,13 +52,13 @@ pub(super) struct AuthorityRewriter(HpackState);
 
 impl AuthorityRewriter {
     /// Consumes the next bytes of a header block, and overwrites any `:authority` value in them.
-    pub fn overwrite(&mut self, block: &mut [u8]) {
+    pub fn overwrite_authority(&mut self, block: &mut [u8]) {
         for byte in block {
             self.0 = match self.0 {
                 HpackState::Field => match *byte {
-                    0x80.. => start_integer(HpackIntegerKind::WithoutLiteral, *byte, 7),
+                    0x80.. => start_integer(HpackIntegerKind::IndexOrTableSize, *byte, 7),
                     0x40.. => start_integer(HpackIntegerKind::NameIndex, *byte, 6),
-                    0x20.. => start_integer(HpackIntegerKind::WithoutLiteral, *byte, 5),
+                    0x20.. => start_integer(HpackIntegerKind::IndexOrTableSize, *byte, 5),
                     _ => start_integer(HpackIntegerKind::NameIndex, *byte, 4),
                 },
                 HpackState::String { is_name, is_authority } => start_integer(
@@ -69,16 +69,16 @@ impl AuthorityRewriter {
                 HpackState::Integer { kind, value, shift } => {
                     let value = value.saturating_add(u64::from(*byte & 0x7f) << shift);
                     let more = HpackState::Integer { kind, value, shift: (shift + 7).min(56) };
-                    if *byte >= 0x80 { more } else { after_integer(kind, value) }
+                    if *byte >= 0x80 { more } else { state_after_integer(kind, value) }
                 }
                 HpackState::StringLiteral(mut text, remaining) => {
                     if text.is_authority && text.is_name {
                         let name = AUTHORITY_NAMES[usize::from(text.is_huffman)];
                         text.is_authority = name[name.len() - remaining as usize] == *byte;
                     } else if text.is_authority {
-                        *byte = FILLER_BYTES[usize::from(text.is_huffman)];
+                        *byte = AUTHORITY_FILLER_BYTES[usize::from(text.is_huffman)];
                     }
-                    continue_literal(text, remaining - 1)
+                    state_within_literal(text, remaining - 1)
                 }
             };
         }
@@ -89,23 +89,23 @@ impl AuthorityRewriter {
 fn start_integer(kind: HpackIntegerKind, first: u8, bits: u32) -> HpackState {
     let all = (1 << bits) - 1;
     let value = u64::from(first) & all;
-    if value == all { HpackState::Integer { kind, value, shift: 0 } } else { after_integer(kind, value) }
+    if value == all { HpackState::Integer { kind, value, shift: 0 } } else { state_after_integer(kind, value) }
 }
 
-fn after_integer(kind: HpackIntegerKind, value: u64) -> HpackState {
+fn state_after_integer(kind: HpackIntegerKind, value: u64) -> HpackState {
     match kind {
-        HpackIntegerKind::WithoutLiteral => HpackState::Field,
+        HpackIntegerKind::IndexOrTableSize => HpackState::Field,
         HpackIntegerKind::NameIndex => {
             HpackState::String { is_name: value == 0, is_authority: value <= AUTHORITY_INDEX }
         }
         HpackIntegerKind::Length(text) => {
             let fits = !text.is_name || value == AUTHORITY_NAMES[usize::from(text.is_huffman)].len() as u64;
-            continue_literal(StringLiteral { is_authority: text.is_authority && fits, ..text }, value)
+            state_within_literal(StringLiteral { is_authority: text.is_authority && fits, ..text }, value)
         }
     }
 }
 
-fn continue_literal(text: StringLiteral, remaining: u64) -> HpackState {
+fn state_within_literal(text: StringLiteral, remaining: u64) -> HpackState {
     match remaining {
         0 if text.is_name => HpackState::String { is_name: false, is_authority: text.is_authority },
         0 => HpackState::Field,
@@ -135,7 +135,7 @@ mod tests {
         for piece in [1, 3, 1000] {
             let mut bytes = block(b',', 7);
             let mut authority = AuthorityRewriter::default();
-            bytes.chunks_mut(piece).for_each(|piece| authority.overwrite(piece));
+            bytes.chunks_mut(piece).for_each(|piece| authority.overwrite_authority(piece));
             assert_eq!(bytes, block(b'X', 0xfc));
         }
     }

@@ -18,7 +18,7 @@ pub struct Connection {
     /// The socket, with the port's timeouts applied to it.
     pub stream: GuardedStream,
     /// The client's host address.
-    pub client: String,
+    pub client_host: String,
     pub(super) env: Platform,
     pub(super) signals: CloseSignals,
     /// Maximum time to wait for the client to close its side: `limits.request-deadline`.
@@ -53,12 +53,12 @@ impl Connection {
     ) -> Connection {
         let stream = GuardedStream::new(env.clone(), stream, limits);
         let signals = CloseSignals { closing, evicted };
-        Connection { stream, client, env, signals, client_close_timeout: limits.request_deadline }
+        Connection { stream, client_host: client, env, signals, client_close_timeout: limits.request_deadline }
     }
 
     /// Returns the signal that is raised when the port closes for a shutdown or an outage. The protocol should then
     /// finish the requests in flight and return.
-    pub fn closing(&self) -> Signal {
+    pub fn port_closing_signal(&self) -> Signal {
         self.signals.closing.clone()
     }
 

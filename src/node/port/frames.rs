@@ -7,13 +7,13 @@ use super::authority::AuthorityRewriter;
 const PREFACE_BYTES: usize = 24;
 /// Length of an HTTP/2 frame header: three bytes of payload length, then type, flags and stream id.
 const FRAME_HEADER_BYTES: usize = 9;
-const HEADERS: u8 = 1;
-const CONTINUATION: u8 = 9;
-const END_HEADERS: u8 = 4;
+const HEADERS_FRAME_TYPE: u8 = 1;
+const CONTINUATION_FRAME_TYPE: u8 = 9;
+const END_HEADERS_FLAG: u8 = 4;
 /// Flag of a HEADERS frame whose header block is preceded by one byte with the padding length.
-const PADDED: u8 = 8;
+const PADDED_FLAG: u8 = 8;
 /// Flag of a HEADERS frame whose header block is preceded by five bytes of priority.
-const PRIORITY: u8 = 0x20;
+const PRIORITY_FLAG: u8 = 0x20;
 
 /// An incremental parser that tracks where the HTTP/2 frames in a client's byte stream begin and end.
 pub(super) struct FrameTracker {
@@ -21,7 +21,7 @@ pub(super) struct FrameTracker {
     /// Number of bytes of `header` that have been received.
     header_received: usize,
     /// Number of bytes of the current payload, or of the preface, that have not been received yet.
-    remaining: usize,
+    remaining_payload_bytes: usize,
     /// Whether another frame must follow the current one: a CONTINUATION of its headers, or the SETTINGS after the
     /// preface.
     expects_continuation: bool,
@@ -35,7 +35,7 @@ impl FrameTracker {
         FrameTracker {
             header: [0; FRAME_HEADER_BYTES],
             header_received: 0,
-            remaining: PREFACE_BYTES,
+            remaining_payload_bytes: PREFACE_BYTES,
             expects_continuation: true,
             padding: 0,
             authority: AuthorityRewriter::default(),
@@ -44,7 +44,7 @@ impl FrameTracker {
 
     /// Returns whether the client has sent an incomplete frame, header block or preface.
     pub fn has_partial_frame(&self) -> bool {
-        self.header_received > 0 || self.remaining > 0 || self.expects_continuation
+        self.header_received > 0 || self.remaining_payload_bytes > 0 || self.expects_continuation
     }
 
     /// Consumes `bytes`, and overwrites any `:authority` value in them. Returns whether they completed a frame that
@@ -52,12 +52,12 @@ impl FrameTracker {
     pub fn consume(&mut self, mut bytes: &mut [u8]) -> bool {
         let mut has_ended = false;
         while !bytes.is_empty() {
-            let wanted = if self.remaining > 0 { self.remaining } else { FRAME_HEADER_BYTES - self.header_received };
+            let wanted = if self.remaining_payload_bytes > 0 { self.remaining_payload_bytes } else { FRAME_HEADER_BYTES - self.header_received };
             let (chunk, rest) = bytes.split_at_mut(wanted.min(bytes.len()));
             bytes = rest;
-            if self.remaining > 0 {
+            if self.remaining_payload_bytes > 0 {
                 self.consume_payload(chunk);
-                self.remaining -= chunk.len();
+                self.remaining_payload_bytes -= chunk.len();
             } else {
                 self.header[self.header_received..][..chunk.len()].copy_from_slice(chunk);
                 self.header_received += chunk.len();
@@ -65,8 +65,8 @@ impl FrameTracker {
             if self.header_received == FRAME_HEADER_BYTES {
                 let [high, middle, low, kind, flags, ..] = self.header;
                 self.header_received = 0;
-                self.remaining = u32::from_be_bytes([0, high, middle, low]) as usize;
-                self.expects_continuation = matches!(kind, HEADERS | CONTINUATION) && flags & END_HEADERS == 0;
+                self.remaining_payload_bytes = u32::from_be_bytes([0, high, middle, low]) as usize;
+                self.expects_continuation = matches!(kind, HEADERS_FRAME_TYPE | CONTINUATION_FRAME_TYPE) && flags & END_HEADERS_FLAG == 0;
             }
             has_ended |= !self.has_partial_frame();
         }
@@ -75,18 +75,18 @@ impl FrameTracker {
 
     fn consume_payload(&mut self, part: &mut [u8]) {
         let [high, middle, low, kind, flags, ..] = self.header;
-        if !matches!(kind, HEADERS | CONTINUATION) {
+        if !matches!(kind, HEADERS_FRAME_TYPE | CONTINUATION_FRAME_TYPE) {
             return;
         }
         let length = u32::from_be_bytes([0, high, middle, low]) as usize;
-        let offset = length - self.remaining;
-        let has = |flag| kind == HEADERS && flags & flag != 0;
+        let offset = length - self.remaining_payload_bytes;
+        let has = |flag| kind == HEADERS_FRAME_TYPE && flags & flag != 0;
         if offset == 0 {
-            self.padding = if has(PADDED) { part[0].into() } else { 0 };
+            self.padding = if has(PADDED_FLAG) { part[0].into() } else { 0 };
         }
-        let block = usize::from(has(PADDED)) + 5 * usize::from(has(PRIORITY))..length.saturating_sub(self.padding);
+        let block = usize::from(has(PADDED_FLAG)) + 5 * usize::from(has(PRIORITY_FLAG))..length.saturating_sub(self.padding);
         let [start, end] = [block.start, block.end].map(|position| position.saturating_sub(offset).min(part.len()));
-        self.authority.overwrite(&mut part[start..end.max(start)]);
+        self.authority.overwrite_authority(&mut part[start..end.max(start)]);
     }
 }
 
@@ -100,7 +100,7 @@ mod tests {
             |kind, flags, bytes: u8| [&[0, 0, bytes, kind, flags, 0, 0, 0, 1][..], &vec![7; bytes.into()]].concat();
         let units = [
             [vec![b'P'; PREFACE_BYTES], frame(4, 0, 0)].concat(),
-            [frame(HEADERS, 0, 5), frame(CONTINUATION, END_HEADERS, 3)].concat(),
+            [frame(HEADERS_FRAME_TYPE, 0, 5), frame(CONTINUATION_FRAME_TYPE, END_HEADERS_FLAG, 3)].concat(),
             frame(0, 1, 200),
         ];
         let mut frames = FrameTracker::new();
@@ -117,8 +117,8 @@ mod tests {
     fn the_authority_is_found_after_padding_and_priority_and_across_frames() {
         let bytes = |text: u8| {
             let first =
-                [0, 0, 11, HEADERS, PADDED | PRIORITY, 0, 0, 0, 1, 2, 0x41, 1, 1, 1, 1, 0x41, 2, text, 0x41, 0x41];
-            [&[b'P'; PREFACE_BYTES][..], &first, &[0, 0, 1, CONTINUATION, END_HEADERS, 0, 0, 0, 1, text]].concat()
+                [0, 0, 11, HEADERS_FRAME_TYPE, PADDED_FLAG | PRIORITY_FLAG, 0, 0, 0, 1, 2, 0x41, 1, 1, 1, 1, 0x41, 2, text, 0x41, 0x41];
+            [&[b'P'; PREFACE_BYTES][..], &first, &[0, 0, 1, CONTINUATION_FRAME_TYPE, END_HEADERS_FLAG, 0, 0, 0, 1, text]].concat()
         };
         for piece in [1, 1000] {
             let mut sent = bytes(b',');

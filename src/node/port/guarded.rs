@@ -21,7 +21,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
 /// The timeout of an incomplete request restarts each time this many more bytes have arrived. A slow link can thus
 /// deliver a large request, but a client that trickles single bytes cannot hold a connection.
-const TIMEOUT_RESET_BYTES: usize = 16 << 10;
+const RECEIVED_BYTES_PER_TIMEOUT: usize = 16 << 10;
 /// Maximum number of bytes that are read ahead while a response is streamed. Beyond that, the client is treated as if
 /// it had half-closed the connection.
 const READ_AHEAD_BYTES: usize = 4 << 10;
@@ -30,7 +30,7 @@ const READ_AHEAD_BYTES: usize = 4 << 10;
 #[derive(Default)]
 pub struct RequestProgress {
     /// Bytes received since the previous request ended.
-    bytes: AtomicUsize,
+    received_bytes: AtomicUsize,
     /// Whether the protocol is handling a request. The protocol reads any body under its own deadline, so the stall
     /// timeout is off.
     is_in_request: AtomicBool,
@@ -54,7 +54,7 @@ impl RequestProgress {
     pub fn end_request(&self) {
         self.is_in_request.store(false, Relaxed);
         self.has_ended.store(true, Relaxed);
-        self.bytes.store(0, Relaxed);
+        self.received_bytes.store(0, Relaxed);
     }
 
     /// Ends a request whose body was read by another task after the response had begun, and wakes the connection's
@@ -66,11 +66,11 @@ impl RequestProgress {
 
     /// Records that the protocol is waiting for input. `has_partial_request` is whether it has already buffered part of
     /// the next request, in which case the stall timeout applies.
-    pub fn await_request(&self, has_partial_request: bool) {
+    pub fn record_waiting_for_input(&self, has_partial_request: bool) {
         if self.is_in_request() || !has_partial_request {
             self.end_request();
         }
-        self.bytes.store(self.bytes().max(has_partial_request.into()), Relaxed);
+        self.received_bytes.store(self.received_bytes().max(has_partial_request.into()), Relaxed);
     }
 
     pub(super) fn set_streaming(&self, is_streaming: bool) {
@@ -85,8 +85,8 @@ impl RequestProgress {
         self.is_in_request.load(Relaxed)
     }
 
-    pub(super) fn bytes(&self) -> usize {
-        self.bytes.load(Relaxed)
+    pub(super) fn received_bytes(&self) -> usize {
+        self.received_bytes.load(Relaxed)
     }
 }
 
@@ -149,13 +149,13 @@ impl GuardedStream {
     }
 
     /// Returns a timeout error if a partial request has made no progress in time. Otherwise stays pending.
-    fn poll_stall(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let bytes = self.progress.bytes();
+    fn poll_stall_timeout(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let bytes = self.progress.received_bytes();
         if bytes == 0 || self.progress.is_in_request() {
             self.stall_timer = None;
             return Poll::Pending;
         }
-        let step = bytes / TIMEOUT_RESET_BYTES;
+        let step = bytes / RECEIVED_BYTES_PER_TIMEOUT;
         let has_ended = self.progress.has_ended.swap(false, Relaxed);
         self.stall_timer.take_if(|(started_at, _)| has_ended || *started_at != step);
         let (_, timer) = self.stall_timer.get_or_insert_with(|| (step, self.env.sleep(self.stall_timeout).boxed()));
@@ -211,10 +211,10 @@ impl AsyncRead for GuardedStream {
             let count = self.read_ahead.len().min(out.remaining());
             out.put_slice(self.read_ahead.drain(..count).as_slice());
         } else if Pin::new(&mut self.stream).poll_read(context, out)?.is_pending() {
-            return self.poll_stall(context);
+            return self.poll_stall_timeout(context);
         }
         // A separate load and store is safe, because only the connection's task modifies the counter.
-        self.progress.bytes.store(self.progress.bytes() + out.filled().len() - before, Relaxed);
+        self.progress.received_bytes.store(self.progress.received_bytes() + out.filled().len() - before, Relaxed);
         Poll::Ready(Ok(()))
     }
 }

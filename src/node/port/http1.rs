@@ -64,11 +64,11 @@ pub(super) struct Http1Server {
 /// A response extension that takes the connection over from hyper, and streams the body itself until the client
 /// disconnects. Watches use it, because hyper's buffers would make up most of a watcher's memory. The stream then no
 /// longer counts against the connection limits.
-pub struct ConnectionTakeover(Arc<Mutex<Option<TakeoverWriter>>>);
+pub struct ConnectionTakeover(Arc<Mutex<Option<RawResponseWriterFn>>>);
 
 /// Writes a response that has taken over its connection. The arguments are the stream, the encoded response head, and
 /// whether to use chunked encoding.
-type TakeoverWriter = Box<dyn FnOnce(Box<dyn ByteStream>, Vec<u8>, bool) -> BoxFuture<'static, ()> + Send>;
+type RawResponseWriterFn = Box<dyn FnOnce(Box<dyn ByteStream>, Vec<u8>, bool) -> BoxFuture<'static, ()> + Send>;
 
 impl Clone for ConnectionTakeover {
     fn clone(&self) -> Self {
@@ -90,12 +90,12 @@ struct Http1Connection<'a, H> {
     server: &'a Http1Server,
     env: &'a Platform,
     /// The client's host address.
-    client: &'a str,
+    client_host: &'a str,
     handler: &'a H,
     progress: &'a Arc<RequestProgress>,
     is_over_limit: bool,
     /// Set by a response that takes over the connection: its writer, its encoded head, and whether its body is chunked.
-    takeover: OnceLock<(ConnectionTakeover, Vec<u8>, bool)>,
+    pending_connection_takeover: OnceLock<(ConnectionTakeover, Vec<u8>, bool)>,
 }
 
 impl Http1Server {
@@ -111,7 +111,7 @@ impl Http1Server {
                 limits,
                 port_type,
                 status,
-                browser_guard: context.browsers.clone(),
+                browser_guard: context.browser_guard.clone(),
                 keep_alive,
                 streaming_response_guard: streaming,
             }),
@@ -121,18 +121,18 @@ impl Http1Server {
 
     /// Serves a connection until it closes or a response takes it over.
     pub async fn serve<H: Handler>(self: Arc<Self>, mut connection: Connection, handler: H) {
-        let Connection { stream, env, signals, client, .. } = &mut connection;
+        let Connection { stream, env, signals, client_host: client, .. } = &mut connection;
         let limits = &self.limits;
         let progress = stream.progress().clone();
         let is_over_limit = signals.evicted.is_some();
         let exchange = Http1Connection {
             server: &self,
             env,
-            client,
+            client_host: client,
             handler: &handler,
             progress: &progress,
             is_over_limit,
-            takeover: OnceLock::new(),
+            pending_connection_takeover: OnceLock::new(),
         };
         // hyper's header timeout also runs while a connection is idle, so it is set only where idle connections should
         // close. The guarded stream times out partial headers in any case.
@@ -163,13 +163,13 @@ impl Http1Server {
             };
             tokio::select! {
                 biased;
-                result = poll_until_set(&exchange.takeover, served.as_mut()) => result,
+                result = poll_until_set(&exchange.pending_connection_takeover, served.as_mut()) => result,
                 () = stopped => {
                     served.as_mut().graceful_shutdown();
-                    poll_until_set(&exchange.takeover, served).await
+                    poll_until_set(&exchange.pending_connection_takeover, served).await
                 }
                 () = signals.evicted() => match progress.is_in_request() {
-                    true => poll_until_set(&exchange.takeover, served).await,
+                    true => poll_until_set(&exchange.pending_connection_takeover, served).await,
                     false => Ok(()),
                 },
                 () = handler.close_requested() => return,
@@ -180,7 +180,7 @@ impl Http1Server {
         }
         let must_refuse_head = metered.is_out_of_memory && !metered.prefers_close;
         drop(metered);
-        if let Some((ConnectionTakeover(write), head, is_chunked)) = exchange.takeover.into_inner() {
+        if let Some((ConnectionTakeover(write), head, is_chunked)) = exchange.pending_connection_takeover.into_inner() {
             let write = lock(&write).take().expect("a takeover's writer is taken only once");
             let written = write(connection.stream.into_inner(), head, is_chunked);
             let streaming = self.streaming_response_guard.clone();
@@ -209,7 +209,7 @@ impl<H: Handler> Http1Connection<'_, H> {
         let expects_continue = head.headers.contains_key(header::EXPECT);
         let shared_body = (!body.is_end_stream()).then(|| SharedRequestBody::new(body));
         let mut refusal =
-            self.server.browser_guard.reject_if_foreign(self.env, self.server.port_type, self.client, &head);
+            self.server.browser_guard.reject_if_foreign(self.env, self.server.port_type, self.client_host, &head);
         let request = Request::from_parts(head, shared_body.clone().map_or_else(Body::empty, Body::new));
         if refusal.is_none() && self.is_over_limit {
             refusal = self.handler.refuse_unless_probe(&request, too_many_connections());
@@ -258,7 +258,7 @@ impl<H: Handler> Http1Connection<'_, H> {
         }
         forbid_embedding(response.headers_mut());
         if let Some(takeover) = response.extensions_mut().remove() {
-            self.takeover
+            self.pending_connection_takeover
                 .get_or_init(|| (takeover, encode_response_head(&response, supports_chunked), supports_chunked));
             return pending().await;
         }

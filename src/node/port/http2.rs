@@ -70,7 +70,7 @@ pub(super) async fn serve(
             Ok::<_, Infallible>(response)
         })
     });
-    let window = (limits.bodies_bytes_max() / (2 * CALL_WINDOWS_PER_CONNECTION))
+    let window = (limits.request_bodies_bytes_max() / (2 * CALL_WINDOWS_PER_CONNECTION))
         .clamp(*CALL_WINDOW_BYTES.start(), *CALL_WINDOW_BYTES.end());
     let calls_max = u32::try_from(limits.requests_in_flight_max).unwrap_or(u32::MAX);
     let mut builder = http2::Builder::new(CallExecutor { spawn, is_connection_broken: is_broken });
@@ -105,7 +105,7 @@ struct CallExecutor {
 
 impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for CallExecutor {
     fn execute(&self, call: F) {
-        (self.spawn)(Box::pin(Call { guard: BreakConnectionOnDrop(Some(self.is_connection_broken.clone())), call }));
+        (self.spawn)(Box::pin(GuardedCall { guard: BreakConnectionOnDrop(Some(self.is_connection_broken.clone())), call }));
     }
 }
 
@@ -113,7 +113,7 @@ pin_project! {
     /// A call that breaks its connection if it is dropped unfinished. Otherwise `h2` would reset it with CANCEL, and
     /// etcd's Go client would retry it, even a write that was already applied. That client does not retry after a
     /// broken connection.
-    struct Call<F> {
+    struct GuardedCall<F> {
         // Fields are dropped in order, so the guard breaks the connection before `h2` can reset the call.
         guard: BreakConnectionOnDrop,
         #[pin]
@@ -132,7 +132,7 @@ impl Drop for BreakConnectionOnDrop {
     }
 }
 
-impl<F: Future<Output = ()>> Future for Call<F> {
+impl<F: Future<Output = ()>> Future for GuardedCall<F> {
     type Output = ();
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
@@ -157,7 +157,7 @@ impl AsyncRead for FramedSocket {
         if self.frames.consume(&mut out.filled_mut()[before..]) {
             self.progress.end_request();
         }
-        self.progress.await_request(self.frames.has_partial_frame());
+        self.progress.record_waiting_for_input(self.frames.has_partial_frame());
         Poll::Ready(Ok(()))
     }
 }

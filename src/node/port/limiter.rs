@@ -17,7 +17,7 @@ struct ConnectionCounts {
     /// Number of connections within the limits, by client address.
     per_client: BTreeMap<String, usize>,
     /// Number of connections that were accepted beyond the limits, for health probes.
-    over_limit_for_probes: usize,
+    extra_health_probe_connections: usize,
     /// A few connections are accepted beyond the limits, so that health probes still get through. These are the handles
     /// of the newest ones. Dropping a handle signals its connection to close.
     spare_connection_closers: VecDeque<SignalSender>,
@@ -25,7 +25,7 @@ struct ConnectionCounts {
 
 /// Admits a port's connections, up to a total and a per-client limit.
 pub(super) struct ConnectionLimiter {
-    open: Arc<Mutex<ConnectionCounts>>,
+    open_connections: Arc<Mutex<ConnectionCounts>>,
     total_max: usize,
     per_client_max: usize,
     health_probe_slots_max: usize,
@@ -39,21 +39,21 @@ impl ConnectionLimiter {
     pub fn new(total_max: usize, per_client_max: usize, spare_max: usize) -> ConnectionLimiter {
         let open = Arc::<Mutex<ConnectionCounts>>::default();
         gauge("connections", &open, |open| lock(open).total);
-        gauge("spare connections", &open, |open| lock(open).over_limit_for_probes);
+        gauge("spare connections", &open, |open| lock(open).extra_health_probe_connections);
         gauge("addresses with connections", &open, |open| lock(open).per_client.len());
-        ConnectionLimiter { open, total_max, per_client_max, health_probe_slots_max: spare_max }
+        ConnectionLimiter { open_connections: open, total_max, per_client_max, health_probe_slots_max: spare_max }
     }
 
     /// Returns whether all connections have closed, ignoring those accepted beyond the limits for health probes.
     pub fn is_idle(&self) -> bool {
-        lock(&self.open).total == 0
+        lock(&self.open_connections).total == 0
     }
 
     /// Admits a connection from the address `from`. Beyond the limits, it gets one of a few spare slots for health
     /// probes, and a signal that is raised when it must give that slot up. Returns `None` if even the spare slots are
     /// full.
     pub fn admit(&self, from: &str) -> Option<(ConnectionPermit, Option<Signal>)> {
-        let ConnectionLimiter { open, health_probe_slots_max: spare_max, .. } = self;
+        let ConnectionLimiter { open_connections: open, health_probe_slots_max: spare_max, .. } = self;
         let mut counts = lock(open);
         invariant!(
             counts.per_client.values().sum::<usize>() == counts.total,
@@ -63,7 +63,7 @@ impl ConnectionLimiter {
         );
         invariant!(
             counts.total <= self.total_max
-                && counts.over_limit_for_probes <= *spare_max
+                && counts.extra_health_probe_connections <= *spare_max
                 && counts.per_client.values().all(|count| (1..=self.per_client_max).contains(count)),
             "connection counts exceed the port's limits, or list an address without connections"
         );
@@ -84,12 +84,12 @@ impl ConnectionLimiter {
         if counts.spare_connection_closers.len() >= spare_max / 2 {
             counts.spare_connection_closers.pop_front();
         }
-        if counts.over_limit_for_probes >= *spare_max {
+        if counts.extra_health_probe_connections >= *spare_max {
             return None;
         }
         let eviction = SignalSender::new();
         let evicted = eviction.signal();
-        counts.over_limit_for_probes += 1;
+        counts.extra_health_probe_connections += 1;
         counts.spare_connection_closers.push_back(eviction);
         Some((ConnectionPermit(open.clone(), None), Some(evicted)))
     }
@@ -99,7 +99,7 @@ impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         let mut open = lock(&self.0);
         let Some(from) = self.1.take() else {
-            open.over_limit_for_probes -= 1;
+            open.extra_health_probe_connections -= 1;
             return;
         };
         open.total -= 1;

@@ -17,23 +17,23 @@ use crate::budget::{Pool, Reservation};
 /// Initial and minimum size of hyper's read buffer, in bytes.
 pub const READ_BUFFER_BYTES_MIN: usize = 8192;
 /// A read of at most this many bytes does not make hyper grow its buffer.
-const SHORT_READ_BYTES: usize = READ_BUFFER_BYTES_MIN / 2;
+const NON_GROWING_READ_BYTES_MAX: usize = READ_BUFFER_BYTES_MIN / 2;
 
 /// A port's memory pools for read buffers that have grown beyond their initial size. Cheap to clone.
 #[derive(Clone)]
 pub struct ReadBufferPools {
     /// One permit for each connection that may read in large chunks. Other connections read large bodies in small
     /// chunks.
-    large_reads: Pool,
+    large_read_permits: Pool,
     /// Bytes of request headers beyond [`READ_BUFFER_BYTES_MIN`].
     header_bytes: Pool,
 }
 
 impl ReadBufferPools {
     pub fn new(limits: &Limits) -> ReadBufferPools {
-        let bytes = limits.bodies_bytes_max() / 2;
+        let bytes = limits.request_bodies_bytes_max() / 2;
         ReadBufferPools {
-            large_reads: Pool::new("long read buffers", (bytes / (2 * limits.header_bytes_max)).max(1)),
+            large_read_permits: Pool::new("long read buffers", (bytes / (2 * limits.header_bytes_max)).max(1)),
             header_bytes: Pool::new("bytes of heads", bytes),
         }
     }
@@ -54,7 +54,7 @@ pub(super) struct MeteredStream<'a, S> {
     /// Whether the client of the latest request should see a closed connection instead of a 503 if memory runs out.
     pub prefers_close: bool,
     /// Computes `prefers_close` from the first bytes of a request.
-    prefers_close_fn: fn(&[u8]) -> bool,
+    prefers_close_to_503: fn(&[u8]) -> bool,
 }
 
 impl<'a, S> MeteredStream<'a, S> {
@@ -74,16 +74,16 @@ impl<'a, S> MeteredStream<'a, S> {
             reserved_header_bytes: READ_BUFFER_BYTES_MIN,
             is_out_of_memory: false,
             prefers_close: false,
-            prefers_close_fn,
+            prefers_close_to_503: prefers_close_fn,
         }
     }
 
     /// Reserves memory for the request header bytes received so far. This never charges for reads of the body: before
     /// hyper passes a request to its handler, it reads more bytes only while the headers are incomplete.
     fn reserve_header_memory(&mut self) -> io::Result<()> {
-        let bytes = self.progress.bytes();
+        let bytes = self.progress.received_bytes();
         if !self.progress.is_in_request() && bytes > self.reserved_header_bytes {
-            let more = (bytes - self.reserved_header_bytes).next_multiple_of(SHORT_READ_BYTES);
+            let more = (bytes - self.reserved_header_bytes).next_multiple_of(NON_GROWING_READ_BYTES_MAX);
             let reservation =
                 self.buffers.header_bytes.try_reserve_capped(more).inspect_err(|_| self.is_out_of_memory = true);
             self.header_reservations.push(reservation.map_err(io::Error::other)?);
@@ -97,18 +97,18 @@ impl<S: AsyncRead + Unpin> AsyncRead for MeteredStream<'_, S> {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         self.reserve_header_memory()?;
         let before = out.filled().len();
-        let begins_head = self.progress.bytes() == 0;
+        let begins_head = self.progress.received_bytes() == 0;
         if self.large_read_reservation.is_some() {
             ready!(Pin::new(&mut self.stream).poll_read(context, out))?;
         } else {
             // Read into a small stack buffer: copying the received bytes is cheaper than zeroing hyper's buffer first.
-            let mut short = [MaybeUninit::uninit(); SHORT_READ_BYTES];
-            let mut short = ReadBuf::uninit(&mut short[..out.remaining().min(SHORT_READ_BYTES)]);
+            let mut short = [MaybeUninit::uninit(); NON_GROWING_READ_BYTES_MAX];
+            let mut short = ReadBuf::uninit(&mut short[..out.remaining().min(NON_GROWING_READ_BYTES_MAX)]);
             ready!(Pin::new(&mut self.stream).poll_read(context, &mut short))?;
             let read = short.filled().len();
             out.put_slice(short.filled());
-            if read == SHORT_READ_BYTES {
-                self.large_read_reservation = self.buffers.large_reads.try_reserve(1).ok();
+            if read == NON_GROWING_READ_BYTES_MAX {
+                self.large_read_reservation = self.buffers.large_read_permits.try_reserve(1).ok();
             }
             if self.large_read_reservation.is_some() {
                 // Read again to fill hyper's buffer, because hyper grows its buffer only after a read that fills it.
@@ -117,7 +117,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for MeteredStream<'_, S> {
             }
         }
         if begins_head {
-            self.prefers_close = (self.prefers_close_fn)(&out.filled()[before..]);
+            self.prefers_close = (self.prefers_close_to_503)(&out.filled()[before..]);
         }
         Poll::Ready(Ok(()))
     }

@@ -41,7 +41,7 @@ pub use self::{
     port_type::{DescriptorLimits, PortType},
 };
 use crate::{
-    metrics::{Metrics, RedisEvent},
+    metrics::{Metrics, RedisMetricEvent},
     status::NodeStatus,
 };
 
@@ -63,7 +63,7 @@ pub struct PortContext {
     /// The node's current state, such as whether it is stopping.
     pub status: Arc<NodeStatus>,
     pub(crate) metrics: Arc<Metrics>,
-    pub(crate) browsers: BrowserGuard,
+    pub(crate) browser_guard: BrowserGuard,
     /// Raised when the node shuts down and its ports must close.
     pub stop: Signal,
 }
@@ -127,7 +127,7 @@ impl Port {
                 break;
             }
             let _closed = status.close_port();
-            metrics.record_redis_event(RedisEvent::PortClosed);
+            metrics.record_redis_event(RedisMetricEvent::PortClosed);
             log::warn!("closed the Redis port until this node can reach a shard again; see `ctl status`");
             listener = match select(pin!(stop.raised()), pin!(reopen(&env, port_type, &address, status))).await {
                 Either::Left(_) => break,

@@ -17,7 +17,7 @@ use super::guarded::RequestProgress;
 
 /// Maximum size of an unread body that is discarded in order to keep the connection open. It must arrive within
 /// [`DISCARD_TIMEOUT`].
-const DISCARD_BYTES_MAX: usize = 64 << 10;
+const DISCARDED_BODY_BYTES_MAX: usize = 64 << 10;
 const DISCARD_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// A request body that both the handler and its connection hold. Clones share the same body.
@@ -45,7 +45,7 @@ impl SharedRequestBody {
     pub fn report_end_to(&self, progress: Arc<RequestProgress>) {
         let mut state = self.lock();
         state.progress = Some(progress);
-        state.report_end();
+        state.report_if_body_ended();
     }
 
     /// Reads and discards the rest of the body if it is small and arrives promptly. Returns whether the body was read
@@ -53,7 +53,7 @@ impl SharedRequestBody {
     pub async fn discard(mut self, env: &Platform) -> bool {
         let discarding = async {
             let mut bytes = 0;
-            while self.size_hint().lower().saturating_add(bytes) <= DISCARD_BYTES_MAX as u64 {
+            while self.size_hint().lower().saturating_add(bytes) <= DISCARDED_BODY_BYTES_MAX as u64 {
                 match poll_fn(|context| Pin::new(&mut self).poll_frame(context)).await {
                     Some(Ok(frame)) => bytes += frame.data_ref().map_or(0, Bytes::len) as u64,
                     end => return end.is_none(),
@@ -70,7 +70,7 @@ impl SharedRequestBody {
 }
 
 impl SharedBodyState {
-    fn report_end(&mut self) {
+    fn report_if_body_ended(&mut self) {
         if let Some(progress) = self.progress.take_if(|_| self.body.as_ref().is_none_or(Incoming::is_end_stream)) {
             progress.end_streamed_request();
         }
@@ -88,7 +88,7 @@ impl Body for SharedRequestBody {
         if frame.is_none() {
             state.body = None;
         }
-        state.report_end();
+        state.report_if_body_ended();
         Poll::Ready(frame)
     }
 

@@ -13,7 +13,7 @@ use super::{
 };
 
 /// How long watchers get to receive their final events when the server stops.
-const FINAL_EVENTS_TIMEOUT: Duration = Duration::from_millis(500);
+const FINAL_WATCH_EVENTS_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The first bytes of the HTTP/2 connection preface.
 const HTTP2_PREFACE_PREFIX: [u8; 4] = *b"PRI ";
@@ -24,12 +24,12 @@ impl Port {
         let env = self.env.clone();
         let (server, mut streams) = Http1Server::new(self.port_type, context);
         self.serve(context, |connection| {
-            let handler = handler(ConnectionPeer { address: &connection.client, common_name: None });
+            let handler = handler(ConnectionPeer { address: &connection.client_host, common_name: None });
             server.clone().serve(connection, handler)
         })
         .await;
         drop(server);
-        within(&env, FINAL_EVENTS_TIMEOUT, streams.recv()).await;
+        within(&env, FINAL_WATCH_EVENTS_TIMEOUT, streams.recv()).await;
     }
 
     /// Serves HTTP/1 with the same `routes` for all connections. The routes must be cheap, because they are also served
@@ -65,7 +65,7 @@ async fn serve_http1_or_http2(
     };
     let Some(Ok(first)) = first else { return };
     let handler =
-        handler(ConnectionPeer { address: &connection.client, common_name: connection.stream.peer_common_name() });
+        handler(ConnectionPeer { address: &connection.client_host, common_name: connection.stream.peer_common_name() });
     if first != HTTP2_PREFACE_PREFIX {
         return server.serve(connection, ErasedHandler(handler)).await;
     }

@@ -65,7 +65,7 @@ impl AddressBook {
             if self.has_other_data_dir(&store) {
                 continue;
             }
-            if store.state.is_gone() {
+            if store.state.is_lost_or_removed() {
                 self.unconfirmed.remove(&store.id);
             } else if !self.stores.contains_key(&store.id) {
                 self.unconfirmed.insert(store.id);
@@ -81,7 +81,7 @@ impl AddressBook {
     fn update_store(&mut self, store: StoreInfo) {
         let known = self.stores.get(&store.id);
         // Never revive a removed or lost store. The reporting node may not have learned of its removal yet.
-        if known.is_some_and(|known| known.state.is_gone() && !store.state.is_gone()) {
+        if known.is_some_and(|known| known.state.is_lost_or_removed() && !store.state.is_lost_or_removed()) {
             return;
         }
         // Prefer the later incarnation, because a restart may have changed the store's addresses.
@@ -111,7 +111,7 @@ impl AddressBook {
 
     /// Returns whether the store whose data directory has the token `node` is removed or lost.
     pub(crate) fn is_gone(&self, node: NodeToken) -> bool {
-        self.stores.values().any(|store| store.node == node && store.state.is_gone())
+        self.stores.values().any(|store| store.node == node && store.state.is_lost_or_removed())
     }
 
     /// Returns the first id allocated after the cluster's last restore from volume snapshots, or `None` if there was
@@ -134,7 +134,7 @@ impl AddressBook {
         }
         for store in address_book.stores.values_mut() {
             store.heartbeat_age_ms = None;
-            (store.available, store.shard_count, store.leader_count) = (0, 0, 0);
+            (store.available_disk_bytes, store.shard_count, store.leader_count) = (0, 0, 0);
         }
         address_book
     }

@@ -29,7 +29,7 @@ use crate::error::{Cause, Error};
 /// and writes each have this budget.
 const IN_FLIGHT_BYTES_MAX: Threshold<u64> = threshold!("admitted-bytes", 2 << 20);
 /// A request is costly, and must pass the admission queue, if its bytes exceed [`IN_FLIGHT_BYTES_MAX`] divided by this.
-const COSTLY_REQUEST_DIVISOR: u64 = 64;
+const COSTLY_REQUEST_THRESHOLD_DIVISOR: u64 = 64;
 /// The limit on the bytes in flight to a store grows with the round-trip time to that store, so that distance does not
 /// limit throughput. Each interval of this length adds [`IN_FLIGHT_BYTES_MAX`].
 const ROUND_TRIP_PER_BUDGET_INCREMENT: Duration = Duration::from_millis(5);
@@ -54,7 +54,7 @@ type AdmissionQueueKey = (StoreId, bool);
 #[derive(Default)]
 struct FairQueue {
     in_flight_bytes: u64,
-    budget: u64,
+    in_flight_bytes_max: u64,
     /// The virtual time of start-time fair queueing, in bytes: the virtual start time of the most recently admitted
     /// request.
     virtual_time: u64,
@@ -64,7 +64,7 @@ struct FairQueue {
     arrival_counter: u64,
     /// The waiting requests with their costs, ordered by virtual start time (see start-time fair queueing) and then by
     /// arrival.
-    waiting: BTreeMap<(u64, u64), (u64, oneshot::Sender<AdmissionPermit>)>,
+    waiting_requests: BTreeMap<(u64, u64), (u64, oneshot::Sender<AdmissionPermit>)>,
 }
 
 /// The admission queues that have a request in flight.
@@ -106,8 +106,8 @@ impl AdmissionControl {
             let queue = queues.entry(queue_key).or_default();
             let finish_tag = queue.finish_tags.entry(origin).or_default();
             let start = queue.virtual_time.max(*finish_tag);
-            (*finish_tag, queue.arrival_counter, queue.budget) = (start + cost, queue.arrival_counter + 1, budget);
-            queue.waiting.insert((start, queue.arrival_counter), (cost, sender));
+            (*finish_tag, queue.arrival_counter, queue.in_flight_bytes_max) = (start + cost, queue.arrival_counter + 1, budget);
+            queue.waiting_requests.insert((start, queue.arrival_counter), (cost, sender));
         }
         self.release(queue_key, 0);
         receiver
@@ -120,10 +120,10 @@ impl AdmissionControl {
             let mut queues = lock(&self.0);
             let Some(queue) = queues.get_mut(&queue_key) else { return };
             queue.in_flight_bytes -= cost;
-            while let Some(next) = queue.waiting.first_entry() {
+            while let Some(next) = queue.waiting_requests.first_entry() {
                 let cost = next.get().0;
                 let is_cancelled = next.get().1.is_closed();
-                if !is_cancelled && queue.in_flight_bytes > 0 && queue.in_flight_bytes + cost > queue.budget {
+                if !is_cancelled && queue.in_flight_bytes > 0 && queue.in_flight_bytes + cost > queue.in_flight_bytes_max {
                     break;
                 }
                 let ((start, _), (_, sender)) = next.remove_entry();
@@ -133,18 +133,18 @@ impl AdmissionControl {
                 }
             }
             invariant!(
-                admitted.iter().all(|(_, cost)| queue.in_flight_bytes <= queue.budget.max(*cost)),
+                admitted.iter().all(|(_, cost)| queue.in_flight_bytes <= queue.in_flight_bytes_max.max(*cost)),
                 "admitted {} bytes, more than the budget of {}",
                 queue.in_flight_bytes,
-                queue.budget
+                queue.in_flight_bytes_max
             );
             invariant!(
-                queue.in_flight_bytes > 0 || queue.waiting.is_empty(),
+                queue.in_flight_bytes > 0 || queue.waiting_requests.is_empty(),
                 "requests are waiting in an admission queue with nothing in flight"
             );
             // Forget the senders whose last request finishes before `virtual_time`. Their next request starts at
             // `virtual_time` anyway, exactly like that of a new sender.
-            if queue.finish_tags.len() > 2 * queue.waiting.len() {
+            if queue.finish_tags.len() > 2 * queue.waiting_requests.len() {
                 queue.finish_tags.retain(|_, finish_tag| *finish_tag > queue.virtual_time);
             }
             if queue.in_flight_bytes == 0 {
@@ -161,7 +161,7 @@ impl AdmissionControl {
 /// Returns the bytes to charge for `op`, or `None` if it needs no admission. The later steps of a transaction never
 /// wait, because the transaction already holds locks.
 #[inline]
-pub(super) fn cost(op: &Op) -> Option<u64> {
+pub(super) fn admission_cost_bytes(op: &Op) -> Option<u64> {
     let page = |rows: u32, bytes: u32| u64::from(bytes).min(u64::from(rows) * ESTIMATED_ROW_BYTES);
     let cost = match op {
         Op::Write(_) => op.bytes() as u64,
@@ -174,7 +174,7 @@ pub(super) fn cost(op: &Op) -> Option<u64> {
         },
         _ => 0,
     };
-    (cost > IN_FLIGHT_BYTES_MAX.get() / COSTLY_REQUEST_DIVISOR).then_some(cost)
+    (cost > IN_FLIGHT_BYTES_MAX.get() / COSTLY_REQUEST_THRESHOLD_DIVISOR).then_some(cost)
 }
 
 impl Router {

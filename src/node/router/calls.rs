@@ -39,7 +39,7 @@ impl Router {
         self.send_within(Op::Txn(op.into()), RequestOrigin::default(), Some(deadline), retry_time).map(|result| {
             match result? {
                 (OpResult::Txn(response), attempts) => Ok((response, attempts)),
-                _ => Err(Error::unexpected_reply("a transaction").may_have_happened()),
+                _ => Err(Error::unexpected_reply("a transaction").with_unknown_outcome()),
             }
         })
     }
@@ -58,7 +58,7 @@ pub fn expect_found(response: OpResult) -> Result<Option<FoundValue>, Error> {
 /// Extracts the result of a write. Any other type of response is an error with an unknown outcome.
 pub fn expect_written(response: OpResult) -> Result<Written, Error> {
     let OpResult::Written(written) = response else {
-        return Err(Error::unexpected_reply("a write").may_have_happened());
+        return Err(Error::unexpected_reply("a write").with_unknown_outcome());
     };
     Ok(written)
 }

@@ -13,7 +13,7 @@ use matrixkv_base::{
     probe::probe,
     types::{ClusterId, Instant, KeyRange, Peer, ReplicaId, ShardId, ShardRoute, StoreId},
     wire::{
-        ClusterKnowledge, ClusterPolicy, Inventory, MemberInfo, ProphetReply, ProphetRequest, Request, Response,
+        ClusterKnowledge, ClusterPolicy, NodeInventory, MemberInfo, ProphetReply, ProphetRequest, Request, Response,
         StoreInfo,
     },
 };
@@ -49,13 +49,13 @@ pub struct ClusterStatus {
     /// The quarantined replicas, which serve no requests.
     pub quarantined: BTreeSet<ReplicaId>,
     /// True if this status came from Prophet's leader just now, and false if it is the last known state.
-    pub is_fresh: bool,
+    pub is_fresh_from_prophet: bool,
 }
 
 impl RouterState {
     /// Returns the quarantined replicas that Prophet last reported, plus those of the local store.
     fn known_quarantined(&self) -> BTreeSet<ReplicaId> {
-        let routes = self.cache.all().into_iter().filter(|route| self.local_quarantined.contains_key(&route.shard.id));
+        let routes = self.route_cache.all().into_iter().filter(|route| self.local_quarantined.contains_key(&route.shard.id));
         let own = routes.filter_map(|route| route.shard.peer_on(self.store).map(|peer| peer.replica));
         self.cluster_quarantined_replicas.iter().copied().chain(own).collect()
     }
@@ -78,7 +78,7 @@ impl Router {
     /// Fetches all routes from Prophet. If Prophet does not respond, queries the other stores until one returns a newer
     /// route.
     async fn fetch_routes(&self) {
-        if within(&self.env, self.rpc.extend_timeout(PROPHET_REFRESH_TIMEOUT), self.fetch_cluster_status())
+        if within(&self.env, self.rpc.add_round_trip_margin(PROPHET_REFRESH_TIMEOUT), self.fetch_cluster_status())
             .await
             .flatten()
             .is_some()
@@ -93,18 +93,18 @@ impl Router {
         };
         // Query recently unresponsive stores last. The node whose failure caused this refresh would waste another
         // `PEER_ROUTES_TIMEOUT`.
-        stores.sort_by_key(|(store, _)| lock(&self.state).rotation.avoids(*store));
+        stores.sort_by_key(|(store, _)| lock(&self.state).replica_rotation.avoids(*store));
         for (_, address) in stores {
             let response = self
                 .rpc
-                .call(Channel::Client, &address, Request::Routes, self.rpc.extend_timeout(PEER_ROUTES_TIMEOUT))
+                .call(Channel::Client, &address, Request::Routes, self.rpc.add_round_trip_margin(PEER_ROUTES_TIMEOUT))
                 .await;
             if let Ok(Response::Routes { routes, stores }) = response {
                 lock(&self.state).has_cluster_contact = true;
                 lock(&self.address_book).update_from_peer(stores);
                 // Continue with the next peer unless this one had a new shard descriptor or term. A peer that is as
                 // stale as this node would only return the same old leader, which has just failed.
-                let is_known = |route: &ShardRoute| lock(&self.state).cache.has_same_shard_and_term(route);
+                let is_known = |route: &ShardRoute| lock(&self.state).route_cache.has_same_shard_and_term(route);
                 let (known, others): (Vec<_>, Vec<_>) = routes.into_iter().partition(is_known);
                 self.update_routes(&known);
                 if self.update_routes(&others) {
@@ -137,13 +137,13 @@ impl Router {
                 (state.cluster, state.prophet_leader) = (cluster, leader);
                 state.cluster_quarantined_replicas = quarantined.into_iter().collect();
                 let store = state.store;
-                let mut routes = state.cache.all();
+                let mut routes = state.route_cache.all();
                 let quarantined = state.known_quarantined();
                 // Hide leaders on stores that miss their heartbeats. A dead store cannot report that it lost its
                 // leaderships.
                 let leads = |leader: &Peer| !stores.iter().any(|store| store.id == leader.store && store.is_silent());
                 routes.iter_mut().for_each(|route| route.leader = route.leader.filter(leads));
-                Some(ClusterStatus { store, cluster, routes, stores, members, leader, quarantined, is_fresh: true })
+                Some(ClusterStatus { store, cluster, routes, stores, members, leader, quarantined, is_fresh_from_prophet: true })
             }
             _ => None,
         }
@@ -168,7 +168,7 @@ impl Router {
     /// Adds `routes` to the cache, except where it has newer ones. Returns whether the cache changed.
     pub fn update_routes(&self, routes: &[ShardRoute]) -> bool {
         let mut state = lock(&self.state);
-        routes.iter().filter(|route| state.cache.insert_if_newer(route)).count() > 0
+        routes.iter().filter(|route| state.route_cache.insert_if_newer(route)).count() > 0
     }
 
     /// Records this node's store id and cluster id once the store is registered.
@@ -188,10 +188,10 @@ impl Router {
         let mut state = lock(&self.state);
         for shard in removed.iter() {
             state.local_routes.remove(shard);
-            state.confirmations.forget(*shard);
+            state.read_confirmations.forget(*shard);
         }
         for route in changed {
-            state.cache.insert_if_newer(&route);
+            state.route_cache.insert_if_newer(&route);
             state.local_routes.insert(route.shard.id, route);
         }
         if let Some(quarantined) = quarantined {
@@ -214,14 +214,14 @@ impl Router {
 
     /// Returns all cached routes and all known stores, as sent to a peer that requests them.
     pub fn routes_and_stores(&self) -> (Vec<ShardRoute>, Vec<StoreInfo>) {
-        let routes = lock(&self.state).cache.all();
+        let routes = lock(&self.state).route_cache.all();
         (routes, lock(&self.address_book).stores.values().cloned().collect())
     }
 
     /// Returns the sorted client addresses of all stores that are neither removed nor lost.
     pub(crate) fn store_addresses(&self) -> Vec<String> {
         let address_book = lock(&self.address_book);
-        let stores = address_book.stores.values().filter(|store| !store.state.is_gone());
+        let stores = address_book.stores.values().filter(|store| !store.state.is_lost_or_removed());
         let mut addresses: Vec<_> = stores.map(|store| store.client_address.clone()).collect();
         addresses.sort();
         addresses.dedup();
@@ -230,7 +230,7 @@ impl Router {
 
     /// Builds this node's inventory for a recovery: its replicas and what it knows about the cluster, including its
     /// copy of the users and settings (`policy`).
-    pub fn inventory(&self, policy: Option<ClusterPolicy>) -> Inventory {
+    pub fn inventory(&self, policy: Option<ClusterPolicy>) -> NodeInventory {
         let (routes, stores) = self.routes_and_stores();
         let address_book = lock(&self.address_book).clone();
         let shards = routes.into_iter().map(|route| route.shard).collect();
@@ -238,7 +238,7 @@ impl Router {
             ClusterKnowledge { stores, shards, members: address_book.members, version: address_book.version, policy };
         let state = lock(&self.state);
         let replicas = state.local_routes.values().map(|route| route.shard.clone()).collect();
-        Inventory { store: state.store, replicas, knowledge }
+        NodeInventory { store: state.store, replicas, knowledge }
     }
 
     /// Returns the cluster's status from Prophet, or the last known status if Prophet does not respond in time.
@@ -251,24 +251,24 @@ impl Router {
         ClusterStatus {
             store: state.store,
             cluster: state.cluster,
-            routes: state.cache.all(),
+            routes: state.route_cache.all(),
             stores: address_book.stores.into_values().collect(),
             members: address_book.members,
             leader: state.prophet_leader,
             quarantined: state.known_quarantined(),
-            is_fresh: false,
+            is_fresh_from_prophet: false,
         }
     }
 
     /// Returns this node's store id, or `StoreId::NONE` before the store is registered.
-    pub fn store(&self) -> StoreId {
+    pub fn own_store_id(&self) -> StoreId {
         lock(&self.state).store
     }
 
     /// Returns the key range and the leader's store for the shard of `key`, if another node is known to lead it.
     pub(crate) fn remote_leader(&self, key: &[u8]) -> Option<(KeyRange, StoreId)> {
         let state = lock(&self.state);
-        let route = state.cache.find(key)?;
+        let route = state.route_cache.find(key)?;
         let leader = route.leader.filter(|leader| leader.store != state.store)?;
         Some((route.shard.range.clone(), leader.store))
     }
@@ -287,7 +287,7 @@ impl Router {
     pub async fn local_replicas(&self) -> (Vec<ShardRoute>, BTreeSet<ReplicaId>) {
         let state = lock(&self.state);
         let quarantined =
-            state.cache.all().into_iter().filter(|route| state.local_quarantined.contains_key(&route.shard.id));
+            state.route_cache.all().into_iter().filter(|route| state.local_quarantined.contains_key(&route.shard.id));
         let local_quarantined = quarantined.filter(|route| route.shard.peer_on(state.store).is_some());
         (state.local_routes.values().cloned().chain(local_quarantined).collect(), state.known_quarantined())
     }

@@ -55,13 +55,13 @@ impl Router {
     /// That replica then has every write committed before that time, which bounds how stale it is. Only reads of the
     /// etcd layer's keys on a local replica are recorded.
     #[inline]
-    pub(super) fn record_confirmed_read(&self, op: &Op, route: &ShardRoute, store: StoreId, read_started_at: Instant) {
+    pub(super) fn record_read_confirmation(&self, op: &Op, route: &ShardRoute, store: StoreId, read_started_at: Instant) {
         if !op.allows_follower_read() || !is_reserved_key(op.key()) {
             return;
         }
         let mut state = lock(&self.state);
-        if store == state.store && state.confirmations.confirmed_at(route) < Some(read_started_at) {
-            state.confirmations.0.insert(
+        if store == state.store && state.read_confirmations.confirmed_at(route) < Some(read_started_at) {
+            state.read_confirmations.0.insert(
                 route.shard.id,
                 ReadConfirmation {
                     epoch_version: route.shard.epoch.version,
@@ -74,17 +74,17 @@ impl Router {
 
     /// Sends a get or a scan. If the local replica is recent enough for `freshness`, it serves the read from its
     /// applied state, without a read index. Otherwise the read is linearizable.
-    pub async fn send_recent(
+    pub async fn send_bounded_stale_read(
         &self,
         origin: RequestOrigin,
         op: Op,
         freshness: Freshness,
     ) -> Result<StaleRead<OpResult>, Error> {
         if let Some((route, peer, address, as_of)) = self.fresh_local_replica(&op, freshness) {
-            let mut retry_state = RetryState { is_local: true, ..RetryState::new(origin, self.env.now()) };
-            match self.try_peer(&op, &route, peer, &address, &mut retry_state, self.deadline).await {
+            let mut retry_state = RetryState { is_local_read: true, ..RetryState::new(origin, self.env.now()) };
+            match self.try_peer(&op, &route, peer, &address, &mut retry_state, self.request_timeout).await {
                 AttemptOutcome::Done(rows) => return Ok(StaleRead { rows, as_of: Some(as_of) }),
-                AttemptOutcome::Hedged(outcome) => return outcome.map(|rows| StaleRead { rows, as_of: None }),
+                AttemptOutcome::HedgeFinishedFirst(outcome) => return outcome.map(|rows| StaleRead { rows, as_of: None }),
                 AttemptOutcome::Failed(error) => return Err(error),
                 _ => probe!(Etcd, "a replica refuses a local read of the etcd layer"),
             }
@@ -97,14 +97,14 @@ impl Router {
     fn fresh_local_replica(&self, op: &Op, freshness: Freshness) -> Option<(Arc<ShardRoute>, Peer, String, Instant)> {
         let now = self.env.now();
         let mut state = lock(&self.state);
-        let route = state.cache.find_before_arc(op.key())?.clone();
+        let route = state.route_cache.find_shared_route_before(op.key())?.clone();
         let as_of =
-            state.confirmations.confirmed_at(&route).filter(|began| *began > freshness.last_read_required_after)?;
+            state.read_confirmations.confirmed_at(&route).filter(|began| *began > freshness.last_read_required_after)?;
         let peer = self
             .local_voter_for_read(&state, &route, op, now)
             .filter(|own| state.slow_store(now) != Some(own.store))?;
-        let refreshed = &mut state.confirmations.0.get_mut(&route.shard.id)?.refreshed_at;
-        let needs_refresh = *refreshed <= freshness.preferred && *refreshed < now;
+        let refreshed = &mut state.read_confirmations.0.get_mut(&route.shard.id)?.refreshed_at;
+        let needs_refresh = *refreshed <= freshness.last_read_preferred_after && *refreshed < now;
         if needs_refresh {
             *refreshed = now;
         }
@@ -130,9 +130,9 @@ impl Router {
     /// Returns whether this node leads the shard of `key`, and its replica has served a linearizable read that began at
     /// `time` or later.
     pub fn has_led_since(&self, key: &[u8], time: Instant) -> bool {
-        let is_leader = self.guess_leader(key, 0) == Some(self.store());
+        let is_leader = self.guess_leader(key, 0) == Some(self.own_store_id());
         let state = lock(&self.state);
-        is_leader && state.cache.find(key).and_then(|route| state.confirmations.confirmed_at(route)) >= Some(time)
+        is_leader && state.route_cache.find(key).and_then(|route| state.read_confirmations.confirmed_at(route)) >= Some(time)
     }
 
     /// Returns a fingerprint of the etcd layer's shards that this node leads. The value changes with the term of any of

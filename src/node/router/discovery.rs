@@ -7,7 +7,7 @@ use matrixkv_base::{
     types::{ClusterId, NodeToken, ReplicaId},
     wire::MemberInfo,
 };
-use matrixkv_client::http::{Answer, Connection, reason};
+use matrixkv_client::http::{Answer, Connection, format_error_response};
 use matrixkv_env::{Platform, within};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
@@ -106,7 +106,7 @@ fn parse<T: DeserializeOwned>(response: &Answer) -> Result<T, Error> {
     if response.status != 200 {
         return Err(unavailable(format!(
             "{:.400}",
-            reason(response.status, &response.body).escape_debug().to_string()
+            format_error_response(response.status, &response.body).escape_debug().to_string()
         )));
     }
     serde_json::from_slice(&response.body).map_err(|error| unavailable(error.to_string()))

@@ -6,16 +6,16 @@
 use std::time::Duration;
 
 use matrixkv_base::{
-    buggify::{Pause, buggify},
+    buggify::{InjectedDelay, buggify},
     wire::{Op, OpResult, ProphetReply, Request, TxnOp, TxnReply},
 };
 use matrixkv_env::Channel;
 
-use super::{CallError, RequestOrigin, Router, Rpc, unavailable};
+use super::{CallError, RequestOrigin, Router, RpcClient, unavailable};
 use crate::error::Error;
 
 pub(super) const REFUSED_MESSAGE: &str = "the simulator has refused the request";
-pub(super) const DROPPED_MESSAGE: &str = "the simulator has dropped the answer";
+pub(super) const DROPPED_RESPONSE_MESSAGE: &str = "the simulator has dropped the answer";
 
 /// Timeout for a call that the simulator has postponed. The request must leave the node within this time.
 const POSTPONED_CALL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -26,12 +26,12 @@ impl Router {
     pub(super) fn buggify_request(&self, op: &Op) -> Result<(), Error> {
         buggify!(Reads, "read-refused", op.is_read(), return Err(refused_error()));
         buggify!(Writes, "write-refused", !op.is_read(), return Err(refused_error()));
-        buggify!(Writes, "write-postponed", !op.is_read(), |pause| return Err(self.postpone(pause, op)));
+        buggify!(Writes, "write-postponed", !op.is_read(), |pause| return Err(self.send_after_pause(pause, op)));
         buggify!(Transactions, "txn-step-refused", is_txn_write(op), return Err(refused_error()));
-        buggify!(Transactions, "txn-step-postponed", is_txn_write(op), |pause| return Err(self.postpone(pause, op)));
+        buggify!(Transactions, "txn-step-postponed", is_txn_write(op), |pause| return Err(self.send_after_pause(pause, op)));
         buggify!(Transactions, "txn-commit-refused", is_commit(op), return Err(refused_error()));
-        buggify!(Transactions, "txn-commit-postponed", is_commit(op), |pause| return Err(self.postpone(pause, op)));
-        buggify!(RangeDeletions, "range-step-refused", changes_range(op), return Err(refused_error()));
+        buggify!(Transactions, "txn-commit-postponed", is_commit(op), |pause| return Err(self.send_after_pause(pause, op)));
+        buggify!(RangeDeletions, "range-step-refused", is_range_mutation(op), return Err(refused_error()));
         Ok(())
     }
 
@@ -41,12 +41,12 @@ impl Router {
         buggify!(Writes, "write-answer-lost", !op.is_read(), return Err(unknown_outcome_error()));
         buggify!(Transactions, "txn-step-answer-lost", is_txn_write(op), return Err(unknown_outcome_error()));
         buggify!(Transactions, "txn-commit-answer-lost", is_commit(op), return Err(unknown_outcome_error()));
-        buggify!(SplitsAndMerges, "range-step-answer-lost", changes_range(op), return Err(unknown_outcome_error()));
+        buggify!(SplitsAndMerges, "range-step-answer-lost", is_range_mutation(op), return Err(unknown_outcome_error()));
         Ok(())
     }
 
     /// Sends `op` in the background after `pause`, and returns an unknown-outcome error for the caller.
-    fn postpone(&self, pause: Pause, op: &Op) -> Error {
+    fn send_after_pause(&self, pause: InjectedDelay, op: &Op) -> Error {
         let router = self.clone();
         let op = op.clone();
         self.env.spawn("postponed request", async move {
@@ -58,9 +58,9 @@ impl Router {
     }
 }
 
-impl Rpc {
+impl RpcClient {
     /// Makes the call in the background after `pause`, and returns [`CallError::NoResponse`] for the caller.
-    pub(super) fn postpone(&self, pause: Pause, channel: Channel, address: &str, request: Request) -> CallError {
+    pub(super) fn fail_and_call_later(&self, pause: InjectedDelay, channel: Channel, address: &str, request: Request) -> CallError {
         let rpc = self.clone();
         let address = address.to_owned();
         self.env.spawn("postponed call", async move {
@@ -86,14 +86,14 @@ pub(super) fn is_txn_outcome_query(op: &Op) -> bool {
 /// Returns the response of a shard that has forgotten a transaction's outcome, as after a restart, a raft snapshot or a
 /// merge.
 pub(super) fn forgotten_txn_response() -> OpResult {
-    OpResult::Txn(TxnReply::Outcome(None))
+    OpResult::Txn(TxnReply::CommitStatus(None))
 }
 
 pub(super) fn dropped_response_error() -> Error {
-    unavailable(DROPPED_MESSAGE)
+    unavailable(DROPPED_RESPONSE_MESSAGE)
 }
 
-fn changes_range(op: &Op) -> bool {
+fn is_range_mutation(op: &Op) -> bool {
     matches!(op, Op::Range(_) | Op::Split { .. }) && !op.is_read()
 }
 
@@ -102,9 +102,9 @@ fn refused_error() -> Error {
 }
 
 fn unknown_outcome_error() -> Error {
-    dropped_response_error().may_have_happened()
+    dropped_response_error().with_unknown_outcome()
 }
 
 pub(super) fn unknown_outcome_reply() -> ProphetReply {
-    ProphetReply::Unknown(DROPPED_MESSAGE.into())
+    ProphetReply::Unknown(DROPPED_RESPONSE_MESSAGE.into())
 }

@@ -55,7 +55,7 @@ impl RouterState {
     /// pending there.
     #[inline]
     pub(super) fn slow_store(&self, now: Instant) -> Option<StoreId> {
-        self.slow_read_store.filter(|(_, until)| now < *until).map(|(store, _)| store)
+        self.store_avoided_for_reads.filter(|(_, until)| now < *until).map(|(store, _)| store)
     }
 
     /// Returns a voter on another store if the `usual` replica's store is slow to serve reads. No election would solve
@@ -78,14 +78,14 @@ impl RouterState {
             return None;
         }
         let others = Vec::from_iter(route.shard.voters().copied().filter(is_other));
-        route.leader.filter(is_other).or_else(|| self.rotation.next(&others, 0, now))
+        route.leader.filter(is_other).or_else(|| self.replica_rotation.next_replica(&others, 0, now))
     }
 }
 
 impl Router {
     /// Resolves when a late attempt should be abandoned: it timed out, a hedged read finished, or another store became
     /// leader. Returns `Some` if that also decides the request's outcome.
-    pub(super) fn supervise_late_attempt<'a>(
+    pub(super) fn wait_to_abandon_late_attempt<'a>(
         &'a self,
         late: LateAttempt<'a>,
         permit: Option<AdmissionPermit>,
@@ -119,13 +119,13 @@ impl Router {
                 }
                 let mut hedged = RetryState {
                     late_attempt_store: retry_state.late_attempt_store.or(Some(store)),
-                    ..retry_state.hedged(error)
+                    ..retry_state.for_hedged_attempt(error)
                 };
                 let outcome = self.retry_loop(op, deadline, Duration::MAX, &mut hedged).await;
                 if outcome.is_ok() && hedged.store != store {
-                    lock(&self.state).slow_read_store = Some((store, self.env.now() + SLOW_STORE_AVOID_TIME));
+                    lock(&self.state).store_avoided_for_reads = Some((store, self.env.now() + SLOW_STORE_AVOID_TIME));
                 }
-                Some(AttemptOutcome::Hedged(outcome))
+                Some(AttemptOutcome::HedgeFinishedFirst(outcome))
             };
             let new_leader = async {
                 // For a write without an idempotency id, keep waiting as long as the old leader is responsive. It will

@@ -5,7 +5,7 @@ use std::time::Duration;
 use matrixkv_base::{
     mutex::lock,
     types::{ShardRoute, StoreId},
-    wire::{Forwarded, Response},
+    wire::{ForwardedRequest, Response},
 };
 
 use super::{CallError, Router};
@@ -18,7 +18,7 @@ impl Router {
         let route = {
             let state = lock(&self.state);
             let has_key = |route: &&ShardRoute| route.shard.range.contains(key);
-            let cached = state.cache.find(key);
+            let cached = state.route_cache.find(key);
             // Prefer the local replica's route: the cache clears its leader after any timeout, even if the leader is on
             // this node.
             let own = match cached {
@@ -44,8 +44,8 @@ impl Router {
     /// will redirect to the leader.
     pub(crate) fn likely_leader(&self, key: &[u8]) -> Option<StoreId> {
         let state = &mut *lock(&self.state);
-        let route = state.cache.find_before(key)?;
-        route.leader.or_else(|| state.rotation.next(&route.shard.peers, 0, self.env.now())).map(|peer| peer.store)
+        let route = state.route_cache.find_before(key)?;
+        route.leader.or_else(|| state.replica_rotation.next_replica(&route.shard.peers, 0, self.env.now())).map(|peer| peer.store)
     }
 
     /// Records that `store` does not lead the shard of `key`, and caches the `route` that it returned. Returns whether
@@ -53,12 +53,12 @@ impl Router {
     pub(crate) fn record_redirect(&self, key: &[u8], store: StoreId, route: Option<&ShardRoute>) -> bool {
         self.update_routes(route.map(std::slice::from_ref).unwrap_or_default());
         self.invalidate_leader(key, store);
-        lock(&self.state).cache.find(key).is_some_and(|route| route.leader.is_some())
+        lock(&self.state).route_cache.find(key).is_some_and(|route| route.leader.is_some())
     }
 
     /// Clears the cached leader of the shard of `key`, if that leader is on `store`.
     pub(crate) fn invalidate_leader(&self, key: &[u8], store: StoreId) {
-        let cache = &mut lock(&self.state).cache;
+        let cache = &mut lock(&self.state).route_cache;
         let led = cache.find(key).filter(|route| route.leader.is_some_and(|leader| leader.store == store));
         if let Some(shard) = led.map(|route| route.shard.id) {
             cache.forget_leader(shard);
@@ -67,14 +67,14 @@ impl Router {
 
     /// Records that `store` did not respond, so that other replicas are preferred for a while.
     pub(crate) fn avoid_store(&self, store: StoreId) {
-        lock(&self.state).rotation.avoid(store, self.env.now());
+        lock(&self.state).replica_rotation.avoid(store, self.env.now());
     }
 
     /// Sends `request` to another store once, directly or through a third node.
     pub async fn call_store(
         &self,
         store: StoreId,
-        request: Forwarded,
+        request: ForwardedRequest,
         timeout: Duration,
     ) -> Result<Response, CallError> {
         let address = self.address_book().stores.get(&store).map(|store| store.client_address.clone());

@@ -9,7 +9,7 @@ use matrixkv_base::{
     mutex::lock,
     probe::probe,
     types::{Instant, PeerRole, ShardRoute, StoreId},
-    wire::{Forwarded, Op, Request, Response},
+    wire::{ForwardedRequest, Op, Request, Response},
 };
 use matrixkv_env::{Channel, within};
 
@@ -71,15 +71,15 @@ impl RouterState {
     /// Clears the shard's cached leader after a failed attempt, but only if it is still on `store`. Another request may
     /// have found the new leader in the meantime.
     pub(super) fn forget_leader_on(&mut self, route: &ShardRoute, store: StoreId) {
-        let leader = self.cache.find(&route.shard.range.start).and_then(|known| known.leader);
+        let leader = self.route_cache.find(&route.shard.range.start).and_then(|known| known.leader);
         if leader.is_some_and(|leader| leader.store == store) {
-            self.cache.forget_leader(route.shard.id);
+            self.route_cache.forget_leader(route.shard.id);
         }
     }
 
     /// Records that a request to `store` timed out. The store is then tried last, and is pinged before the next write.
     pub(super) fn mark_suspect(&mut self, store: StoreId, now: Instant) {
-        self.rotation.avoid(store, now);
+        self.replica_rotation.avoid(store, now);
         self.last_responses.0.remove(&store);
     }
 }
@@ -87,24 +87,24 @@ impl RouterState {
 impl Router {
     /// Pings `store` at `address` before `op` is sent, and returns how much of `remaining` remains. Returns `None` if
     /// the store is stalled, or if the ping times out or another store becomes leader first.
-    pub(super) async fn ping(&self, op: &Op, store: StoreId, address: &str, remaining: Duration) -> Option<Duration> {
-        if self.rpc.is_own(address) {
-            return (!self.is_stalled(self.env.now())).then_some(remaining);
+    pub(super) async fn ping_before_request(&self, op: &Op, store: StoreId, address: &str, remaining: Duration) -> Option<Duration> {
+        if self.rpc.is_own_address(address) {
+            return (!self.is_local_store_stalled(self.env.now())).then_some(remaining);
         }
         let deadline = self.env.now() + remaining;
-        let timeout = self.rpc.extend_timeout(self.read_timeout(remaining / 2)).min(remaining / 2);
+        let timeout = self.rpc.add_round_trip_margin(self.read_timeout(remaining / 2)).min(remaining / 2);
         // Abandon the ping as soon as another store leads. Followers keep redirecting to a frozen leader until they
         // elect a new one, so this may already be the second ping to it.
         let new_leader = async {
             if !self.is_unresponsive(store) {
-                self.env.sleep(self.rpc.extend_timeout(LEADER_SEARCH_DELAY)).await;
+                self.env.sleep(self.rpc.add_round_trip_margin(LEADER_SEARCH_DELAY)).await;
             }
             self.wait_for_new_leader(op.key(), store).await;
         };
         let cancel = async { within(&self.env, timeout, new_leader).await.unwrap_or_default() };
-        let response = self.relay.call_until(address, Forwarded::Ping, timeout, cancel).await;
+        let response = self.relay.call_until(address, ForwardedRequest::Ping, timeout, cancel).await;
         probe!(Routing, response.is_err() && !op.is_read(), "a write is kept from a store that answers no ping");
-        probe!(Routing, response == Ok(Response::Stalled), "a request is kept from a store that is stalled");
+        probe!(Routing, response == Ok(Response::StoreStalled), "a request is kept from a store that is stalled");
         (response == Ok(Response::Pong)).then(|| deadline.since(self.env.now()))
     }
 
@@ -119,7 +119,7 @@ impl Router {
         let until_unresponsive = async {
             // Wait before checking the pings. The store may have just recovered, and pings from before that would still
             // show it as unresponsive.
-            self.env.sleep(self.rpc.extend_timeout(LEADER_SEARCH_DELAY)).await;
+            self.env.sleep(self.rpc.add_round_trip_margin(LEADER_SEARCH_DELAY)).await;
             while !self.is_unresponsive_at(address) {
                 self.env.sleep(LEADER_POLL_INTERVAL).await;
             }
@@ -143,7 +143,7 @@ impl Router {
     pub(super) fn deadline_error(&self, op: &Op, last: Option<&Error>) -> Error {
         let cause = last.map_or(Cause::Unavailable, Error::cause);
         let reason = last.map_or_else(|| "no route to the key's shard is known yet".into(), Error::to_string);
-        let shard = lock(&self.state).cache.find_before(op.key()).map(|route| route.shard.clone());
+        let shard = lock(&self.state).route_cache.find_before(op.key()).map(|route| route.shard.clone());
         let Some(shard) = shard else { return Error::new(cause, format!("not done in time: {reason}")) };
         let address_book = lock(&self.address_book);
         let mut causes = String::new();
@@ -180,10 +180,10 @@ mod tests {
         let shard = Shard { id: ShardId(7), range: KeyRange::all(), epoch: Epoch::FIRST, peers: peers.into() };
         let [old, new] = [0, 1].map(|at| ShardRoute { shard: shard.clone(), leader: Some(peers[at]), term: at as u64 });
         let mut state = RouterState::default();
-        state.cache.insert_if_newer(&new);
+        state.route_cache.insert_if_newer(&new);
         state.forget_leader_on(&old, StoreId(1));
-        assert_eq!(state.cache.find(b"k"), Some(&new));
+        assert_eq!(state.route_cache.find(b"k"), Some(&new));
         state.forget_leader_on(&new, StoreId(2));
-        assert_eq!(state.cache.find(b"k").unwrap().leader, None);
+        assert_eq!(state.route_cache.find(b"k").unwrap().leader, None);
     }
 }

@@ -63,7 +63,7 @@ use matrixkv_base::{
     types::{
         Attempts, ClusterId, ClusterVersion, Instant, Peer, PeerRole, ReplicaId, Rng, ShardId, ShardRoute, StoreId,
     },
-    wire::{DataReply, DataRequest, Forwarded, Op, RangeReply, Refusal, RefusalCause, Response},
+    wire::{DataReply, DataRequest, ForwardedRequest, Op, RangeReply, Refusal, RefusalCause, Response},
 };
 use matrixkv_env::{Backoff, Channel, Platform};
 pub(crate) use parts::{PageRequest, RevisionRequirement, ScanPart};
@@ -76,8 +76,8 @@ use relay::RelayClient;
 pub(crate) use reserved::{overlaps_reserved, part_before_reserved, part_in_reserved};
 use rotation::ReplicaRotation;
 pub use routes::RouteCache;
-pub use rpc::{CallError, LocalCall, Rpc};
-pub use scans::{LIST_PAGE_BYTES, ListedPage, PageCollector, ScanPage, collect_pages, total_row_bytes};
+pub use rpc::{CallError, LocalCall, RpcClient};
+pub use scans::{WATCH_LIST_PAGE_BYTES, ListedPage, PageCollector, ScanPage, collect_pages, total_row_bytes};
 use slow::{RetryState, SlowRequestLog};
 use successor::{LEADER_SEARCH_DELAY, LeaderQueryLimiter};
 
@@ -103,7 +103,7 @@ const RETRY_DELAY_MIN: Duration = Duration::from_millis(5);
 const RETRY_DELAY_MAX: Duration = Duration::from_millis(160);
 /// Every n-th attempt of a request is followed by a backoff, where n is this number, even if it returned a new route.
 /// Otherwise two stores that each report the other as leader would cause a busy loop.
-const ATTEMPTS_PER_BACKOFF: u32 = 4;
+const ATTEMPTS_PER_FORCED_BACKOFF: u32 = 4;
 /// How many attempts at an export's next page go to the store that served its earlier pages, if that store no longer
 /// has a replica of the shard. That store may be dead, so later attempts go to a current replica, which reports that
 /// the export has expired.
@@ -114,7 +114,7 @@ const NOT_REGISTERED: &str = "this node is not registered with Prophet yet";
 /// The mutable state that all clones of a [`Router`] share.
 #[derive(Default)]
 struct RouterState {
-    cache: RouteCache,
+    route_cache: RouteCache,
     /// The routes of this node's own replicas.
     local_routes: BTreeMap<ShardId, ShardRoute>,
     /// This node's quarantined replicas, each with the reason.
@@ -137,10 +137,10 @@ struct RouterState {
     lagging_followers: BTreeMap<ShardId, Instant>,
     /// The store that reads currently avoid, because another replica served a read that was still pending there, and
     /// the time until which they avoid it.
-    slow_read_store: Option<(StoreId, Instant)>,
-    rotation: ReplicaRotation,
+    store_avoided_for_reads: Option<(StoreId, Instant)>,
+    replica_rotation: ReplicaRotation,
     last_responses: LastResponses,
-    confirmations: ReadConfirmations,
+    read_confirmations: ReadConfirmations,
     leader_queries: LeaderQueryLimiter,
     pings: PingTracker,
     /// When the last route refresh started.
@@ -156,13 +156,13 @@ struct RouterState {
 #[derive(Clone)]
 pub struct Router {
     env: Platform,
-    rpc: Rpc,
+    rpc: RpcClient,
     relay: RelayClient,
     prophet: ProphetClient,
     address_book: Arc<Mutex<AddressBook>>,
     state: Arc<Mutex<RouterState>>,
     rng: Arc<Mutex<Rng>>,
-    next_request_waker: Arc<NextRequestNotifier>,
+    next_request_notifier: Arc<NextRequestNotifier>,
     admission: AdmissionControl,
     node_status: Arc<NodeStatus>,
     /// The etcd layer, if the node runs one. It is set once, before the node serves requests.
@@ -171,7 +171,7 @@ pub struct Router {
     /// The tick interval of this node's store. A long poll can return up to this much late.
     tick_interval: Duration,
     election_timeout: Duration,
-    deadline: Duration,
+    request_timeout: Duration,
     slow_request_threshold: Duration,
     /// The configured interval between this node's store heartbeats. The down-time settings may require a shorter one.
     store_heartbeat_interval: Duration,
@@ -186,7 +186,7 @@ enum AttemptOutcome {
     /// The attempt had no effect. Retry after a backoff.
     RetryAfterBackoff(Error),
     /// The hedged attempts that ran in parallel with this one finished first, with this result.
-    Hedged(Result<OpResult, Error>),
+    HedgeFinishedFirst(Result<OpResult, Error>),
     /// The leader's disk is full, and another replica may take over soon.
     DiskFull(Error),
     /// The attempt may have taken effect, but the request is idempotent. Retry after a backoff.
@@ -196,7 +196,7 @@ enum AttemptOutcome {
 impl AttemptOutcome {
     fn is_unknown(&self) -> bool {
         matches!(self, AttemptOutcome::RetryUnknown(_))
-            || matches!(self, AttemptOutcome::Failed(error) if error.is_unknown())
+            || matches!(self, AttemptOutcome::Failed(error) if error.is_outcome_unknown())
     }
 }
 
@@ -204,14 +204,14 @@ impl Router {
     /// Creates a router whose route cache starts with the routes saved in `address_book`.
     pub fn new(
         env: Platform,
-        rpc: Rpc,
+        rpc: RpcClient,
         prophet: ProphetClient,
         address_book: Arc<Mutex<AddressBook>>,
         config: &matrixkv_base::config::Config,
     ) -> Router {
         let mut state = RouterState::default();
         for route in &lock(&address_book).routes {
-            state.cache.insert_if_newer(route);
+            state.route_cache.insert_if_newer(route);
         }
         let rng = Arc::new(Mutex::new(env.rng()));
         let store_heartbeat_interval = config.replication.store_heartbeat_duration;
@@ -227,14 +227,14 @@ impl Router {
             address_book,
             state,
             rng,
-            next_request_waker: Arc::default(),
+            next_request_notifier: Arc::default(),
             admission: AdmissionControl::new(),
             node_status: Arc::default(),
             keyspaces: Arc::default(),
             entry_bytes_max: config.raft.max_entry_bytes,
             tick_interval: config.raft.tick_interval,
             election_timeout: config.raft.tick_interval * config.raft.election_timeout_ticks as u32,
-            deadline,
+            request_timeout: deadline,
             slow_request_threshold,
             store_heartbeat_interval,
         }
@@ -245,7 +245,7 @@ impl Router {
     }
 
     /// Returns the client for requests to other nodes.
-    pub fn rpc(&self) -> &Rpc {
+    pub fn rpc(&self) -> &RpcClient {
         &self.rpc
     }
 
@@ -253,8 +253,8 @@ impl Router {
         &self.prophet
     }
 
-    pub(crate) fn piggyback(&self) -> &NextRequestNotifier {
-        &self.next_request_waker
+    pub(crate) fn next_request_notifier(&self) -> &NextRequestNotifier {
+        &self.next_request_notifier
     }
 
     /// Returns this node's status, such as whether it is starting or serving.
@@ -275,7 +275,7 @@ impl Router {
             type Target = RouteCache;
 
             fn deref(&self) -> &RouteCache {
-                &self.0.cache
+                &self.0.route_cache
             }
         }
 
@@ -294,7 +294,7 @@ impl Router {
 
     /// Returns this node's `limits.request-deadline`.
     pub(crate) fn request_deadline(&self) -> Duration {
-        self.deadline
+        self.request_timeout
     }
 
     /// Returns whether the cluster version is at least `version`, so that all nodes support its features.
@@ -306,7 +306,7 @@ impl Router {
     /// Returns the cluster version, or `None` until this node has learned it from Prophet.
     pub(crate) fn known_version(&self) -> Option<ClusterVersion> {
         let version = lock(&self.address_book).version;
-        (version > ClusterVersion::FIRST || !self.store().is_none()).then_some(version)
+        (version > ClusterVersion::FIRST || !self.own_store_id().is_none()).then_some(version)
     }
 
     /// Returns whether the cluster version is known to be below `version`.
@@ -329,7 +329,7 @@ impl Router {
         let reason = format!(
             "{reason}; the cluster version rises when all nodes run a newer build, and none holds the upgrade open"
         );
-        Err(Error::new(Cause::NeedsVersion { needed: version }, reason))
+        Err(Error::new(Cause::ClusterVersionTooOld { needed: version }, reason))
     }
 
     /// Fails while the cluster refuses writes because it is new and not yet replicated.
@@ -347,7 +347,7 @@ impl Router {
     /// Fails until this node has a registered store and serves keys.
     pub(crate) fn require_store(&self) -> Result<(), Error> {
         self.require_serving()?;
-        if self.store().is_none() { Err(Error::new(Cause::Starting, NOT_REGISTERED)) } else { Ok(()) }
+        if self.own_store_id().is_none() { Err(Error::new(Cause::Starting, NOT_REGISTERED)) } else { Ok(()) }
     }
 
     /// Returns this node's `raft.max-entry-bytes`.
@@ -385,13 +385,13 @@ impl Router {
             self.require_version(op.min_version())?;
             self.buggify_request(&op)?;
             buggify!(Routing, "request-late");
-            if self.next_request_waker.on_request_start() {
+            if self.next_request_notifier.on_request_start() {
                 self.env.yield_now().await;
             }
             let started_at = self.env.now();
             let mut retry_state = RetryState::new(origin, started_at);
             let result = self
-                .retry_loop(&op, deadline.unwrap_or(started_at + self.deadline), retry_time, &mut retry_state)
+                .retry_loop(&op, deadline.unwrap_or(started_at + self.request_timeout), retry_time, &mut retry_state)
                 .await;
             buggify!(Routing, "request-answer-late", result);
             Self::buggify_response(&op)?;
@@ -440,9 +440,9 @@ impl Router {
             match outcome {
                 AttemptOutcome::Done(value) => return Ok(value),
                 AttemptOutcome::Failed(error) => return Err(error),
-                AttemptOutcome::Hedged(result) => return result,
+                AttemptOutcome::HedgeFinishedFirst(result) => return result,
                 AttemptOutcome::RetryNow(reason)
-                    if !(retry_state.retry_count + 1).is_multiple_of(ATTEMPTS_PER_BACKOFF) =>
+                    if !(retry_state.retry_count + 1).is_multiple_of(ATTEMPTS_PER_FORCED_BACKOFF) =>
                 {
                     retry_state.last_error = Some(reason)
                 }
@@ -477,7 +477,7 @@ impl Router {
             return AttemptOutcome::RetryAfterBackoff(unavailable("no route to the key's shard is known"));
         };
         let remaining = if recency.needs_ping(op) {
-            Box::pin(self.ping(op, peer.store, &address, remaining)).await
+            Box::pin(self.ping_before_request(op, peer.store, &address, remaining)).await
         } else {
             Some(remaining)
         };
@@ -496,7 +496,7 @@ impl Router {
             lock(&self.state).last_responses.record(peer.store, now);
         }
         if matches!(outcome, AttemptOutcome::Done(_)) {
-            self.record_confirmed_read(op, &route, peer.store, now);
+            self.record_read_confirmation(op, &route, peer.store, now);
         }
         let has_listed = matches!(outcome, AttemptOutcome::Done(OpResult::Range(RangeReply::Listed { .. })));
         planted!(ForgetListingLeader, let has_listed = false);
@@ -505,7 +505,7 @@ impl Router {
             // rely on this to send their polls for changes to the leader. Without a cached leader, lists and polls
             // would take turns in the same round-robin choice of a replica, so every list could reach the leader while
             // every poll goes to a follower.
-            lock(&self.state).cache.record_leader(route.shard.id, peer.replica);
+            lock(&self.state).route_cache.record_leader(route.shard.id, peer.replica);
         }
         let is_refused = matches!(outcome, AttemptOutcome::RetryNow(_) | AttemptOutcome::RetryAfterBackoff(_));
         probe!(
@@ -524,7 +524,7 @@ impl Router {
         let all_tried = (retry_state.retry_count as usize + 1).is_multiple_of(route.shard.peers.len());
         let is_outside_range = !route.shard.range.contains(op.key());
         let has_failed = match &outcome {
-            AttemptOutcome::Failed(error) => error.is_unknown(),
+            AttemptOutcome::Failed(error) => error.is_outcome_unknown(),
             outcome => matches!(outcome, AttemptOutcome::RetryAfterBackoff(_) | AttemptOutcome::RetryUnknown(_)),
         };
         planted!(KeepRouteToSilentReplica, let has_failed = has_failed && route.shard.peers.len() > 1);
@@ -536,7 +536,7 @@ impl Router {
 
     /// Returns the timeout for one read attempt, given the time `remaining` until the deadline.
     fn read_timeout(&self, remaining: Duration) -> Duration {
-        remaining.min(READ_TIMEOUT_MAX).min(self.deadline / READ_ATTEMPTS_MIN)
+        remaining.min(READ_TIMEOUT_MAX).min(self.request_timeout / READ_ATTEMPTS_MIN)
     }
 
     /// Sends `op` to `peer` once, after admission control, and classifies the response.
@@ -552,7 +552,7 @@ impl Router {
         let mut now = retry_state.last_attempt_at;
         let mut permit = None;
         (retry_state.store, retry_state.queue_time) = (peer.store, Duration::ZERO);
-        if let Some(cost) = admission::cost(op).filter(|_| retry_state.origin != RequestOrigin::URGENT) {
+        if let Some(cost) = admission::admission_cost_bytes(op).filter(|_| retry_state.origin != RequestOrigin::URGENT) {
             let started_at = self.env.now();
             let admitted = Box::pin(self.admit((peer.store, op.is_read()), retry_state.origin, cost, remaining)).await;
             now = self.env.now();
@@ -567,7 +567,7 @@ impl Router {
         // leader. Timing out sooner would not help, because a retry would only queue behind the first attempt.
         let read_timeout = self.read_timeout(remaining);
         let timeout = if op.is_read() && !retry_state.may_hedge(op) { read_timeout } else { remaining };
-        let is_local = retry_state.is_local;
+        let is_local = retry_state.is_local_read;
         let mut request = DataRequest {
             shard: route.shard.id,
             epoch: route.shard.epoch,
@@ -587,13 +587,13 @@ impl Router {
             let hedge_at = now + (read_timeout - early);
             let deadline = now + (timeout - early);
             late_outcome = self
-                .supervise_late_attempt(
+                .wait_to_abandon_late_attempt(
                     LateAttempt { op, route, store, address, retry_state, hedge_at, deadline },
                     permit,
                 )
                 .await;
         };
-        let response = self.relay.call_until(address, Forwarded::Data(request), timeout, cancel).await;
+        let response = self.relay.call_until(address, ForwardedRequest::Data(request), timeout, cancel).await;
         if let Some(outcome) = late_outcome {
             return outcome;
         }
@@ -657,7 +657,7 @@ impl Router {
                     }
                     RefusalCause::DiskFull
                     | RefusalCause::Invalid
-                    | RefusalCause::StaleNumber(_)
+                    | RefusalCause::OutdatedSequenceNumber(_)
                     | RefusalCause::IdempotencyKeyReused
                     | RefusalCause::Panicked
                     | RefusalCause::KeyIsBusy(_)
@@ -676,9 +676,9 @@ impl Router {
     /// Returns whether Prophet can move leadership away from the full disk of `leader`: another voter had free space in
     /// its last heartbeat.
     fn has_voter_with_free_space(&self, op: &Op, leader: Peer) -> bool {
-        let Some(route) = lock(&self.state).cache.find_before_arc(op.key()).cloned() else { return false };
+        let Some(route) = lock(&self.state).route_cache.find_shared_route_before(op.key()).cloned() else { return false };
         let address_book = lock(&self.address_book);
-        let has_space = |peer: &Peer| address_book.stores.get(&peer.store).is_some_and(|store| store.available > 0);
+        let has_space = |peer: &Peer| address_book.stores.get(&peer.store).is_some_and(|store| store.available_disk_bytes > 0);
         route.shard.voters().any(|peer| peer.store != leader.store && has_space(peer))
     }
 
@@ -688,19 +688,19 @@ impl Router {
         let mut state = lock(&self.state);
         let mut has_new_route = false;
         for route in refusal.routes() {
-            has_new_route |= state.cache.insert_if_newer(route);
+            has_new_route |= state.route_cache.insert_if_newer(route);
         }
         let reason = Error::refused(peer.store, refusal);
         match &refusal.cause {
             // Another replica may lead by now.
-            RefusalCause::NoSuchShard(_) | RefusalCause::Unavailable => state.cache.forget_leader(shard),
-            RefusalCause::StaleEpoch(routes) if routes.is_empty() => state.cache.forget(shard),
+            RefusalCause::NoSuchShard(_) | RefusalCause::Unavailable => state.route_cache.forget_leader(shard),
+            RefusalCause::StaleEpoch(routes) if routes.is_empty() => state.route_cache.forget(shard),
             RefusalCause::NotLeader(route) if route.leader.is_none_or(|leader| leader.store == peer.store) => {
-                state.cache.forget_leader(shard);
+                state.route_cache.forget_leader(shard);
             }
             _ => {}
         }
-        let leader = state.cache.find(op.key()).and_then(|route| route.leader);
+        let leader = state.route_cache.find(op.key()).and_then(|route| route.leader);
         let has_new_leader = leader.is_some_and(|leader| has_new_route || leader != peer);
         if has_new_leader { AttemptOutcome::RetryNow(reason) } else { AttemptOutcome::RetryAfterBackoff(reason) }
     }
@@ -719,7 +719,7 @@ impl Router {
     fn local_voter_for_read(&self, state: &RouterState, route: &ShardRoute, op: &Op, now: Instant) -> Option<Peer> {
         let peer = route.shard.peer_on(state.store).filter(|peer| peer.role == PeerRole::Voter).copied();
         let is_behind = || state.lagging_followers.get(&route.shard.id).is_some_and(|until| *until > now);
-        peer.filter(|_| op.allows_follower_read() && !is_behind() && !self.is_stalled(now))
+        peer.filter(|_| op.allows_follower_read() && !is_behind() && !self.is_local_store_stalled(now))
     }
 
     /// Chooses the route, replica and address for the next attempt, and reports how recently that store responded.
@@ -736,10 +736,10 @@ impl Router {
         now: Instant,
     ) -> Option<(Arc<ShardRoute>, Peer, String, ResponseRecency)> {
         let is_in_use =
-            |store: &StoreId| lock(&self.address_book).stores.get(store).is_some_and(|info| !info.state.is_gone());
+            |store: &StoreId| lock(&self.address_book).stores.get(store).is_some_and(|info| !info.state.is_lost_or_removed());
         let holder = op.pinned_view_store().filter(is_in_use);
         let mut state = lock(&self.state);
-        let route = state.cache.find_before_arc(op.key())?.clone();
+        let route = state.route_cache.find_shared_route_before(op.key())?.clone();
         let holder = holder.and_then(|store| {
             let former = Peer { replica: ReplicaId::NONE, store, role: PeerRole::Learner };
             route
@@ -752,7 +752,7 @@ impl Router {
         let peer =
             match holder.or_else(|| state.alternative_read_replica(&route, usual, op, retry_state, now)).or(usual) {
                 Some(peer) => peer,
-                None => state.rotation.next(&route.shard.peers, retry_state.retry_count, now)?,
+                None => state.replica_rotation.next_replica(&route.shard.peers, retry_state.retry_count, now)?,
             };
         let recency = match state.last_responses.recency(peer.store, now) {
             ResponseRecency::Recently | ResponseRecency::LongAgo
@@ -774,6 +774,6 @@ fn on_unknown_outcome(op: &Op, error: Error) -> AttemptOutcome {
     if op.is_idempotent() {
         AttemptOutcome::RetryUnknown(error)
     } else {
-        AttemptOutcome::Failed(error.may_have_happened())
+        AttemptOutcome::Failed(error.with_unknown_outcome())
     }
 }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use matrixkv_base::{
     probe::probe,
     types::{ClusterVersion, KeyRange, Order},
-    wire::{Op, RangeOp, RangeReply, ScanDetail, Span},
+    wire::{Op, RangeOp, RangeReply, ScanDetail, RevisionSpan},
 };
 
 use super::{OpResult, RequestOrigin, Router};
@@ -30,7 +30,7 @@ pub(crate) enum RevisionRequirement {
     None,
     /// Fetch the revision only if that needs no extra request.
     IfNoExtraRequest,
-    Needed,
+    Required,
 }
 
 /// One page of a scan, read from a single shard.
@@ -38,7 +38,7 @@ pub(crate) struct ScanPart {
     /// The keys and values, in scan order.
     pub rows: Vec<(Bytes, Bytes)>,
     /// The position of the next page; `None` at the end of the range.
-    pub next: Option<Bytes>,
+    pub next_page_key: Option<Bytes>,
     /// The revision to pass to [`Router::is_unchanged`]. A page without one cannot be checked for changes, and must be
     /// read again.
     pub revision: Option<u64>,
@@ -66,23 +66,23 @@ impl Router {
         let mut requested = range.clone();
         loop {
             if order == Order::Descending {
-                requested.start = self.routes().last_boundary(&requested);
+                requested.start = self.routes().last_shard_boundary_in(&requested);
             }
             let mut revision = None;
-            if revision_need == RevisionRequirement::Needed && !is_verifiable {
-                revision = Some(self.list(&requested, 0).await?.span.revision);
+            if revision_need == RevisionRequirement::Required && !is_verifiable {
+                revision = Some(self.list_first_page(&requested, 0).await?.span.revision);
             }
             let op = Op::Scan { range: requested.clone(), rows_max, bytes_max, detail, order, is_verifiable };
             let response = self.send_with_origin(origin, op).await?;
             let mut part = match response {
                 OpResult::Range(RangeReply::ScanPageWithRevision { rows, next, revision, ends_at_lock }) => {
-                    ScanPart { rows, next, revision, is_atomic: revision.is_some(), ends_at_lock }
+                    ScanPart { rows, next_page_key: next, revision, is_atomic: revision.is_some(), ends_at_lock }
                 }
                 OpResult::Rows { rows, next } => {
                     // Infer atomicity from the page's shape. A page whose read waited for a locked key contains only
                     // that key, and always has a `next` position.
                     let is_atomic = next.is_none() || rows.len() > 1;
-                    ScanPart { rows, next, revision, is_atomic, ends_at_lock: false }
+                    ScanPart { rows, next_page_key: next, revision, is_atomic, ends_at_lock: false }
                 }
                 OpResult::Range(RangeReply::ContinueAt(boundary))
                     if *requested.start < *boundary && requested.contains(&boundary) =>
@@ -96,20 +96,20 @@ impl Router {
                 _ => return Err(Error::unexpected_reply("a scan")),
             };
             if range.start < requested.start {
-                probe!(Reads, part.next.is_none(), "a reverse scan reaches the shard before");
-                part.next.get_or_insert_with(|| requested.start.into());
+                probe!(Reads, part.next_page_key.is_none(), "a reverse scan reaches the shard before");
+                part.next_page_key.get_or_insert_with(|| requested.start.into());
             }
             return Ok(part);
         }
     }
 
     /// Returns whether the keys in `span` stayed unchanged from its revision until some moment during this call.
-    pub(crate) async fn is_unchanged(&self, span: Span) -> Result<bool, Error> {
+    pub(crate) async fn is_span_unchanged(&self, span: RevisionSpan) -> Result<bool, Error> {
         if !self.supports_version(ClusterVersion::SAFE_DEFAULTS) {
             // Before cluster version 18, compare the revision of the whole shard, which every write and every lock
             // raises. A list request reports that revision and stops at the end of its shard, so the comparison also
             // detects a split.
-            return Ok(self.list(&span.range, 0).await?.span == span);
+            return Ok(self.list_first_page(&span.range, 0).await?.span == span);
         }
         match self.send(RangeOp::CheckUnchanged(span).into()).await? {
             OpResult::Range(RangeReply::ChangeCheckResult { is_unchanged }) => Ok(is_unchanged),

@@ -12,7 +12,7 @@ use tokio::sync::Notify;
 /// wait at a time.
 #[derive(Default)]
 pub(crate) struct NextRequestNotifier {
-    awaits_request: AtomicBool,
+    has_waiter: AtomicBool,
     request_started: Notify,
 }
 
@@ -21,16 +21,16 @@ impl NextRequestNotifier {
     pub async fn wait_for_next_request(&self, env: &Platform, timeout: Duration) {
         // Create the listener before setting the flag, so that a request that sees the flag wakes this task.
         let request = self.request_started.notified();
-        self.awaits_request.store(true, Ordering::Release);
+        self.has_waiter.store(true, Ordering::Release);
         within(env, timeout, request).await;
-        self.awaits_request.store(false, Ordering::Relaxed);
+        self.has_waiter.store(false, Ordering::Relaxed);
     }
 
     /// Signals that a request is starting, and returns whether background writes were waiting. If so, the caller should
     /// let them run first, because the request may need their keys.
     pub(super) fn on_request_start(&self) -> bool {
         let is_awaited =
-            self.awaits_request.load(Ordering::Relaxed) && self.awaits_request.swap(false, Ordering::AcqRel);
+            self.has_waiter.load(Ordering::Relaxed) && self.has_waiter.swap(false, Ordering::AcqRel);
         if is_awaited {
             self.request_started.notify_waiters();
         }

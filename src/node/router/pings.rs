@@ -56,20 +56,20 @@ impl Router {
     /// Returns whether the local store has not ticked for longer than an election timeout, after which its leaders get
     /// replaced.
     #[inline]
-    pub(super) fn is_stalled(&self, now: Instant) -> bool {
+    pub(super) fn is_local_store_stalled(&self, now: Instant) -> bool {
         self.node_status.store_tick.age(now) >= self.election_timeout + self.tick_interval
     }
 
     /// Returns this node's response to a ping, which reports whether its store is stalled.
     pub(crate) fn ping_response(&self) -> Response {
-        let is_stalled = self.is_stalled(self.env.now()) && self.known_version().is_some();
-        if is_stalled { Response::Stalled } else { Response::Pong }
+        let is_stalled = self.is_local_store_stalled(self.env.now()) && self.known_version().is_some();
+        if is_stalled { Response::StoreStalled } else { Response::Pong }
     }
 
     /// Pings `store` in the background, unless a ping is in flight or was sent very recently.
     fn begin_ping(&self, store: StoreId) {
         let address = self.address_book().stores.get(&store).map(|info| info.client_address.clone());
-        let is_remote = |address: &String| !self.rpc.is_own(address);
+        let is_remote = |address: &String| !self.rpc.is_own_address(address);
         let (Some(address), started_at) = (address.filter(is_remote), self.env.now()) else { return };
         {
             let mut state = lock(&self.state);
@@ -93,7 +93,7 @@ impl Router {
             ping_state.last_ping = Some((started_at, false));
             if let Ok(response) = response {
                 ping_state.last_stalled_at =
-                    if response == Response::Stalled { Some(now) } else { ping_state.last_stalled_at };
+                    if response == Response::StoreStalled { Some(now) } else { ping_state.last_stalled_at };
                 (ping_state.no_response_since, ping_state.last_response_at) = (None, now);
                 ping_state.round_trips.add(now, now.since(started_at));
             }
@@ -109,7 +109,7 @@ impl Router {
     /// call has data for those that are not pinged continuously.
     pub(crate) fn round_trips(&self) -> Vec<(String, Duration)> {
         let mut peers: Vec<_> = self.address_book().stores.values().cloned().collect();
-        peers.retain(|info| !info.state.is_gone() && !self.is_silent(info.id));
+        peers.retain(|info| !info.state.is_lost_or_removed() && !self.is_silent(info.id));
         let latest = |store| lock(&self.state).pings.0.get(&store)?.round_trips.latest();
         let measured = peers.into_iter().filter_map(|info| {
             let time = self.round_trip(info.id).or_else(|| latest(info.id))?;
@@ -140,7 +140,7 @@ impl Router {
             return false;
         }
         if store == state.store {
-            return self.is_stalled(now);
+            return self.is_local_store_stalled(now);
         }
         state
             .pings
@@ -153,10 +153,10 @@ impl Router {
     /// making progress, as on a hung disk) within the last `period`. Each call also starts any due pings to the shard's
     /// voters.
     pub fn is_quorum_stalled(&self, key: &[u8], period: Duration) -> bool {
-        let Some(route) = lock(&self.state).cache.find_before_arc(key).cloned() else { return false };
+        let Some(route) = lock(&self.state).route_cache.find_shared_route_before(key).cloned() else { return false };
         route.shard.voters().for_each(|peer| self.begin_ping(peer.store));
         let (now, state) = (self.env.now(), &mut *lock(&self.state));
-        if self.is_stalled(now) {
+        if self.is_local_store_stalled(now) {
             state.pings.0.entry(state.store).or_default().last_stalled_at = Some(now);
         }
         let mut working = 0;
@@ -187,7 +187,7 @@ impl Router {
     /// Pings up to [`PINGED_PEERS_MAX`] peers, and returns the lower median of their typical round-trip times. A high
     /// value means that this node is far from most of its peers.
     pub(crate) fn measure_median_round_trip(&self) -> Duration {
-        let own = self.store();
+        let own = self.own_store_id();
         let address_book = self.address_book();
         let ring = address_book.stores.range(own..).chain(address_book.stores.range(..own)).map(|(_, info)| info);
         let peers = ring.filter(|info| info.id != own && matches!(info.state, StoreState::Up | StoreState::Draining));

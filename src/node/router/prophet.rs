@@ -11,20 +11,20 @@ use matrixkv_base::{
     log, planted,
     probe::probe,
     types::Instant,
-    wire::{Forwarded, MemberInfo, ProphetReply, ProphetRequest, Response},
+    wire::{ForwardedRequest, MemberInfo, ProphetReply, ProphetRequest, Response},
 };
 use matrixkv_env::{Backoff, Channel, Platform, SharedIdentity};
 
 use super::{
-    AddressBook, CallError, Rpc,
+    AddressBook, CallError, RpcClient,
     discovery::{DiscoveredMembers, fetch_members},
-    faults::{DROPPED_MESSAGE, REFUSED_MESSAGE, unknown_outcome_reply},
+    faults::{DROPPED_RESPONSE_MESSAGE, REFUSED_MESSAGE, unknown_outcome_reply},
     relay::RelayClient,
 };
 use crate::error::{Error, prophet_unavailable};
 
 /// Timeout for one Prophet member's response.
-const MEMBER_TIMEOUT: Duration = Duration::from_millis(800);
+const MEMBER_RESPONSE_TIMEOUT: Duration = Duration::from_millis(800);
 /// Upper limit to which the timeout grows while a node's registration keeps timing out.
 const REGISTRATION_TIMEOUT_MAX: Duration = Duration::from_millis(3200);
 /// Maximum number of members that one request tries.
@@ -34,7 +34,7 @@ const MEMBER_ATTEMPTS_MAX: usize = 6;
 #[derive(Clone)]
 pub struct ProphetClient {
     env: Platform,
-    rpc: Rpc,
+    rpc: RpcClient,
     relay: RelayClient,
     address_book: Arc<Mutex<AddressBook>>,
     identity: SharedIdentity,
@@ -50,7 +50,7 @@ impl ProphetClient {
     /// Creates a client. `discovery` lists the members' client URLs, which are queried if no known member responds.
     pub fn new(
         env: Platform,
-        rpc: Rpc,
+        rpc: RpcClient,
         address_book: Arc<Mutex<AddressBook>>,
         identity: SharedIdentity,
         discovery: Vec<String>,
@@ -64,7 +64,7 @@ impl ProphetClient {
             identity,
             discovery_urls: Arc::new(discovery),
             leader: Arc::default(),
-            registration_timeout: Arc::new(Mutex::new(Backoff::new(MEMBER_TIMEOUT, REGISTRATION_TIMEOUT_MAX))),
+            registration_timeout: Arc::new(Mutex::new(Backoff::new(MEMBER_RESPONSE_TIMEOUT, REGISTRATION_TIMEOUT_MAX))),
         }
     }
 
@@ -74,7 +74,7 @@ impl ProphetClient {
         if self.identity.get().store.is_none() {
             self.registration_timeout.lock().expect("lock poisoned").delay()
         } else {
-            self.rpc.extend_timeout(MEMBER_TIMEOUT)
+            self.rpc.add_round_trip_margin(MEMBER_RESPONSE_TIMEOUT)
         }
     }
 
@@ -83,7 +83,7 @@ impl ProphetClient {
     fn grow_registration_timeout_if_expired(&self, started_at: Instant, timeout: Duration) {
         planted!(FixedRegistrationTimeout, return);
         if self.env.now().since(started_at) >= timeout {
-            self.registration_timeout.lock().expect("lock poisoned").grow_past(timeout);
+            self.registration_timeout.lock().expect("lock poisoned").grow_delay_past_latency(timeout);
         }
     }
 
@@ -96,7 +96,7 @@ impl ProphetClient {
             buggify!(Prophet, "prophet-call-refused", return Err(prophet_unavailable(REFUSED_MESSAGE)));
             buggify!(Prophet, "prophet-call-late");
             let mut reason = "no Prophet member is known".to_owned();
-            let mut candidates = self.candidates();
+            let mut candidates = self.member_addresses_to_try();
             if candidates.is_empty() {
                 candidates = self.discover().await?;
             }
@@ -110,7 +110,7 @@ impl ProphetClient {
                 }
                 let started_at = self.env.now();
                 let timeout = self.timeout();
-                let response = self.relay.call(&address, Forwarded::Prophet(request.clone()), timeout).await;
+                let response = self.relay.call(&address, ForwardedRequest::Prophet(request.clone()), timeout).await;
                 self.grow_registration_timeout_if_expired(started_at, timeout);
                 match response {
                     Ok(Response::Prophet(ProphetReply::NotLeader(leader))) => {
@@ -126,7 +126,7 @@ impl ProphetClient {
                             Prophet,
                             "prophet-answer-lost",
                             !request.changes_cluster(),
-                            return Err(prophet_unavailable(DROPPED_MESSAGE))
+                            return Err(prophet_unavailable(DROPPED_RESPONSE_MESSAGE))
                         );
                         buggify!(
                             Users,
@@ -190,7 +190,7 @@ let names = names.join(", ");
     }
 
     /// Returns the addresses to try: the last known leader first, then all other members.
-    fn candidates(&self) -> Vec<String> {
+    fn member_addresses_to_try(&self) -> Vec<String> {
         let leader = self.leader.lock().expect("lock poisoned").clone();
         let address_book = self.address_book.lock().expect("lock poisoned");
         let members = address_book.members.iter().map(|member| member.rpc_address.clone());

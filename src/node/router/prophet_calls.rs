@@ -45,24 +45,24 @@ impl Router {
     }
 
     /// Fetches the cluster's users from Prophet.
-    pub(crate) async fn users(&self) -> Result<Option<Vec<User>>, Error> {
+    pub(crate) async fn fetch_users(&self) -> Result<Option<Vec<User>>, Error> {
         let extract = |reply| if let ProphetReply::Users(users) = reply { Some(users) } else { None };
         self.call_prophet(ProphetRequest::Users { known: None }, extract).await
     }
 
     /// Fetches the stamp that identifies Prophet's current policy (its users and settings). That policy includes all
     /// changes committed before this call.
-    pub(crate) async fn policy_stamp(&self) -> Result<u64, Error> {
-        let extract = |reply| if let ProphetReply::Policy(Some(policy)) = reply { Some(policy.stamp) } else { None };
+    pub(crate) async fn fetch_policy_stamp(&self) -> Result<u64, Error> {
+        let extract = |reply| if let ProphetReply::Policy(Some(policy)) = reply { Some(policy.version) } else { None };
         self.call_prophet(ProphetRequest::Policy { known: 0 }, extract).await
     }
 
-    pub(crate) async fn settings(&self) -> Result<ClusterSettings, Error> {
+    pub(crate) async fn fetch_settings(&self) -> Result<ClusterSettings, Error> {
         let extract = |reply| if let ProphetReply::Settings(settings) = reply { Some(*settings) } else { None };
         self.call_prophet(ProphetRequest::Settings, extract).await
     }
 
-    pub(crate) async fn operators(&self) -> Result<KnownOperators, Error> {
+    pub(crate) async fn fetch_operators(&self) -> Result<KnownOperators, Error> {
         let extract = |reply| {
             let ProphetReply::Operators { running, recent, decisions, total } = reply else { return None };
             Some(KnownOperators { running, recent, recent_store_decisions: decisions, started_count: total })
@@ -81,7 +81,7 @@ pub(super) fn check_reply(reply: ProphetReply) -> Result<ProphetReply, Error> {
     match reply {
         ProphetReply::Refused(reason) | ProphetReply::RefusedWithCause(_, reason) => Err(Error::invalid(reason)),
         ProphetReply::Unknown(reason) => {
-            Err(Error::unknown(Cause::ProphetUnavailable, format!("{reason}: the command may have been applied")))
+            Err(Error::unknown_outcome(Cause::ProphetUnavailable, format!("{reason}: the command may have been applied")))
         }
         ProphetReply::RetryLater(reason) => Err(prophet_unavailable(reason)),
         reply => Ok(reply),
@@ -93,6 +93,6 @@ pub(super) fn expect_accepted(reply: ProphetReply) -> Result<(), Error> {
     if matches!(reply, ProphetReply::Accepted) {
         Ok(())
     } else {
-        Err(Error::unexpected_reply("a command to Prophet").may_have_happened())
+        Err(Error::unexpected_reply("a command to Prophet").with_unknown_outcome())
     }
 }

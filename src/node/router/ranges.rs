@@ -20,7 +20,7 @@ use super::{
 use crate::error::{Cause, Error};
 
 /// Maximum number of shards that one range operation contacts concurrently.
-const CONCURRENT_SHARDS_MAX: Threshold<usize> = threshold!("range-deletion-shards", 32);
+const CONCURRENT_SHARD_REQUESTS_MAX: Threshold<usize> = threshold!("range-deletion-shards", 32);
 
 /// Prefix of the error message for a range deletion that failed after it may have deleted some keys.
 pub(crate) const PARTLY_DELETED: &str = "some keys may have been deleted; repeat the request to finish";
@@ -29,7 +29,7 @@ pub(crate) const PARTLY_DELETED: &str = "some keys may have been deleted; repeat
 #[derive(Default)]
 struct DeletionProgress {
     may_have_deleted: AtomicBool,
-    has_failed: AtomicBool,
+    has_failed_request: AtomicBool,
 }
 
 impl Router {
@@ -37,13 +37,13 @@ impl Router {
     pub(crate) async fn delete_ranges(&self, ranges: &[KeyRange]) -> Result<(), Error> {
         self.require_registered()?;
         let shard_ranges: Vec<_> =
-            ranges.iter().flat_map(|range| lock(&self.state).cache.split_at_boundaries(range)).collect();
+            ranges.iter().flat_map(|range| lock(&self.state).route_cache.split_at_boundaries(range)).collect();
         let progress = DeletionProgress::default();
         // After a failure, start no new commands but wait for those in flight. Their outcomes decide whether the
         // deletion had no effect (HTTP 503) or may have had one (504).
-        let results = stream::iter(shard_ranges).map(|piece| self.delete_sequentially(piece, &progress));
+        let results = stream::iter(shard_ranges).map(|piece| self.delete_range_sequentially(piece, &progress));
         let first_failure = async |first: Result<(), Error>, result| first.and(result);
-        match results.buffer_unordered(CONCURRENT_SHARDS_MAX.get()).fold(Ok(()), first_failure).await {
+        match results.buffer_unordered(CONCURRENT_SHARD_REQUESTS_MAX.get()).fold(Ok(()), first_failure).await {
             Err(error) if progress.may_have_deleted.load(Relaxed) => Err(error.partially_applied(PARTLY_DELETED)),
             result => result,
         }
@@ -51,11 +51,11 @@ impl Router {
 
     /// Deletes the keys in `rest`, one command at a time. The range was one shard in the route cache, but may have
     /// split since.
-    async fn delete_sequentially(&self, mut rest: KeyRange, progress: &DeletionProgress) -> Result<(), Error> {
-        while (rest.end.is_empty() || rest.start < rest.end) && !progress.has_failed.load(Relaxed) {
-            let result = self.delete_part(&rest, progress).await;
-            progress.has_failed.fetch_or(result.is_err(), Relaxed);
-            progress.may_have_deleted.fetch_or(result.as_ref().is_err_and(Error::is_unknown), Relaxed);
+    async fn delete_range_sequentially(&self, mut rest: KeyRange, progress: &DeletionProgress) -> Result<(), Error> {
+        while (rest.end.is_empty() || rest.start < rest.end) && !progress.has_failed_request.load(Relaxed) {
+            let result = self.delete_next_subrange(&rest, progress).await;
+            progress.has_failed_request.fetch_or(result.is_err(), Relaxed);
+            progress.may_have_deleted.fetch_or(result.as_ref().is_err_and(Error::is_outcome_unknown), Relaxed);
             let Some(next) = result? else { break };
             rest.start = next;
         }
@@ -63,7 +63,7 @@ impl Router {
     }
 
     /// Sends one delete command for `range`. Returns the key at which to continue, or `None` if the range is done.
-    async fn delete_part(&self, range: &KeyRange, progress: &DeletionProgress) -> Result<Option<Vec<u8>>, Error> {
+    async fn delete_next_subrange(&self, range: &KeyRange, progress: &DeletionProgress) -> Result<Option<Vec<u8>>, Error> {
         let response = self.send(RangeOp::Delete(range.clone()).into()).await?;
         progress.may_have_deleted.store(true, Relaxed);
         match response {
@@ -73,32 +73,32 @@ impl Router {
                 self.send(Op::delete(key.clone())).await?;
                 Ok(Some([&key[..], &[0]].concat()))
             }
-            _ => Err(Error::unexpected_reply("a deletion").may_have_happened()),
+            _ => Err(Error::unexpected_reply("a deletion").with_unknown_outcome()),
         }
     }
 
     /// Ensures that all future key versions in the cluster belong to `generation` or a later one. The generation is the
     /// high part of a key's version, which a recovery or a restore raises so that no version is reused. Idempotent.
-    pub(crate) async fn raise_generation(&self, generation: u64) -> Result<(), Error> {
+    pub(crate) async fn raise_key_version_generation(&self, generation: u64) -> Result<(), Error> {
         self.require_version(ClusterVersion::SAFE_DEFAULTS)?;
         // Update Prophet before the shards, because Prophet chooses the generation (the high part of key versions) of a
         // shard that is recovered from quorum loss. With its old value, it could move an already raised shard's
         // versions backwards.
         self.send_prophet_command(ProphetRequest::RaiseKeyVersionGeneration(generation)).await?;
-        let shard_ranges = lock(&self.state).cache.split_at_boundaries(&KeyRange::all());
-        let results = stream::iter(shard_ranges).map(|range| self.raise_generation_in(range, generation));
-        results.buffer_unordered(CONCURRENT_SHARDS_MAX.get()).try_collect().await
+        let shard_ranges = lock(&self.state).route_cache.split_at_boundaries(&KeyRange::all());
+        let results = stream::iter(shard_ranges).map(|range| self.raise_key_version_generation_in(range, generation));
+        results.buffer_unordered(CONCURRENT_SHARD_REQUESTS_MAX.get()).try_collect().await
     }
 
     /// Raises the generation (the high part of key versions) of each shard in `range`. Splits and merges preserve the
     /// generation, so each key needs to be covered only once.
-    async fn raise_generation_in(&self, range: KeyRange, generation: u64) -> Result<(), Error> {
+    async fn raise_key_version_generation_in(&self, range: KeyRange, generation: u64) -> Result<(), Error> {
         let mut key = Bytes::from(range.start.clone());
         while range.contains(&key) {
             match self.send(RangeOp::RaiseGeneration { key, generation }.into()).await? {
                 OpResult::Range(RangeReply::Done) => break,
                 OpResult::Range(RangeReply::ContinueAt(next)) => key = next,
-                _ => return Err(Error::unexpected_reply("a new generation").may_have_happened()),
+                _ => return Err(Error::unexpected_reply("a new generation").with_unknown_outcome()),
             }
         }
         Ok(())
@@ -109,7 +109,7 @@ impl Router {
         self.require_registered()?;
         // Prophet learns of a split or a deletion only with the next heartbeat, so retry for up to half of the
         // deadline.
-        let deadline = self.env.now() + self.deadline / 2;
+        let deadline = self.env.now() + self.request_timeout / 2;
         let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
         loop {
             match self.check_merge_allowed(&key).await {
@@ -125,7 +125,7 @@ impl Router {
     /// Requests Prophet's permission to merge at `key`. A refusal is reported as transient if reading the shard shows
     /// that Prophet's information is stale.
     async fn check_merge_allowed(&self, key: &[u8]) -> Result<(), Error> {
-        let (sees_no_boundary, reason) = match self.prophet.call(ProphetRequest::MayMerge(key.to_vec())).await {
+        let (sees_no_boundary, reason) = match self.prophet.call(ProphetRequest::CheckMergeAllowed(key.to_vec())).await {
             Ok(ProphetReply::RefusedWithCause(ProphetRefusal::KeyIsNotShardBoundary, reason)) => (true, reason),
             Ok(ProphetReply::Refused(reason)) => (false, reason),
             reply => return expect_accepted(check_reply(reply?)?),
@@ -134,7 +134,7 @@ impl Router {
         let page = self.page(RequestOrigin::default(), range, 1, 1, ScanDetail::Values).await?;
         // The scan above was served by the shard that currently owns `key`, so the route cache now has that shard's
         // route.
-        let is_inside = lock(&self.state).cache.find(key).is_some_and(|route| route.shard.range.start != key);
+        let is_inside = lock(&self.state).route_cache.find(key).is_some_and(|route| route.shard.range.start != key);
         // Check whether Prophet's refusal was based on stale information. That is the case if Prophet knew no shard
         // boundary at `key` although there is one, or if it found the shards too large although the shard at `key` is
         // empty.

@@ -16,7 +16,7 @@ use matrixkv_base::{
 use matrixkv_env::within;
 
 use super::{Router, RouterState};
-use crate::status::{NO_SERVICE, ReadinessCheck};
+use crate::status::{ISOLATED_NODE_PROBLEM, ReadinessCheck};
 
 /// Timeout for the reads that test whether this node can serve. Load balancers often time out after one second.
 const READINESS_READ_TIMEOUT: Duration = Duration::from_millis(800);
@@ -28,7 +28,7 @@ impl Router {
     pub fn readiness_checks(&self) -> Vec<ReadinessCheck> {
         let needs_routes = {
             let state = lock(&self.state);
-            state.cache.is_empty() || !state.has_cluster_contact
+            state.route_cache.is_empty() || !state.has_cluster_contact
         };
         // An idle node learns no routes and contacts no other node, so it would never become ready without a refresh.
         if needs_routes {
@@ -57,7 +57,7 @@ impl Router {
                 true,
                 problem_if(!state.has_cluster_contact, "no node of the cluster has answered since this one started"),
             ),
-            check("routes", true, problem_if(state.cache.is_empty(), "no routes are known yet")),
+            check("routes", true, problem_if(state.route_cache.is_empty(), "no routes are known yet")),
             check("prophet", false, prophet),
             check("replicas", false, quarantined.map(|(shard, reason)| format!("{shard} is quarantined: {reason}"))),
             check(
@@ -70,28 +70,28 @@ impl Router {
 
     /// Checks whether this node can serve at least one shard. A local voter that knows its leader is sufficient;
     /// otherwise this sends test reads.
-    pub async fn check_service(&self) -> ReadinessCheck {
+    pub async fn check_can_serve_requests(&self) -> ReadinessCheck {
         if let Some(failed) = self.node_status.failed_check() {
             return failed;
         }
         let keys = {
             let state = lock(&self.state);
-            if state.has_voter_with_leader() == Some(true) {
+            if state.any_voter_knows_leader() == Some(true) {
                 return ReadinessCheck { name: "shards", is_required: true, problem: None };
             }
             // Read one shard for each set of voter stores, because shards on the same stores fail together.
             let stores = |route: &ShardRoute| route.shard.voters().map(|peer| peer.store).collect::<BTreeSet<_>>();
-            let keys = state.cache.all().into_iter().map(|route| (stores(&route), route.shard.range.start));
+            let keys = state.route_cache.all().into_iter().map(|route| (stores(&route), route.shard.range.start));
             keys.collect::<BTreeMap<_, _>>().into_values()
         };
         let reads = keys
             .chain([Vec::new()])
             .take(READINESS_READS_MAX)
             .map(|start| Box::pin(self.send(read_of_first_key(start))));
-        let serves = within(&self.env, self.rpc.extend_timeout(READINESS_READ_TIMEOUT), select_ok(reads))
+        let serves = within(&self.env, self.rpc.add_round_trip_margin(READINESS_READ_TIMEOUT), select_ok(reads))
             .await
             .is_some_and(|read| read.is_ok());
-        let problem = (!serves).then(|| NO_SERVICE.to_owned());
+        let problem = (!serves).then(|| ISOLATED_NODE_PROBLEM.to_owned());
         ReadinessCheck { name: "shards", is_required: true, problem }
     }
 
@@ -106,7 +106,7 @@ impl Router {
             let mut routes: Vec<_> =
                 state.local_routes.values().filter(|route| route.leader.is_some()).cloned().collect();
             if routes.is_empty() || rng.chance(0.5) {
-                routes = state.cache.all();
+                routes = state.route_cache.all();
             }
             routes.get(rng.below(routes.len().max(1) as u64) as usize).map(|route| route.shard.range.start.clone())
         };
@@ -120,7 +120,7 @@ impl Router {
         let state = lock(&self.state);
         // A response from Prophet does not prove that this node can reach other nodes. Prophet's only voter may run on
         // this node, and then responds even during a network partition.
-        state.has_voter_with_leader().map_or(is_prophet_silent || state.are_peers_unreachable, |has_leader| !has_leader)
+        state.any_voter_knows_leader().map_or(is_prophet_silent || state.are_peers_unreachable, |has_leader| !has_leader)
     }
 
     /// Returns whether any voter on this node has no known leader. Sends no message.
@@ -134,7 +134,7 @@ impl Router {
     /// response.
     pub(crate) fn record_peer_liveness(&self, stores: &[StoreInfo]) {
         let mut state = lock(&self.state);
-        let mut others = stores.iter().filter(|store| store.id != state.store && !store.state.is_gone()).peekable();
+        let mut others = stores.iter().filter(|store| store.id != state.store && !store.state.is_lost_or_removed()).peekable();
         state.are_peers_unreachable = others.peek().is_some() && others.all(StoreInfo::is_silent);
     }
 
@@ -152,7 +152,7 @@ impl Router {
 impl RouterState {
     /// Returns whether any voter on this node knows its leader, or `None` if the node has no voter. Learners are
     /// ignored: they never campaign, so they keep reporting a leader that is unreachable.
-    fn has_voter_with_leader(&self) -> Option<bool> {
+    fn any_voter_knows_leader(&self) -> Option<bool> {
         let voting =
             self.local_routes.values().filter(|route| route.shard.voters().any(|peer| peer.store == self.store));
         voting.map(|route| route.leader.is_some()).max()
@@ -179,7 +179,7 @@ mod tests {
             let peers = vec![other, peer(2, role)];
             let shard = Shard { id: ShardId(id), range: KeyRange::all(), epoch: Epoch::FIRST, peers };
             state.local_routes.insert(shard.id, ShardRoute { shard, leader, term: 1 });
-            state.has_voter_with_leader()
+            state.any_voter_knows_leader()
         };
         assert_eq!(add(1, PeerRole::Learner, Some(other)), None);
         assert_eq!(add(2, PeerRole::Voter, None), Some(false));

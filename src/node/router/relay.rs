@@ -22,11 +22,11 @@ use matrixkv_base::{
     log, planted,
     probe::probe,
     types::{ClusterVersion, Instant},
-    wire::{Forward, Forwarded, Request, Response},
+    wire::{ForwardEnvelope, ForwardedRequest, Request, Response},
 };
 use matrixkv_env::{Channel, Platform};
 
-use super::{AddressBook, CallError, Rpc};
+use super::{AddressBook, CallError, RpcClient};
 
 /// How long a search for a relay waits for its direct ping to the unreachable address, before it pings through other
 /// stores.
@@ -36,7 +36,7 @@ const RELAY_PING_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay between two rounds of pings in a search for a relay.
 const PING_ROUND_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of candidate relays to ping per round, in addition to the current relay.
-const RELAYS_PER_ROUND: usize = 3;
+const RELAY_PINGS_PER_ROUND: usize = 3;
 /// How long a search for a relay continues without finding one, after the last failed call to its address.
 const SEARCH_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Number of ping rounds that must find a relay before the relaying is logged. Brief relaying is normal while
@@ -49,7 +49,7 @@ pub(super) struct RelayClient(Arc<RelayClientInner>);
 
 struct RelayClientInner {
     env: Platform,
-    rpc: Rpc,
+    rpc: RpcClient,
     channel: Channel,
     address_book: Arc<Mutex<AddressBook>>,
     /// The active relay searches, keyed by the unreachable address.
@@ -59,19 +59,19 @@ struct RelayClientInner {
 #[derive(Default)]
 struct RelaySearch {
     /// The client address of the current relay, if one was found.
-    via: Option<String>,
+    relay_address: Option<String>,
     /// The number of ping rounds in which the address was reachable through some relay.
     successful_ping_rounds: u32,
-    last_failure: Instant,
+    last_failure_at: Instant,
 }
 
 impl RelayClient {
-    pub fn new(env: Platform, rpc: Rpc, channel: Channel, address_book: Arc<Mutex<AddressBook>>) -> Self {
+    pub fn new(env: Platform, rpc: RpcClient, channel: Channel, address_book: Arc<Mutex<AddressBook>>) -> Self {
         RelayClient(Arc::new(RelayClientInner { env, rpc, channel, address_book, searches: Mutex::default() }))
     }
 
     /// Makes a call like [`Rpc::call`], either directly or through a relay.
-    pub async fn call(&self, address: &str, request: Forwarded, timeout: Duration) -> Result<Response, CallError> {
+    pub async fn call(&self, address: &str, request: ForwardedRequest, timeout: Duration) -> Result<Response, CallError> {
         self.call_until(address, request, timeout, async { self.0.env.sleep(timeout).await }).await
     }
 
@@ -79,11 +79,11 @@ impl RelayClient {
     pub async fn call_until(
         &self,
         address: &str,
-        request: Forwarded,
+        request: ForwardedRequest,
         timeout: Duration,
         cancel: impl Future<Output = ()>,
     ) -> Result<Response, CallError> {
-        let via = self.searches().get(address).and_then(|search| search.via.clone());
+        let via = self.lock_relay_searches().get(address).and_then(|search| search.relay_address.clone());
         let response = match via {
             None => self.0.rpc.call_until(self.0.channel, address, request.into(), cancel).await,
             // Boxed, so that the future of each direct call stays small.
@@ -99,7 +99,7 @@ impl RelayClient {
         &self,
         via: &str,
         address: &str,
-        request: Forwarded,
+        request: ForwardedRequest,
         timeout: Duration,
         cancel: impl Future<Output = ()>,
     ) -> Result<Response, CallError> {
@@ -108,12 +108,12 @@ impl RelayClient {
         }
         probe!(
             Relay,
-            matches!(&request, Forwarded::Data(data) if !data.op.is_read()),
+            matches!(&request, ForwardedRequest::Data(data) if !data.op.is_read()),
             "a write goes through a third node"
         );
-        probe!(Relay, matches!(request, Forwarded::Prophet(_)), "a request to Prophet goes through a third node");
+        probe!(Relay, matches!(request, ForwardedRequest::Prophet(_)), "a request to Prophet goes through a third node");
         // The relay times out first, which leaves it time to report that the request was never sent.
-        let forward = Forward { address: address.to_owned(), timeout: timeout - timeout / 8, request };
+        let forward = ForwardEnvelope { address: address.to_owned(), timeout: timeout - timeout / 8, request };
         match self.0.rpc.call_until(Channel::Client, via, Request::Forward(Box::new(forward)), cancel).await? {
             Response::NotForwarded => Err(CallError::NotSent),
             Response::NoResponse => Err(CallError::NoResponse),
@@ -134,13 +134,13 @@ impl RelayClient {
         // Peers do not relay for a node that is not registered. Such a node does not know the cluster version yet, so
         // use the version to tell whether this node is registered.
         let may_forward = self.address_book().version >= ClusterVersion::OLDEST;
-        if !may_forward || self.0.rpc.is_own(address) {
+        if !may_forward || self.0.rpc.is_own_address(address) {
             return;
         }
         planted!(NeverForward, return);
-        let mut searches = self.searches();
+        let mut searches = self.lock_relay_searches();
         let is_new = !searches.contains_key(address);
-        searches.entry(address.to_owned()).or_default().last_failure = self.0.env.now();
+        searches.entry(address.to_owned()).or_default().last_failure_at = self.0.env.now();
         drop(searches);
         if is_new {
             self.0.env.spawn("search a detour", self.clone().search_for_relay(address.to_owned()));
@@ -150,10 +150,10 @@ impl RelayClient {
     async fn search_for_relay(self, address: String) {
         let mut offset = self.0.env.rng().below(u16::MAX.into()) as usize;
         while self.ping_round(&address, offset).await {
-            offset += RELAYS_PER_ROUND;
+            offset += RELAY_PINGS_PER_ROUND;
         }
-        if self.searches().remove(&address).is_some_and(|search| {
-            search.via.is_some() && search.successful_ping_rounds >= RELAYED_ROUNDS_BEFORE_LOGGING
+        if self.lock_relay_searches().remove(&address).is_some_and(|search| {
+            search.relay_address.is_some() && search.successful_ping_rounds >= RELAYED_ROUNDS_BEFORE_LOGGING
         }) {
             log::info!(address, "address is directly reachable again; stopped relaying requests");
         }
@@ -168,7 +168,7 @@ impl RelayClient {
                     *channel,
                     address,
                     Request::Ping,
-                    rpc.extend_timeout(DIRECT_PING_HEAD_START + RELAY_PING_TIMEOUT + PING_ROUND_INTERVAL),
+                    rpc.add_round_trip_margin(DIRECT_PING_HEAD_START + RELAY_PING_TIMEOUT + PING_ROUND_INTERVAL),
                 )
                 .await
                 .is_err()
@@ -177,58 +177,58 @@ impl RelayClient {
             }
         };
         let indirect = async {
-            env.sleep(rpc.extend_timeout(DIRECT_PING_HEAD_START)).await;
+            env.sleep(rpc.add_round_trip_margin(DIRECT_PING_HEAD_START)).await;
             let via = self.find_relay(address, offset).await;
             self.set_relay(address, via);
             env.sleep(PING_ROUND_INTERVAL).await;
         };
         let is_needed =
-            |search: &RelaySearch| search.via.is_some() || env.now().since(search.last_failure) < SEARCH_IDLE_TIMEOUT;
+            |search: &RelaySearch| search.relay_address.is_some() || env.now().since(search.last_failure_at) < SEARCH_IDLE_TIMEOUT;
         match select(pin!(direct), pin!(indirect)).await {
             Either::Left(_) => false,
-            Either::Right(_) => self.searches().get(address).is_some_and(is_needed),
+            Either::Right(_) => self.lock_relay_searches().get(address).is_some_and(is_needed),
         }
     }
 
     /// Returns the first candidate relay through which `address` responds to a ping.
     async fn find_relay(&self, address: &str, offset: usize) -> Option<String> {
-        let stores = self.candidates(address, offset);
-        let timeout = self.0.rpc.extend_timeout(RELAY_PING_TIMEOUT);
+        let stores = self.relays_to_ping(address, offset);
+        let timeout = self.0.rpc.add_round_trip_margin(RELAY_PING_TIMEOUT);
         let pings = stores.iter().map(|via| {
             let cancel = self.0.env.sleep(timeout);
-            Box::pin(async move { self.call_via(via, address, Forwarded::Ping, timeout, cancel).await.map(|_| via) })
+            Box::pin(async move { self.call_via(via, address, ForwardedRequest::Ping, timeout, cancel).await.map(|_| via) })
         });
         let pings = (!stores.is_empty()).then_some(pings)?;
         select_ok(pings).await.ok().map(|(via, _)| via.clone())
     }
 
     /// Returns the relays to ping in this round: the current one, and the next few other stores.
-    fn candidates(&self, address: &str, offset: usize) -> Vec<String> {
-        let in_use = self.searches().get(address).and_then(|search| search.via.clone());
+    fn relays_to_ping(&self, address: &str, offset: usize) -> Vec<String> {
+        let in_use = self.lock_relay_searches().get(address).and_then(|search| search.relay_address.clone());
         let address_book = self.address_book();
-        let stores = address_book.stores.values().filter(|store| !store.state.is_gone());
-        let is_other = |via: &&String| *via != address && !self.0.rpc.is_own(via) && Some(*via) != in_use.as_ref();
+        let stores = address_book.stores.values().filter(|store| !store.state.is_lost_or_removed());
+        let is_other = |via: &&String| *via != address && !self.0.rpc.is_own_address(via) && Some(*via) != in_use.as_ref();
         let others: Vec<_> = stores.map(|store| &store.client_address).filter(is_other).collect();
-        let next = (0..others.len().min(RELAYS_PER_ROUND)).map(|nth| others[(offset + nth) % others.len()].clone());
+        let next = (0..others.len().min(RELAY_PINGS_PER_ROUND)).map(|nth| others[(offset + nth) % others.len()].clone());
         in_use.iter().cloned().chain(next).collect()
     }
 
     fn set_relay(&self, address: &str, via: Option<String>) {
-        let mut searches = self.searches();
+        let mut searches = self.lock_relay_searches();
         let search = searches.get_mut(address).expect("a relay search is removed only by its own task");
-        let is_new = search.via.is_none() && via.is_some();
+        let is_new = search.relay_address.is_none() && via.is_some();
         search.successful_ping_rounds += u32::from(via.is_some());
         if via.is_some() && search.successful_ping_rounds == RELAYED_ROUNDS_BEFORE_LOGGING {
             log::warn!(address, via, "address is not directly reachable; relaying requests through another node");
         }
-        search.via = via;
+        search.relay_address = via;
         drop(searches);
         if is_new {
             self.0.rpc.withdraw_unsent_calls(self.0.channel, address);
         }
     }
 
-    fn searches(&self) -> MutexGuard<'_, BTreeMap<String, RelaySearch>> {
+    fn lock_relay_searches(&self) -> MutexGuard<'_, BTreeMap<String, RelaySearch>> {
         self.0.searches.lock().expect("lock poisoned")
     }
 

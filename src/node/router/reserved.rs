@@ -6,7 +6,7 @@ use matrixkv_base::{
     mutex::lock,
     types::{
         KeyRange,
-        reserved::{RESERVATION_VALUE, RESERVED, keyspaces_range},
+        reserved::{RESERVATION_VALUE, RESERVED_RANGE_START, keyspaces_range},
     },
     wire::{Edit, Op, When, Write},
 };
@@ -19,13 +19,13 @@ const DELETE_PAGE_ROWS: u32 = 256;
 
 /// Returns the part of `range` that precedes the etcd layer's reserved range, if any.
 pub(crate) fn part_before_reserved(range: &KeyRange) -> Option<KeyRange> {
-    range.intersection(&KeyRange { start: Vec::new(), end: RESERVED.to_vec() })
+    range.intersection(&KeyRange { start: Vec::new(), end: RESERVED_RANGE_START.to_vec() })
 }
 
 /// Returns the part of `range` that lies in the etcd layer's reserved range, if any.
 pub(crate) fn part_in_reserved(range: &KeyRange) -> Option<KeyRange> {
-    let reaches = range.end.is_empty() || *range.end > *RESERVED;
-    if reaches { range.intersection(&KeyRange::of_prefix(RESERVED)) } else { None }
+    let reaches = range.end.is_empty() || *range.end > *RESERVED_RANGE_START;
+    if reaches { range.intersection(&KeyRange::of_prefix(RESERVED_RANGE_START)) } else { None }
 }
 
 /// Returns whether `parts`, which must be in ascending order, overlap the etcd layer's reserved range.
@@ -45,7 +45,7 @@ impl Router {
     }
 
     /// Removes the etcd layer's range from the ascending `parts`, if that range is known to be reserved.
-    pub(crate) fn without_reserved(&self, parts: Vec<KeyRange>) -> Vec<KeyRange> {
+    pub(crate) fn exclude_reserved_range(&self, parts: Vec<KeyRange>) -> Vec<KeyRange> {
         if overlaps_reserved(&parts) && self.is_etcd_range_known_reserved() {
             return parts.iter().filter_map(part_before_reserved).collect();
         }
@@ -76,7 +76,7 @@ impl Router {
     /// that marks the reservation if a recovery has lost it.
     pub(crate) async fn read_is_etcd_range_reserved(&self) -> Result<bool, Error> {
         // Use a scan, because a get is rejected if `limits.key-bytes-max` is shorter than this key.
-        let first = self.scan_rows(KeyRange::of_key(RESERVED), 1, 1).await?.rows;
+        let first = self.scan_rows(KeyRange::of_key(RESERVED_RANGE_START), 1, 1).await?.rows;
         let mut is_reserved = first.first().is_some_and(|(_, value)| value == RESERVATION_VALUE);
         if first.is_empty() {
             let next = self.scan_rows(keyspaces_range(), 1, 1).await?.rows;
@@ -86,7 +86,7 @@ impl Router {
             if is_reserved || self.is_etcd_range_known_reserved() {
                 // Restore the row that marks the range as reserved. Ignore a failure, because the next reader repeats
                 // this repair.
-                let _ = self.send(Op::set(Bytes::from_static(RESERVED), Bytes::from_static(RESERVATION_VALUE))).await;
+                let _ = self.send(Op::set(Bytes::from_static(RESERVED_RANGE_START), Bytes::from_static(RESERVATION_VALUE))).await;
             }
         }
         lock(&self.state).is_etcd_range_reserved |= is_reserved;
@@ -98,7 +98,7 @@ impl Router {
     /// it is applied late.
     pub(crate) async fn delete_unless_reserved(&self, mut rest: KeyRange) -> Result<(), Error> {
         while !self.is_etcd_range_known_reserved() {
-            let page = self.list(&rest, DELETE_PAGE_ROWS).await?;
+            let page = self.list_first_page(&rest, DELETE_PAGE_ROWS).await?;
             if !page.rows.is_empty() && self.is_etcd_range_reserved().await? {
                 break;
             }

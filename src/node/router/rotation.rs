@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, time::Duration};
 use matrixkv_base::types::{Instant, Peer, StoreId};
 
 /// How long a store is avoided after it failed to respond to a request.
-const AVOID_DURATION: Duration = Duration::from_secs(30);
+const UNRESPONSIVE_STORE_AVOID_DURATION: Duration = Duration::from_secs(30);
 /// Number of attempts per replica after which a request also tries avoided stores, which may be the only ones that know
 /// the route.
 const UNRESPONSIVE_STORE_SKIP_ROUNDS: usize = 2;
@@ -15,14 +15,14 @@ const UNRESPONSIVE_STORE_SKIP_ROUNDS: usize = 2;
 /// at the same replica.
 #[derive(Default)]
 pub(super) struct ReplicaRotation {
-    counter: usize,
+    round_robin_counter: usize,
     avoided_until: BTreeMap<StoreId, Instant>,
 }
 
 impl ReplicaRotation {
     /// Avoids `store` for [`AVOID_DURATION`], because it did not respond to a request.
     pub fn avoid(&mut self, store: StoreId, now: Instant) {
-        self.avoided_until.insert(store, now + AVOID_DURATION);
+        self.avoided_until.insert(store, now + UNRESPONSIVE_STORE_AVOID_DURATION);
     }
 
     /// Returns whether `store` is being avoided because it recently failed to respond.
@@ -31,14 +31,14 @@ impl ReplicaRotation {
     }
 
     /// Returns the next replica for a request that has already made `attempts` attempts.
-    pub fn next(&mut self, peers: &[Peer], attempts: u32, now: Instant) -> Option<Peer> {
-        self.counter = self.counter.wrapping_add(1);
+    pub fn next_replica(&mut self, peers: &[Peer], attempts: u32, now: Instant) -> Option<Peer> {
+        self.round_robin_counter = self.round_robin_counter.wrapping_add(1);
         self.avoided_until.retain(|_, until| *until > now);
         let healthy: Vec<_> =
             peers.iter().copied().filter(|peer| !self.avoided_until.contains_key(&peer.store)).collect();
         let includes_avoided = healthy.is_empty() || attempts as usize >= UNRESPONSIVE_STORE_SKIP_ROUNDS * peers.len();
         let choice = if includes_avoided { peers } else { &healthy };
-        choice.get(self.counter.checked_rem(choice.len())?).copied()
+        choice.get(self.round_robin_counter.checked_rem(choice.len())?).copied()
     }
 }
 
@@ -57,11 +57,11 @@ mod tests {
         let now = Instant::default();
         rotation.avoid(StoreId(2), now);
         let mut chosen = |peers: &[Peer], attempts, now| -> BTreeSet<_> {
-            (0..3).map(|_| rotation.next(peers, attempts, now).unwrap().store.0).collect()
+            (0..3).map(|_| rotation.next_replica(peers, attempts, now).unwrap().store.0).collect()
         };
         assert_eq!(chosen(&peers, 5, now), [1, 3].into());
         assert_eq!(chosen(&peers, 6, now), [1, 2, 3].into());
         assert_eq!(chosen(&peers[1..2], 0, now), [2].into());
-        assert_eq!(chosen(&peers, 0, now + AVOID_DURATION), [1, 2, 3].into());
+        assert_eq!(chosen(&peers, 0, now + UNRESPONSIVE_STORE_AVOID_DURATION), [1, 2, 3].into());
     }
 }

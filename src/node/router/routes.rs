@@ -32,17 +32,17 @@ impl RouteCache {
     /// Returns the last cached route that starts at or before `key`. If that shard does not contain the key, it may
     /// have done so before a split.
     pub fn find_before(&self, key: &[u8]) -> Option<&ShardRoute> {
-        self.find_before_arc(key).map(Arc::as_ref)
+        self.find_shared_route_before(key).map(Arc::as_ref)
     }
 
     /// Looks up a route like [`Self::find_before`], but returns the `Arc` so that a request can keep it.
-    pub(super) fn find_before_arc(&self, key: &[u8]) -> Option<&Arc<ShardRoute>> {
+    pub(super) fn find_shared_route_before(&self, key: &[u8]) -> Option<&Arc<ShardRoute>> {
         self.routes.range(..=SortKey::new(key)).next_back().map(|(_, route)| route)
     }
 
     /// Returns the range of the cached shard that contains `key`, or else the gap between cached shards that contains
     /// it.
-    pub(crate) fn range_around(&self, key: &[u8]) -> KeyRange {
+    pub(crate) fn enclosing_shard_or_gap(&self, key: &[u8]) -> KeyRange {
         let before = self.find_before(key).map(|route| &route.shard.range);
         if let Some(range) = before.filter(|range| range.contains(key)) {
             return range.clone();
@@ -55,7 +55,7 @@ impl RouteCache {
     }
 
     /// Returns the last known shard boundary in `range`, or the start of `range` if there is none.
-    pub(super) fn last_boundary(&self, range: &KeyRange) -> Vec<u8> {
+    pub(super) fn last_shard_boundary_in(&self, range: &KeyRange) -> Vec<u8> {
         let end = if range.end.is_empty() { Bound::Unbounded } else { Bound::Excluded(&range.end[..]) };
         let last = self.routes.range::<[u8], _>((Bound::Unbounded, end)).next_back().map(|(_, route)| route);
         let boundaries = last.into_iter().flat_map(|route| [&route.shard.range.start, &route.shard.range.end]);
@@ -80,7 +80,7 @@ impl RouteCache {
 
     /// Returns the highest number of times that any cached shard was recovered from a permanent loss of its quorum, as
     /// recorded in its epoch.
-    pub fn max_quorum_losses(&self) -> u64 {
+    pub fn highest_quorum_loss_count(&self) -> u64 {
         self.routes.values().map(|route| route.shard.epoch.quorum_losses()).max().unwrap_or(0)
     }
 
@@ -218,11 +218,11 @@ mod tests {
         let range = |(start, end): (&str, &str)| KeyRange { start: start.into(), end: end.into() };
         let pieces = [("", "c"), ("c", "f"), ("f", "m"), ("m", "t"), ("t", "")].map(range);
         assert_eq!(cache.split_at_boundaries(&KeyRange::all()), pieces);
-        assert_eq!([b"a", b"d", b"f", b"m", b"z"].map(|key| cache.range_around(key)), pieces);
+        assert_eq!([b"a", b"d", b"f", b"m", b"z"].map(|key| cache.enclosing_shard_or_gap(key)), pieces);
         for (keys, boundary) in
             [(("", ""), "t"), (("", "t"), "m"), (("", "m"), "f"), (("d", "e"), "d"), (("", "c"), "")]
         {
-            assert_eq!(cache.last_boundary(&range(keys)), boundary.as_bytes(), "{keys:?}");
+            assert_eq!(cache.last_shard_boundary_in(&range(keys)), boundary.as_bytes(), "{keys:?}");
         }
         assert_eq!(cache.split_at_boundaries(&range(("d", "g"))), [("d", "f"), ("f", "g")].map(range));
     }

@@ -62,14 +62,14 @@ struct PendingCalls {
 
 /// Sends requests to other nodes and matches the responses to them. Cheap to clone.
 #[derive(Clone)]
-pub struct Rpc {
+pub struct RpcClient {
     pub(super) env: Platform,
     network: Transport,
     own_address: String,
-    local: mpsc::Sender<LocalCall>,
+    local_call_sender: mpsc::Sender<LocalCall>,
     /// Decides whether calls to Prophet also go to `local` instead of the network.
     local_prophet_condition: Arc<OnceLock<LocalCallCondition>>,
-    pending: Arc<Mutex<PendingCalls>>,
+    pending_calls: Arc<Mutex<PendingCalls>>,
     next_call_id: Arc<AtomicU64>,
     /// The typical round-trip time to the most distant peer, in microseconds.
     longest_round_trip: Arc<AtomicU64>,
@@ -78,7 +78,7 @@ pub struct Rpc {
 /// Cancels a pending call on drop, and withdraws its request if that is still queued on this node. Otherwise a
 /// connection that recovers much later would deliver the request after newer ones from the same caller.
 struct PendingCallGuard<'a> {
-    rpc: &'a Rpc,
+    rpc: &'a RpcClient,
     channel: Channel,
     address: &'a str,
     call: CallId,
@@ -103,19 +103,19 @@ impl Drop for PendingCallGuard<'_> {
     }
 }
 
-impl Rpc {
+impl RpcClient {
     /// Creates an RPC client. Calls to `own_address`, this node's client address, go to `local` instead of the network.
-    pub fn new(env: Platform, network: Transport, own_address: String, local: mpsc::Sender<LocalCall>) -> Rpc {
+    pub fn new(env: Platform, network: Transport, own_address: String, local: mpsc::Sender<LocalCall>) -> RpcClient {
         let pending = Arc::default();
         let next_call_id = Arc::new(AtomicU64::new(1));
         let (is_prophet_local, longest_round_trip) = Default::default();
-        Rpc {
+        RpcClient {
             env,
             network,
             own_address,
-            local,
+            local_call_sender: local,
             local_prophet_condition: is_prophet_local,
-            pending,
+            pending_calls: pending,
             next_call_id,
             longest_round_trip,
         }
@@ -128,7 +128,7 @@ impl Rpc {
 
     fn is_local(&self, channel: Channel, address: &str) -> bool {
         match channel {
-            Channel::Client => self.is_own(address),
+            Channel::Client => self.is_own_address(address),
             Channel::Prophet => self.local_prophet_condition.get().is_some_and(|condition| condition()),
             _ => false,
         }
@@ -140,7 +140,7 @@ impl Rpc {
     }
 
     /// Returns whether `address` is this node's client address.
-    pub fn is_own(&self, address: &str) -> bool {
+    pub fn is_own_address(&self, address: &str) -> bool {
         address == self.own_address
     }
 
@@ -153,7 +153,7 @@ impl Rpc {
         timeout: Duration,
     ) -> Result<Response, CallError> {
         buggify!(Routing, "call-refused", return Err(CallError::NotSent));
-        buggify!(Routing, "call-postponed", |pause| return Err(self.postpone(pause, channel, address, request)));
+        buggify!(Routing, "call-postponed", |pause| return Err(self.fail_and_call_later(pause, channel, address, request)));
         let response = self.call_until(channel, address, request, async { self.env.sleep(timeout).await }).await;
         buggify!(Routing, "call-answer-lost", return Err(CallError::NoResponse));
         buggify!(Routing, "call-answer-late", response);
@@ -169,11 +169,11 @@ impl Rpc {
         cancel: impl Future<Output = ()>,
     ) -> Result<Response, CallError> {
         buggify!(Relay, "rpc-refused", return Err(CallError::NotSent));
-        buggify!(Retries, "rpc-postponed", |pause| return Err(self.postpone(pause, channel, address, request)));
+        buggify!(Retries, "rpc-postponed", |pause| return Err(self.fail_and_call_later(pause, channel, address, request)));
         let cancel = pin!(cancel);
         if self.is_local(channel, address) {
             let (reply, receiver) = oneshot::channel();
-            self.local.try_send(LocalCall { request, reply }).map_err(|_| CallError::NotSent)?;
+            self.local_call_sender.try_send(LocalCall { request, reply }).map_err(|_| CallError::NotSent)?;
             return match select(receiver, cancel).await {
                 Either::Left((Ok(response), _)) => Ok(response),
                 _ => Err(CallError::NoResponse),
@@ -199,7 +199,7 @@ impl Rpc {
     }
 
     /// Extends the timeout `usual`, which assumes nearby nodes, by two round trips to the most distant peer.
-    pub fn extend_timeout(&self, usual: Duration) -> Duration {
+    pub fn add_round_trip_margin(&self, usual: Duration) -> Duration {
         usual + 2 * Duration::from_micros(self.longest_round_trip.load(Ordering::Relaxed))
     }
 
@@ -214,7 +214,7 @@ impl Rpc {
     }
 
     /// Returns the number of calls on `channel` that are waiting for a response.
-    pub fn pending(&self, channel: Channel) -> usize {
+    pub fn pending_call_count(&self, channel: Channel) -> usize {
         self.lock().calls.values().filter(|pending| pending.channel == channel).count()
     }
 
@@ -272,7 +272,7 @@ impl Rpc {
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, PendingCalls> {
-        self.pending.lock().expect("lock poisoned")
+        self.pending_calls.lock().expect("lock poisoned")
     }
 }
 
@@ -287,19 +287,19 @@ mod tests {
 
     use super::*;
 
-    async fn rpc() -> Rpc {
+    async fn rpc() -> RpcClient {
         let identity = Identity { node: NodeToken(1), incarnation: Incarnation(1), ..Identity::default() };
         let limits = NetworkLimits {
             queue_messages_max: 10,
             queue_bytes_max: 1000,
             frame_bytes_max: 1000,
-            events_max: 10,
+            queued_events_max: 10,
             connections_max: 1,
         };
         let env = RealEnv::new().into_platform();
         let setup = NetworkSetup { identity: SharedIdentity::new(identity), listen: Vec::new(), limits };
         let (network, _) = Transport::start(env.clone(), setup).await.unwrap();
-        Rpc::new(env, network, "own:1".into(), mpsc::channel(1).0)
+        RpcClient::new(env, network, "own:1".into(), mpsc::channel(1).0)
     }
 
     /// Two writes are pending when a connection breaks. Only the first was sent over it, so only that one gets an
@@ -315,7 +315,7 @@ mod tests {
             rpc.on_connection_lost(
                 channel,
                 "127.0.0.1:1",
-                &SentWrites { recent: [CallId(1)].into(), ..SentWrites::default() },
+                &SentWrites { recent_call_ids: [CallId(1)].into(), ..SentWrites::default() },
             );
             rpc.on_send_failed(CallId(2));
         };
@@ -328,7 +328,7 @@ mod tests {
         let rpc = rpc().await;
         let channel = Channel::Prophet;
         let dialled = |address: &str| ReplyPath::Dialled { channel, address: address.into() };
-        let response = |batch| Response::DataDirVersion(Some(DataDirVersion { batch, ..DataDirVersion::default() }));
+        let response = |batch| Response::DataDirVersion(Some(DataDirVersion { batch_count: batch, ..DataDirVersion::default() }));
         let responses = async {
             for (batch, via) in [(1, ReplyPath::Accepted(1)), (2, dialled("127.0.0.1:2")), (3, dialled("127.0.0.1:1"))]
             {

@@ -7,7 +7,7 @@ use matrixkv_base::{
     probe::probe,
     threshold::{Threshold, threshold},
     types::{KeyRange, Order},
-    wire::{FoundValue, Op, RangeOp, RangeReply, ScanDetail, Span},
+    wire::{FoundValue, Op, RangeOp, RangeReply, ScanDetail, RevisionSpan},
 };
 
 use super::{OpResult, PageRequest, RequestOrigin, RevisionRequirement, Router};
@@ -17,7 +17,7 @@ use crate::{budget::PAGE_BYTES_MAX, error::Error};
 const COUNT_PAGE_KEYS: u64 = 10_000;
 
 /// Approximate limit on the key and value bytes in a store's response when a watch lists its keys or polls for changes.
-pub const LIST_PAGE_BYTES: Threshold<usize> = threshold!("watch-page-bytes", 128 << 10);
+pub const WATCH_LIST_PAGE_BYTES: Threshold<usize> = threshold!("watch-page-bytes", 128 << 10);
 
 /// One page of scan results, possibly from several shards.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -28,12 +28,12 @@ pub struct ScanPage {
     pub count: u64,
     /// Where the next page begins, or `None` if the scan is complete. In a descending scan, this is the end key of the
     /// next page's range.
-    pub next: Option<Bytes>,
+    pub next_page_key: Option<Bytes>,
 }
 
 impl ScanPage {
     fn from_rows(rows: Vec<(Bytes, Bytes)>, next: Option<Bytes>) -> ScanPage {
-        ScanPage { count: rows.len() as u64, rows, next }
+        ScanPage { count: rows.len() as u64, rows, next_page_key: next }
     }
 
     /// Returns the total size of the page's keys and values, in bytes.
@@ -47,18 +47,18 @@ pub struct ListedPage {
     /// The keys in scan order, each with its value, version and remaining TTL.
     pub rows: Vec<(Bytes, FoundValue)>,
     /// The key range that the page covers, and the revision at which it was read.
-    pub span: Span,
+    pub span: RevisionSpan,
 }
 
 impl Router {
     /// Lists the first rows of `range` with their versions, from a single shard.
-    pub(crate) async fn list(&self, range: &KeyRange, rows_max: u32) -> Result<ListedPage, Error> {
-        let op = RangeOp::List { range: range.clone(), rows_max, bytes_max: LIST_PAGE_BYTES.get() as u32 };
+    pub(crate) async fn list_first_page(&self, range: &KeyRange, rows_max: u32) -> Result<ListedPage, Error> {
+        let op = RangeOp::List { range: range.clone(), rows_max, bytes_max: WATCH_LIST_PAGE_BYTES.get() as u32 };
         let OpResult::Range(RangeReply::Listed { rows, next, revision }) = self.send(op.into()).await? else {
             return Err(Error::unexpected_reply("a list"));
         };
         let end = next.map_or_else(|| range.end.clone(), Into::into);
-        Ok(ListedPage { rows, span: Span { range: KeyRange { start: range.start.clone(), end }, revision } })
+        Ok(ListedPage { rows, span: RevisionSpan { range: KeyRange { start: range.start.clone(), end }, revision } })
     }
 
     /// Scans `range` in ascending order across shards, returning at most `rows_max` rows and about `bytes_max` bytes.
@@ -85,7 +85,7 @@ impl Router {
             return self.count(origin, range, rows_max as u64, bytes_max as u32).await;
         }
         let page = |range, rows_max, bytes_max| {
-            self.page(origin, range, rows_max, bytes_max, detail).map(|page| page.map(|page| (page.rows, page.next)))
+            self.page(origin, range, rows_max, bytes_max, detail).map(|page| page.map(|page| (page.rows, page.next_page_key)))
         };
         collect_pages(vec![range], Order::Ascending, rows_max, bytes_max, page).await
     }
@@ -101,7 +101,7 @@ impl Router {
     ) -> Result<ScanPage, Error> {
         let page = |range, rows_max, bytes_max| {
             self.last_page(origin, range, rows_max, bytes_max, detail)
-                .map(|page| page.map(|page| (page.rows, page.next)))
+                .map(|page| page.map(|page| (page.rows, page.next_page_key)))
         };
         collect_pages(vec![range], Order::Descending, rows_max, bytes_max, page).await
     }
@@ -145,9 +145,9 @@ impl Router {
             let rows_max = (keys_max - keys).min(COUNT_PAGE_KEYS) as u32;
             let page = self.page(origin, part, rows_max, page_bytes, ScanDetail::Count).await?;
             keys += page.count;
-            next = page.next.filter(|after| end.is_empty() || **after < *end);
+            next = page.next_page_key.filter(|after| end.is_empty() || **after < *end);
         }
-        Ok(ScanPage { rows: Vec::new(), count: keys, next })
+        Ok(ScanPage { rows: Vec::new(), count: keys, next_page_key: next })
     }
 
     /// Reads one ascending page from the first shard of `range`.
@@ -166,7 +166,7 @@ impl Router {
         match response {
             OpResult::Rows { rows, next } if detail != ScanDetail::Count => Ok(ScanPage::from_rows(rows, next)),
             OpResult::Counted { keys, next } if detail == ScanDetail::Count => {
-                Ok(ScanPage { rows: Vec::new(), count: keys, next })
+                Ok(ScanPage { rows: Vec::new(), count: keys, next_page_key: next })
             }
             _ => Err(Error::unexpected_reply("a scan")),
         }
@@ -183,7 +183,7 @@ impl Router {
     ) -> Result<ScanPage, Error> {
         let request = PageRequest { range, order: Order::Descending, rows_max, bytes_max, detail };
         let part = self.read_part(origin, request, RevisionRequirement::None).await?;
-        Ok(ScanPage::from_rows(part.rows, part.next))
+        Ok(ScanPage::from_rows(part.rows, part.next_page_key))
     }
 }
 
@@ -227,12 +227,12 @@ impl PageCollector {
         self.rows.extend(rows);
         // `next` may equal the end of the range: a store reports that for a page that continued past a lock and is
         // therefore not atomic.
-        let rest = self.unread_range.take().zip(next).and_then(|(range, next)| self.order.remaining(range, next));
+        let rest = self.unread_range.take().zip(next).and_then(|(range, next)| self.order.remaining_range(range, next));
         self.unread_range = rest.or_else(|| self.order.next(&mut self.ranges));
     }
 
     /// Returns the number of rows collected so far, and the total bytes of their keys and values.
-    pub fn size(&self) -> (usize, usize) {
+    pub fn row_count_and_bytes(&self) -> (usize, usize) {
         (self.rows.len(), self.bytes)
     }
 
@@ -281,6 +281,6 @@ mod tests {
         let page =
             |range: KeyRange, _, _| async { Ok((vec![(range.start.into(), Bytes::new())], Some(range.end.into()))) };
         let joined = collect_pages(vec![KeyRange::of_prefix(b"user/")], Order::Ascending, 1, 100, page).now_or_never();
-        assert_matches!(joined, Some(Ok(ScanPage { next: None, .. })));
+        assert_matches!(joined, Some(Ok(ScanPage { next_page_key: None, .. })));
     }
 }

@@ -32,7 +32,7 @@ pub(super) struct RetryState {
     pub origin: RequestOrigin,
     /// Whether this read is served from the local replica's applied state without a read index; see
     /// [`matrixkv_base::wire::DataRequest::is_local_read`].
-    pub is_local: bool,
+    pub is_local_read: bool,
     /// For a hedged read, the store at which the original attempt is still in flight.
     pub late_attempt_store: Option<StoreId>,
     /// For a hedged read, the number of earlier attempts that are still in flight.
@@ -55,7 +55,7 @@ impl RetryState {
             retry_count: 0,
             last_error: None,
             origin,
-            is_local: false,
+            is_local_read: false,
             late_attempt_store: None,
             hedged_attempts: 0,
             queue_time,
@@ -65,11 +65,11 @@ impl RetryState {
 
     /// Returns the retry state for hedged attempts, which run in parallel with the current one. `error` records why the
     /// current attempt is considered late.
-    pub fn hedged(&self, error: Error) -> RetryState {
+    pub fn for_hedged_attempt(&self, error: Error) -> RetryState {
         RetryState {
             retry_count: self.retry_count + 1,
             last_error: Some(error),
-            is_local: false,
+            is_local_read: false,
             hedged_attempts: self.hedged_attempts + 1,
             ..*self
         }
@@ -93,14 +93,14 @@ pub(super) struct SlowRequestLog {
     /// The number of slow requests since the last line that were not logged.
     suppressed_count: u64,
     /// The most recent slow requests, newest first: key hash, finish time and attempt summary.
-    recent: VecDeque<(u64, Instant, SlowAttempts)>,
+    recent_requests: VecDeque<(u64, Instant, SlowAttempts)>,
 }
 
 impl Router {
     /// Returns the attempt summary of the latest slow request for `key`, if it finished at `since` or later.
     pub(crate) fn slow_request_attempts(&self, key: &[u8], since: Instant) -> Option<SlowAttempts> {
         let (hash, state) = (xxh3_64(key), lock(&self.state));
-        let found = state.slow_log.recent.iter().find(|(own, ended, _)| *own == hash && *ended >= since);
+        let found = state.slow_log.recent_requests.iter().find(|(own, ended, _)| *own == hash && *ended >= since);
         found.map(|(.., attempts)| attempts.clone())
     }
 
@@ -113,15 +113,15 @@ impl Router {
         }
         let (shard, term, suppressed) = {
             let mut state = lock(&self.state);
-            state.slow_log.recent.truncate(RECENT_SLOW_REQUESTS_MAX - 1);
-            state.slow_log.recent.push_front((xxh3_64(op.key()), now, retry_state.summary(now)));
+            state.slow_log.recent_requests.truncate(RECENT_SLOW_REQUESTS_MAX - 1);
+            state.slow_log.recent_requests.push_front((xxh3_64(op.key()), now, retry_state.summary(now)));
             if now < state.slow_log.next_log_at {
                 state.slow_log.suppressed_count += 1;
                 return;
             }
             state.slow_log.next_log_at = now + SLOW_LOG_INTERVAL;
             let suppressed = std::mem::take(&mut state.slow_log.suppressed_count);
-            let route = state.cache.find(op.key());
+            let route = state.route_cache.find(op.key());
             (route.map(|route| display(route.shard.id)), route.map(|route| route.term), suppressed)
         };
         let kind = op.name();

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, time::Duration};
 use matrixkv_base::{
     mutex::lock,
     types::{Instant, KeyRange, ShardId, ShardRoute, StoreId},
-    wire::{DataReply, DataRequest, Forwarded, Op, RangeOp, Response},
+    wire::{DataReply, DataRequest, ForwardedRequest, Op, RangeOp, Response},
 };
 
 use super::{Router, RouterState};
@@ -59,7 +59,7 @@ impl Router {
     pub(super) async fn wait_for_new_leader(&self, key: &[u8], old: StoreId) {
         let leader = || {
             let state = lock(&self.state);
-            let route = state.cache.find(key)?;
+            let route = state.route_cache.find(key)?;
             // Fall back to the local replica's route if the cache has no leader. A delayed refusal may have cleared the
             // cached leader, and the local replica would not restore it, because it reports each new leader only once.
             let local = state.local_routes.get(&route.shard.id).filter(|local| local.term >= route.term);
@@ -84,30 +84,30 @@ impl Router {
     async fn query_leader(&self, key: &[u8], old: StoreId, attempt: usize) -> Option<()> {
         let route = {
             let mut state = lock(&self.state);
-            let route = state.cache.find_before_arc(key)?.clone();
+            let route = state.route_cache.find_shared_route_before(key)?.clone();
             let now = self.env.now();
             // Query the other replicas if the local one cannot be trusted to report a new leader. For example, it may
             // have been removed from the shard without knowing it.
             let is_needed =
-                !state.has_replica_of(&route) || self.is_stalled(now) || self.seems_unresponsive(&state, old, now);
+                !state.has_replica_of(&route) || self.is_local_store_stalled(now) || self.seems_unresponsive(&state, old, now);
             (is_needed && state.leader_queries.try_acquire(route.shard.id, now)).then_some(route)?
         };
         let others: Vec<_> = route.shard.peers.iter().filter(|peer| peer.store != old).collect();
         let peer = others[attempt.checked_rem(others.len())?];
         let address = self.address_book().stores.get(&peer.store)?.client_address.clone();
         let op = self.leader_only_read(key);
-        let timeout = self.rpc.extend_timeout(LEADER_QUERY_TIMEOUT);
+        let timeout = self.rpc.add_round_trip_margin(LEADER_QUERY_TIMEOUT);
         let request = DataRequest::new(route.shard.id, route.shard.epoch, timeout, op);
-        let response = self.relay.call(&address, Forwarded::Data(request), timeout).await.ok()?;
+        let response = self.relay.call(&address, ForwardedRequest::Data(request), timeout).await.ok()?;
         let mut state = lock(&self.state);
         match response {
             Response::Data(DataReply::Done(_)) => {
                 state.forget_leader_on(&route, old);
-                state.cache.record_leader(route.shard.id, peer.replica);
+                state.route_cache.record_leader(route.shard.id, peer.replica);
             }
             Response::Data(DataReply::Refused(refusal)) => {
                 for route in refusal.routes() {
-                    state.cache.insert_if_newer(route);
+                    state.route_cache.insert_if_newer(route);
                 }
             }
             _ => {}

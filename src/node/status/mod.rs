@@ -24,7 +24,7 @@ pub(crate) use self::{last_tick::LastTick, rejoin::RejoinStatus};
 use self::{rejoin::RejoinTracker, upgrade::UpgradeHold};
 
 /// The problem that is reported for a node in [`NodeState::Isolated`].
-pub(crate) const NO_SERVICE: &str = "no shard can be read through this node";
+pub(crate) const ISOLATED_NODE_PROBLEM: &str = "no shard can be read through this node";
 
 /// The overall state of a node. If several variants apply, the first one wins.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -66,7 +66,7 @@ pub struct OtherClusters {
     pub description: String,
     /// Whether the hosts in other clusters are a majority of the `peers` setting, in which case this node may be the
     /// one in the wrong cluster.
-    pub has_majority_of_peers: bool,
+    pub contain_most_configured_peers: bool,
 }
 
 /// Everything that a node knows about its own state.
@@ -84,7 +84,7 @@ pub struct NodeStatus {
     /// Wakes the ports when `is_isolated` changes.
     isolation_changed: Notify,
     /// Notified when this node learns that some node of the cluster serves the etcd API.
-    etcd_is_served: Notify,
+    etcd_api_discovered: Notify,
     /// Number of ports that closed during an outage and have not reopened yet.
     ports_closed_by_outage: AtomicUsize,
     /// Whether a shard has responded to this node since the last check for an outage.
@@ -92,15 +92,15 @@ pub struct NodeStatus {
     /// Whether a request has failed since the last check for an outage.
     has_recent_failure: AtomicBool,
     is_disk_full: AtomicBool,
-    other_clusters: Mutex<Option<OtherClusters>>,
+    peers_in_other_clusters: Mutex<Option<OtherClusters>>,
     /// Why the node has not joined its cluster yet, if the reason is more specific than a new data directory.
     why_not_joined: Mutex<Option<Arc<str>>>,
     /// Warnings about likely mistakes in how the node was started, by topic.
     startup_warnings: Mutex<BTreeMap<&'static str, String>>,
-    restore: Mutex<NodeRestoreState>,
+    restore_state: Mutex<NodeRestoreState>,
     pub(crate) rejoin: RejoinTracker,
     /// Whether this node keeps the cluster at its old version, so that an upgrade can still be rolled back.
-    pub upgrade: UpgradeHold,
+    pub upgrade_hold: UpgradeHold,
     pub(crate) store_tick: LastTick,
 }
 
@@ -132,7 +132,7 @@ impl NodeStatus {
                 return Some(ReadinessCheck { name: "replication", is_required: false, problem: Some(reason) });
             }
             NodeState::Starting(reason) => ("replication", reason),
-            NodeState::Isolated => ("shards", NO_SERVICE.into()),
+            NodeState::Isolated => ("shards", ISOLATED_NODE_PROBLEM.into()),
             NodeState::DiskFull | NodeState::Serving => return None,
         };
         Some(ReadinessCheck { name, is_required: true, problem: Some(problem) })
@@ -140,7 +140,7 @@ impl NodeStatus {
 
     /// Locks and returns this node's state in a restore from volume snapshots.
     pub fn restore_state(&self) -> MutexGuard<'_, NodeRestoreState> {
-        lock(&self.restore)
+        lock(&self.restore_state)
     }
 
     /// Returns why the node is waiting for a restore, if it is. A waiting node runs neither its store nor Prophet.
@@ -206,13 +206,13 @@ impl NodeStatus {
     }
 
     /// Records that this node serves etcd's API.
-    pub fn record_etcd_is_served(&self) {
-        self.etcd_is_served.notify_one();
+    pub fn record_etcd_api_discovered(&self) {
+        self.etcd_api_discovered.notify_one();
     }
 
     /// Waits until [`Self::record_etcd_is_served`] has been called. Wakes only one waiter.
-    pub async fn until_etcd_is_served(&self) {
-        self.etcd_is_served.notified().await;
+    pub async fn until_etcd_api_discovered(&self) {
+        self.etcd_api_discovered.notified().await;
     }
 
     /// Counts a port as closed until the returned guard is dropped.
@@ -243,7 +243,7 @@ impl NodeStatus {
     }
 
     /// Returns whether a request has failed since the last call, and resets the flag.
-    pub fn take_request_failure_flag(&self) -> bool {
+    pub fn take_has_recent_failure(&self) -> bool {
         self.has_recent_failure.swap(false, Relaxed)
     }
 
@@ -256,18 +256,18 @@ impl NodeStatus {
         self.is_isolated.load(Relaxed)
     }
 
-    pub(crate) fn set_other_clusters(&self, others: Option<OtherClusters>) {
-        *lock(&self.other_clusters) = others;
+    pub(crate) fn set_peers_in_other_clusters(&self, others: Option<OtherClusters>) {
+        *lock(&self.peers_in_other_clusters) = others;
     }
 
-    pub(crate) fn other_clusters(&self) -> Option<OtherClusters> {
-        lock(&self.other_clusters).clone()
+    pub(crate) fn peers_in_other_clusters(&self) -> Option<OtherClusters> {
+        lock(&self.peers_in_other_clusters).clone()
     }
 
     /// Returns the `/ready` check that reports peers from other clusters, if there are any. Clients of one service
     /// would get inconsistent responses from them.
     pub fn check_peers(&self) -> Option<ReadinessCheck> {
-        let OtherClusters { description, has_majority_of_peers: are_majority } = self.other_clusters()?;
+        let OtherClusters { description, contain_most_configured_peers: are_majority } = self.peers_in_other_clusters()?;
         Some(ReadinessCheck {
             name: "peers",
             is_required: are_majority,

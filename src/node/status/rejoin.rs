@@ -21,7 +21,7 @@ use tokio::sync::Notify;
 use super::ReadinessCheck;
 
 /// How long a readiness request waits for the next evaluation. A kubelet's probe times out after one second by default.
-const EVALUATION_TIMEOUT: Duration = Duration::from_millis(700);
+const REJOIN_EVALUATION_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// Whether the node has rejoined its cluster, according to the latest evaluation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -29,7 +29,7 @@ pub enum RejoinStatus {
     #[default]
     Unknown,
     /// The node has not rejoined yet, for the given reason.
-    NotYet(String),
+    NotRejoined(String),
     /// The node has not rejoined yet, for the given reason, but neither has any other node. It reports ready anyway, so
     /// that at least one node serves clients.
     ReadyAsFallback(String),
@@ -40,7 +40,7 @@ pub enum RejoinStatus {
 #[derive(Default)]
 pub struct RejoinTracker {
     state: Mutex<RejoinStatus>,
-    evaluated: Notify,
+    evaluation_finished: Notify,
     evaluation_requested: Notify,
     fails_basic_readiness: AtomicBool,
 }
@@ -53,14 +53,14 @@ impl RejoinTracker {
         if !is_ready {
             return None;
         }
-        let evaluated = self.evaluated.notified();
+        let evaluated = self.evaluation_finished.notified();
         if *lock(&self.state) != RejoinStatus::HasRejoined {
             self.evaluation_requested.notify_one();
-            within(env, EVALUATION_TIMEOUT, evaluated).await;
+            within(env, REJOIN_EVALUATION_TIMEOUT, evaluated).await;
         }
         let (is_required, problem) = match lock(&self.state).clone() {
             RejoinStatus::Unknown => (true, Some("this node has not heard from its peers yet".into())),
-            RejoinStatus::NotYet(reason) => (true, Some(reason)),
+            RejoinStatus::NotRejoined(reason) => (true, Some(reason)),
             RejoinStatus::ReadyAsFallback(reason) => (false, Some(reason)),
             RejoinStatus::HasRejoined => (true, None),
         };
@@ -79,15 +79,15 @@ impl RejoinTracker {
         self.evaluation_requested.notified().await;
     }
 
-    pub fn set(&self, rejoined: RejoinStatus) {
+    pub fn publish_status(&self, rejoined: RejoinStatus) {
         *lock(&self.state) = rejoined;
-        self.evaluated.notify_waiters();
+        self.evaluation_finished.notify_waiters();
     }
 
     /// Returns why the node had not rejoined at the last evaluation.
     pub fn why_not_rejoined(&self) -> Option<String> {
         match &*lock(&self.state) {
-            RejoinStatus::NotYet(reason) | RejoinStatus::ReadyAsFallback(reason) => Some(reason.clone()),
+            RejoinStatus::NotRejoined(reason) | RejoinStatus::ReadyAsFallback(reason) => Some(reason.clone()),
             RejoinStatus::Unknown | RejoinStatus::HasRejoined => None,
         }
     }

@@ -36,7 +36,7 @@ enum UpgradeHoldPhase {
 impl UpgradeHold {
     /// Initializes the state at startup, with the node's `build` and whether it `holds` back the cluster version
     /// (`hold-upgrade`).
-    pub fn begin(&self, build: ClusterVersion, holds: bool) {
+    pub fn initialize(&self, build: ClusterVersion, holds: bool) {
         planted!(IgnoreHoldUpgrade, let holds = false);
         *lock(&self.0) = UpgradeHoldState {
             build_version: build,
@@ -51,26 +51,26 @@ impl UpgradeHold {
 
     /// Finishes the upgrade at an administrator's request. The node's heartbeats then ask all others to stop holding
     /// back the cluster version.
-    pub fn finish(&self) {
+    pub fn finish_upgrade(&self) {
         lock(&self.0).phase = UpgradeHoldPhase::Finishing;
     }
 
     /// Returns whether an administrator has asked this node to finish the upgrade.
-    pub fn is_finishing(&self) -> bool {
+    pub fn is_finish_requested(&self) -> bool {
         lock(&self.0).phase == UpgradeHoldPhase::Finishing
     }
 
     /// Adjusts this node's heartbeat `info` so that it holds back the cluster version, or asks the other nodes to let
     /// it rise. `version` is the current cluster version.
-    pub fn adjust_heartbeat(&self, info: &mut StoreInfo, version: ClusterVersion) {
+    pub fn adjust_reported_version(&self, info: &mut StoreInfo, version: ClusterVersion) {
         let UpgradeHoldState { build_version: build, phase } = *lock(&self.0);
         // Report at least the version of the data directory, because one that was already upgraded cannot be
         // downgraded.
         let kept = version.max(info.data_dir_version);
         match phase {
             UpgradeHoldPhase::Holding if kept < build => {
-                info.build = kept;
-                info.held_build = Some(build);
+                info.supported_cluster_version = kept;
+                info.unreported_cluster_version = Some(build);
             }
             UpgradeHoldPhase::Finishing if version < build => info.upgrade_target = Some(build),
             _ => {}
@@ -83,7 +83,7 @@ impl UpgradeHold {
         let mut state = lock(&self.0);
         let finishes = |store: &StoreInfo| store.upgrade_target == Some(state.build_version);
         if state.phase == UpgradeHoldPhase::Holding
-            && stores.iter().any(|store| !store.state.is_gone() && finishes(store))
+            && stores.iter().any(|store| !store.state.is_lost_or_removed() && finishes(store))
         {
             probe!(Upgrades, "a node ends its hold of an upgrade");
             log::info!("an administrator is finishing the upgrade: releasing hold-upgrade on this node");

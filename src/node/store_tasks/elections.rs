@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use matrixkv_base::types::{ShardId, StoreId};
-use matrixkv_core::store::StatusChange;
+use matrixkv_core::store::StoreStatusDelta;
 
 use crate::router::AddressBook;
 
@@ -19,11 +19,11 @@ pub(super) struct LeaderChanges {
 
 impl LeaderChanges {
     /// Counts the shards in `change` whose leader has moved to a different store.
-    pub fn record(&mut self, change: &StatusChange) {
+    pub fn record(&mut self, change: &StoreStatusDelta) {
         for shard in &change.removed {
             self.leaders.remove(shard);
         }
-        for route in &change.changed {
+        for route in &change.changed_routes {
             // A shard has no leader during an election.
             let Some(leader) = route.leader else { continue };
             let last = self.leaders.insert(route.shard.id, leader.store);
@@ -48,11 +48,11 @@ mod tests {
 
     use super::*;
 
-    fn led_by(store: Option<u64>, shards: std::ops::Range<u64>) -> StatusChange {
+    fn led_by(store: Option<u64>, shards: std::ops::Range<u64>) -> StoreStatusDelta {
         let leader = store.map(|id| Peer { replica: ReplicaId(id), store: StoreId(id), role: PeerRole::Voter });
         let shard = |id| Shard { id: ShardId(id), range: KeyRange::all(), epoch: Epoch::FIRST, peers: Vec::new() };
         let changed = shards.map(|id| ShardRoute { shard: shard(id), leader, term: 1 }).collect();
-        StatusChange { changed, ..StatusChange::default() }
+        StoreStatusDelta { changed_routes: changed, ..StoreStatusDelta::default() }
     }
 
     #[test]

@@ -8,7 +8,7 @@ use matrixkv_base::{
     log, planted,
     types::{ClusterId, ClusterVersion, NodeComponent, ShardId, StoreId, TraceEvent},
     wire::{
-        Activity, EtcdPort, MembershipQuery, ProphetReply, ProphetRequest, ShardHeartbeat, StoreHeartbeat, StoreInfo,
+        StoreActivityReport, EtcdPort, MembershipQuery, ProphetReply, ProphetRequest, ShardHeartbeat, StoreHeartbeat, StoreInfo,
     },
 };
 use matrixkv_core::store::{self, StoreStats};
@@ -30,9 +30,9 @@ const REGISTER_RETRY_DELAY: Duration = Duration::from_millis(300);
 /// The time after which a node that is still unregistered logs the reason. The warning repeats every
 /// [`WARNING_INTERVAL`].
 const UNREGISTERED_WARN_AFTER: Duration = Duration::from_secs(10);
-const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+const UNREGISTERED_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// The interval at which free disk space is measured.
-const DISK_SPACE_INTERVAL: Duration = Duration::from_secs(1);
+const DISK_SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval at which the address book is persisted if it has changed.
 const ADDRESS_BOOK_SAVE_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -41,16 +41,16 @@ const ADDRESS_BOOK_SAVE_INTERVAL: Duration = Duration::from_secs(5);
 pub(super) enum ProphetQuery {
     Membership(Vec<MembershipQuery>),
     SplitIds { shard: ShardId, replicas: u32 },
-    SplitsAndMerges(Box<Activity>),
+    ActivityReport(Box<StoreActivityReport>),
 }
 
 /// The store's client for Prophet: registers the store, and sends its heartbeats and queries.
 #[derive(Clone)]
 pub(crate) struct HeartbeatClient {
     pub context: Arc<Context>,
-    pub store: StoreMailbox,
+    pub store_mailbox: StoreMailbox,
     pub data_dir: SharedDataDir,
-    pub users: Arc<PolicySync>,
+    pub policy_sync: Arc<PolicySync>,
 }
 
 impl HeartbeatClient {
@@ -82,11 +82,11 @@ impl HeartbeatClient {
                     // is too old, the store is already registered, so the error message explains how to remove it.
                     version.ensure_supported().map_err(|old| {
                         let id = store.0;
-                        NodeError::Start(format!(
+                        NodeError::StartupFailed(format!(
                             "{old}. Start this node with the others, or run `matrixkv ctl remove-store {id}`"
                         ))
                     })?;
-                    check_cluster(self.data_dir.lock().await.record.cluster, cluster)?;
+                    check_cluster(self.data_dir.lock().await.node_record.cluster, cluster)?;
                     // Set the cluster id before fetching anything, because Prophet responds only to nodes of its own
                     // cluster. This does not expose the node to clients: it admits none until it has fetched the users.
                     self.context.identity.set_cluster(cluster);
@@ -96,7 +96,7 @@ impl HeartbeatClient {
                     self.save_version(version).await?;
                     // If fetching the users or the addresses fails, register again. Prophet may have lost its quorum
                     // meanwhile, and the member from which it is recovered may not have this registration.
-                    if self.users.refresh().await? && addresses::fetch_and_save_all(&self.context).await? {
+                    if self.policy_sync.refresh().await? && addresses::fetch_and_save_all(&self.context).await? {
                         self.save_registration(cluster, store, version).await?;
                         return Ok((cluster, store));
                     }
@@ -112,7 +112,7 @@ impl HeartbeatClient {
                         reason = reason.to_string(),
                         "this node cannot register with Prophet yet, and keeps trying{hint}"
                     );
-                    warn_at = self.context.env.now() + WARNING_INTERVAL;
+                    warn_at = self.context.env.now() + UNREGISTERED_WARNING_INTERVAL;
                 }
                 Err(reason) => log::debug!(reason = reason.to_string(), "not registered yet"),
             }
@@ -132,8 +132,8 @@ impl HeartbeatClient {
         address_change::save_allow_list(&self.context).await?;
         self.context.update_old_build_lockout();
         let mut data_dir = self.data_dir.lock().await;
-        (data_dir.record.cluster, data_dir.record.store) = (cluster, store);
-        data_dir.record.version = data_dir.record.version.max(version);
+        (data_dir.node_record.cluster, data_dir.node_record.store) = (cluster, store);
+        data_dir.node_record.version = data_dir.node_record.version.max(version);
         data_dir.save(&self.context.env).await?;
         self.context.identity.set_store(store);
         self.context.router.record_prophet_contact();
@@ -156,26 +156,26 @@ impl HeartbeatClient {
             name: self.context.config.prophet.name.clone(),
             raft_address: self.context.config.addr_advertise_raft.clone(),
             client_address: self.context.config.addr_advertise_client.clone(),
-            build: self.context.build,
+            supported_cluster_version: self.context.newest_supported_version,
             data_dir_version,
             labels: self.context.config.labels.clone(),
             // The capacity is zero until the disk has been measured.
-            capacity: if stats.capacity == 0 { 0 } else { self.context.config.capacity.unwrap_or(stats.capacity) },
-            available: stats.available,
+            disk_capacity_bytes: if stats.disk_capacity_bytes == 0 { 0 } else { self.context.config.capacity.unwrap_or(stats.disk_capacity_bytes) },
+            available_disk_bytes: stats.available_disk_bytes,
             shard_count: stats.shard_count,
             leader_count: stats.leader_count,
             heartbeat_ms: stats.heartbeat_interval.as_millis() as u64,
             ..StoreInfo::default()
         };
-        self.context.status().set_disk_full(info.capacity > 0 && info.available == 0);
+        self.context.status().set_disk_full(info.disk_capacity_bytes > 0 && info.available_disk_bytes == 0);
         // Apply `hold-upgrade` only once the store has registered. That setting makes a node report the cluster's
         // current version instead of its real build. A new data directory knows no cluster version yet, so it would
         // report the very first version, which Prophet rejects.
         if !store.is_none() {
             let version = self.context.address_book().version;
-            self.context.status().upgrade.adjust_heartbeat(&mut info, version);
+            self.context.status().upgrade_hold.adjust_reported_version(&mut info, version);
             for protocol in self.context.protocols {
-                protocol.announce(&self.context.config, &mut info);
+                protocol.annotate_store_info(&self.context.config, &mut info);
             }
             info.restore_first_id = self.context.address_book().last_restore_first_id();
         }
@@ -188,12 +188,12 @@ impl HeartbeatClient {
         let mut warned = BTreeSet::new();
         while let Some(stats) = stats_inbox.recv().await {
             self.report_pending_calls();
-            let data_dir_version = self.data_dir.lock().await.record.version;
+            let data_dir_version = self.data_dir.lock().await.node_record.version;
             let info = self.store_info(self.context.identity.get().store, data_dir_version, &stats);
             let StoreStats {
-                quarantined, leaderless, orphaned_ranges, queried_shards_without_data: without_data, ..
+                quarantined, leaderless_replicas: leaderless, orphaned_ranges, queried_shards_without_data: without_data, ..
             } = stats;
-            let heartbeat = StoreHeartbeat { info, quarantined, leaderless, missing_shards: without_data };
+            let heartbeat = StoreHeartbeat { info, quarantined, leaderless_replicas: leaderless, missing_shards: without_data };
             buggify!(Prophet, "store-heartbeat-late");
             let response =
                 self.context.router.prophet().call(ProphetRequest::store_heartbeat(heartbeat, orphaned_ranges)).await;
@@ -210,13 +210,13 @@ impl HeartbeatClient {
                     }
                 }
             }
-            if let Ok(ProphetReply::StoreWithServedOrphans(_, served)) = &response {
-                self.store.send(store::Input::OrphanedKeysServed(served.clone()));
+            if let Ok(ProphetReply::StoreHeartbeatWithServedOrphans(_, served)) = &response {
+                self.store_mailbox.send(store::Input::OrphanedKeysServed(served.clone()));
             }
             match response {
-                Ok(ProphetReply::StoreHeartbeat(mut orders) | ProphetReply::StoreWithServedOrphans(mut orders, _)) => {
+                Ok(ProphetReply::StoreHeartbeat(mut orders) | ProphetReply::StoreHeartbeatWithServedOrphans(mut orders, _)) => {
                     self.context.router.record_prophet_contact();
-                    self.users.substitute_confirmed_settings(&mut orders).await?;
+                    self.policy_sync.substitute_confirmed_settings(&mut orders).await?;
                     self.warn_overridden_settings(&orders.settings, &mut warned);
                     self.context.address_book().apply_heartbeat_response(&orders);
                     self.context.update_old_build_lockout();
@@ -224,11 +224,11 @@ impl HeartbeatClient {
                     self.save_version(orders.version).await?;
                     self.context.router.record_peer_liveness(&orders.stores);
                     if orders.stores.iter().any(|store| matches!(store.etcd_port, EtcdPort::ServedAt(_))) {
-                        self.context.status().record_etcd_is_served();
+                        self.context.status().record_etcd_api_discovered();
                     }
-                    self.context.status().upgrade.on_heartbeat_response(&orders.stores);
+                    self.context.status().upgrade_hold.on_heartbeat_response(&orders.stores);
                     self.raise_data_dir_version(orders.target_data_dir_version).await?;
-                    self.store.send(store::Input::StoreHeartbeatResponse(orders));
+                    self.store_mailbox.send(store::Input::StoreHeartbeatResponse(orders));
                 }
                 Ok(ProphetReply::Refused(reason)) => return Err(NodeError::rejected_by_prophet(None, &reason)),
                 Ok(ProphetReply::RefusedWithCause(cause, reason)) => {
@@ -260,8 +260,8 @@ impl HeartbeatClient {
     /// Prophet.
     async fn raise_data_dir_version(&self, version: ClusterVersion) -> Result<(), NodeError> {
         let mut data_dir = self.data_dir.lock().await;
-        if data_dir.record.version < version {
-            data_dir.record.version = version;
+        if data_dir.node_record.version < version {
+            data_dir.node_record.version = version;
             data_dir.save(&self.context.env).await?;
             log::info!("all nodes know {version}: no older build opens this data folder from now on");
         }
@@ -284,15 +284,15 @@ impl HeartbeatClient {
             return;
         }
         let counts = [
-            ("calls to stores", self.context.router.rpc().pending(Channel::Client)),
-            ("calls to Prophet", self.context.router.rpc().pending(Channel::Prophet)),
-            ("calls to members of Prophet", self.context.router.rpc().pending(Channel::Member)),
-            ("calls of other nodes", self.store.pending_count()),
+            ("calls to stores", self.context.router.rpc().pending_call_count(Channel::Client)),
+            ("calls to Prophet", self.context.router.rpc().pending_call_count(Channel::Prophet)),
+            ("calls to members of Prophet", self.context.router.rpc().pending_call_count(Channel::Member)),
+            ("calls of other nodes", self.store_mailbox.pending_count()),
         ];
         let counts = counts.into_iter().filter(|(_, count)| *count > 0).map(|(what, count)| (what, count as u64));
         self.context
             .env
-            .observe(&TraceEvent::PendingWork { component: NodeComponent::Calls, counts: counts.collect() });
+            .observe(&TraceEvent::PendingWork { component: NodeComponent::Rpcs, counts: counts.collect() });
     }
 
     /// Sends the heartbeats of the shards that this store leads.
@@ -306,11 +306,11 @@ impl HeartbeatClient {
             buggify!(Prophet, "shard-heartbeat-late");
             if let Ok(ProphetReply::Shards { orders, report_all }) = self.context.router.prophet().call(request).await {
                 if report_all {
-                    self.store.send(store::Input::ReportAllShards);
+                    self.store_mailbox.send(store::Input::ReportAllShards);
                 }
                 let orders = addresses::save_addresses_for_orders(&self.context, orders).await?;
                 buggify!(Membership, "shard-orders-late");
-                self.store.send(store::Input::ShardOrders(orders));
+                self.store_mailbox.send(store::Input::OperatorCommands(orders));
             }
             self.report_pending_calls();
         }
@@ -324,17 +324,17 @@ impl HeartbeatClient {
             match query {
                 ProphetQuery::Membership(queries) => {
                     let response = self.context.router.prophet().call(ProphetRequest::Membership(queries)).await;
-                    let Ok(ProphetReply::Removed(removals)) = response else { continue };
+                    let Ok(ProphetReply::RemovedReplicas(removals)) = response else { continue };
                     for removal in removals {
                         buggify!(Membership, "replica-removal-late");
-                        self.store.send(store::Input::RemovedByProphet(removal));
+                        self.store_mailbox.send(store::Input::RemovedByProphet(removal));
                     }
                 }
-                ProphetQuery::SplitsAndMerges(activity) => {
-                    let response = self.context.router.prophet().call(ProphetRequest::Activity(activity)).await;
+                ProphetQuery::ActivityReport(activity) => {
+                    let response = self.context.router.prophet().call(ProphetRequest::ReportStoreActivity(activity)).await;
                     let Ok(ProphetReply::SplitsAndMerges(orders)) = response else { continue };
                     buggify!(SplitsAndMerges, "boundary-orders-late");
-                    self.store.send(store::Input::BoundaryOrders(orders));
+                    self.store_mailbox.send(store::Input::SplitAndMergeCommands(orders));
                 }
                 ProphetQuery::SplitIds { shard, replicas } => {
                     let response =
@@ -344,7 +344,7 @@ impl HeartbeatClient {
                         _ => None,
                     };
                     buggify!(SplitsAndMerges, "split-ids-late");
-                    self.store.send(store::Input::SplitIds { shard, ids });
+                    self.store_mailbox.send(store::Input::SplitIds { shard, ids });
                 }
             }
         }
@@ -359,21 +359,21 @@ impl HeartbeatClient {
             let reserve = self.context.config.limits.disk_reserve;
             let measure = move || ballast::ensure_exists(&*disk, &data_dir, reserve).map(|()| disk.space(&data_dir));
             let space = self.context.env.offload(measure).await.map_err(|error| NodeError::Disk(error.to_string()))?;
-            if let Ok(Space { capacity, available }) = space {
-                self.store.send(store::Input::DiskSpace { capacity, available });
+            if let Ok(Space { capacity_bytes: capacity, available_bytes: available }) = space {
+                self.store_mailbox.send(store::Input::DiskSpace { capacity, available });
             }
             planted!(CheckSpaceOnce, return Ok(()));
-            self.context.env.sleep(DISK_SPACE_INTERVAL).await;
+            self.context.env.sleep(DISK_SPACE_CHECK_INTERVAL).await;
             buggify!(DiskSpace, "disk-space-check-late");
         }
     }
 
-    fn report_saved_versions(&self, written: &AddressBook) {
+    fn trace_fencing_state_saved(&self, written: &AddressBook) {
         if self.context.env.is_simulated() {
             self.context.env.observe(&TraceEvent::FencingPersisted {
                 own: self.context.identity.get().incarnation,
                 admitted: written.versions.data_dirs.values().map(|version| version.incarnation).collect(),
-                gone: written.stores.values().filter(|store| store.state.is_gone()).map(|store| store.id).collect(),
+                gone: written.stores.values().filter(|store| store.state.is_lost_or_removed()).map(|store| store.id).collect(),
             });
         }
     }
@@ -388,7 +388,7 @@ impl HeartbeatClient {
             self.context.router.confirm_stores_sharing_a_shard();
             self.context.save_fencing_state().await?;
             let written = self.context.saved_address_book.address_book().clone();
-            self.report_saved_versions(&written);
+            self.trace_fencing_state_saved(&written);
             fingerprint.save(&self.context).await?;
             self.context.env.sleep(ADDRESS_BOOK_SAVE_INTERVAL).await;
             buggify!(Fencing, "address-book-save-late");

@@ -26,7 +26,7 @@ use crate::{
 
 /// If the store emits at least this many messages at once, its raft messages to the same store are batched into shared
 /// envelopes.
-const BATCHING_THRESHOLD: Threshold<usize> = threshold!("shared-envelope-from", 8);
+const MESSAGES_TO_BATCH_MIN: Threshold<usize> = threshold!("shared-envelope-from", 8);
 /// The maximum number of raft messages per shared envelope, and the maximum size in bytes of each. A full envelope fits
 /// into the smallest frame.
 const BATCH_MESSAGES_MAX: Threshold<usize> = threshold!("shared-envelope-messages", 64);
@@ -35,17 +35,17 @@ const BATCHED_MESSAGE_BYTES_MAX: Threshold<usize> = threshold!("shared-envelope-
 /// Delivers the messages of a store.
 pub(super) struct Outbox {
     pub context: Arc<Context>,
-    pub store: StoreMailbox,
+    pub store_mailbox: StoreMailbox,
     pub disk_requests: DiskRequestHandler,
     pub health_reporter: HealthReporter,
     pub transactions: Arc<Transactions>,
     pub disk_state: Arc<DiskState>,
     pub stats_sender: mpsc::Sender<StoreStats>,
-    pub heartbeats: mpsc::Sender<Vec<ShardHeartbeat>>,
+    pub shard_heartbeat_sender: mpsc::Sender<Vec<ShardHeartbeat>>,
     pub queries: mpsc::Sender<ProphetQuery>,
     pub leader_changes: LeaderChanges,
     pub readers: ReaderPool,
-    pub scans: ScanRunner,
+    pub scan_runner: ScanRunner,
 }
 
 impl Outbox {
@@ -54,7 +54,7 @@ impl Outbox {
         if self.context.engine.take_has_new_corruption() {
             self.disk_state.begin_repair();
         }
-        let may_batch = sends.len() >= BATCHING_THRESHOLD.get();
+        let may_batch = sends.len() >= MESSAGES_TO_BATCH_MIN.get();
         let mut batches: BTreeMap<StoreId, Vec<RaftMessage>> = BTreeMap::new();
         for send in sends {
             match send {
@@ -107,14 +107,14 @@ impl Outbox {
             // A full queue means that Prophet is slow. Dropping either kind of heartbeat is fine, since it is soon sent
             // again.
             Send::StoreHeartbeat(stats) => {
-                let StoreStats { shard_count, leader_count, capacity, available, .. } = stats;
+                let StoreStats { shard_count, leader_count, disk_capacity_bytes: capacity, available_disk_bytes: available, .. } = stats;
                 self.context.metrics.set_replica_counts(shard_count, leader_count, stats.quarantined.len() as u64);
                 self.context.metrics.set_disk_usage(capacity, available);
                 self.context.metrics.set_stored_bytes(stats.stored_bytes);
                 let _ = self.stats_sender.try_send(stats);
                 self.log_elections();
             }
-            Send::ShardHeartbeats(heartbeats) => drop(self.heartbeats.try_send(heartbeats)),
+            Send::ShardHeartbeats(heartbeats) => drop(self.shard_heartbeat_sender.try_send(heartbeats)),
             Send::CheckMembership(queries) => drop(self.queries.try_send(ProphetQuery::Membership(queries))),
             Send::RequestSplitIds { shard, replicas } => {
                 drop(self.queries.try_send(ProphetQuery::SplitIds { shard, replicas }))
@@ -131,25 +131,25 @@ impl Outbox {
             Send::LeadershipConfirmations { to, confirmations } => {
                 self.send_to_store(Channel::Raft, to, Body::Confirm(confirmations))
             }
-            Send::Read(job) => self.readers.begin(job),
-            Send::Scan(scan) => self.scans.begin(scan),
+            Send::Read(job) => self.readers.spawn_job(job),
+            Send::Scan(scan) => self.scan_runner.begin(scan),
             Send::OverdueLocks(overdue) => {
                 transactions::resolve_overdue_txn(&self.context, &self.transactions, *overdue)
             }
-            Send::ConsistentSnapshot { ticket, reply } => {
-                self.store.respond(ticket.0, Response::ConsistentSnapshot(reply));
+            Send::ConsistentSnapshotResponse { ticket, reply } => {
+                self.store_mailbox.respond(ticket.0, Response::ConsistentSnapshot(reply));
             }
             Send::PollResponse { ticket, polled } => {
-                self.store.respond(ticket.0, Response::Polled(polled));
+                self.store_mailbox.respond(ticket.0, Response::Polled(polled));
             }
             Send::DiskResponse { ticket, reply } => self.disk_requests.respond(ticket.0, reply),
-            Send::LoadReport(activity) => drop(self.queries.try_send(ProphetQuery::SplitsAndMerges(activity))),
-            Send::Absorb { shard, start, right, is_status_check } => {
-                ranges::spawn_merge(&self.context, &self.store, shard, &start, *right, is_status_check)
+            Send::LoadReport(activity) => drop(self.queries.try_send(ProphetQuery::ActivityReport(activity))),
+            Send::AbsorbRequest { shard, start, right, is_status_check } => {
+                ranges::spawn_merge(&self.context, &self.store_mailbox, shard, &start, *right, is_status_check)
             }
             Send::Status(change) => {
                 self.leader_changes.record(&change);
-                self.context.router.update_local_replicas(change.changed, &change.removed, change.quarantined);
+                self.context.router.update_local_replicas(change.changed_routes, &change.removed, change.quarantined);
             }
         }
     }
@@ -163,7 +163,7 @@ impl Outbox {
     }
 
     fn reply(&self, ticket: u64, reply: DataReply) {
-        self.store.respond(ticket, Response::Data(reply));
+        self.store_mailbox.respond(ticket, Response::Data(reply));
     }
 
     /// Sends `body` to another store, or drops it if the store's address is unknown.

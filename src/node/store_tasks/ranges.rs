@@ -6,7 +6,7 @@ use bytes::Bytes;
 use matrixkv_base::{
     buggify::buggify,
     types::ShardId,
-    wire::{FrozenShard, OpResult, Poll, RangeOp, RangeReply, Response},
+    wire::{FrozenShard, OpResult, WatchPoll, RangeOp, RangeReply, Response},
 };
 use matrixkv_core::{
     shard::deduct_wait,
@@ -35,7 +35,7 @@ pub(super) fn spawn_merge(
     context.env.spawn("merge a shard", async move {
         buggify!(SplitsAndMerges, "merge-late");
         let response = loop {
-            let mut op = RangeOp::Absorb { via, right: right.clone(), confirm_only }.into();
+            let mut op = RangeOp::AbsorbRightNeighbour { via, right: right.clone(), confirm_only }.into();
             deduct_wait(&mut op, task_context.env.now().since(started_at));
             match task_context.router.send(op).await {
                 Ok(OpResult::Range(RangeReply::ContinueAt(further))) => via = further,
@@ -58,7 +58,7 @@ fn key_before(key: &[u8]) -> Bytes {
 
 /// Passes a watcher's long-poll request for changes to the store, or responds with an error if the store cannot accept
 /// it.
-pub(crate) fn queue_watch_poll(store: &StoreMailbox, reply_to: ReplyTo, poll: Box<Poll>) {
+pub(crate) fn queue_watch_poll(store: &StoreMailbox, reply_to: ReplyTo, poll: Box<WatchPoll>) {
     let ticket = store.issue_ticket(reply_to);
     if !store.send(Input::Poll(Ticket(ticket), poll)) {
         let refusal = Err("the store has not started, or its inbox is full".into());

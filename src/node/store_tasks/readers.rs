@@ -35,16 +35,16 @@ const BULK_PAUSE_MAX: Duration = Duration::from_millis(100);
 #[derive(Clone)]
 pub(super) struct ReaderPool {
     context: Arc<Context>,
-    store: StoreMailbox,
+    store_mailbox: StoreMailbox,
     disk_state: Arc<DiskState>,
     request_permits: Arc<Semaphore>,
-    entry_permits: Arc<Semaphore>,
-    bulk_permits: Arc<Semaphore>,
+    entry_prefetch_permits: Arc<Semaphore>,
+    bulk_read_permits: Arc<Semaphore>,
     /// Limits how many long scans read at once, so that they cannot take all of `request_permits`.
     scan_permits: Arc<Semaphore>,
     /// The total number of read jobs started for client requests and for applying log entries. A bulk read job watches
     /// this count to detect whether clients are active.
-    client_jobs: Arc<AtomicU64>,
+    foreground_jobs_started: Arc<AtomicU64>,
     watchdog: Watchdog,
 }
 
@@ -53,18 +53,18 @@ impl ReaderPool {
         ReaderPool {
             watchdog: context.start_watchdog("the disk of readers"),
             context,
-            store,
+            store_mailbox: store,
             disk_state,
             request_permits: semaphore("reads for requests", CLIENT_JOBS_MAX),
-            entry_permits: semaphore("reads for entries", CLIENT_JOBS_MAX),
-            bulk_permits: semaphore("reads for bulk work", BULK_JOBS_MAX),
+            entry_prefetch_permits: semaphore("reads for entries", CLIENT_JOBS_MAX),
+            bulk_read_permits: semaphore("reads for bulk work", BULK_JOBS_MAX),
             scan_permits: semaphore("reads for long scans", CLIENT_JOBS_MAX / 2),
-            client_jobs: Arc::default(),
+            foreground_jobs_started: Arc::default(),
         }
     }
 
     /// Runs `job` in a new task, and sends its result to the store.
-    pub fn begin(&self, job: Box<ReadJob>) {
+    pub fn spawn_job(&self, job: Box<ReadJob>) {
         let pool = self.clone();
         let queued = self.context.env.now();
         self.context.env.spawn("read cold rows", async move {
@@ -76,11 +76,11 @@ impl ReaderPool {
                 ReadQueue::Bulk => buggify!(Snapshots, "snapshot-read-late"),
             }
             let began = env.now();
-            let client_jobs = pool.client_jobs.load(Ordering::Relaxed);
+            let client_jobs = pool.foreground_jobs_started.load(Ordering::Relaxed);
             let result = pool.offload(queue, move || job.run(began.since(queued))).await;
-            pool.store.send_reliably(Input::Read(result)).await;
-            if queue == ReadQueue::Bulk && pool.client_jobs.load(Ordering::Relaxed) > client_jobs {
-                let _all_permits = pool.bulk_permits.try_acquire_many(pool.bulk_permits.available_permits() as u32);
+            pool.store_mailbox.send_reliably(Input::ReadJobFinished(result)).await;
+            if queue == ReadQueue::Bulk && pool.foreground_jobs_started.load(Ordering::Relaxed) > client_jobs {
+                let _all_permits = pool.bulk_read_permits.try_acquire_many(pool.bulk_read_permits.available_permits() as u32);
                 env.sleep(env.now().since(began).min(BULK_PAUSE_MAX)).await;
             }
         });
@@ -100,13 +100,13 @@ impl ReaderPool {
     fn queue_permits(&self, queue: ReadQueue) -> &Semaphore {
         match queue {
             ReadQueue::Requests => &self.request_permits,
-            ReadQueue::CommittedEntries => &self.entry_permits,
-            ReadQueue::Bulk => &self.bulk_permits,
+            ReadQueue::CommittedEntries => &self.entry_prefetch_permits,
+            ReadQueue::Bulk => &self.bulk_read_permits,
         }
     }
 
     async fn offload<T: Send + 'static>(&self, queue: ReadQueue, read: impl FnOnce() -> T + Send + 'static) -> T {
-        self.client_jobs.fetch_add(u64::from(queue != ReadQueue::Bulk), Ordering::Relaxed);
+        self.foreground_jobs_started.fetch_add(u64::from(queue != ReadQueue::Bulk), Ordering::Relaxed);
         let _guard = self.watchdog.begin_cycle();
         let result = self.context.env.offload_to(BlockingPool::Reads, read).await;
         if self.context.engine.take_has_new_corruption() {

@@ -32,10 +32,10 @@ const CONCURRENT_SCANS_MAX: u64 = 8;
 #[derive(Clone)]
 pub(super) struct ScanRunner {
     context: Arc<Context>,
-    store: StoreMailbox,
+    store_mailbox: StoreMailbox,
     disk_state: Arc<DiskState>,
     readers: ReaderPool,
-    pending_permits: Arc<Semaphore>,
+    pending_scan_permits: Arc<Semaphore>,
     running_permits: Arc<Semaphore>,
     /// The watchdog for scans. They read on a runtime thread, where the disk can hang just as it can in the store's
     /// driver.
@@ -54,16 +54,16 @@ impl ScanRunner {
         let pages = context.config.limits.cycle_response_bytes_max() / DetachedScan::bytes_max();
         // Run fewer scans than there are worker threads, so that one thread stays free for the driver loop and for
         // short requests.
-        let running = (pages.min(CONCURRENT_SCANS_MAX) as usize).min(context.env.workers() - 1);
+        let running = (pages.min(CONCURRENT_SCANS_MAX) as usize).min(context.env.parallelism() - 1);
         let running_permits = semaphore("running scans", running.max(1));
         let pending_permits = semaphore("waiting scans", waiting_max.min(Semaphore::MAX_PERMITS));
         ScanRunner {
             watchdog: context.start_watchdog("the disk of scans"),
             context,
-            store,
+            store_mailbox: store,
             disk_state,
             readers,
-            pending_permits,
+            pending_scan_permits: pending_permits,
             running_permits,
         }
     }
@@ -71,7 +71,7 @@ impl ScanRunner {
     /// Starts `scan` in a new task, which either responds to it or hands it back to the store. Rejects the scan if too
     /// many are pending.
     pub fn begin(&self, scan: Box<DetachedScan>) {
-        let Ok(permit) = self.pending_permits.clone().try_acquire_owned() else {
+        let Ok(permit) = self.pending_scan_permits.clone().try_acquire_owned() else {
             return self.refuse(scan.ticket, Refusal::overloaded("too many scans are queued in this store".into()));
         };
         let scans = self.clone();
@@ -93,7 +93,7 @@ impl ScanRunner {
     }
 
     async fn run(&self, mut scan: DetachedScan, until: Instant, _permit: OwnedSemaphorePermit) {
-        let ScanRunner { context, store, disk_state, readers, .. } = self;
+        let ScanRunner { context, store_mailbox: store, disk_state, readers, .. } = self;
         let ticket = scan.ticket;
         let mut running = self.running_permits.acquire().await;
         buggify!(Reads, "scan-late");
@@ -142,6 +142,6 @@ impl ScanRunner {
     }
 
     fn refuse(&self, ticket: Ticket, refusal: Refusal) {
-        self.store.respond(ticket.0, Response::Data(DataReply::Refused(refusal)));
+        self.store_mailbox.respond(ticket.0, Response::Data(DataReply::Refused(refusal)));
     }
 }

@@ -8,7 +8,7 @@ use matrixkv_base::{
 };
 use matrixkv_core::{
     data_dir_lifecycle::CorruptionMarker,
-    engine::{Batch, EngineError, FlushLag, LiveBytes},
+    engine::{Batch, EngineError, FlushLag, LiveDataSize},
     store::{Input, Send, Store, StoreConfig},
 };
 use matrixkv_env::{Signal, Space};
@@ -37,7 +37,7 @@ const QUERY_QUEUE_LEN: usize = 256;
 
 /// The handles that the store and its tasks need.
 pub(crate) struct StoreTask {
-    pub client: HeartbeatClient,
+    pub heartbeat_client: HeartbeatClient,
     pub disk_requests: DiskRequestHandler,
     pub health_reporter: HealthReporter,
     pub transactions: Arc<Transactions>,
@@ -45,21 +45,21 @@ pub(crate) struct StoreTask {
     /// The contents of the corruption marker file, which lists the read errors that made this node exit before.
     pub corruption_marker: Option<CorruptionMarker>,
     /// Raised once the startup checks have found no sign that the data directory is a stale copy.
-    pub may_start: Signal,
+    pub startup_checks_passed: Signal,
 }
 
 /// Registers the store, opens its replicas and drives them.
 pub(crate) async fn run_store(task: StoreTask) -> Result<(), NodeError> {
-    let StoreTask { client, disk_requests, health_reporter, transactions, disk_state, corruption_marker, may_start } =
+    let StoreTask { heartbeat_client: client, disk_requests, health_reporter, transactions, disk_state, corruption_marker, startup_checks_passed: may_start } =
         task;
     let context = client.context.clone();
-    let mailbox = client.store.clone();
+    let mailbox = client.store_mailbox.clone();
     may_start.raised().await;
     let (cluster, id) = client.register().await?;
     let incarnation = context.identity.get().incarnation;
     let mut config = StoreConfig::new(&context.config, last_settings(&context));
-    if let Some(plan) = &context.status().restore_state().record.plan {
-        config.min_unfenced_replica = ReplicaId(plan.first_id());
+    if let Some(plan) = &context.status().restore_state().persisted_record.plan {
+        config.min_unfenced_replica = ReplicaId(plan.first_allocated_id());
     }
     let readers = ReaderPool::new(context.clone(), mailbox.clone(), disk_state.clone());
     let scans =
@@ -85,38 +85,38 @@ pub(crate) async fn run_store(task: StoreTask) -> Result<(), NodeError> {
     context.router.set_store(id, cluster);
     let mut outbox = Outbox {
         context: context.clone(),
-        store: mailbox.clone(),
+        store_mailbox: mailbox.clone(),
         disk_requests,
         health_reporter,
         transactions,
         disk_state: disk_state.clone(),
         stats_sender,
-        heartbeats,
+        shard_heartbeat_sender: heartbeats,
         queries,
         leader_changes: LeaderChanges::default(),
         readers,
-        scans,
+        scan_runner: scans,
     };
     let mut inbox = mailbox.open(&context.config);
     context.spawn("store heartbeats", client.clone().send_store_heartbeats(stats_inbox));
     context.spawn("shard heartbeats", client.clone().send_shard_heartbeats(heartbeat_inbox));
     context.env.spawn("ask Prophet", client.clone().send_queries(query_inbox));
     context.spawn("watch disk space", client.clone().watch_disk_space());
-    context.spawn("users", client.users.clone().run());
+    context.spawn("users", client.policy_sync.clone().run());
     context.spawn("repair values", repair::run(context.clone(), disk_state.clone(), mailbox.clone()));
     context.spawn("scrub", scrub::run(context.clone(), disk_state.clone(), mailbox, client.data_dir.clone()));
     context.spawn("keep contacts", contacts::maintain_peers_file(context.clone()));
     disk_state.on_store_started();
     let (measured, reported) = mpsc::channel(1);
-    context.env.spawn("measure delays", condition::measure_delays(context.clone(), disk_state.clone(), measured));
-    context.env.spawn("report delays", condition::report_delays(context.clone(), reported));
+    context.env.spawn("measure delays", condition::sample_node_delays(context.clone(), disk_state.clone(), measured));
+    context.env.spawn("report delays", condition::report_condition_to_prophet(context.clone(), reported));
     context.spawn("keep house", client.run_housekeeping());
     let setup = DriverSetup {
         tick_interval: context.config.raft.tick_interval,
         watchdog: context.start_watchdog("the store's disk"),
         last_tick: context.status().store_tick.clone(),
         data_dir: context.config.dir_data.clone(),
-        disk_reserve: context.config.limits.disk_reserve,
+        disk_reserve_bytes: context.config.limits.disk_reserve,
         flusher: Flusher::new(&context.config.dir_data, STORE_FILE, &context.config.limits),
         metrics: context.metrics.clone(),
     };
@@ -157,7 +157,7 @@ impl DrivenMachine for Store {
     }
 
     /// Reports the free disk space after every commit, because a single commit may use up most of it.
-    fn disk_space_input(Space { capacity, available }: Space) -> Option<Input> {
+    fn disk_space_input(Space { capacity_bytes: capacity, available_bytes: available }: Space) -> Option<Input> {
         Some(Input::DiskSpace { capacity, available })
     }
 
@@ -190,8 +190,8 @@ impl DrivenMachine for Store {
         Store::advance(self)
     }
 
-    fn advance_staged(&mut self, batch: u64) -> Vec<Send> {
-        Store::advance_staged(self, batch)
+    fn advance_before_sync(&mut self, batch: u64) -> Vec<Send> {
+        Store::advance_before_sync(self, batch)
     }
 
     fn synced(&mut self, batch: u64) {
@@ -214,12 +214,12 @@ impl DrivenMachine for Store {
         Store::has_throttled_writes(self)
     }
 
-    fn live_bytes(&self) -> Option<LiveBytes> {
+    fn live_bytes(&self) -> Option<LiveDataSize> {
         Some(Store::live_bytes(self))
     }
 
     fn report_reclaimable_space(&mut self, bytes: u64, flush_bytes: u64) {
-        self.set_flush_bytes(flush_bytes);
+        self.set_next_flush_bytes(flush_bytes);
         Store::set_reusable_bytes(self, bytes);
     }
 }

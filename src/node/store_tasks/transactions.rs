@@ -29,14 +29,14 @@ pub(super) fn resolve_overdue_txn(
 
 /// Passes a step of a consistent snapshot to the store. If the step pauses writes, also starts a timer that notifies
 /// the store halfway through the pause and at its end.
-pub(crate) fn step_consistent_snapshot(
+pub(crate) fn submit_consistent_snapshot_step(
     context: &Context,
     store: &StoreMailbox,
     reply_to: ReplyTo,
     snapshot: ConsistentSnapshotId,
     mut step: ConsistentSnapshotStep,
 ) {
-    if let ConsistentSnapshotStep::Pause(length, _) | ConsistentSnapshotStep::PauseForSharedSnapshot(length) = &mut step
+    if let ConsistentSnapshotStep::PauseWrites(length, _) | ConsistentSnapshotStep::PauseForSharedSnapshot(length) = &mut step
     {
         *length = context.config.limits.longest_write_pause().min(*length);
         let half = *length / 2;

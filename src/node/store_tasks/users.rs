@@ -27,7 +27,7 @@ use tokio::sync::Mutex as AsyncMutex;
 use crate::{NodeError, access::AccessControl, context::Context, data::data_dir::save_policy, join::setup_checks};
 
 /// The interval at which Prophet is polled for changes to the users and settings.
-const POLL_INTERVAL: Duration = Duration::from_secs(5);
+const POLICY_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The polling interval while the node serves no clients because the first administrator does not exist yet.
 const FIRST_ADMIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -52,7 +52,7 @@ pub(crate) struct PolicySync {
 impl PolicySync {
     /// Starts from `policy`, the policy that is stored in the data directory.
     pub fn new(context: Arc<Context>, access: Arc<AccessControl>, policy: Option<ClusterPolicy>) -> Arc<Self> {
-        let stamp_in_use = AtomicU64::new(policy.as_ref().map_or(0, |policy| policy.stamp));
+        let stamp_in_use = AtomicU64::new(policy.as_ref().map_or(0, |policy| policy.version));
         Arc::new(PolicySync {
             context,
             access,
@@ -64,10 +64,10 @@ impl PolicySync {
 
     /// Returns whether the users and settings with the version number `stamp`, or later ones, are in effect on this
     /// node. If not, triggers an immediate fetch from Prophet.
-    pub fn knows_policy(&self, stamp: u64) -> bool {
+    pub fn check_policy_version(&self, stamp: u64) -> bool {
         let knows = self.enforced_policy_version.load(Ordering::Acquire) >= stamp;
         if !knows {
-            self.access.users_stale.notify_one();
+            self.access.user_refresh_needed.notify_one();
         }
         knows
     }
@@ -83,15 +83,15 @@ impl PolicySync {
             self.refresh().await?;
             self.report_untrusted_network();
             let interval =
-                if self.access.missing_admin_reason().is_some() { FIRST_ADMIN_POLL_INTERVAL } else { POLL_INTERVAL };
-            within(&self.context.env, interval, self.access.users_stale.notified()).await;
+                if self.access.missing_admin_reason().is_some() { FIRST_ADMIN_POLL_INTERVAL } else { POLICY_POLL_INTERVAL };
+            within(&self.context.env, interval, self.access.user_refresh_needed.notified()).await;
         }
     }
 
     /// Sets a warning for `ctl status` if Prophet would reject new nodes because the network is untrusted. An upgrade
     /// or a restore can leave a cluster in that state.
     fn report_untrusted_network(&self) {
-        let stores = self.context.address_book().stores.values().filter(|store| !store.state.is_gone()).count();
+        let stores = self.context.address_book().stores.values().filter(|store| !store.state.is_lost_or_removed()).count();
         let is_untrusted = stores > 1 && self.access.has_users() && !self.context.config.security.trusts_peers();
         setup_checks::set_warning(&self.context, "trusted networks", is_untrusted.then_some(UNTRUSTED_NETWORK_WARNING));
     }
@@ -114,16 +114,16 @@ impl PolicySync {
     pub async fn refresh(&self) -> Result<bool, NodeError> {
         let _guard = self.fetch_lock.lock().await;
         let known = self.access.users().map(|users| User::hash_all(&users));
-        let stamp = self.policy().map_or(0, |policy| policy.stamp);
+        let stamp = self.policy().map_or(0, |policy| policy.version);
         let request = ProphetRequest::Policy { known: stamp };
         planted!(AcceptRemovedStore, let stamp = 0);
         let users = match self.context.router.prophet().call(request).await {
             // Ignore users and settings that are older than this node's. Prophet members that a disaster recovery has
             // excluded may still form their own quorum, and a node that is unaware of the recovery may relay the
             // request to them.
-            Ok(ProphetReply::Policy(Some(policy))) if policy.stamp < stamp => {
+            Ok(ProphetReply::Policy(Some(policy))) if policy.version < stamp => {
                 log::warn!(
-                    sent = policy.stamp,
+                    sent = policy.version,
                     known = stamp,
                     "ignoring users and settings from Prophet that are older than this node's"
                 );
@@ -140,21 +140,21 @@ impl PolicySync {
             self.context.env.observe(&TraceEvent::UsersApplied { hash });
             self.access.set_users(users);
         }
-        self.enforced_policy_version.store(self.policy().map_or(0, |policy| policy.stamp), Ordering::Release);
+        self.enforced_policy_version.store(self.policy().map_or(0, |policy| policy.version), Ordering::Release);
         Ok(true)
     }
 
     /// Persists `policy`, and returns its users.
     async fn persist_policy(&self, policy: ClusterPolicy) -> Result<Vec<User>, NodeError> {
         invariant!(
-            self.policy().is_none_or(|known| known.stamp <= policy.stamp),
+            self.policy().is_none_or(|known| known.version <= policy.version),
             "users and settings reverted to an older version"
         );
         // Store the policy in memory before the write. This node is about to enforce it, so a recovery of Prophet that
         // queries the node during the write must receive it.
         *self.policy.lock().expect("lock poisoned") = Some(policy.clone());
         save_policy(&self.context.env, &self.context.engine, &policy).await?;
-        self.context.env.observe(&TraceEvent::PolicyPersisted { stamp: policy.stamp });
+        self.context.env.observe(&TraceEvent::PolicyPersisted { stamp: policy.version });
         Ok(policy.users)
     }
 }

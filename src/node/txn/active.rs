@@ -16,9 +16,9 @@ use matrixkv_base::{
 #[derive(Default)]
 pub(super) struct ActiveAttempts {
     pub incarnation: Incarnation,
-    last_number: u64,
+    last_attempt_number: u64,
     /// The numbers of the attempts in progress.
-    in_progress: BTreeSet<u64>,
+    attempt_numbers: BTreeSet<u64>,
 }
 
 impl ActiveAttempts {
@@ -32,7 +32,7 @@ impl ActiveAttempts {
         primary_bytes_max: usize,
     ) -> LockOwner {
         let owner = self.issue_lock_owner(store, keys, index, primary_bytes_max);
-        assert!(self.in_progress.insert(owner.id.number), "attempt number issued twice");
+        assert!(self.attempt_numbers.insert(owner.id.number), "attempt number issued twice");
         owner
     }
 
@@ -47,10 +47,10 @@ impl ActiveAttempts {
     ) -> LockOwner {
         let (preceding_key, _) = &keys[index];
         loop {
-            self.last_number += 1;
-            let id = TxnId { number: self.last_number, store, incarnation: self.incarnation };
+            self.last_attempt_number += 1;
+            let id = TxnId { number: self.last_attempt_number, store, incarnation: self.incarnation };
             invariant!(
-                self.in_progress.last() < Some(&id.number),
+                self.attempt_numbers.last() < Some(&id.number),
                 "the number of attempt {id} is not above all earlier ones"
             );
             // The key of the primary lock is one of the transaction's keys followed by this suffix. The zero byte makes
@@ -67,23 +67,23 @@ impl ActiveAttempts {
 
     /// Ensures that later transaction attempts get numbers above `fence`. A shard has reported that it rejects this
     /// node's primary locks with numbers up to `fence`.
-    pub fn advance_past_fence(&mut self, fence: u64) {
-        self.last_number = self.last_number.max(fence);
+    pub fn skip_attempt_numbers_through(&mut self, fence: u64) {
+        self.last_attempt_number = self.last_attempt_number.max(fence);
     }
 
     /// Marks an attempt as finished, after which any node may resolve the locks that it has left behind.
     pub fn end(&mut self, number: u64) {
-        let was_active = self.in_progress.remove(&number);
+        let was_active = self.attempt_numbers.remove(&number);
         invariant!(was_active, "attempt {number} ended twice");
     }
 
     pub fn count(&self) -> usize {
-        self.in_progress.len()
+        self.attempt_numbers.len()
     }
 
     /// Returns whether the attempt `id` was started by this incarnation of `store` and is still in progress.
     pub fn contains(&self, store: StoreId, id: TxnId) -> bool {
-        (id.store, id.incarnation) == (store, self.incarnation) && self.in_progress.contains(&id.number)
+        (id.store, id.incarnation) == (store, self.incarnation) && self.attempt_numbers.contains(&id.number)
     }
 }
 
@@ -116,8 +116,8 @@ mod tests {
         let first_primary = ActiveAttempts::default().begin(STORE, &[KEY], 0, 100).primary;
         let mut active = ActiveAttempts::default();
         assert_eq!(active.begin(STORE, &[KEY, (first_primary, ())], 0, 100).id.number, 2);
-        active.advance_past_fence(9);
-        active.advance_past_fence(4);
+        active.skip_attempt_numbers_through(9);
+        active.skip_attempt_numbers_through(4);
         assert_eq!(active.begin(STORE, &[KEY], 0, 100).id.number, 10);
     }
 }

@@ -12,15 +12,15 @@ use matrixkv_base::{
     planted,
     probe::probe,
     types::Instant,
-    wire::{LockOwner, ObservedKey, Program, ProgramResult, Settlements, TxnOp, TxnReply},
+    wire::{LockOwner, ObservedKey, Program, ProgramResult, KeysToUnlock, TxnOp, TxnReply},
 };
 use matrixkv_env::within;
 use tokio::sync::oneshot;
 
 use super::{
     Transactions,
-    settle::{AttemptCleanup, CleanupSender, starts_ttl},
-    stalls::SHARD_TIMEOUT,
+    settle::{AttemptCleanup, CleanupSender, any_write_sets_ttl},
+    stalls::SHARD_DOWN_TIMEOUT,
     unexpected_reply,
 };
 use crate::error::Error;
@@ -30,7 +30,7 @@ pub(super) struct TxnAttempt {
     pub owner: LockOwner,
     /// The attempt's keys, including the primary key, in sorted order. The flag is set if the attempt may have locked
     /// the key.
-    pub keys: Vec<(Bytes, bool)>,
+    pub keys_with_lock_flags: Vec<(Bytes, bool)>,
     /// A lower bound on the revision of the primary lock's shard after the commit, or zero if unknown.
     pub revision: u64,
     /// Whether a commit command was sent and its outcome is unknown.
@@ -43,7 +43,7 @@ pub(super) struct TxnAttempt {
 impl TxnAttempt {
     /// Returns the keys that the attempt may have locked, excluding the primary key.
     fn locked_keys(&self) -> impl Iterator<Item = &Bytes> {
-        self.keys.iter().filter(|(key, may_be_locked)| *may_be_locked && *key != self.owner.primary).map(|(key, _)| key)
+        self.keys_with_lock_flags.iter().filter(|(key, may_be_locked)| *may_be_locked && *key != self.owner.primary).map(|(key, _)| key)
     }
 
     fn submit_cleanup(&mut self, cleanup: AttemptCleanup) {
@@ -58,7 +58,7 @@ impl Drop for TxnAttempt {
         if self.cleanup_sender.is_none() {
             return;
         }
-        let keys = self.keys.drain(..).filter_map(|(key, may_be_locked)| may_be_locked.then_some(key)).collect();
+        let keys = self.keys_with_lock_flags.drain(..).filter_map(|(key, may_be_locked)| may_be_locked.then_some(key)).collect();
         planted!(UnlockOnUnknownCommit, self.may_have_committed = false);
         self.submit_cleanup(if self.may_have_committed {
             AttemptCleanup::ResolveUnknownOutcome(keys)
@@ -81,11 +81,11 @@ impl Transactions {
     /// Starts an attempt on the sorted `keys`. The key of its primary lock sorts directly after `keys[index]`, and is
     /// at most `primary_bytes_max` bytes long.
     pub(super) fn begin_attempt<T>(&self, keys: &[(Bytes, T)], index: usize, primary_bytes_max: usize) -> TxnAttempt {
-        let store = self.router.store();
-        let owner = lock(&self.active).begin(store, keys, index, primary_bytes_max);
+        let store = self.router.own_store_id();
+        let owner = lock(&self.active_attempts).begin(store, keys, index, primary_bytes_max);
         TxnAttempt {
             owner,
-            keys: Vec::new(),
+            keys_with_lock_flags: Vec::new(),
             revision: 0,
             may_have_committed: false,
             cleanup_sender: Some(self.settler.cleanup_sender()),
@@ -94,8 +94,8 @@ impl Transactions {
 
     /// Ensures that later transaction attempts get numbers above `fence`. A shard has reported that it rejects this
     /// node's primary locks with numbers up to `fence`.
-    pub(super) fn advance_past_fence(&self, fence: u64) {
-        lock(&self.active).advance_past_fence(fence);
+    pub(super) fn skip_attempt_numbers_through(&self, fence: u64) {
+        lock(&self.active_attempts).skip_attempt_numbers_through(fence);
     }
 
     /// Commits a transaction attempt that has locked all its keys. `settlements` must list each of those keys except
@@ -103,7 +103,7 @@ impl Transactions {
     pub(super) async fn send_decision(
         &self,
         mut attempt: TxnAttempt,
-        mut settlements: Settlements,
+        mut settlements: KeysToUnlock,
         deadline: Instant,
     ) -> Result<CommitOutcome, Error> {
         invariant!(
@@ -113,14 +113,14 @@ impl Transactions {
         attempt.may_have_committed = true;
         let response =
             self.router.send_txn_op(TxnOp::Decide(attempt.owner.clone(), settlements.clone()), deadline).await;
-        attempt.may_have_committed = response.as_ref().is_err_and(Error::is_unknown);
+        attempt.may_have_committed = response.as_ref().is_err_and(Error::is_outcome_unknown);
         match response? {
             (TxnReply::Decided { settled, has_primary }, _) if settlements.get(settled.clone()).is_some() => {
                 settlements.drain(settled);
-                if starts_ttl(&settlements) {
+                if any_write_sets_ttl(&settlements) {
                     self.await_secondaries(attempt, settlements, deadline).await;
                 } else {
-                    attempt.submit_cleanup(AttemptCleanup::Settle(settlements, has_primary));
+                    attempt.submit_cleanup(AttemptCleanup::SettleCommitted(settlements, has_primary));
                 }
                 Ok(CommitOutcome::Committed)
             }
@@ -142,14 +142,14 @@ impl Transactions {
     /// Hands a committed attempt to the background cleanup task, and waits for its secondary keys to be written. A TTL
     /// starts when its shard applies the write, so if the client got its response earlier, the key would live longer
     /// than the client expects.
-    async fn await_secondaries(&self, mut attempt: TxnAttempt, settlements: Settlements, deadline: Instant) {
+    async fn await_secondaries(&self, mut attempt: TxnAttempt, settlements: KeysToUnlock, deadline: Instant) {
         probe!(Transactions, "the answer to a transaction waits for a secondary key's TTL to start");
         let (waiter, written) = oneshot::channel();
         attempt.submit_cleanup(AttemptCleanup::SettleAndNotify(settlements, waiter));
         // Bound the wait: the transaction has committed, and the client must learn that before its deadline even if a
         // secondary shard is down.
         let env = self.router.env();
-        let timeout = self.router.rpc().extend_timeout(SHARD_TIMEOUT).min(deadline.since(env.now()) / 2);
+        let timeout = self.router.rpc().add_round_trip_margin(SHARD_DOWN_TIMEOUT).min(deadline.since(env.now()) / 2);
         within(env, timeout, written).await;
     }
 
@@ -158,8 +158,8 @@ impl Transactions {
     async fn query_outcome(&self, owner: &LockOwner, revision: u64, deadline: Instant) -> CommitOutcome {
         buggify!(Transactions, "txn-inquiry-late");
         match self.router.send_txn_op(TxnOp::QueryOutcomeOrAbort(owner.clone(), revision), deadline).await {
-            Ok((TxnReply::Outcome(Some(true)), _)) => CommitOutcome::Committed,
-            Ok((TxnReply::Outcome(Some(false)), _)) => CommitOutcome::Aborted,
+            Ok((TxnReply::CommitStatus(Some(true)), _)) => CommitOutcome::Committed,
+            Ok((TxnReply::CommitStatus(Some(false)), _)) => CommitOutcome::Aborted,
             _ => CommitOutcome::Unknown,
         }
     }
@@ -175,19 +175,19 @@ impl Transactions {
         primary_bytes_max: usize,
         deadline: Instant,
     ) -> Result<CommitOutcome, Error> {
-        let store = self.router.store();
-        let owner = lock(&self.active).issue_lock_owner(store, &[(key, ())], 0, primary_bytes_max);
+        let store = self.router.own_store_id();
+        let owner = lock(&self.active_attempts).issue_lock_owner(store, &[(key, ())], 0, primary_bytes_max);
         match self.router.send_txn_op(TxnOp::Commit(owner.clone(), program, Vec::new()), deadline).await {
             Ok((TxnReply::Evaluated(result), _)) if result.conditions_held => Ok(CommitOutcome::Committed),
-            Ok((TxnReply::Evaluated(_) | TxnReply::Conflict | TxnReply::DoesNotFit, _)) => Ok(CommitOutcome::Aborted),
+            Ok((TxnReply::Evaluated(_) | TxnReply::Conflict | TxnReply::NeedsMultipleCommands, _)) => Ok(CommitOutcome::Aborted),
             Ok((TxnReply::TxnNumberTooLow(fence), _)) => {
-                self.advance_past_fence(fence);
+                self.skip_attempt_numbers_through(fence);
                 Ok(CommitOutcome::Aborted)
             }
             Ok(_) => Err(unexpected_reply()),
             // The outcome is unknown, so ask the shard. The key was read at `revision`, and a commit raises the shard's
             // revision, so this write can only have committed at `revision + 1` or later.
-            Err(error) if error.is_unknown() => Ok(Box::pin(self.query_outcome(&owner, revision + 1, deadline)).await),
+            Err(error) if error.is_outcome_unknown() => Ok(Box::pin(self.query_outcome(&owner, revision + 1, deadline)).await),
             Err(error) => Err(error),
         }
     }
@@ -209,24 +209,24 @@ impl Transactions {
         attempt.may_have_committed = true;
         let commit = TxnOp::Commit(attempt.owner.clone(), program, locked);
         let response =
-            self.router.send_txn_op_within(commit, self.router.rpc().extend_timeout(SHARD_TIMEOUT), deadline).await;
-        attempt.may_have_committed = response.as_ref().is_err_and(Error::is_unknown);
+            self.router.send_txn_op_within(commit, self.router.rpc().add_round_trip_margin(SHARD_DOWN_TIMEOUT), deadline).await;
+        attempt.may_have_committed = response.as_ref().is_err_and(Error::is_outcome_unknown);
         probe!(Transactions, attempt.may_have_committed, "the answer to a commit in one command is lost");
         if response.as_ref().is_err_and(Error::is_transient) && self.router.env().now() < deadline {
-            self.stalls.mark_shard_down(&attempt.owner.primary);
+            self.stall_detector.mark_shard_down(&attempt.owner.primary);
             return Ok(None);
         }
         match response?.0 {
             TxnReply::EvaluatedAndCommitted(result, settlements) => {
-                if starts_ttl(&settlements) {
+                if any_write_sets_ttl(&settlements) {
                     self.await_secondaries(attempt, settlements, deadline).await;
                 } else {
                     attempt.submit_cleanup(AttemptCleanup::SettleBatched(settlements));
                 }
                 return Ok(Some(result));
             }
-            TxnReply::TxnNumberTooLow(fence) => self.advance_past_fence(fence),
-            TxnReply::Conflict | TxnReply::DoesNotFit => {}
+            TxnReply::TxnNumberTooLow(fence) => self.skip_attempt_numbers_through(fence),
+            TxnReply::Conflict | TxnReply::NeedsMultipleCommands => {}
             _ => {
                 attempt.may_have_committed = true;
                 return Err(unexpected_reply());

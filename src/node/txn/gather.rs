@@ -21,7 +21,7 @@ use matrixkv_base::{
     probe::probe,
     types::{Attempts, ClusterVersion, Instant},
     wire::{
-        KEYS_MAX, KeyUse, LockRequest, ObservedKey, Program, StoredTxnResults, Test, TxnOp, TxnReply, When, WriteId,
+        PROGRAM_KEYS_MAX, KeyUse, LockRequest, ObservedKey, Program, StoredTxnResults, KeyCondition, TxnOp, TxnReply, When, WriteId,
     },
 };
 
@@ -30,7 +30,7 @@ use crate::{budget::Reservation, error::Error};
 
 /// The bytes of values that a transaction may read without reserving memory, so that small transactions still work when
 /// the pool is exhausted.
-const UNCHARGED_READ_BYTES: usize = 16 << 10;
+const UNCHARGED_READ_BYTES_MAX: usize = 16 << 10;
 
 /// The keys that a transaction needs to lock, and how to request the locks.
 #[derive(Clone, Copy)]
@@ -39,7 +39,7 @@ pub(super) struct LockPlan<'a> {
     pub key_uses: &'a [(Bytes, KeyUse)],
     /// The transaction's write id (its idempotency key), preceded by the index of the key in whose row that id is
     /// recorded.
-    pub id: Option<(usize, WriteId)>,
+    pub key_index_and_write_id: Option<(usize, WriteId)>,
     /// Whether the transaction may use more disk space. See [`LockRequest::may_use_more_disk`].
     pub may_use_more_disk: bool,
     /// Whether to lock the keys in order, waiting for each. Set after a conflict with another transaction.
@@ -65,7 +65,7 @@ pub(super) struct LockedAttempt {
 /// The recorded result of an earlier execution of a transaction with the same write id (idempotency key).
 pub(super) struct EarlierExecutionResult {
     pub conditions_held: bool,
-    pub replay: Option<StoredTxnResults>,
+    pub stored_results: Option<StoredTxnResults>,
 }
 
 /// The result of reading keys once, without locks.
@@ -82,16 +82,16 @@ type GatherResult = Result<Vec<ObservedKey>, GatherStopReason>;
 /// The reason why a read or lock request returned no keys.
 enum GatherStopReason {
     /// The shard returned something other than the keys, such as a conflict.
-    Reply(TxnReply),
+    ReplyWithoutKeys(TxnReply),
     /// The request that starts at this key is making no progress, while the attempt may hold locks on other keys.
     Stalled(Bytes),
 }
 
 /// The state of reading or locking a set of keys, with one or more requests per shard.
-struct GatherState<'a, T> {
+struct KeyFetchState<'a, T> {
     keys: &'a [(Bytes, T)],
     /// The index ranges of the keys that have not been requested yet. Each range lies within one shard.
-    pending_ranges: VecDeque<Range<usize>>,
+    unrequested_index_ranges: VecDeque<Range<usize>>,
     /// The maximum number of concurrent requests.
     concurrency: usize,
     /// Whether to give up as soon as one request stalls.
@@ -113,12 +113,12 @@ impl Transactions {
         bytes_max: usize,
         deadline: Instant,
     ) -> Result<UnlockedRead, Error> {
-        let mut reading = self.new_gather_state(keys, CONCURRENT_SHARDS_MAX.get(), deadline);
+        let mut reading = self.new_key_fetch_state(keys, CONCURRENT_SHARDS_MAX.get(), deadline);
         reading.bytes_max = reading.bytes_max.min(bytes_max);
         let has_time = wants_time && self.router.supports_version(ClusterVersion::SAFE_DEFAULTS);
-        let op = if has_time { TxnOp::ReadWithTime } else { TxnOp::Read };
+        let op = if has_time { TxnOp::ReadWithUnixTime } else { TxnOp::Read };
         let observed =
-            self.gather(&mut reading, op, |_, _| {}).await?.map_err(|_| unexpected_reply().mark_not_done())?;
+            self.scatter_gather(&mut reading, op, |_, _| {}).await?.map_err(|_| unexpected_reply().mark_not_done())?;
         Ok(UnlockedRead { key_states: observed, is_atomic: reading.requests_sent <= 1 })
     }
 
@@ -133,13 +133,13 @@ impl Transactions {
         let UnlockedRead { key_states: first, is_atomic } =
             self.read_unlocked(keys, wants_time, usize::MAX, deadline).await?;
         buggify!(Transactions, "txn-second-read-late");
-        let mut is_consistent = !first.iter().any(|observed| observed.is_in_doubt);
+        let mut is_consistent = !first.iter().any(|observed| observed.may_be_stale);
         planted!(ReadOnce, return Ok(is_consistent.then_some(first)));
         if is_consistent && !is_atomic {
             let again: Vec<_> = keys.iter().map(|(key, _)| (key.clone(), false)).collect();
             let second = self.read_unlocked(&again, false, usize::MAX, deadline).await?.key_states;
             let is_same =
-                |(second, first): (&ObservedKey, &ObservedKey)| !second.is_in_doubt && second.is_unchanged_since(first);
+                |(second, first): (&ObservedKey, &ObservedKey)| !second.may_be_stale && second.is_unchanged_since(first);
             is_consistent = second.iter().zip(&first).all(is_same);
         }
         Ok(is_consistent.then_some(first))
@@ -150,7 +150,7 @@ impl Transactions {
         &self,
         plan: LockPlan<'_>,
     ) -> Result<(LockedAttempt, Vec<ObservedKey>), Error> {
-        assert!(plan.id.is_none(), "a transaction with an id may be a retry");
+        assert!(plan.key_index_and_write_id.is_none(), "a transaction with an id may be a retry");
         match self.lock_all(plan).await? {
             LockOutcome::Locked(locked, observed) => Ok((locked, observed)),
             LockOutcome::AlreadyExecuted(_) => Err(unexpected_reply()),
@@ -160,7 +160,7 @@ impl Transactions {
     /// Locks and reads all keys. After a conflict, releases the locks and takes them again in key order, waiting for
     /// each.
     pub(super) async fn lock_all(&self, plan: LockPlan<'_>) -> Result<LockOutcome, Error> {
-        let LockPlan { key_uses: uses, id, mut waits_for_locks, deadline, .. } = plan;
+        let LockPlan { key_uses: uses, key_index_and_write_id: id, mut waits_for_locks, deadline, .. } = plan;
         let mut stops_on_stall = true;
         loop {
             let mut attempt = self.begin_attempt(uses, 0, self.limits.key_bytes_max);
@@ -177,26 +177,26 @@ impl Transactions {
                 // A shard has already seen this sequence number of the client's session, so the request is a retry.
                 // Every written shard records the number, but only the first stores the results. Lock again in key
                 // order to reach that shard first.
-                Err(GatherStopReason::Reply(TxnReply::AlreadyExecuted(_)))
+                Err(GatherStopReason::ReplyWithoutKeys(TxnReply::AlreadyExecuted(_)))
                     if !waits_for_locks && id.is_some_and(|(_, id)| !id.is_stored_in_key_row()) =>
                 {
                     waits_for_locks = true;
                 }
-                Err(GatherStopReason::Reply(TxnReply::AlreadyExecuted(recorded))) => {
+                Err(GatherStopReason::ReplyWithoutKeys(TxnReply::AlreadyExecuted(recorded))) => {
                     return Ok(LockOutcome::AlreadyExecuted(EarlierExecutionResult {
                         conditions_held: recorded.is_applied,
-                        replay: None,
+                        stored_results: None,
                     }));
                 }
-                Err(GatherStopReason::Reply(TxnReply::AlreadyExecutedWithResults(conditions_held, replay))) => {
+                Err(GatherStopReason::ReplyWithoutKeys(TxnReply::AlreadyExecutedWithResults(conditions_held, replay))) => {
                     probe!(Transactions, "the retry of a transaction meets the result of its first try");
                     return Ok(LockOutcome::AlreadyExecuted(EarlierExecutionResult {
                         conditions_held,
-                        replay: Some(replay),
+                        stored_results: Some(replay),
                     }));
                 }
-                Err(GatherStopReason::Reply(TxnReply::TxnNumberTooLow(fence))) => self.advance_past_fence(fence),
-                Err(GatherStopReason::Reply(TxnReply::Conflict)) => {
+                Err(GatherStopReason::ReplyWithoutKeys(TxnReply::TxnNumberTooLow(fence))) => self.skip_attempt_numbers_through(fence),
+                Err(GatherStopReason::ReplyWithoutKeys(TxnReply::Conflict)) => {
                     probe!(Transactions, "a transaction meets another one and takes its keys in order");
                     self.metrics.record_transaction_event("conflict");
                     waits_for_locks = true;
@@ -204,7 +204,7 @@ impl Transactions {
                 }
                 Err(GatherStopReason::Stalled(key)) => {
                     drop((attempt, memory));
-                    Box::pin(self.stalls.wait_for_key(&key, self.lock_wait_deadline(deadline))).await?;
+                    Box::pin(self.stall_detector.wait_for_key(&key, self.lock_wait_deadline(deadline))).await?;
                     // Disable stall detection, since over very slow links every attempt would look stalled. Wait for
                     // locks, since the abandoned attempt's locks may not have been released yet.
                     (stops_on_stall, waits_for_locks) = (false, true);
@@ -237,7 +237,7 @@ impl Transactions {
     pub(super) async fn wait_for_lock_owners(&self, LockPlan { key_uses: uses, deadline, .. }: LockPlan<'_>) {
         let until = self.lock_wait_deadline(deadline);
         let wait = |part: Range<usize>| {
-            let conditions = uses[part].iter().map(|(key, _)| (key.clone(), Test::When(When::Present))).collect();
+            let conditions = uses[part].iter().map(|(key, _)| (key.clone(), KeyCondition::When(When::Present))).collect();
             let program = Program { conditions, then: Vec::new(), otherwise: Vec::new() };
             // Ignore errors, because this request only waits for locks to be released. If an error persists, the
             // transaction's next attempt reports it.
@@ -258,21 +258,21 @@ impl Transactions {
         &self,
         attempt: &mut TxnAttempt,
         keys: &[(Bytes, KeyUse)],
-        LockPlan { key_uses: uses, id, may_use_more_disk: may_grow, waits_for_locks, deadline }: LockPlan<'_>,
+        LockPlan { key_uses: uses, key_index_and_write_id: id, may_use_more_disk: may_grow, waits_for_locks, deadline }: LockPlan<'_>,
         stops_on_stall: bool,
     ) -> Result<(GatherResult, Reservation), Error> {
-        if self.stalls.has_down_shards() {
-            Box::pin(self.stalls.wait_for_shards(uses, self.lock_wait_deadline(deadline))).await?;
+        if self.stall_detector.has_down_shards() {
+            Box::pin(self.stall_detector.wait_for_shards(uses, self.lock_wait_deadline(deadline))).await?;
         }
         let owner = &attempt.owner;
-        attempt.keys = keys.iter().map(|(key, _)| (key.clone(), false)).collect();
-        let mut locking = self.new_gather_state(
+        attempt.keys_with_lock_flags = keys.iter().map(|(key, _)| (key.clone(), false)).collect();
+        let mut locking = self.new_key_fetch_state(
             keys,
             if waits_for_locks { 1 } else { CONCURRENT_SHARDS_MAX.get() },
             self.lock_wait_deadline(deadline),
         );
         locking.stops_on_stall = stops_on_stall;
-        planted!(LockOutOfOrder if waits_for_locks && owner.id.number % 2 == 1, locking.pending_ranges.make_contiguous().reverse());
+        planted!(LockOutOfOrder if waits_for_locks && owner.id.number % 2 == 1, locking.unrequested_index_ranges.make_contiguous().reverse());
         let op = |keys: Vec<(Bytes, KeyUse)>| {
             // If the write id is a sequence number of a client session, have every shard that may be written check it,
             // since any of them may have recorded a higher number.
@@ -290,34 +290,34 @@ impl Transactions {
         };
         let mark_locked = |part: Range<usize>, is_requested| {
             invariant!(
-                !waits_for_locks || attempt.keys[part.end..].iter().all(|(_, may_be_locked)| !may_be_locked),
+                !waits_for_locks || attempt.keys_with_lock_flags[part.end..].iter().all(|(_, may_be_locked)| !may_be_locked),
                 "an attempt waits for a lock while it may hold one on a later key"
             );
-            attempt.keys[part].iter_mut().for_each(|(_, may_be_locked)| *may_be_locked = is_requested)
+            attempt.keys_with_lock_flags[part].iter_mut().for_each(|(_, may_be_locked)| *may_be_locked = is_requested)
         };
-        let gathered = self.gather(&mut locking, op, mark_locked).await.map_err(Error::mark_not_done)?;
+        let gathered = self.scatter_gather(&mut locking, op, mark_locked).await.map_err(Error::mark_not_done)?;
         Ok((gathered, locking.memory))
     }
 
-    fn new_gather_state<'a, T>(
+    fn new_key_fetch_state<'a, T>(
         &self,
         keys: &'a [(Bytes, T)],
         concurrency: usize,
         deadline: Instant,
-    ) -> GatherState<'a, T> {
+    ) -> KeyFetchState<'a, T> {
         invariant!(keys.is_sorted_by(|(a, _), (b, _)| a < b), "transaction keys are not sorted");
         let mut pending_ranges = VecDeque::new();
         for shard in self.router.group_by_shard(keys) {
             // Allow one more than `KEYS_MAX`, for the primary key.
-            for start in shard.clone().step_by(KEYS_MAX + 1) {
-                pending_ranges.push_back(start..shard.end.min(start + KEYS_MAX + 1));
+            for start in shard.clone().step_by(PROGRAM_KEYS_MAX + 1) {
+                pending_ranges.push_back(start..shard.end.min(start + PROGRAM_KEYS_MAX + 1));
             }
         }
         // Use only half of the pool, leaving the rest for the response that the caller builds from the values.
         let bytes_max = (self.response_pool.size() / 2).max(self.limits.value_bytes_max);
-        GatherState {
+        KeyFetchState {
             keys,
-            pending_ranges,
+            unrequested_index_ranges: pending_ranges,
             concurrency,
             stops_on_stall: false,
             deadline,
@@ -330,9 +330,9 @@ impl Transactions {
     /// Sends `op` to each shard for its keys, and collects the responses. Calls `mark_locked` with an index range and
     /// whether a request may have locked those keys. After an error or a response without keys, still waits for the
     /// requests in flight, so that a later unlock cannot overtake them.
-    async fn gather<T: Clone>(
+    async fn scatter_gather<T: Clone>(
         &self,
-        gathering: &mut GatherState<'_, T>,
+        gathering: &mut KeyFetchState<'_, T>,
         op: impl Fn(Vec<(Bytes, T)>) -> TxnOp,
         mut mark_locked: impl FnMut(Range<usize>, bool),
     ) -> Result<GatherResult, Error> {
@@ -351,8 +351,8 @@ impl Transactions {
                 self.send_unless_stalled(op(keys[part.clone()].to_vec()), watched, deadline)
                     .map(|response| (part, response))
             };
-            let is_alone = running.is_none() && gathering.pending_ranges.len() <= 1;
-            let mut parts = std::iter::from_fn(|| gathering.pending_ranges.pop_front().filter(|_| stop.is_none()));
+            let is_alone = running.is_none() && gathering.unrequested_index_ranges.len() <= 1;
+            let mut parts = std::iter::from_fn(|| gathering.unrequested_index_ranges.pop_front().filter(|_| stop.is_none()));
             // Await a lone request directly: a `FuturesUnordered` would cost more than the request itself.
             let (part, response) = if is_alone {
                 let Some(part) = parts.next() else { break };
@@ -366,7 +366,7 @@ impl Transactions {
             let stop_reason = match response {
                 Ok(Some((TxnReply::Observed(observed), _))) if (1..=part.len()).contains(&observed.len()) => {
                     let rest = part.start + observed.len()..part.end;
-                    (!rest.is_empty()).then(|| gathering.pending_ranges.push_front(rest));
+                    (!rest.is_empty()).then(|| gathering.unrequested_index_ranges.push_front(rest));
                     bytes += observed.iter().map(ObservedKey::bytes).sum::<usize>();
                     let counted = self.reserve_for_values(&mut gathering.memory, bytes, gathering.bytes_max);
                     all[part]
@@ -378,7 +378,7 @@ impl Transactions {
                 }
                 Ok(Some((other, earlier))) => {
                     mark_locked(part, earlier.may_have_happened());
-                    Some(Ok(Err(GatherStopReason::Reply(other))))
+                    Some(Ok(Err(GatherStopReason::ReplyWithoutKeys(other))))
                 }
                 Ok(None) => Some(Ok(Err(GatherStopReason::Stalled(keys[part.start].0.clone())))),
                 Err(error) => Some(Err(error)),
@@ -391,7 +391,7 @@ impl Transactions {
         );
         invariant!(
             stop.is_some()
-                || gathering.memory.size() + UNCHARGED_READ_BYTES
+                || gathering.memory.size() + UNCHARGED_READ_BYTES_MAX
                     >= all.iter().flatten().map(ObservedKey::bytes).sum::<usize>().min(self.response_pool.size() / 2),
             "a transaction has not reserved memory for the values that it read"
         );
@@ -407,11 +407,11 @@ impl Transactions {
         watched: Option<&Bytes>,
         deadline: Instant,
     ) -> Result<Option<(TxnReply, Attempts)>, Error> {
-        let stalls = &self.stalls;
+        let stalls = &self.stall_detector;
         let response = pin!(self.router.send_txn_op(op, deadline));
         match watched {
             None => response.await.map(Some),
-            Some(key) if stalls.is_down(key) => Ok(None),
+            Some(key) if stalls.is_shard_down(key) => Ok(None),
             Some(key) => match select(response, pin!(stalls.wait_until_stalled(key, deadline))).await {
                 Either::Left((response, _)) => response.map(Some),
                 Either::Right(_) => Ok(None),
@@ -426,7 +426,7 @@ impl Transactions {
                 "a transaction reads more than {max} bytes of values (limits.memory-max)"
             )));
         }
-        let counted = bytes.saturating_sub(UNCHARGED_READ_BYTES).min(self.response_pool.size() / 2);
+        let counted = bytes.saturating_sub(UNCHARGED_READ_BYTES_MAX).min(self.response_pool.size() / 2);
         self.response_pool.resize(memory, counted).map_err(Error::from)
     }
 }

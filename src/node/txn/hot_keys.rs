@@ -12,26 +12,26 @@ use std::{
 use matrixkv_base::threshold::{Threshold, threshold};
 
 /// The number of access counters. Keys whose hashes collide share a counter, which inflates their counts only slightly.
-const COUNTER_COUNT: usize = 4096;
+const ACCESS_COUNTER_COUNT: usize = 4096;
 /// The number of accesses after which all counters are halved.
-const HALF_LIFE_ACCESSES: usize = 1024;
+const ACCESSES_PER_COUNTER_HALVING: usize = 1024;
 /// By default, a transaction's first shard commits it. A later shard does so instead if one of its keys has this many
 /// times more recent accesses. Without this margin, nodes with slightly different counts would commit identical
 /// transactions in different shards, and those would all conflict.
 const HOT_KEY_ACCESS_RATIO: Threshold<u32> = threshold!("hot-key-factor", 2);
 /// A number of accesses that is credited to the shard currently chosen to commit a transaction, when its hottest key is
 /// compared with that of another shard. It keeps random variation at low access counts from changing the choice.
-const PREFERRED_SHARD_BIAS: u32 = 2;
+const COMMIT_SHARD_ACCESS_BONUS: u32 = 2;
 
 /// Approximate counts of recent key accesses by this node's multi-shard transactions.
 pub(super) struct HotKeys {
-    counters: Vec<u16>,
+    access_counters: Vec<u16>,
     total_accesses: usize,
 }
 
 impl Default for HotKeys {
     fn default() -> HotKeys {
-        HotKeys { counters: vec![0; COUNTER_COUNT], total_accesses: 0 }
+        HotKeys { access_counters: vec![0; ACCESS_COUNTER_COUNT], total_accesses: 0 }
     }
 }
 
@@ -46,7 +46,7 @@ impl HotKeys {
         let mut hottest = (first, heat(first));
         for shard in later {
             let uses = heat(shard);
-            if uses > HOT_KEY_ACCESS_RATIO.get() * (hottest.1 + PREFERRED_SHARD_BIAS) {
+            if uses > HOT_KEY_ACCESS_RATIO.get() * (hottest.1 + COMMIT_SHARD_ACCESS_BONUS) {
                 hottest = (shard, uses);
             }
         }
@@ -56,12 +56,12 @@ impl HotKeys {
     /// Counts an access to `key`, and returns its recent access count.
     fn record_access(&mut self, key: &[u8]) -> u32 {
         self.total_accesses += 1;
-        if self.total_accesses.is_multiple_of(HALF_LIFE_ACCESSES) {
-            self.counters.iter_mut().for_each(|counter| *counter /= 2);
+        if self.total_accesses.is_multiple_of(ACCESSES_PER_COUNTER_HALVING) {
+            self.access_counters.iter_mut().for_each(|counter| *counter /= 2);
         }
         let mut hasher = DefaultHasher::new();
         hasher.write(key);
-        let counter = &mut self.counters[hasher.finish() as usize % COUNTER_COUNT];
+        let counter = &mut self.access_counters[hasher.finish() as usize % ACCESS_COUNTER_COUNT];
         *counter += 1;
         u32::from(*counter)
     }

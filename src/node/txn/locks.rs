@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use matrixkv_base::{
     types::Instant,
-    wire::{Change, Effect, KeyUse, ObservedKey},
+    wire::{Change, CommittedKeyChange, KeyUse, ObservedKey},
 };
 
 use super::{
@@ -34,7 +34,7 @@ impl Transactions {
             let (locked, observed) = self
                 .lock_all_without_id(LockPlan {
                     key_uses: &uses,
-                    id: None,
+                    key_index_and_write_id: None,
                     may_use_more_disk: may_grow,
                     waits_for_locks: false,
                     deadline,
@@ -56,8 +56,8 @@ impl Transactions {
                     .may_write
                     .then(|| changes.remove(&key))
                     .flatten()
-                    .map(|change| change.after_elapsed(elapsed));
-                (key, change.map(|change| Effect::of(observed.revision, change)))
+                    .map(|change| change.with_ttl_reduced_by(elapsed));
+                (key, change.map(|change| CommittedKeyChange::from_change(observed.revision, change)))
             });
             let settlements = settlements.collect();
             if !changes.is_empty() {

@@ -36,9 +36,9 @@ use self::{
     active::ActiveAttempts,
     hot_keys::HotKeys,
     overdue::OverdueLocks,
-    settle::Settler,
+    settle::TxnCleanupWorker,
     stalls::StallDetector,
-    strategy::{CommitStrategy, StrategyInputs},
+    strategy::{CommitStrategy, CommitStrategyInputs},
 };
 pub(crate) use self::{locks::HeldLocks, strategy::CommitSizeLimit};
 use crate::{budget::Pool, error::Error, metrics::Metrics, router::Router};
@@ -48,11 +48,11 @@ pub(crate) struct Transactions {
     router: Router,
     /// The transaction attempts in progress. Shared with the [`Settler`], the background cleanup, which removes each
     /// attempt after releasing its locks.
-    active: Arc<Mutex<ActiveAttempts>>,
-    settler: Arc<Settler>,
-    overdue: Mutex<OverdueLocks>,
+    active_attempts: Arc<Mutex<ActiveAttempts>>,
+    settler: Arc<TxnCleanupWorker>,
+    overdue_locks: Mutex<OverdueLocks>,
     hot_keys: Mutex<HotKeys>,
-    stalls: StallDetector,
+    stall_detector: StallDetector,
     limits: Limits,
     /// The memory pool for responses, to which the values read by transactions are charged.
     response_pool: Pool,
@@ -79,7 +79,7 @@ impl PreparedTxn {
     }
 
     /// Returns a copy that may use the reserved space of a full disk. The program must be small, or help to free space.
-    fn using_disk_reserve(&self) -> PreparedTxn {
+    fn with_disk_reserve_allowed(&self) -> PreparedTxn {
         // Use two-phase commit, even within one shard. If the transaction were a single command, a shard with a full
         // disk would inspect its steps, see that they need space, and reject it. With two-phase commit, the shard
         // relies on a flag in the lock request, in which the coordinator states whether the transaction needs space.
@@ -96,13 +96,13 @@ impl Transactions {
     pub fn new(router: Router, limits: &Limits, response_pool: Pool, metrics: Arc<Metrics>) -> Transactions {
         let active = Arc::<Mutex<ActiveAttempts>>::default();
         Transactions {
-            settler: Arc::new(Settler::new(router.clone(), active.clone())),
-            stalls: StallDetector::new(router.clone()),
-            overdue: Mutex::default(),
+            settler: Arc::new(TxnCleanupWorker::new(router.clone(), active.clone())),
+            stall_detector: StallDetector::new(router.clone()),
+            overdue_locks: Mutex::default(),
             hot_keys: Mutex::default(),
             limits: limits.clone(),
             router,
-            active,
+            active_attempts: active,
             response_pool,
             metrics,
         }
@@ -110,7 +110,7 @@ impl Transactions {
 
     /// Sets the node's incarnation, which becomes part of each transaction id.
     pub fn set_incarnation(&self, incarnation: Incarnation) {
-        lock(&self.active).incarnation = incarnation;
+        lock(&self.active_attempts).incarnation = incarnation;
     }
 
     /// Validates a program and its sorted keys with `check`, and chooses the commit strategy.
@@ -123,22 +123,22 @@ impl Transactions {
     ) -> Result<PreparedTxn, Error> {
         let commit_bytes_max = size_limit.bytes_max(self.router.entry_bytes_max());
         let strategy = {
-            let uses = program.sorted_uses();
+            let uses = program.sorted_key_accesses();
             check(&program, &uses)?;
             let ends = uses.first().zip(uses.last());
             let committing_shard = || {
                 let shards = self.router.group_by_shard(&uses);
-                let may_be_any = !matches!(size_limit, CommitSizeLimit::WholeEntry);
+                let may_be_any = !matches!(size_limit, CommitSizeLimit::WholeRaftEntry);
                 match &shards[..] {
                     [] | [_] => None,
                     _ if may_be_any => Some(lock(&self.hot_keys).choose_commit_shard(&uses, &shards)),
                     [first, ..] => Some(first.clone()),
                 }
             };
-            let inputs = StrategyInputs {
+            let inputs = CommitStrategyInputs {
                 has_write_id: id.is_some(),
                 is_one_shard: ends.is_some_and(|((first, _), (last, _))| self.router.are_in_same_shard(first, last)),
-                committing_shard,
+                find_committing_shard: committing_shard,
                 commit_bytes_max,
             };
             CommitStrategy::choose(&program, &uses, inputs)
@@ -157,7 +157,7 @@ impl Transactions {
     /// Returns the number of attempts that this node is coordinating, cleaning up after, or resolving for another
     /// coordinator.
     pub fn unfinished_count(&self) -> usize {
-        lock(&self.active).count() + self.settler.queued_count() + lock(&self.overdue).resolving_count()
+        lock(&self.active_attempts).count() + self.settler.queued_count() + lock(&self.overdue_locks).resolving_count()
     }
 
     /// Returns the deadline for a transaction that starts now.
@@ -181,5 +181,5 @@ impl Transactions {
 
 /// Returns the error for a response that does not match its request. The outcome is reported as unknown.
 fn unexpected_reply() -> Error {
-    Error::unexpected_reply("a transaction").may_have_happened()
+    Error::unexpected_reply("a transaction").with_unknown_outcome()
 }

@@ -25,7 +25,7 @@ const SINGLE_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(750);
 
 impl Transactions {
     /// Reads sorted keys once, without locks. Fails if the values exceed `bytes_max` in total.
-    pub fn read_once<'a>(
+    pub fn read_keys_without_locks<'a>(
         &'a self,
         keys: &'a [(Bytes, bool)],
         bytes_max: usize,
@@ -45,7 +45,7 @@ impl Transactions {
                     };
                     match self.router.send_txn_op(op, self.deadline()).await?.0 {
                         TxnReply::Evaluated(result) => result,
-                        TxnReply::Conflict | TxnReply::DoesNotFit => return Ok(Vec::new()),
+                        TxnReply::Conflict | TxnReply::NeedsMultipleCommands => return Ok(Vec::new()),
                         _ => return Err(unexpected_reply()),
                     }
                 }
@@ -54,7 +54,7 @@ impl Transactions {
                     let may_grow = !txn.program().only_removes();
                     let plan = LockPlan {
                         key_uses: &uses,
-                        id: None,
+                        key_index_and_write_id: None,
                         may_use_more_disk: may_grow,
                         waits_for_locks: false,
                         deadline: self.single_attempt_deadline(),

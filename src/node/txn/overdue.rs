@@ -10,7 +10,7 @@ use bytes::Bytes;
 use matrixkv_base::{
     threshold::{Threshold, threshold},
     types::{Instant, ShardId, StoreId},
-    wire::{LongLock, TxnId},
+    wire::{LongHeldLock, TxnId},
 };
 use tokio::sync::Semaphore;
 
@@ -19,12 +19,12 @@ use tokio::sync::Semaphore;
 const CONCURRENT_RESOLUTIONS_MAX: usize = 8192;
 /// The maximum number of concurrent lock resolution requests to one transaction coordinator, or to one shard with
 /// primary locks.
-const REQUESTS_PER_TARGET_MAX: Threshold<usize> = threshold!("overdue-questions", 256);
+const RESOLVE_REQUESTS_PER_TARGET_MAX: Threshold<usize> = threshold!("overdue-questions", 256);
 /// The age at which a lock is reported to health checks. By then, requests waiting for its key would fail.
-const LONG_LOCK_AGE: Duration = Duration::from_secs(5);
+const LONG_HELD_LOCK_AGE: Duration = Duration::from_secs(5);
 /// How long the store's report of an overdue lock stays valid. A lock that the store has not reported again by then is
 /// assumed to be released.
-const REPORT_TTL: Duration = Duration::from_secs(1);
+const OVERDUE_LOCK_REPORT_TTL: Duration = Duration::from_secs(1);
 /// The maximum number of long-held locks that a node remembers.
 const LONG_HELD_LOCKS_MAX: usize = 256;
 
@@ -42,19 +42,19 @@ pub(super) enum ResolverTarget {
 pub(super) struct OverdueLocks {
     /// The transactions being resolved, each with its reported keys from all shards.
     resolving: BTreeMap<TxnId, BTreeSet<Bytes>>,
-    queues: BTreeMap<ResolverTarget, Weak<Semaphore>>,
+    permits_by_target: BTreeMap<ResolverTarget, Weak<Semaphore>>,
     /// The coordinators whose latest status query got no response, each with the time at which that query failed.
     failed_queries: BTreeMap<StoreId, Instant>,
     /// The long-held locks to show in health checks, each with the time of its latest report.
-    long_locks: BTreeMap<TxnId, (LongLock, Instant)>,
+    long_held_locks: BTreeMap<TxnId, (LongHeldLock, Instant)>,
 }
 
 impl OverdueLocks {
     /// Records an overdue lock that the store has reported, and keeps it for health checks if it is old enough.
-    pub fn report(&mut self, id: TxnId, lock: LongLock, now: Instant) {
-        self.long_locks.retain(|_, (_, reported)| now.since(*reported) < REPORT_TTL);
-        if lock.age >= LONG_LOCK_AGE && self.long_locks.len() < LONG_HELD_LOCKS_MAX {
-            self.long_locks.insert(id, (lock, now));
+    pub fn record_overdue_lock(&mut self, id: TxnId, lock: LongHeldLock, now: Instant) {
+        self.long_held_locks.retain(|_, (_, reported)| now.since(*reported) < OVERDUE_LOCK_REPORT_TTL);
+        if lock.age >= LONG_HELD_LOCK_AGE && self.long_held_locks.len() < LONG_HELD_LOCKS_MAX {
+            self.long_held_locks.insert(id, (lock, now));
         }
     }
 
@@ -75,18 +75,18 @@ impl OverdueLocks {
     }
 
     /// Returns the semaphore that limits concurrent requests to `target`.
-    pub fn queue(&mut self, target: ResolverTarget) -> Arc<Semaphore> {
-        if let Some(queue) = self.queues.get(&target).and_then(Weak::upgrade) {
+    pub fn request_semaphore_for(&mut self, target: ResolverTarget) -> Arc<Semaphore> {
+        if let Some(queue) = self.permits_by_target.get(&target).and_then(Weak::upgrade) {
             return queue;
         }
-        self.queues.retain(|_, queue| queue.strong_count() > 0);
-        let queue = Arc::new(Semaphore::new(REQUESTS_PER_TARGET_MAX.get()));
-        self.queues.insert(target, Arc::downgrade(&queue));
+        self.permits_by_target.retain(|_, queue| queue.strong_count() > 0);
+        let queue = Arc::new(Semaphore::new(RESOLVE_REQUESTS_PER_TARGET_MAX.get()));
+        self.permits_by_target.insert(target, Arc::downgrade(&queue));
         queue
     }
 
     /// Records whether a status query to `coordinator` got a response.
-    pub fn record_query(&mut self, coordinator: StoreId, has_responded: bool, now: Instant) {
+    pub fn record_coordinator_query(&mut self, coordinator: StoreId, has_responded: bool, now: Instant) {
         match has_responded {
             true => self.failed_queries.remove(&coordinator),
             false => self.failed_queries.insert(coordinator, now),
@@ -108,8 +108,8 @@ impl OverdueLocks {
     }
 
     /// Returns the long-held locks that the store is still reporting.
-    pub fn long_locks(&self, now: Instant) -> Vec<LongLock> {
-        let lasting = self.long_locks.values().filter(|(_, reported)| now.since(*reported) < REPORT_TTL);
+    pub fn long_held_locks(&self, now: Instant) -> Vec<LongHeldLock> {
+        let lasting = self.long_held_locks.values().filter(|(_, reported)| now.since(*reported) < OVERDUE_LOCK_REPORT_TTL);
         lasting.map(|(lock, _)| lock.clone()).collect()
     }
 }
@@ -134,19 +134,19 @@ mod tests {
         let other = StoreId(2);
         let at = |seconds| Instant::default() + Duration::from_secs(seconds);
         let mut overdue = OverdueLocks::default();
-        let queue = overdue.queue(ResolverTarget::Coordinator(paused));
-        let _permits = queue.try_acquire_many(REQUESTS_PER_TARGET_MAX.get() as u32).unwrap();
-        assert_eq!(overdue.queue(ResolverTarget::Coordinator(paused)).available_permits(), 0);
+        let queue = overdue.request_semaphore_for(ResolverTarget::Coordinator(paused));
+        let _permits = queue.try_acquire_many(RESOLVE_REQUESTS_PER_TARGET_MAX.get() as u32).unwrap();
+        assert_eq!(overdue.request_semaphore_for(ResolverTarget::Coordinator(paused)).available_permits(), 0);
         assert_eq!(
-            overdue.queue(ResolverTarget::Coordinator(other)).available_permits(),
-            REQUESTS_PER_TARGET_MAX.get()
+            overdue.request_semaphore_for(ResolverTarget::Coordinator(other)).available_permits(),
+            RESOLVE_REQUESTS_PER_TARGET_MAX.get()
         );
-        overdue.record_query(paused, false, at(2));
+        overdue.record_coordinator_query(paused, false, at(2));
         assert!(overdue.is_unresponsive_since(paused, at(1)));
         // A failed status query does not count against a query that was queued after the failure, since the coordinator
         // may have resumed by then.
         assert!(!overdue.is_unresponsive_since(paused, at(3)) && !overdue.is_unresponsive_since(other, at(1)));
-        overdue.record_query(paused, true, at(4));
+        overdue.record_coordinator_query(paused, true, at(4));
         assert!(!overdue.is_unresponsive_since(paused, at(1)));
     }
 }

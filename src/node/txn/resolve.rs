@@ -8,7 +8,7 @@ use matrixkv_base::{
     mutex::lock,
     planted,
     probe::probe,
-    wire::{LockOwner, LongLock, Request, Response, TxnId},
+    wire::{LockOwner, LongHeldLock, Request, Response, TxnId},
 };
 use matrixkv_env::Channel;
 
@@ -20,23 +20,23 @@ const COORDINATOR_TIMEOUT: Duration = Duration::from_millis(600);
 impl Transactions {
     /// Returns whether this node is still coordinating the attempt `id`.
     pub fn is_coordinating(&self, id: TxnId) -> bool {
-        let store = self.router.store();
-        lock(&self.active).contains(store, id)
+        let store = self.router.own_store_id();
+        lock(&self.active_attempts).contains(store, id)
     }
 
     /// Handles locks that this node's store has reported as overdue: resolves their transaction, unless its coordinator
     /// is still running it. Returns whether the transaction has committed, or `None` if this call did not resolve it.
-    pub async fn resolve_if_abandoned(&self, long_lock: LongLock, owner: LockOwner, keys: Vec<Bytes>) -> Option<bool> {
+    pub async fn resolve_if_abandoned(&self, long_lock: LongHeldLock, owner: LockOwner, keys: Vec<Bytes>) -> Option<bool> {
         let id = owner.id;
-        lock(&self.overdue).report(id, long_lock, self.router.env().now());
-        if !lock(&self.overdue).begin_resolving(id, keys) {
+        lock(&self.overdue_locks).record_overdue_lock(id, long_lock, self.router.env().now());
+        if !lock(&self.overdue_locks).begin_resolving(id, keys) {
             return None;
         }
         let is_active = self.is_active_on_coordinator(id).await;
         buggify!(Transactions, "txn-resolution-late");
         probe!(Transactions, is_active, "a resolver spares a coordinator that works");
         let is_committed = if is_active { None } else { self.resolve(&owner).await };
-        lock(&self.overdue).end_resolving(id);
+        lock(&self.overdue_locks).end_resolving(id);
         is_committed
     }
 
@@ -48,9 +48,9 @@ impl Transactions {
         let Some(address) = address else { return false };
         buggify!(Transactions, "txn-coordinator-check-refused", return false);
         let queued = self.router.env().now();
-        let queue = lock(&self.overdue).queue(ResolverTarget::Coordinator(id.store));
+        let queue = lock(&self.overdue_locks).request_semaphore_for(ResolverTarget::Coordinator(id.store));
         let _permit = queue.acquire().await;
-        if lock(&self.overdue).is_unresponsive_since(id.store, queued) {
+        if lock(&self.overdue_locks).is_unresponsive_since(id.store, queued) {
             return false;
         }
         // Box the request future, here and in `resolve`, to keep the tasks waiting in the queue small.
@@ -58,10 +58,10 @@ impl Transactions {
             Channel::Client,
             &address,
             Request::IsTxnActive(id),
-            self.router.rpc().extend_timeout(COORDINATOR_TIMEOUT),
+            self.router.rpc().add_round_trip_margin(COORDINATOR_TIMEOUT),
         );
         let response = Box::pin(request).await;
-        lock(&self.overdue).record_query(id.store, response.is_ok(), self.router.env().now());
+        lock(&self.overdue_locks).record_coordinator_query(id.store, response.is_ok(), self.router.env().now());
         response == Ok(Response::IsTxnActive(true))
     }
 
@@ -69,14 +69,14 @@ impl Transactions {
     /// it has committed, or `None` on an error.
     async fn resolve(&self, owner: &LockOwner) -> Option<bool> {
         let target = ResolverTarget::PrimaryLock(self.router.shard_of(&owner.primary));
-        let queue = lock(&self.overdue).queue(target);
+        let queue = lock(&self.overdue_locks).request_semaphore_for(target);
         let _permit = queue.acquire().await;
-        let keys = lock(&self.overdue).keys_of(owner.id);
+        let keys = lock(&self.overdue_locks).keys_of(owner.id);
         Box::pin(self.settler.resolve(owner, keys)).await.ok()
     }
 
     /// Returns the long-held locks in the shards that this node leads.
-    pub fn local_long_locks(&self) -> Vec<LongLock> {
-        lock(&self.overdue).long_locks(self.router.env().now())
+    pub fn local_long_held_locks(&self) -> Vec<LongHeldLock> {
+        lock(&self.overdue_locks).long_held_locks(self.router.env().now())
     }
 }

@@ -10,7 +10,7 @@ use matrixkv_base::{
     probe::probe,
     types::{Attempts, Instant},
     wire::{
-        Change, Effect, KeyEvaluationState, KeyUse, ObservedKey, Program, ProgramResult, RetryRecord, Settlements,
+        Change, CommittedKeyChange, KeyEvaluationState, KeyUse, ObservedKey, Program, ProgramResult, RetryRecord, KeysToUnlock,
         StoredTxnResults, TxnReply, WriteId, encoded_bytes,
     },
 };
@@ -26,7 +26,7 @@ use crate::error::{Cause, Error};
 
 /// An allowance in bytes for the fixed overhead of a transaction's commit command (`Decide`), which is everything
 /// except the writes and the key of the primary lock.
-const DECIDE_OVERHEAD_BYTES: usize = 128;
+const COMMIT_COMMAND_OVERHEAD_BYTES: usize = 128;
 
 /// The outcome of an attempt on the fast path, where one shard evaluates and commits the program. Only `Done` has any
 /// effect.
@@ -44,11 +44,11 @@ impl Transactions {
         Box::pin(async move {
             let deadline = self.deadline();
             if txn.strategy != CommitStrategy::OneShard {
-                return Box::pin(self.run_multi_command(txn, None, deadline)).await;
+                return Box::pin(self.run_with_multiple_commands(txn, None, deadline)).await;
             }
             match self.router.send_txn_op(txn.op.clone(), deadline).await? {
                 (TxnReply::Evaluated(result), _) => Ok(result),
-                first_response => Box::pin(self.run_multi_command(txn, Some(first_response), deadline)).await,
+                first_response => Box::pin(self.run_with_multiple_commands(txn, Some(first_response), deadline)).await,
             }
         })
     }
@@ -58,7 +58,7 @@ impl Transactions {
     pub async fn run_with_disk_reserve(&self, txn: &PreparedTxn) -> Result<ProgramResult, Error> {
         match self.run(txn).await {
             Err(error) if error.is_transient() && matches!(error.cause(), Cause::DiskFull { .. }) => {
-                self.run(&txn.using_disk_reserve()).await
+                self.run(&txn.with_disk_reserve_allowed()).await
             }
             result => result,
         }
@@ -66,7 +66,7 @@ impl Transactions {
 
     /// Runs a program that needs more than one command. If the program was first sent as a single command,
     /// `first_response` is the response to that.
-    async fn run_multi_command(
+    async fn run_with_multiple_commands(
         &self,
         txn: &PreparedTxn,
         first_response: Option<(TxnReply, Attempts)>,
@@ -82,10 +82,10 @@ impl Transactions {
         let may_grow =
             !txn.uses_disk_reserve && (txn.id.is_some_and(WriteId::is_stored_in_key_row) || !program.only_removes());
         let id = txn.id.map(|id| (id_index, id));
-        let mut plan = LockPlan { key_uses: &uses, id, may_use_more_disk: may_grow, waits_for_locks: false, deadline };
+        let mut plan = LockPlan { key_uses: &uses, key_index_and_write_id: id, may_use_more_disk: may_grow, waits_for_locks: false, deadline };
         let mut attempts = Attempts::default();
         if let Some(first_response) = first_response {
-            let (reply @ (TxnReply::Conflict | TxnReply::DoesNotFit), earlier) = first_response else {
+            let (reply @ (TxnReply::Conflict | TxnReply::NeedsMultipleCommands), earlier) = first_response else {
                 return Err(unexpected_reply());
             };
             attempts = earlier;
@@ -116,13 +116,13 @@ impl Transactions {
 
     /// Runs a compare-and-swap on `key`, which was read at `revision`, and returns whether the condition held. If the
     /// response is lost, the outcome can be recovered from the shard's next leader.
-    pub fn swap(&self, key: Bytes, revision: u64, program: Program) -> BoxFuture<'_, Result<bool, Error>> {
+    pub fn compare_and_swap(&self, key: Bytes, revision: u64, program: Program) -> BoxFuture<'_, Result<bool, Error>> {
         Box::pin(async move {
             match self.send_compare_and_swap(key, revision, program, self.limits.key_bytes_max, self.deadline()).await?
             {
                 CommitOutcome::Committed => Ok(true),
                 CommitOutcome::Aborted => Ok(false),
-                CommitOutcome::Unknown => Err(lost_commit_error()),
+                CommitOutcome::Unknown => Err(lost_commit_response_error()),
             }
         })
     }
@@ -149,7 +149,7 @@ impl Transactions {
         buggify!(Transactions, "txn-commit-late");
         let locked = others.into_iter().map(|(key, _)| key).zip(observed).collect();
         let mut program = program.clone();
-        program.deduct_wait(self.millis_since_prepared(txn));
+        program.deduct_elapsed_millis(self.millis_since_prepared(txn));
         let result = self.send_commit(secondary.attempt, program, locked, deadline).await?;
         probe!(
             Transactions,
@@ -174,7 +174,7 @@ impl Transactions {
         loop {
             let (locked, observed) = match self.lock_all(plan).await? {
                 LockOutcome::Locked(locked, observed) => (locked, observed),
-                LockOutcome::AlreadyExecuted(EarlierExecutionResult { conditions_held, replay }) => {
+                LockOutcome::AlreadyExecuted(EarlierExecutionResult { conditions_held, stored_results: replay }) => {
                     return Ok(ProgramResult {
                         conditions_held,
                         results: replay.and_then(|replay| replay.results(program)),
@@ -186,7 +186,7 @@ impl Transactions {
                 // An evaluation error depends on the values that were read, and those are consistent only if the locks
                 // were held throughout. Confirm that with a commit that writes nothing, before returning the error.
                 Err(error) => {
-                    return Box::pin(self.commit_or_fail(locked, unlock_only(plan.key_uses))).await.and(Err(error));
+                    return Box::pin(self.commit_or_fail(locked, unlock_only_settlements(plan.key_uses))).await.and(Err(error));
                 }
             };
             let waited = self.millis_since_prepared(txn);
@@ -198,29 +198,29 @@ impl Transactions {
                 // without that record would still execute the session's delayed requests with lower numbers.
                 let is_wanted =
                     |(of, id): &(usize, WriteId)| *of == index || !id.is_stored_in_key_row() && slot.change.is_some();
-                let id = plan.id.filter(is_wanted);
+                let id = plan.key_index_and_write_id.filter(is_wanted);
                 let is_changed = slot.change.is_some() || id.is_some();
                 let retry_record = id
                     .map_or(RetryRecord::Nothing, |(_, id)| RetryRecord::ConditionOutcome(id, result.conditions_held));
                 (
                     slot.key,
-                    is_changed.then_some(Effect {
+                    is_changed.then_some(CommittedKeyChange {
                         reserved_version: slot.next_version,
                         change: slot.change,
                         retry_record,
                     }),
                 )
             });
-            let mut settlements: Settlements = settlements.collect();
-            if let Some((index, id)) = plan.id
-                && let Some(replay) = self.replay_if_fits(&settlements, program, &result)
+            let mut settlements: KeysToUnlock = settlements.collect();
+            if let Some((index, id)) = plan.key_index_and_write_id
+                && let Some(replay) = self.results_to_store(&settlements, program, &result)
                 && let Some(effect) = &mut settlements[index].1
             {
                 effect.retry_record = RetryRecord::Results(id, result.conditions_held, replay);
             }
             match self.decide(locked, settlements).await? {
                 CommitOutcome::Committed => return Ok(result),
-                CommitOutcome::Unknown if plan.id.is_none() => return Err(lost_commit_error()),
+                CommitOutcome::Unknown if plan.key_index_and_write_id.is_none() => return Err(lost_commit_response_error()),
                 CommitOutcome::Unknown => attempts.record(true),
                 CommitOutcome::Aborted => probe!(Transactions, "a transaction that was aborted begins again"),
             }
@@ -229,14 +229,14 @@ impl Transactions {
 
     /// Returns the transaction's results in the form that is stored with its writes, so that a retry can return them
     /// again. Returns `None` if there are none, or if they would make the commit command too large for a raft entry.
-    fn replay_if_fits(
+    fn results_to_store(
         &self,
-        settlements: &Settlements,
+        settlements: &KeysToUnlock,
         program: &Program,
         result: &ProgramResult,
     ) -> Option<StoredTxnResults> {
         let replay = StoredTxnResults::new(program, result)?;
-        let bytes = encoded_bytes(settlements) + replay.bytes() + self.limits.key_bytes_max + DECIDE_OVERHEAD_BYTES;
+        let bytes = encoded_bytes(settlements) + replay.bytes() + self.limits.key_bytes_max + COMMIT_COMMAND_OVERHEAD_BYTES;
         (bytes as u64 <= self.router.entry_bytes_max()).then_some(replay)
     }
 
@@ -246,7 +246,7 @@ impl Transactions {
         keys: &[(Bytes, T)],
         observed: &[ObservedKey],
     ) -> Result<(ProgramResult, Vec<KeyEvaluationState>), Error> {
-        let mut slots: Vec<_> = keys.iter().zip(observed).map(|((key, _), observed)| observed.slot(key)).collect();
+        let mut slots: Vec<_> = keys.iter().zip(observed).map(|((key, _), observed)| observed.to_evaluation_state(key)).collect();
         let result = program.evaluate(&mut slots, self.limits.value_bytes_max as u64).map_err(Error::invalid)?;
         Ok((result, slots))
     }
@@ -270,10 +270,10 @@ impl Transactions {
             let uses: Vec<_> = keys.iter().map(read).collect();
             loop {
                 let plan =
-                    LockPlan { key_uses: &uses, id: None, may_use_more_disk: false, waits_for_locks: false, deadline };
+                    LockPlan { key_uses: &uses, key_index_and_write_id: None, may_use_more_disk: false, waits_for_locks: false, deadline };
                 let (locked, observed) = Box::pin(self.lock_all_without_id(plan)).await?;
                 if let CommitOutcome::Committed =
-                    self.decide(locked, unlock_only(keys)).await.map_err(Error::mark_not_done)?
+                    self.decide(locked, unlock_only_settlements(keys)).await.map_err(Error::mark_not_done)?
                 {
                     return Ok(observed);
                 }
@@ -282,11 +282,11 @@ impl Transactions {
     }
 
     /// Checks the sizes of the writes, and commits an attempt that has locked all its keys.
-    async fn decide(&self, locked: LockedAttempt, settlements: Settlements) -> Result<CommitOutcome, Error> {
+    async fn decide(&self, locked: LockedAttempt, settlements: KeysToUnlock) -> Result<CommitOutcome, Error> {
         let mut bytes = 0;
         for (key, effect) in &settlements {
             self.check_value_size(effect.as_ref().and_then(|effect| effect.change.as_ref()).map_or(0, Change::bytes))?;
-            bytes += key.len() + effect.as_ref().map_or(0, Effect::bytes);
+            bytes += key.len() + effect.as_ref().map_or(0, CommittedKeyChange::bytes);
         }
         self.check_write_size(bytes)?;
         buggify!(Transactions, "txn-decision-late");
@@ -294,24 +294,24 @@ impl Transactions {
     }
 
     /// Commits like [`Self::decide`], but reports an abort as an error. Used for transactions that are not retried.
-    pub(super) async fn commit_or_fail(&self, locked: LockedAttempt, settlements: Settlements) -> Result<(), Error> {
+    pub(super) async fn commit_or_fail(&self, locked: LockedAttempt, settlements: KeysToUnlock) -> Result<(), Error> {
         let is_read = settlements.iter().all(|(_, effect)| effect.is_none());
         let result = self.decide(locked, settlements).await.and_then(|decision| match decision {
             CommitOutcome::Committed => Ok(()),
             CommitOutcome::Aborted => {
                 Err(Error::new(Cause::Contended, "the transaction took too long, and was aborted"))
             }
-            CommitOutcome::Unknown => Err(lost_commit_error()),
+            CommitOutcome::Unknown => Err(lost_commit_response_error()),
         });
         result.map_err(|error| if is_read { error.mark_not_done() } else { error })
     }
 }
 
 /// Returns the commit entries that unlock `keys` without writing them.
-fn unlock_only<T>(keys: &[(Bytes, T)]) -> Settlements {
+fn unlock_only_settlements<T>(keys: &[(Bytes, T)]) -> KeysToUnlock {
     keys.iter().map(|(key, _)| (key.clone(), None)).collect()
 }
 
-fn lost_commit_error() -> Error {
-    Error::new(Cause::Unavailable, "the response to the commit was lost").may_have_happened()
+fn lost_commit_response_error() -> Error {
+    Error::new(Cause::Unavailable, "the response to the commit was lost").with_unknown_outcome()
 }

@@ -25,7 +25,7 @@ use matrixkv_base::{
     planted,
     probe::probe,
     threshold::{Threshold, threshold},
-    wire::{Change, KEYS_MAX, LockOwner, Settlements, TxnId, TxnOp, TxnReply, encoded_bytes},
+    wire::{Change, PROGRAM_KEYS_MAX, LockOwner, KeysToUnlock, TxnId, TxnOp, TxnReply, encoded_bytes},
 };
 use tokio::sync::{mpsc, oneshot};
 
@@ -51,13 +51,13 @@ pub(super) enum AttemptCleanup {
     ResolveUnknownOutcome(Vec<Bytes>),
     /// The transaction has committed, so write and unlock these keys. The flag is set if the primary lock still has to
     /// be removed.
-    Settle(Settlements, bool),
+    SettleCommitted(KeysToUnlock, bool),
     /// The transaction was committed by a single [`TxnOp::Commit`] (the fast path), so write and unlock these secondary
     /// keys. That may be batched with other transactions.
-    SettleBatched(Settlements),
+    SettleBatched(KeysToUnlock),
     /// The transaction has committed, its primary lock still exists, and the client is waiting for these writes. The
     /// sender is dropped when they have finished.
-    SettleAndNotify(Settlements, oneshot::Sender<()>),
+    SettleAndNotify(KeysToUnlock, oneshot::Sender<()>),
 }
 
 /// The channel through which finished attempts are handed over for cleanup. The receiving task runs as long as any
@@ -65,31 +65,31 @@ pub(super) enum AttemptCleanup {
 pub(super) type CleanupSender = mpsc::UnboundedSender<(LockOwner, AttemptCleanup)>;
 
 /// Performs the cleanup of this node's transaction attempts in the background.
-pub(super) struct Settler {
+pub(super) struct TxnCleanupWorker {
     router: Router,
-    active: Arc<Mutex<ActiveAttempts>>,
+    active_attempts: Arc<Mutex<ActiveAttempts>>,
     cleanup_sender: Mutex<Option<mpsc::WeakUnboundedSender<(LockOwner, AttemptCleanup)>>>,
     /// The committed transactions whose secondary keys wait to be written and unlocked in a batch, each with its first
     /// such key.
-    pending_settlements: Mutex<Vec<(Bytes, (LockOwner, Settlements))>>,
+    pending_settlements: Mutex<Vec<(Bytes, (LockOwner, KeysToUnlock))>>,
     /// The primary locks waiting to be removed, whose transactions have written and unlocked all other keys.
-    pending_primaries: Mutex<Vec<(Bytes, TxnId)>>,
+    primary_locks_to_remove: Mutex<Vec<(Bytes, TxnId)>>,
 }
 
-impl Settler {
-    pub fn new(router: Router, active: Arc<Mutex<ActiveAttempts>>) -> Settler {
-        Settler {
+impl TxnCleanupWorker {
+    pub fn new(router: Router, active: Arc<Mutex<ActiveAttempts>>) -> TxnCleanupWorker {
+        TxnCleanupWorker {
             router,
-            active,
+            active_attempts: active,
             cleanup_sender: Mutex::default(),
             pending_settlements: Mutex::default(),
-            pending_primaries: Mutex::default(),
+            primary_locks_to_remove: Mutex::default(),
         }
     }
 
     /// Returns the number of transactions waiting for a batched command.
     pub fn queued_count(&self) -> usize {
-        lock(&self.pending_settlements).len() + lock(&self.pending_primaries).len()
+        lock(&self.pending_settlements).len() + lock(&self.primary_locks_to_remove).len()
     }
 
     /// Returns the channel through which a new attempt submits its cleanup. Spawns the receiving task if none is
@@ -109,7 +109,7 @@ impl Settler {
     }
 
     fn start_cleanup(self: &Arc<Self>, owner: LockOwner, cleanup: AttemptCleanup) {
-        let is_one_shard = |keys: &Settlements| {
+        let is_one_shard = |keys: &KeysToUnlock| {
             keys.first()
                 .zip(keys.last())
                 .is_some_and(|((first, _), (last, _))| self.router.are_in_same_shard(first, last))
@@ -130,25 +130,25 @@ impl Settler {
         // Ignore errors. If the cleanup fails, the leaders of the shards with the locked keys will eventually have the
         // transaction resolved.
         let _ = match cleanup {
-            AttemptCleanup::Release(keys) => self.settle(owner.id, unlock_only(keys)).await,
+            AttemptCleanup::Release(keys) => self.settle(owner.id, unlock_only_settlements(keys)).await,
             AttemptCleanup::ResolveUnknownOutcome(keys) => self.resolve(&owner, keys).await.map(drop),
-            AttemptCleanup::Settle(keys, has_primary) => self.finish(&owner, keys, has_primary).await,
+            AttemptCleanup::SettleCommitted(keys, has_primary) => self.settle_committed_txn(&owner, keys, has_primary).await,
             AttemptCleanup::SettleBatched(keys) => {
                 let has_primary = has_effects(&keys);
-                self.finish(&owner, keys, has_primary).await
+                self.settle_committed_txn(&owner, keys, has_primary).await
             }
             AttemptCleanup::SettleAndNotify(keys, waiter) => {
                 let writes = self.settle(owner.id, keys).inspect(|_| drop(waiter));
-                self.remove_primaries_after(writes, vec![(owner.primary.clone(), owner.id)]).await
+                self.remove_primary_locks_after(writes, vec![(owner.primary.clone(), owner.id)]).await
             }
         };
-        lock(&self.active).end(owner.id.number);
+        lock(&self.active_attempts).end(owner.id.number);
     }
 
     /// Waits briefly for the node's next request, in order to share its disk sync. Then writes and unlocks the
     /// secondary keys of the queued committed transactions, in batches per shard.
     async fn settle_pending(self: Arc<Self>) {
-        self.router.piggyback().wait_for_next_request(self.router.env(), SECONDARY_WRITE_BATCH_DELAY).await;
+        self.router.next_request_notifier().wait_for_next_request(self.router.env(), SECONDARY_WRITE_BATCH_DELAY).await;
         buggify!(Transactions, "txn-secondaries-late");
         let mut all = std::mem::take(&mut *lock(&self.pending_settlements));
         all.sort_by(|(a, _), (b, _)| a.cmp(b));
@@ -160,7 +160,7 @@ impl Settler {
         stream::iter(Vec::from_iter(commands)).for_each_concurrent(None, |batch| self.settle_batch(batch)).await;
     }
 
-    async fn settle_batch(&self, batch: Vec<(LockOwner, Settlements)>) {
+    async fn settle_batch(&self, batch: Vec<(LockOwner, KeysToUnlock)>) {
         probe!(Transactions, batch.len() > 1, "several transactions are settled by one command");
         let numbers: Vec<_> = batch.iter().map(|(owner, _)| owner.id.number).collect();
         let mut keys = Vec::with_capacity(batch.len());
@@ -173,15 +173,15 @@ impl Settler {
         }
         keys.sort_by(|(a, _), (b, _)| a.cmp(b));
         // Ignore errors: the leaders of the locked keys will resolve the transactions.
-        let _ = self.remove_primaries_after(self.release_locks(&keys, TxnOp::SettleMany), primaries).await;
-        let mut active = lock(&self.active);
+        let _ = self.remove_primary_locks_after(self.release_locks(&keys, TxnOp::SettleMany), primaries).await;
+        let mut active = lock(&self.active_attempts);
         for number in numbers {
             active.end(number);
         }
     }
 
     /// Applies a transaction's writes, if any, and unlocks its keys, in all shards involved.
-    async fn settle(&self, id: TxnId, settlements: Settlements) -> Result<(), Error> {
+    async fn settle(&self, id: TxnId, settlements: KeysToUnlock) -> Result<(), Error> {
         self.release_locks(&settlements, |settlements| TxnOp::Settle(id, settlements)).await
     }
 
@@ -197,7 +197,7 @@ impl Settler {
         let release = |mut part: Range<usize>| async move {
             while !part.is_empty() {
                 buggify!(Transactions, "txn-release-late");
-                let some = keys[part.clone()].iter().take(KEYS_MAX).cloned().collect();
+                let some = keys[part.clone()].iter().take(PROGRAM_KEYS_MAX).cloned().collect();
                 match self.router.send_txn_op(op(some), deadline).await? {
                     (TxnReply::KeysSettled(count), _) if (1..=part.len()).contains(&count) => part.start += count,
                     _ => return Err(unexpected_reply()),
@@ -220,23 +220,23 @@ impl Settler {
     }
 
     /// Writes and unlocks the keys of a committed transaction, and then removes its primary lock if it has one.
-    async fn finish(&self, owner: &LockOwner, settlements: Settlements, has_primary: bool) -> Result<(), Error> {
+    async fn settle_committed_txn(&self, owner: &LockOwner, settlements: KeysToUnlock, has_primary: bool) -> Result<(), Error> {
         let primaries = Vec::from_iter(has_primary.then(|| (owner.primary.clone(), owner.id)));
-        self.remove_primaries_after(self.settle(owner.id, settlements), primaries).await
+        self.remove_primary_locks_after(self.settle(owner.id, settlements), primaries).await
     }
 
     /// Awaits `writes` and, if they succeed, queues the primary locks in `primaries` for removal. The queue is shared
     /// by concurrent callers: the one that finds it empty removes all locks that have been queued by then, in one
     /// batch.
-    async fn remove_primaries_after(
+    async fn remove_primary_locks_after(
         &self,
         writes: impl Future<Output = Result<(), Error>>,
         primaries: Vec<(Bytes, TxnId)>,
     ) -> Result<(), Error> {
-        planted!(ReleasePrimaryLockFirst, self.remove_primaries(primaries.clone()).await?);
+        planted!(ReleasePrimaryLockFirst, self.remove_primary_locks(primaries.clone()).await?);
         writes.await?;
         let is_first = !primaries.is_empty() && {
-            let mut waiting = lock(&self.pending_primaries);
+            let mut waiting = lock(&self.primary_locks_to_remove);
             let is_first = waiting.is_empty();
             waiting.extend(primaries);
             is_first
@@ -246,11 +246,11 @@ impl Settler {
         }
         self.router.env().sleep(PRIMARY_REMOVAL_DELAY).await;
         buggify!(Transactions, "txn-primary-removal-late");
-        let primaries = std::mem::take(&mut *lock(&self.pending_primaries));
-        self.remove_primaries(primaries).await
+        let primaries = std::mem::take(&mut *lock(&self.primary_locks_to_remove));
+        self.remove_primary_locks(primaries).await
     }
 
-    async fn remove_primaries(&self, mut primaries: Vec<(Bytes, TxnId)>) -> Result<(), Error> {
+    async fn remove_primary_locks(&self, mut primaries: Vec<(Bytes, TxnId)>) -> Result<(), Error> {
         primaries.sort_unstable();
         primaries.dedup_by(|(a, _), (b, _)| a == b);
         self.release_locks(&primaries, TxnOp::RemovePrimaryLocks).await
@@ -262,10 +262,10 @@ impl Settler {
         keys.retain(|key| *key != owner.primary);
         let deadline = self.router.env().now() + self.router.request_deadline();
         match self.router.send_txn_op(TxnOp::Resolve(owner.clone()), deadline).await?.0 {
-            TxnReply::NoPrimaryLock => self.settle(owner.id, unlock_only(keys)).await.map(|()| false),
+            TxnReply::NoPrimaryLock => self.settle(owner.id, unlock_only_settlements(keys)).await.map(|()| false),
             TxnReply::Committed(effects) => {
-                let all: BTreeMap<_, _> = unlock_only(keys).into_iter().chain(effects).collect();
-                self.finish(owner, all.into_iter().collect(), true).await.map(|()| true)
+                let all: BTreeMap<_, _> = unlock_only_settlements(keys).into_iter().chain(effects).collect();
+                self.settle_committed_txn(owner, all.into_iter().collect(), true).await.map(|()| true)
             }
             _ => Err(unexpected_reply()),
         }
@@ -274,9 +274,9 @@ impl Settler {
 
 /// Groups transactions into commands of at most `bytes_max` bytes. A larger transaction gets a command of its own.
 fn split_into_batches(
-    all: impl Iterator<Item = (LockOwner, Settlements)>,
+    all: impl Iterator<Item = (LockOwner, KeysToUnlock)>,
     bytes_max: usize,
-) -> Vec<Vec<(LockOwner, Settlements)>> {
+) -> Vec<Vec<(LockOwner, KeysToUnlock)>> {
     let mut commands = Vec::<Vec<_>>::new();
     let mut sum = 0;
     for (owner, keys) in all {
@@ -293,19 +293,19 @@ fn split_into_batches(
     commands
 }
 
-fn has_effects(settlements: &Settlements) -> bool {
+fn has_effects(settlements: &KeysToUnlock) -> bool {
     settlements.iter().any(|(_, effect)| effect.is_some())
 }
 
 /// Returns whether any of the writes starts a TTL.
-pub(super) fn starts_ttl(settlements: &Settlements) -> bool {
+pub(super) fn any_write_sets_ttl(settlements: &KeysToUnlock) -> bool {
     settlements.iter().any(|(_, effect)| match effect.as_ref().and_then(|effect| effect.change.as_ref()) {
-        Some(Change::Put(_, ttl) | Change::Keep(ttl)) => ttl.millis().is_some(),
+        Some(Change::Put(_, ttl) | Change::KeepValue(ttl)) => ttl.millis().is_some(),
         Some(Change::Remove) | None => false,
     })
 }
 
-fn unlock_only(keys: impl IntoIterator<Item = Bytes>) -> Settlements {
+fn unlock_only_settlements(keys: impl IntoIterator<Item = Bytes>) -> KeysToUnlock {
     keys.into_iter().map(|key| (key, None)).collect()
 }
 
@@ -318,7 +318,7 @@ mod tests {
     #[test]
     fn batches_hold_whole_transactions_within_the_size_limit() {
         let id = TxnId { number: 1, store: StoreId(1), incarnation: Incarnation(1) };
-        let txn = |bytes| (LockOwner { id, primary: Bytes::new() }, unlock_only([vec![0; bytes].into()]));
+        let txn = |bytes| (LockOwner { id, primary: Bytes::new() }, unlock_only_settlements([vec![0; bytes].into()]));
         let commands = split_into_batches([400, 400, 400, 2000, 10, 10].map(txn).into_iter(), 1000);
         assert_eq!(commands.iter().map(Vec::len).collect::<Vec<_>>(), [2, 1, 1, 2]);
     }

@@ -18,13 +18,13 @@ use crate::{error::Error, router::Router};
 /// lock.
 const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a shard may fail to respond before it is considered down.
-pub(super) const SHARD_TIMEOUT: Duration = Duration::from_millis(500);
+pub(super) const SHARD_DOWN_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long another transaction may hold a lock before it is considered stuck, which happens while the shard of its
 /// primary lock is down.
-const LOCK_TIMEOUT: Duration = Duration::from_millis(1200);
+const STUCK_LOCK_TIMEOUT: Duration = Duration::from_millis(1200);
 /// How long a shard stays marked as down after a transaction last needed it. The mark must expire, since the shard may
 /// have been merged away.
-const DOWN_MARK_TTL: Duration = Duration::from_secs(60);
+const SHARD_DOWN_MARK_TTL: Duration = Duration::from_secs(60);
 /// The maximum number of shards marked as down.
 const DOWN_SHARDS_MAX: usize = 4096;
 
@@ -43,14 +43,14 @@ impl StallDetector {
     /// Returns whether any shard is marked as down.
     pub fn has_down_shards(&self) -> bool {
         let mut down = lock(&self.down_shards);
-        while down.first_key_value().is_some_and(|(_, at)| self.router.env().now().since(*at) > DOWN_MARK_TTL) {
+        while down.first_key_value().is_some_and(|(_, at)| self.router.env().now().since(*at) > SHARD_DOWN_MARK_TTL) {
             down.pop_first();
         }
         !down.is_empty()
     }
 
     /// Returns whether the shard of `key` is marked as down.
-    pub fn is_down(&self, key: &[u8]) -> bool {
+    pub fn is_shard_down(&self, key: &[u8]) -> bool {
         self.has_down_shards()
             && self.router.shard_of(key).is_some_and(|shard| lock(&self.down_shards).contains_key(&shard))
     }
@@ -72,7 +72,7 @@ impl StallDetector {
             env.sleep(STALL_CHECK_INTERVAL).await;
             if within(
                 env,
-                self.router.rpc().extend_timeout(SHARD_TIMEOUT),
+                self.router.rpc().add_round_trip_margin(SHARD_DOWN_TIMEOUT),
                 Box::pin(self.wait_for_leader(key, deadline)),
             )
             .await
@@ -80,7 +80,7 @@ impl StallDetector {
             {
                 return self.mark_shard_down(key);
             }
-            if within(env, self.router.rpc().extend_timeout(LOCK_TIMEOUT), Box::pin(self.wait_for_key(key, deadline)))
+            if within(env, self.router.rpc().add_round_trip_margin(STUCK_LOCK_TIMEOUT), Box::pin(self.wait_for_key(key, deadline)))
                 .await
                 .is_none()
             {
@@ -93,7 +93,7 @@ impl StallDetector {
     pub async fn wait_for_shards<T>(&self, keys: &[(Bytes, T)], deadline: Instant) -> Result<(), Error> {
         for part in self.router.group_by_shard(keys) {
             let key = &keys[part.start].0;
-            if self.is_down(key) {
+            if self.is_shard_down(key) {
                 self.mark_shard_down(key);
                 self.wait_for_leader(key, deadline).await?;
             }
@@ -104,7 +104,7 @@ impl StallDetector {
     /// Waits until the shard of `key` is available and the key's current writer has finished. Uses a read, which does
     /// not wait for writers that lock the key later.
     pub async fn wait_for_key(&self, key: &Bytes, deadline: Instant) -> Result<(), Error> {
-        let read = Op::Read(Read { key: key.clone(), detail: ReadDetail::Value });
+        let read = Op::Read(Read { key: key.clone(), requested_fields: ReadDetail::Value });
         self.router.send_until(read, deadline).await.map(drop)
     }
 

@@ -13,7 +13,7 @@ const FAST_PATH_BYTES_MAX: Threshold<u64> = threshold!("optimistic-commit-bytes"
 
 /// The maximum size in bytes of the single command that commits a multi-shard transaction, if that transaction is
 /// attempted only once.
-const SINGLE_ATTEMPT_BYTES_MAX: u64 = 1 << 20;
+const SINGLE_ATTEMPT_COMMIT_BYTES_MAX: u64 = 1 << 20;
 
 /// The overhead in bytes assumed for each key in a transaction's commit command, excluding the key and its values.
 const KEY_OVERHEAD_BYTES: usize = 64;
@@ -44,27 +44,27 @@ pub(crate) enum CommitSizeLimit {
     SingleAttempt,
     /// The highest size limit, nearly a whole raft entry. It is for a writer whose keys nobody else locks, such as the
     /// etcd layer. Such a transaction is always committed by its first shard, even if another shard has hot keys.
-    WholeEntry,
+    WholeRaftEntry,
 }
 
 impl CommitSizeLimit {
     pub(super) fn bytes_max(self, entry_bytes_max: u64) -> u64 {
         match self {
             CommitSizeLimit::Small => FAST_PATH_BYTES_MAX.get().min(entry_bytes_max / 2),
-            CommitSizeLimit::SingleAttempt => SINGLE_ATTEMPT_BYTES_MAX.min(entry_bytes_max / 2),
-            CommitSizeLimit::WholeEntry => entry_bytes_max / 4 * 3,
+            CommitSizeLimit::SingleAttempt => SINGLE_ATTEMPT_COMMIT_BYTES_MAX.min(entry_bytes_max / 2),
+            CommitSizeLimit::WholeRaftEntry => entry_bytes_max / 4 * 3,
         }
     }
 }
 
 /// The inputs to the choice of a strategy, other than the program itself.
-pub(super) struct StrategyInputs<F> {
+pub(super) struct CommitStrategyInputs<F> {
     pub has_write_id: bool,
     /// Whether the first and the last key are in the same shard.
     pub is_one_shard: bool,
     /// Returns the index range of the keys in the shard that should evaluate and commit the transaction in a single
     /// command, if there is one. Evaluated lazily, since it looks up the route of each key.
-    pub committing_shard: F,
+    pub find_committing_shard: F,
     /// The size limit in bytes for committing the transaction with a single command in one of its shards. See
     /// [`CommitSizeLimit`].
     pub commit_bytes_max: u64,
@@ -75,7 +75,7 @@ impl CommitStrategy {
     pub fn choose<K: AsRef<[u8]>>(
         program: &Program,
         uses: &[(K, KeyUse)],
-        inputs: StrategyInputs<impl FnOnce() -> Option<Range<usize>>>,
+        inputs: CommitStrategyInputs<impl FnOnce() -> Option<Range<usize>>>,
     ) -> CommitStrategy {
         if Program::write_id_key_index(uses).is_none() {
             return CommitStrategy::ReadOnly;
@@ -91,7 +91,7 @@ impl CommitStrategy {
         {
             return CommitStrategy::LockAll;
         }
-        (inputs.committing_shard)().map_or(CommitStrategy::LockAll, CommitStrategy::FastPath)
+        (inputs.find_committing_shard)().map_or(CommitStrategy::LockAll, CommitStrategy::FastPath)
     }
 }
 
@@ -116,10 +116,10 @@ mod tests {
     fn choose(then: Vec<Step>, has_id: bool, committing_shard: Option<Range<usize>>) -> CommitStrategy {
         let program = Program { conditions: Vec::new(), then, otherwise: Vec::new() };
         let is_one_shard = committing_shard.is_none();
-        let inputs = StrategyInputs {
+        let inputs = CommitStrategyInputs {
             has_write_id: has_id,
             is_one_shard,
-            committing_shard: || committing_shard,
+            find_committing_shard: || committing_shard,
             commit_bytes_max: CommitSizeLimit::Small.bytes_max(8 << 20),
         };
         CommitStrategy::choose(&program, &program.keys(), inputs)

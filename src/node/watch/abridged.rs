@@ -9,12 +9,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use matrixkv_base::wire::Span;
-use matrixkv_client::api::watch::{BadToken, RangeMap, Token, seal, unseal};
+use matrixkv_base::wire::RevisionSpan;
+use matrixkv_client::api::watch::{BadToken, RangeMap, Token, encode_with_checksum, decode_with_checksum};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use super::revisions::{LOST_REVISION, UNWATCHED_REVISION};
+use super::revisions::{UNKNOWN_POSITION_REVISION, UNWATCHED_REVISION};
 
 /// Maximum length of a watch event's `id` field, which clients send back in a URL or a header to resume. nginx and
 /// Apache accept 8 KB per line, which must also hold the path and other parameters.
@@ -22,18 +22,18 @@ pub(super) const EVENT_ID_BYTES_MAX: usize = 7 << 10;
 /// Maximum total size of the boundary keys that are stored verbatim in [`AbridgedToken::keys`].
 const BOUNDARY_KEYS_BYTES_MAX: usize = 2 << 10;
 /// The format byte that begins an abridged (compressed) resume token of a watch.
-const FORMAT: u8 = 2;
+const TOKEN_FORMAT_VERSION: u8 = 2;
 /// Sentinel revision in a compressed resume token, for keys that the watch has not reached yet while listing the
 /// existing keys.
-const NOT_YET_LISTED_REVISION: u64 = LOST_REVISION - 1;
+const NOT_YET_LISTED_REVISION: u64 = UNKNOWN_POSITION_REVISION - 1;
 /// Sentinel revision in a compressed resume token, for a group of key ranges whose revisions are not stored
 /// individually but hashed into the next entry of `digests`.
-const HASHED_SPANS_SENTINEL: u64 = LOST_REVISION - 2;
+const HASHED_GROUP_SENTINEL_REVISION: u64 = UNKNOWN_POSITION_REVISION - 2;
 
 /// The revision that a watcher has reached for each key range, or `None` for keys that still have to be listed.
-type Spans = RangeMap<Option<u64>>;
+type RevisionsByRange = RangeMap<Option<u64>>;
 /// A short hash of a boundary key.
-type Fingerprint = [u8; 4];
+type BoundaryKeyHash = [u8; 4];
 
 /// A predicate that returns whether a shard begins at a key.
 pub(super) type ShardBoundaryFn = dyn Fn(&[u8]) -> bool + Send + Sync;
@@ -41,7 +41,7 @@ pub(super) type ShardBoundaryFn = dyn Fn(&[u8]) -> bool + Send + Sync;
 /// A watch's resume token in compressed form. The token's spans (key ranges with a revision) are combined into groups
 /// of one or more adjacent spans.
 #[derive(Serialize, Deserialize)]
-pub struct AbridgedToken {
+pub struct CompressedResumeToken {
     cluster: u64,
     has_initial_list: bool,
     is_listing: bool,
@@ -52,7 +52,7 @@ pub struct AbridgedToken {
     /// Digest of the ranges that the user was not allowed to read.
     unwatched_digest: u64,
     /// Short hashes of the keys that separate the token's groups of key ranges.
-    boundaries: Vec<Fingerprint>,
+    boundaries: Vec<BoundaryKeyHash>,
     /// The boundary keys that are not the start key of a shard, such as the end of a page of listed keys. They are
     /// stored in full. All other boundaries are stored only as hashes, and are recovered by comparing those with the
     /// hashes of the shards' start keys.
@@ -65,15 +65,15 @@ pub struct AbridgedToken {
 
 /// Encodes a watch's resume `token`, in compressed form if it would be longer than [`EVENT_ID_BYTES_MAX`]. Returns the full
 /// token if its start and end keys alone exceed the limit.
-pub(super) fn encode_bounded(token: &Token, is_shard_boundary: &ShardBoundaryFn) -> String {
+pub(super) fn encode_length_limited_token(token: &Token, is_shard_boundary: &ShardBoundaryFn) -> String {
     let whole = token.encode();
     if whole.len() <= EVENT_ID_BYTES_MAX {
         return whole;
     }
     let mut group_spans = 1;
     loop {
-        let abridged = AbridgedToken::new(token, group_spans, is_shard_boundary);
-        let text = seal(FORMAT, &abridged);
+        let abridged = CompressedResumeToken::new(token, group_spans, is_shard_boundary);
+        let text = encode_with_checksum(TOKEN_FORMAT_VERSION, &abridged);
         if text.len() <= EVENT_ID_BYTES_MAX {
             return text;
         }
@@ -84,10 +84,10 @@ pub(super) fn encode_bounded(token: &Token, is_shard_boundary: &ShardBoundaryFn)
     }
 }
 
-impl AbridgedToken {
-    fn new(token: &Token, group_spans: usize, is_shard_boundary: &ShardBoundaryFn) -> AbridgedToken {
+impl CompressedResumeToken {
+    fn new(token: &Token, group_spans: usize, is_shard_boundary: &ShardBoundaryFn) -> CompressedResumeToken {
         let end_shared_prefix_len = token.start.iter().zip(&token.end).take_while(|(start, end)| start == end).count();
-        let mut abridged = AbridgedToken {
+        let mut abridged = CompressedResumeToken {
             cluster: token.cluster,
             has_initial_list: token.has_initial_list,
             is_listing: token.is_listing,
@@ -106,7 +106,7 @@ impl AbridgedToken {
         for group in spans.chunks(group_spans) {
             let (start, _, first) = group[0];
             if start != token.start {
-                abridged.boundaries.push(fingerprint(start));
+                abridged.boundaries.push(hash_boundary_key(start));
                 if keys_bytes + start.len() <= BOUNDARY_KEYS_BYTES_MAX && !is_shard_boundary(start) {
                     keys_bytes += start.len();
                     abridged.keys.push(start.to_vec());
@@ -115,7 +115,7 @@ impl AbridgedToken {
             let mut revision = first.unwrap_or(NOT_YET_LISTED_REVISION);
             if group.len() > 1 {
                 abridged.digests.push(digest(group.iter().copied()).to_le_bytes());
-                revision = HASHED_SPANS_SENTINEL;
+                revision = HASHED_GROUP_SENTINEL_REVISION;
             }
             abridged.revisions.push(revision.wrapping_sub(before).cast_signed());
             before = revision;
@@ -125,13 +125,13 @@ impl AbridgedToken {
 
     /// Decodes a full or a compressed resume token. A compressed one has no per-range revisions until [`Self::expand`]
     /// reconstructs them.
-    pub fn decode(text: &str) -> Result<(Token, Option<Box<AbridgedToken>>), BadToken> {
+    pub fn decode(text: &str) -> Result<(Token, Option<Box<CompressedResumeToken>>), BadToken> {
         match Token::decode(text) {
             Err(BadToken::NewerFormat) if text.len() <= EVENT_ID_BYTES_MAX => {}
             whole => return Ok((whole?, None)),
         }
-        let abridged: AbridgedToken = postcard::from_bytes(&unseal(FORMAT, text)?).map_err(|_| BadToken::Corrupt)?;
-        let AbridgedToken { cluster, has_initial_list, is_listing, .. } = abridged;
+        let abridged: CompressedResumeToken = postcard::from_bytes(&decode_with_checksum(TOKEN_FORMAT_VERSION, text)?).map_err(|_| BadToken::Corrupt)?;
+        let CompressedResumeToken { cluster, has_initial_list, is_listing, .. } = abridged;
         let start = abridged.start.clone();
         let end =
             [start.get(..abridged.end_shared_prefix_len).ok_or(BadToken::Corrupt)?, &abridged.end_suffix].concat();
@@ -140,33 +140,33 @@ impl AbridgedToken {
             return Err(BadToken::Corrupt);
         }
         Ok((
-            Token { cluster, start, end, has_initial_list, is_listing, spans: Spans::default() },
+            Token { cluster, start, end, has_initial_list, is_listing, spans: RevisionsByRange::default() },
             Some(Box::new(abridged)),
         ))
     }
 
     /// Reconstructs the revision of each key range in `token`. `current` holds the current revision of each shard, for
     /// the keys that the user may read.
-    pub(super) fn expand(&self, token: &Token, current: &[Span]) -> Spans {
-        let mut current_spans = Spans::default();
+    pub(super) fn reconstruct_range_revisions(&self, token: &Token, current: &[RevisionSpan]) -> RevisionsByRange {
+        let mut current_spans = RevisionsByRange::default();
         current_spans.set(&token.start, &token.end, Some(UNWATCHED_REVISION));
-        for Span { range, revision } in current {
+        for RevisionSpan { range, revision } in current {
             current_spans.set(&range.start, &range.end, Some(*revision));
         }
-        let mut spans = Spans::default();
-        spans.set(&token.start, &token.end, Some(LOST_REVISION));
+        let mut spans = RevisionsByRange::default();
+        spans.set(&token.start, &token.end, Some(UNKNOWN_POSITION_REVISION));
         let mut digests = self.digests.iter().copied().map(u64::from_le_bytes);
         let mut revision = 0_u64;
         for (ends, difference) in self.find_boundaries(token, current).windows(2).zip(&self.revisions) {
             revision = revision.wrapping_add_signed(*difference);
-            let expected = if revision == HASHED_SPANS_SENTINEL { digests.next() } else { None };
+            let expected = if revision == HASHED_GROUP_SENTINEL_REVISION { digests.next() } else { None };
             let [Some(start), Some(end)] = *ends else { continue };
             match revision {
-                HASHED_SPANS_SENTINEL if expected == Some(digest(current_spans.within(start, end))) => {
+                HASHED_GROUP_SENTINEL_REVISION if expected == Some(digest(current_spans.within(start, end))) => {
                     current_spans.within(start, end).for_each(|(start, end, position)| spans.set(start, end, position));
                 }
                 NOT_YET_LISTED_REVISION if token.is_listing => spans.set(start, end, None),
-                HASHED_SPANS_SENTINEL | NOT_YET_LISTED_REVISION => {}
+                HASHED_GROUP_SENTINEL_REVISION | NOT_YET_LISTED_REVISION => {}
                 _ => spans.set(start, end, Some(revision)),
             }
         }
@@ -183,12 +183,12 @@ impl AbridgedToken {
     /// Finds the keys whose hashes this abridged token stores as the boundaries between its groups of key ranges.
     /// Returns the start key of each group, followed by the end key of the last group. A boundary is `None` if its key
     /// is no longer known, as after a shard merge.
-    fn find_boundaries<'a>(&'a self, token: &'a Token, current: &'a [Span]) -> Vec<Option<&'a [u8]>> {
+    fn find_boundaries<'a>(&'a self, token: &'a Token, current: &'a [RevisionSpan]) -> Vec<Option<&'a [u8]>> {
         let known = current.iter().flat_map(|span| [&span.range.start, &span.range.end]).chain(&self.keys);
         let is_inside = |key: &&Vec<u8>| **key > token.start && (token.end.is_empty() || **key < token.end);
         let mut by_fingerprint = BTreeMap::new();
         for key in known.filter(is_inside).collect::<BTreeSet<_>>() {
-            by_fingerprint.entry(fingerprint(key)).and_modify(|ambiguous| *ambiguous = None).or_insert(Some(&key[..]));
+            by_fingerprint.entry(hash_boundary_key(key)).and_modify(|ambiguous| *ambiguous = None).or_insert(Some(&key[..]));
         }
         let mut found = vec![Some(&token.start[..])];
         found.extend(self.boundaries.iter().map(|boundary| by_fingerprint.get(boundary).copied().flatten()));
@@ -203,7 +203,7 @@ impl AbridgedToken {
     }
 }
 
-fn fingerprint(key: &[u8]) -> Fingerprint {
+fn hash_boundary_key(key: &[u8]) -> BoundaryKeyHash {
     (xxh3_64(key) as u32).to_le_bytes()
 }
 
@@ -215,7 +215,7 @@ fn digest<'a>(spans: impl Iterator<Item = (&'a [u8], &'a [u8], Option<u64>)>) ->
 }
 
 fn unwatched_ranges<'a>(
-    spans: &'a Spans,
+    spans: &'a RevisionsByRange,
     start: &'a [u8],
     end: &'a [u8],
 ) -> impl Iterator<Item = (&'a [u8], &'a [u8], Option<u64>)> {
@@ -235,33 +235,33 @@ mod tests {
         format!("{shard:0KEY_BYTES$}").into()
     }
 
-    fn shards(count: u64) -> Vec<Span> {
+    fn shards(count: u64) -> Vec<RevisionSpan> {
         let range = |shard| KeyRange { start: key(shard), end: key(shard + 1) };
-        (0..count).map(|shard| Span { range: range(shard), revision: shard * 77_773 % 1_000_000 }).collect()
+        (0..count).map(|shard| RevisionSpan { range: range(shard), revision: shard * 77_773 % 1_000_000 }).collect()
     }
 
-    fn token_at(current: &[Span]) -> Token {
+    fn token_at(current: &[RevisionSpan]) -> Token {
         let start = current[0].range.start.clone();
         let end = current[current.len() - 1].range.end.clone();
-        let mut spans = Spans::default();
+        let mut spans = RevisionsByRange::default();
         spans.set(&start, &end, Some(UNWATCHED_REVISION));
         current.iter().for_each(|span| spans.set(&span.range.start, &span.range.end, Some(span.revision)));
         Token { cluster: u64::MAX, start, end, has_initial_list: true, is_listing: true, spans }
     }
 
-    fn resumed(token: &Token, current: &[Span]) -> Token {
-        let text = encode_bounded(token, &|key| key.len() == KEY_BYTES);
+    fn round_trip_token(token: &Token, current: &[RevisionSpan]) -> Token {
+        let text = encode_length_limited_token(token, &|key| key.len() == KEY_BYTES);
         assert!(text.len() <= EVENT_ID_BYTES_MAX, "{}", text.len());
-        let (decoded, abridged) = AbridgedToken::decode(&text).unwrap();
-        Token { spans: abridged.unwrap().expand(&decoded, current), ..decoded }
+        let (decoded, abridged) = CompressedResumeToken::decode(&text).unwrap();
+        Token { spans: abridged.unwrap().reconstruct_range_revisions(&decoded, current), ..decoded }
     }
 
     /// Resumes from the compressed form of `token`, and returns the shards whose position is lost, so that a watcher
     /// must read them again. Asserts that all other shards keep their exact positions.
-    fn shards_with_lost_position(token: &Token, current: &[Span], count: u64) -> Vec<u64> {
-        let spans = resumed(token, current).spans;
+    fn shards_with_lost_position(token: &Token, current: &[RevisionSpan], count: u64) -> Vec<u64> {
+        let spans = round_trip_token(token, current).spans;
         let differs = |shard: &u64| spans.get(&key(*shard)) != token.spans.get(&key(*shard));
-        (0..count).filter(differs).inspect(|shard| assert_eq!(spans.get(&key(*shard)), Some(LOST_REVISION))).collect()
+        (0..count).filter(differs).inspect(|shard| assert_eq!(spans.get(&key(*shard)), Some(UNKNOWN_POSITION_REVISION))).collect()
     }
 
     #[test]
@@ -270,7 +270,7 @@ mod tests {
         let mut token = token_at(&current);
         token.spans.set(&[&key(698)[..], b"page"].concat(), &key(700), None);
         current.iter_mut().for_each(|span| span.revision += 1);
-        assert_eq!(resumed(&token, &current), token);
+        assert_eq!(round_trip_token(&token, &current), token);
         current[7].range.end = current.remove(8).range.end;
         assert_eq!(shards_with_lost_position(&token, &current, 700), [7, 8]);
     }
@@ -280,7 +280,7 @@ mod tests {
         for count in [1000, 20_000] {
             let mut current = shards(count);
             let token = token_at(&current);
-            assert_eq!(resumed(&token, &current), token);
+            assert_eq!(round_trip_token(&token, &current), token);
             current[500].revision += 1;
             let lost = shards_with_lost_position(&token, &current, count);
             assert!(lost.contains(&500) && lost.len() as u64 <= count / 250, "{lost:?}");
@@ -293,30 +293,30 @@ mod tests {
         current.remove(500);
         let token = token_at(&current);
         current.iter_mut().for_each(|span| span.revision += 1);
-        assert_eq!(resumed(&token, &current).spans.get(&key(500)), Some(UNWATCHED_REVISION));
+        assert_eq!(round_trip_token(&token, &current).spans.get(&key(500)), Some(UNWATCHED_REVISION));
         current.remove(100);
-        assert_eq!(resumed(&token, &current).spans.get(&key(100)), Some(LOST_REVISION));
+        assert_eq!(round_trip_token(&token, &current).spans.get(&key(100)), Some(UNKNOWN_POSITION_REVISION));
     }
 
     #[test]
     fn resume_token_for_the_longest_key_fits_the_id_limit() {
-        let current = [Span { range: KeyRange::of_key(&[b'k'; 4096]), revision: 5 }];
-        assert_eq!(resumed(&token_at(&current), &current), token_at(&current));
+        let current = [RevisionSpan { range: KeyRange::of_key(&[b'k'; 4096]), revision: 5 }];
+        assert_eq!(round_trip_token(&token_at(&current), &current), token_at(&current));
     }
 
     proptest! {
         #[test]
         fn any_compressed_token_expands_to_a_valid_token(groups in vec((0..7_u64, -5..5_i64), 1..6), is_listing in any::<bool>()) {
             let current = shards(4);
-            let abridged = AbridgedToken {
+            let abridged = CompressedResumeToken {
                 is_listing,
-                boundaries: groups[1..].iter().map(|(shard, _)| fingerprint(&key(*shard))).collect(),
+                boundaries: groups[1..].iter().map(|(shard, _)| hash_boundary_key(&key(*shard))).collect(),
                 keys: vec![Vec::new(), key(5)],
                 revisions: groups.iter().map(|(_, difference)| *difference).collect(),
-                ..AbridgedToken::new(&token_at(&current), 1, &|_| true)
+                ..CompressedResumeToken::new(&token_at(&current), 1, &|_| true)
             };
-            let (decoded, _) = AbridgedToken::decode(&seal(FORMAT, &abridged)).unwrap();
-            let token = Token { spans: abridged.expand(&decoded, &current), ..decoded };
+            let (decoded, _) = CompressedResumeToken::decode(&encode_with_checksum(TOKEN_FORMAT_VERSION, &abridged)).unwrap();
+            let token = Token { spans: abridged.reconstruct_range_revisions(&decoded, &current), ..decoded };
             prop_assert_eq!(Token::decode(&token.encode()), Ok(token));
         }
     }

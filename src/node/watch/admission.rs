@@ -11,12 +11,12 @@ use super::{Subscriber, Watches};
 use crate::{
     budget::{Pool, Reservation},
     error::{Cause, Error},
-    router::LIST_PAGE_BYTES,
+    router::WATCH_LIST_PAGE_BYTES,
 };
 
 /// Estimated memory in bytes of one span (a key range with its revision) of a resume token, excluding its boundary
 /// keys.
-const SPAN_BYTES: usize = 80;
+const TOKEN_SPAN_OVERHEAD_BYTES: usize = 80;
 /// Number of copies of its resume token's spans (key ranges with a revision) that a watcher holds in memory.
 const SPAN_COPIES_PER_WATCHER: usize = 3;
 /// Bytes of memory that each watcher may use for its resume token without being charged. `limits.watchers-max` already
@@ -24,40 +24,40 @@ const SPAN_COPIES_PER_WATCHER: usize = 3;
 const UNCHARGED_SPAN_BYTES: usize = 2 << 10;
 
 /// Approximate factor by which a page of rows grows when it is encoded as events.
-const PAGE_EXPANSION_FACTOR: usize = 4;
+const EVENT_ENCODING_GROWTH_FACTOR: usize = 4;
 /// Number of copies of a value that exist while a watcher fetches a page with it: the one that the store read, and its
 /// encoded text.
 const VALUE_COPIES_PER_FETCH: usize = 2;
 
 /// The permit and memory pools that all watchers of a node share.
-pub(super) struct WatchPools {
+pub(super) struct WatchResourcePools {
     watcher_slots: Pool,
     /// Bytes of the watchers' resume tokens, which hold a revision per key range and so are large if a watch covers
     /// many shards.
-    spans: Pool,
+    resume_token_memory: Pool,
     /// One permit for each page that a watcher has fetched directly and not yet written to its connection.
-    pub pages: Pool,
+    pub unsent_page_slots: Pool,
     /// The memory, in bytes, for fetched values that are each larger than the target size of a whole page.
-    pub large_values: Pool,
+    pub large_value_bytes: Pool,
     /// One permit for each page request in flight. There are few permits, because any response may contain a value of
     /// the maximum size.
-    pub fetches: Pool,
+    pub page_request_permits: Pool,
 }
 
-impl WatchPools {
+impl WatchResourcePools {
     /// Sizes the pools. `event_bytes` is the node's memory limit for queued events.
-    pub fn new(limits: &Limits, event_bytes: usize) -> WatchPools {
-        WatchPools {
+    pub fn new(limits: &Limits, event_bytes: usize) -> WatchResourcePools {
+        WatchResourcePools {
             watcher_slots: Pool::new("places of watchers", limits.watchers_max),
-            spans: Pool::new("bytes of positions", limits.bodies_bytes_max() / 2),
-            pages: Pool::new(
+            resume_token_memory: Pool::new("bytes of positions", limits.request_bodies_bytes_max() / 2),
+            unsent_page_slots: Pool::new(
                 "pages of watchers",
-                (event_bytes / 2 / (PAGE_EXPANSION_FACTOR * LIST_PAGE_BYTES.get())).max(4),
+                (event_bytes / 2 / (EVENT_ENCODING_GROWTH_FACTOR * WATCH_LIST_PAGE_BYTES.get())).max(4),
             ),
-            large_values: Pool::new("bytes reserved for long values", event_bytes),
-            fetches: Pool::new(
+            large_value_bytes: Pool::new("bytes reserved for long values", event_bytes),
+            page_request_permits: Pool::new(
                 "fetches of watchers",
-                (limits.bodies_bytes_max() / (VALUE_COPIES_PER_FETCH * limits.value_bytes_max).max(1)).max(1),
+                (limits.request_bodies_bytes_max() / (VALUE_COPIES_PER_FETCH * limits.value_bytes_max).max(1)).max(1),
             ),
         }
     }
@@ -67,8 +67,8 @@ impl WatchPools {
 pub(super) struct WatcherPermit {
     watches: Arc<Watches>,
     client_watchers: Arc<AtomicUsize>,
-    _watcher: Reservation,
-    spans: Reservation,
+    _node_watcher_slot: Reservation,
+    resume_token_memory: Reservation,
 }
 
 impl WatcherPermit {
@@ -80,13 +80,13 @@ impl WatcherPermit {
                 format!("overloaded: this node has {watchers_max} watchers (limits.watchers-max)"),
             )
         })?;
-        let others = subscriber.watchers.fetch_add(1, Relaxed);
+        let others = subscriber.client_watcher_count.fetch_add(1, Relaxed);
         watches.metrics.adjust_watcher_count(1);
         let permit = WatcherPermit {
             watches: watches.clone(),
-            client_watchers: subscriber.watchers.clone(),
-            _watcher: watcher,
-            spans: Reservation::default(),
+            client_watchers: subscriber.client_watcher_count.clone(),
+            _node_watcher_slot: watcher,
+            resume_token_memory: Reservation::default(),
         };
         // The per-client limit defaults to `connections_max`, which means that no per-client limit applies.
         if others >= per_client_max && per_client_max < connections_max {
@@ -99,9 +99,9 @@ impl WatcherPermit {
     /// Resizes the watcher's memory reservation for a resume token with `spans` key ranges. Their boundary keys are
     /// assumed to be about as long as those of `range`.
     pub fn reserve_spans(&mut self, range: &KeyRange, spans: usize) -> Result<(), Error> {
-        let bytes = SPAN_COPIES_PER_WATCHER * spans * (SPAN_BYTES + range.start.len() + range.end.len());
+        let bytes = SPAN_COPIES_PER_WATCHER * spans * (TOKEN_SPAN_OVERHEAD_BYTES + range.start.len() + range.end.len());
         let reason = "overloaded: the node has no memory for the resume tokens of more watchers (limits.memory-max)";
-        let counted = self.watches.pools.spans.resize(&mut self.spans, bytes.saturating_sub(UNCHARGED_SPAN_BYTES));
+        let counted = self.watches.pools.resume_token_memory.resize(&mut self.resume_token_memory, bytes.saturating_sub(UNCHARGED_SPAN_BYTES));
         counted.map_err(|_| Error::new(Cause::NoMemory, reason))
     }
 }

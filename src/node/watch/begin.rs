@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use matrixkv_base::{buggify::buggify, probe::probe, types::KeyRange, wire::Span};
+use matrixkv_base::{buggify::buggify, probe::probe, types::KeyRange, wire::RevisionSpan};
 use matrixkv_client::api::watch::{Event, RangeMap, Token};
 
 use super::{
@@ -12,7 +12,7 @@ use super::{
     feed_state::matching_ranges,
     issuers::TokenIssuer,
     require_readable,
-    revisions::{LOST_REVISION, UNWATCHED_REVISION},
+    revisions::{UNKNOWN_POSITION_REVISION, UNWATCHED_REVISION},
     watcher::Watcher,
 };
 use crate::{
@@ -41,7 +41,7 @@ impl Watches {
         }
         let (mut token, issuer) = self.initial_token(caller, start).await?;
         for keys in self.newly_readable(caller, &token) {
-            token.spans.set(&keys.start, &keys.end, Some(LOST_REVISION));
+            token.spans.set(&keys.start, &keys.end, Some(UNKNOWN_POSITION_REVISION));
         }
         if is_reserved && let Some(hidden) = part_in_reserved(&whole) {
             token.spans.set(&hidden.start, &hidden.end, Some(UNWATCHED_REVISION));
@@ -50,7 +50,7 @@ impl Watches {
             merge_adjacent(matching_ranges(&token.spans, &whole, |position| position != Some(UNWATCHED_REVISION)));
         require_readable(caller, &ranges)?;
         let mut permit = WatcherPermit::acquire(self, &subscriber)?;
-        let (subscription, current, feed_positions) = self.feeds.subscribe(ranges).await?;
+        let (subscription, current, feed_positions) = self.change_feed.subscribe(ranges).await?;
         permit.reserve_spans(&whole, token.spans.boundaries().max(feed_positions.len()))?;
         buggify!(Watches, "watch-start-late");
         // A resume token records the node incarnation that issued it. If no node knows that incarnation, the cluster
@@ -58,35 +58,35 @@ impl Watches {
         // below: once the first event names this node as the issuer, a client that resumes from it would be trusted
         // without a check.
         if let Some(issuer) = issuer
-            && !self.find_issuer(issuer).await
+            && !self.is_issuer_known_in_cluster(issuer).await
         {
             for keys in matching_ranges(&token.spans, &whole, |position| {
                 position.is_some_and(|position| position != UNWATCHED_REVISION)
             }) {
-                token.spans.set(&keys.start, &keys.end, Some(LOST_REVISION));
+                token.spans.set(&keys.start, &keys.end, Some(UNKNOWN_POSITION_REVISION));
             }
         }
         let mut cursor = WatchCursor::new(token, feed_positions.clone());
-        self.set_issuer(&mut cursor, token_format);
+        self.set_token_issuer(&mut cursor, token_format);
         if !is_resumed {
             current.iter().chain(&feed_positions).for_each(|span| cursor.advance(&span.range, span.revision));
         }
-        cursor.send_with_token(&Event::Position, true);
+        cursor.send_with_full_token(&Event::Position, true);
         if is_resumed {
             if cursor.token.has_initial_list {
                 // Tell the client to read again the ranges whose changes are lost. A watch that began by listing its
                 // keys lists these ranges anew, so it needs no per-shard revision for them, and a single `read-again`
                 // event can cover many shards.
-                cursor.send_read_again_event(&whole, 0, |position| position == LOST_REVISION);
+                cursor.send_read_again_event(&whole, 0, |position| position == UNKNOWN_POSITION_REVISION);
             }
             // Tell the watcher to read a range again if its position there is ahead of the shard's current revision.
             // That happens if a recovery from quorum loss has rolled back writes that the watcher has already seen.
-            for Span { range, revision } in &current {
+            for RevisionSpan { range, revision } in &current {
                 cursor.send_read_again_event(range, *revision, |position| {
                     position > *revision && position != UNWATCHED_REVISION
                 });
             }
-            cursor.finish_list_if_complete();
+            cursor.finish_listing_if_complete();
         }
         probe!(Watches, cursor.needs_catch_up(), "a watcher resumes behind the feed of its node");
         Ok(Watcher::new(self.clone(), subscriber, subscription, cursor, permit, token_format))
@@ -94,11 +94,11 @@ impl Watches {
 
     /// Marks the cursor's resume tokens as issued by this incarnation of the node, and enables their compression if
     /// `token_format` requires it. Returns whether the token changed.
-    pub(super) fn set_issuer(&self, cursor: &mut WatchCursor, token_format: TokenFormat) -> bool {
+    pub(super) fn set_token_issuer(&self, cursor: &mut WatchCursor, token_format: TokenFormat) -> bool {
         let cluster = self.cluster_id_with_issuer_hash();
         if token_format == TokenFormat::LengthLimited && cursor.is_shard_boundary.is_none() {
             let router = self.router.clone();
-            cursor.is_shard_boundary = Some(Box::new(move |key| router.routes().range_around(key).start == key));
+            cursor.is_shard_boundary = Some(Box::new(move |key| router.routes().enclosing_shard_or_gap(key).start == key));
         }
         std::mem::replace(&mut cursor.token.cluster, cluster) != cluster
     }
@@ -111,25 +111,25 @@ impl Watches {
             return Err(Error::new(Cause::Starting, "this node has not joined its cluster yet"));
         }
         let (range, has_initial_list) = match start {
-            WatchStart::Now(range) => (range, false),
+            WatchStart::ChangesFromNow(range) => (range, false),
             WatchStart::List(range) => (range, true),
             WatchStart::Resume(mut token, abridged) => {
                 let issuer = TokenIssuer::from_cluster_field(token.cluster, cluster)?;
                 if let Some(abridged) = abridged {
                     let mut current = Vec::new();
                     for range in
-                        self.readable(caller, KeyRange { start: token.start.clone(), end: token.end.clone() })?
+                        self.readable_ranges(caller, KeyRange { start: token.start.clone(), end: token.end.clone() })?
                     {
-                        current.extend(self.stores.current_positions(&range).await?);
+                        current.extend(self.store_client.current_positions(&range).await?);
                     }
-                    token.spans = abridged.expand(&token, &current);
+                    token.spans = abridged.reconstruct_range_revisions(&token, &current);
                 }
                 return Ok((token, issuer));
             }
         };
         let mut spans = RangeMap::default();
         spans.set(&range.start, &range.end, Some(UNWATCHED_REVISION));
-        for readable in self.readable(caller, range.clone())? {
+        for readable in self.readable_ranges(caller, range.clone())? {
             spans.set(&readable.start, &readable.end, (!has_initial_list).then_some(0));
         }
         Ok((
@@ -146,15 +146,15 @@ impl Watches {
     }
 
     /// Returns the parts of `range` that `caller` may watch, in ascending order.
-    fn readable(&self, caller: &Caller, range: KeyRange) -> Result<Vec<KeyRange>, Error> {
-        Ok(self.router.without_reserved(caller.readable_ranges(range)?))
+    fn readable_ranges(&self, caller: &Caller, range: KeyRange) -> Result<Vec<KeyRange>, Error> {
+        Ok(self.router.exclude_reserved_range(caller.readable_ranges(range)?))
     }
 
     /// Returns the ranges of a watch that `caller` may read now, but could not read when the watch began.
     pub(super) fn newly_readable(&self, caller: &Caller, token: &Token) -> Vec<KeyRange> {
         let whole = KeyRange { start: token.start.clone(), end: token.end.clone() };
         let unwatched = matching_ranges(&token.spans, &whole, |position| position == Some(UNWATCHED_REVISION));
-        self.router.without_reserved(
+        self.router.exclude_reserved_range(
             unwatched.into_iter().flat_map(|range| caller.readable_ranges(range).unwrap_or_default()).collect(),
         )
     }

@@ -11,17 +11,17 @@ use matrixkv_base::{
     planted,
     probe::probe,
     threshold::{Threshold, threshold},
-    types::{KeyRange, reserved::RESERVED},
-    wire::Span,
+    types::{KeyRange, reserved::RESERVED_RANGE_START},
+    wire::RevisionSpan,
 };
 use matrixkv_client::api::watch::{Event, Token};
 
 use super::{
-    abridged::{EVENT_ID_BYTES_MAX, ShardBoundaryFn, encode_bounded},
+    abridged::{EVENT_ID_BYTES_MAX, ShardBoundaryFn, encode_length_limited_token},
     feed_state::matching_ranges,
     large_values::LargeValue,
-    queue::{EncodedEvent, Gap, QueueEntry},
-    revisions::{LOST_REVISION, UNWATCHED_REVISION},
+    queue::{EncodedEvent, MissedRevisions, QueueEntry},
+    revisions::{UNKNOWN_POSITION_REVISION, UNWATCHED_REVISION},
 };
 
 /// Events up to this size are copied into a watcher's output. Larger ones are shared with other watchers by reference.
@@ -35,39 +35,39 @@ pub(super) struct WatchCursor {
     pub token: Token,
     /// The revision for each key range at which the watcher's queue of live changes begins. The watcher must fetch all
     /// earlier changes from the stores before it reads that queue. The next range to catch up is last.
-    catch_up_targets: Vec<Span>,
+    catch_up_targets: Vec<RevisionSpan>,
     /// Ranges in which the token has changed since the last event. `None` if the next event must carry the full token.
-    changed_ranges: Option<Vec<KeyRange>>,
+    ranges_advanced_since_event: Option<Vec<KeyRange>>,
     /// Tells whether a key is a shard boundary, which allows a long resume token to be compressed. Set for clients that
     /// may see only an event's `id` field, since they may have to send that id back in a URL or a header, where space
     /// is limited.
     pub is_shard_boundary: Option<Box<ShardBoundaryFn>>,
     /// Whether the resume token was, at the previous event, short enough to be sent in full with every event instead of
     /// as deltas.
-    token_was_short: bool,
-    pub output: EventBuffer,
+    last_token_was_short: bool,
+    pub encoded_events: EventBuffer,
 }
 
 /// Encoded events that are ready to be written to the connection.
 #[derive(Default)]
 pub(super) struct EventBuffer {
     chunks: Vec<Bytes>,
-    tail: Vec<u8>,
-    pub bytes: usize,
+    unfinished_chunk: Vec<u8>,
+    pub total_bytes: usize,
     /// Number of key events (changes and listed rows) in this output, for the metrics.
-    pub events: u64,
-    pub read_again_events: u64,
+    pub key_event_count: u64,
+    pub resync_event_count: u64,
 }
 
 impl EventBuffer {
     pub fn into_chunks(mut self) -> Vec<Bytes> {
-        self.chunks.push(self.tail.into());
+        self.chunks.push(self.unfinished_chunk.into());
         self.chunks
     }
 
     fn put(&mut self, text: &[u8]) {
-        self.bytes += text.len();
-        self.tail.extend_from_slice(text);
+        self.total_bytes += text.len();
+        self.unfinished_chunk.extend_from_slice(text);
     }
 
     fn put_line(&mut self, name: &str, text: &str) {
@@ -77,27 +77,27 @@ impl EventBuffer {
     }
 
     fn put_event(&mut self, event: &Arc<EncodedEvent>) {
-        self.events += 1;
+        self.key_event_count += 1;
         if let Some(large_value) = &event.large_value {
-            self.put_shared(Bytes::from_owner(LargeValueBytes(large_value.clone())));
+            self.put_without_copy(Bytes::from_owner(LargeValueBytes(large_value.clone())));
         }
         if event.lines.len() <= COPIED_EVENT_BYTES_MAX.get() {
-            self.tail.reserve(event.lines.len() + 128);
+            self.unfinished_chunk.reserve(event.lines.len() + 128);
             return self.put(&event.lines);
         }
-        self.put_shared(Bytes::from_owner(EventBytes(event.clone())));
+        self.put_without_copy(Bytes::from_owner(EventBytesOwner(event.clone())));
     }
 
-    fn put_shared(&mut self, text: Bytes) {
-        self.bytes += text.len();
-        self.chunks.extend([mem::take(&mut self.tail).into(), text]);
+    fn put_without_copy(&mut self, text: Bytes) {
+        self.total_bytes += text.len();
+        self.chunks.extend([mem::take(&mut self.unfinished_chunk).into(), text]);
     }
 }
 
 /// Owns an event on behalf of a `Bytes`, so that its memory stays accounted for until its text is written.
-struct EventBytes(Arc<EncodedEvent>);
+struct EventBytesOwner(Arc<EncodedEvent>);
 
-impl AsRef<[u8]> for EventBytes {
+impl AsRef<[u8]> for EventBytesOwner {
     fn as_ref(&self) -> &[u8] {
         &self.0.lines
     }
@@ -108,22 +108,22 @@ struct LargeValueBytes(Arc<LargeValue>);
 
 impl AsRef<[u8]> for LargeValueBytes {
     fn as_ref(&self) -> &[u8] {
-        self.0.text()
+        self.0.encoded_event_bytes()
     }
 }
 
 impl WatchCursor {
     /// Creates a cursor at the resume `token`. `catch_up_targets` holds, for each key range, the revision after which
     /// the watcher's queue receives all changes.
-    pub fn new(token: Token, mut catch_up_targets: Vec<Span>) -> WatchCursor {
+    pub fn new(token: Token, mut catch_up_targets: Vec<RevisionSpan>) -> WatchCursor {
         catch_up_targets.reverse();
         WatchCursor {
             token,
             catch_up_targets,
-            changed_ranges: None,
+            ranges_advanced_since_event: None,
             is_shard_boundary: None,
-            token_was_short: false,
-            output: EventBuffer::default(),
+            last_token_was_short: false,
+            encoded_events: EventBuffer::default(),
         }
     }
 
@@ -131,7 +131,7 @@ impl WatchCursor {
     /// Forgets the ranges in which it has caught up.
     pub fn needs_catch_up(&mut self) -> bool {
         let spans = &self.token.spans;
-        let is_reached = |Span { range, revision }: &mut Span| {
+        let is_reached = |RevisionSpan { range, revision }: &mut RevisionSpan| {
             spans
                 .within(&range.start, &range.end)
                 .all(|(.., position)| position.is_none_or(|position| position >= *revision))
@@ -145,21 +145,21 @@ impl WatchCursor {
 
     /// Returns the watcher's positions in all ranges where it is behind the start of its queue, and so must fetch
     /// changes from the stores.
-    pub fn catch_up_spans(&self) -> impl Iterator<Item = Span> {
+    pub fn catch_up_spans(&self) -> impl Iterator<Item = RevisionSpan> {
         self.catch_up_targets.iter().rev().flat_map(|target| {
             self.token.spans.within(&target.range.start, &target.range.end).filter_map(|(start, end, position)| {
                 let revision = position.filter(|position| *position < target.revision)?;
-                Some(Span { range: KeyRange { start: start.to_vec(), end: end.to_vec() }, revision })
+                Some(RevisionSpan { range: KeyRange { start: start.to_vec(), end: end.to_vec() }, revision })
             })
         })
     }
 
     /// Returns the revision intervals that the watcher misses in `range` if no store has the changes after revision
     /// `from` any more. Each interval ends where the watcher's queue of live changes begins.
-    pub fn gaps(&self, range: &KeyRange, from: u64) -> impl Iterator<Item = Gap> {
+    pub fn missed_revision_intervals(&self, range: &KeyRange, from: u64) -> impl Iterator<Item = MissedRevisions> {
         let targets = self.catch_up_targets.iter().rev().filter(move |target| target.revision > from);
-        targets.filter_map(move |Span { range: keys, revision }| {
-            Some(Gap { range: keys.intersection(range)?, from_revision: from, to_revision: *revision })
+        targets.filter_map(move |RevisionSpan { range: keys, revision }| {
+            Some(MissedRevisions { range: keys.intersection(range)?, last_delivered_revision: from, to_revision: *revision })
         })
     }
 
@@ -179,12 +179,12 @@ impl WatchCursor {
                     KeyRange { start: row.response_range.start.clone(), end: row.keys.end.clone() },
                     Some(row.revision),
                 );
-                self.output.put_event(row);
+                self.encoded_events.put_event(row);
                 self.end_event();
             }
             QueueEntry::PageEnd(page) => {
                 self.set_position(page.range.clone(), Some(page.revision));
-                self.finish_list_if_complete();
+                self.finish_listing_if_complete();
             }
             QueueEntry::Progress(spans) => spans.iter().for_each(|span| self.advance(&span.range, span.revision)),
             QueueEntry::Gap(gap) => self.apply_gap(gap),
@@ -192,11 +192,11 @@ impl WatchCursor {
     }
 
     /// Sends the `listed` event if the watch was listing its existing keys and has finished.
-    pub fn finish_list_if_complete(&mut self) {
+    pub fn finish_listing_if_complete(&mut self) {
         if self.token.is_listing && self.next_unlisted_range().is_none() {
             self.token.is_listing = false;
-            self.changed_ranges = None;
-            self.send(&Event::Listed);
+            self.ranges_advanced_since_event = None;
+            self.send_event(&Event::Listed);
         }
     }
 
@@ -205,7 +205,7 @@ impl WatchCursor {
         for part in self.watched_ranges_where(range, |_| true) {
             self.set_position(part, Some(UNWATCHED_REVISION));
         }
-        self.finish_list_if_complete();
+        self.finish_listing_if_complete();
     }
 
     fn apply_change(&mut self, event: &Arc<EncodedEvent>) {
@@ -215,21 +215,21 @@ impl WatchCursor {
         };
         if !event.is_range_delete {
             if is_new(self.token.spans.get(&event.keys.start)) {
-                self.advance_past(event, (!event.is_last_of_revision).then_some(&event.keys.end));
+                self.advance_past_event(event, (!event.is_last_of_revision).then_some(&event.keys.end));
                 invariant!(
                     self.token.spans.get(&event.keys.start) == Some(event.revision),
                     "the resume token does not match the event's revision"
                 );
-                self.output.put_event(event);
+                self.encoded_events.put_event(event);
                 self.end_event();
             }
             return;
         }
         let deleted = merge_adjacent(self.watched_ranges_where(&event.keys, is_new));
         for (index, KeyRange { start, end }) in deleted.iter().enumerate() {
-            self.advance_past(event, (!event.is_last_of_revision || index + 1 < deleted.len()).then_some(end));
-            self.output.events += 1;
-            self.send(&Event::DeleteRange { start: start.clone().into(), end: self.reported_end_key(end) });
+            self.advance_past_event(event, (!event.is_last_of_revision || index + 1 < deleted.len()).then_some(end));
+            self.encoded_events.key_event_count += 1;
+            self.send_event(&Event::DeleteRange { start: start.clone().into(), end: self.reported_end_key(end) });
         }
     }
 
@@ -237,12 +237,12 @@ impl WatchCursor {
     /// reported as reaching the end of the watch, because a client that compares keys as text could not use that
     /// boundary.
     fn reported_end_key(&self, end: &[u8]) -> Bytes {
-        Bytes::copy_from_slice(if end == RESERVED { &self.token.end } else { end })
+        Bytes::copy_from_slice(if end == RESERVED_RANGE_START { &self.token.end } else { end })
     }
 
     /// Advances the resume token to the revision of `event`. If more events of that revision follow, `end` is set, and
     /// the token advances only for the keys before `end`.
-    fn advance_past(&mut self, event: &EncodedEvent, end: Option<&Vec<u8>>) {
+    fn advance_past_event(&mut self, event: &EncodedEvent, end: Option<&Vec<u8>>) {
         match end {
             None => self.advance(&event.response_range, event.revision),
             Some(end) => {
@@ -251,7 +251,7 @@ impl WatchCursor {
         }
     }
 
-    fn apply_gap(&mut self, Gap { range, from_revision: from, to_revision: to }: &Gap) {
+    fn apply_gap(&mut self, MissedRevisions { range, last_delivered_revision: from, to_revision: to }: &MissedRevisions) {
         if to < from {
             return self.send_read_again_event(range, *to, |position| position != UNWATCHED_REVISION);
         }
@@ -260,7 +260,7 @@ impl WatchCursor {
         // Some keys may be at a revision strictly between `from` and `to`, the bounds of the revisions that the change
         // feed skipped. For those keys, try to fetch the missed changes instead of sending `read-again`, because a
         // replica may still have them.
-        self.catch_up_targets.push(Span { range: range.clone(), revision: *to });
+        self.catch_up_targets.push(RevisionSpan { range: range.clone(), revision: *to });
     }
 
     /// Sends a `read-again` event for the keys in `range` whose revision in the resume token satisfies `is_lost`. Those
@@ -274,8 +274,8 @@ impl WatchCursor {
             probe!(Watches, "a watcher is told to read again");
             self.token.is_listing = self.token.has_initial_list;
             self.set_position(lost.clone(), (!self.token.has_initial_list).then_some(revision));
-            self.output.read_again_events += 1;
-            self.send(&Event::ReadAgain { start: lost.start.into(), end: self.reported_end_key(&lost.end) });
+            self.encoded_events.resync_event_count += 1;
+            self.send_event(&Event::ReadAgain { start: lost.start.into(), end: self.reported_end_key(&lost.end) });
         }
     }
 
@@ -299,8 +299,8 @@ impl WatchCursor {
 
     fn set_position(&mut self, range: KeyRange, revision: Option<u64>) {
         self.token.spans.set(&range.start, &range.end, revision);
-        self.changed_ranges.take_if(|changed| changed.len() == TOKEN_DELTA_RANGES_MAX.get());
-        if let Some(changed) = &mut self.changed_ranges {
+        self.ranges_advanced_since_event.take_if(|changed| changed.len() == TOKEN_DELTA_RANGES_MAX.get());
+        if let Some(changed) = &mut self.ranges_advanced_since_event {
             changed.push(range);
         }
     }
@@ -308,34 +308,34 @@ impl WatchCursor {
     /// Sends `event` with the full resume token in its `id` field, for clients that read only that field. If the token
     /// is long and has not changed, it is omitted unless `has_moved` is set. The last event of a stream must set
     /// `has_moved`.
-    pub fn send_with_token(&mut self, event: &Event, has_moved: bool) {
-        self.changed_ranges.take_if(|changed| has_moved || !changed.is_empty());
-        self.send(event);
+    pub fn send_with_full_token(&mut self, event: &Event, has_moved: bool) {
+        self.ranges_advanced_since_event.take_if(|changed| has_moved || !changed.is_empty());
+        self.send_event(event);
     }
 
-    fn send(&mut self, event: &Event) {
-        self.output.put(&event.lines());
+    fn send_event(&mut self, event: &Event) {
+        self.encoded_events.put(&event.lines());
         self.end_event();
     }
 
     /// Terminates the current event with the resume token: in full in the `id` field, or as a delta in the `step`
     /// field.
     fn end_event(&mut self) {
-        let is_short = self.token.is_short();
-        let was_short = mem::replace(&mut self.token_was_short, is_short);
+        let is_short = self.token.fits_in_event_id();
+        let was_short = mem::replace(&mut self.last_token_was_short, is_short);
         // A long resume token is sent as deltas instead of a full `id`. If it becomes long while the watch is still
         // listing its keys, send one last full `id` first. Later rows will not update that `id`, so `write_event_id` marks the
         // keys that are not listed yet as lost in it.
         let needs_id = is_short || was_short && self.token.is_listing && self.is_shard_boundary.is_some();
-        match self.changed_ranges.replace(Vec::new()).filter(|_| !needs_id) {
+        match self.ranges_advanced_since_event.replace(Vec::new()).filter(|_| !needs_id) {
             None => self.write_event_id(is_short),
             Some(changed) if changed.is_empty() => {}
             Some(changed) => {
-                let step = self.token.step(changed.iter().map(|range| (&*range.start, &*range.end)));
-                self.output.put_line("step", &step);
+                let step = self.token.encode_delta(changed.iter().map(|range| (&*range.start, &*range.end)));
+                self.encoded_events.put_line("step", &step);
             }
         }
-        self.output.put(b"\n");
+        self.encoded_events.put(b"\n");
     }
 
     fn write_event_id(&mut self, is_short: bool) {
@@ -344,7 +344,7 @@ impl WatchCursor {
         let Some(is_shard_boundary) =
             self.is_shard_boundary.as_deref().filter(|_| is_long_list || whole.len() > EVENT_ID_BYTES_MAX)
         else {
-            return self.output.put_line("id", &whole);
+            return self.encoded_events.put_line("id", &whole);
         };
         let mut token = self.token.clone();
         if is_long_list {
@@ -353,11 +353,11 @@ impl WatchCursor {
             // that a resuming client discards the rows that it has for them. Merely listing them again would not reveal
             // which keys were deleted in the meantime.
             for unlisted in self.watched_ranges_where(&KeyRange::all(), |position| position.is_none()) {
-                token.spans.set(&unlisted.start, &unlisted.end, Some(LOST_REVISION));
+                token.spans.set(&unlisted.start, &unlisted.end, Some(UNKNOWN_POSITION_REVISION));
             }
         }
-        self.output.put_line("id", &encode_bounded(&token, is_shard_boundary));
-        self.output.put_line("token", &whole);
+        self.encoded_events.put_line("id", &encode_length_limited_token(&token, is_shard_boundary));
+        self.encoded_events.put_line("token", &whole);
     }
 }
 

@@ -10,11 +10,11 @@ use matrixkv_base::{
     invariant::invariant,
     threshold::{Threshold, threshold},
     types::{KeyRange, RangeIndex},
-    wire::{ChangeEvent, Span},
+    wire::{ChangeEvent, RevisionSpan},
 };
 use matrixkv_client::api::watch::{Code, RangeMap};
 
-use super::queue::{EncodedEvent, EventMemory, Gap, QueueEntry, WatcherQueue, affected_keys};
+use super::queue::{EncodedEvent, QueuedEventMemory, MissedRevisions, QueueEntry, WatcherQueue, affected_keys};
 
 /// Once a shard has this many separately watched key ranges, the node's change feed polls the whole shard instead, so
 /// that poll requests stay small.
@@ -36,34 +36,34 @@ pub(super) enum AssignedTask {
 pub(super) struct FeedState {
     watchers: RangeIndex<Arc<WatcherQueue>>,
     /// For each key, the revision up to which its changes have been queued. `None` if the feed does not follow the key.
-    positions: RangeMap<Option<u64>>,
+    queued_revisions: RangeMap<Option<u64>>,
     assignments: RangeMap<AssignedTask>,
     /// Watched key ranges that are waiting for their next poll for changes.
     pub ranges_to_poll: Vec<KeyRange>,
     /// Sequence number of the store response that is being dispatched. See [`WatcherQueue::push`].
     response_seq: u64,
-    memory: Arc<EventMemory>,
+    event_memory: Arc<QueuedEventMemory>,
 }
 
 impl FeedState {
-    pub fn new(memory: Arc<EventMemory>) -> FeedState {
+    pub fn new(memory: Arc<QueuedEventMemory>) -> FeedState {
         let (positions, assignments) = Default::default();
         FeedState {
             watchers: RangeIndex::default(),
-            positions,
+            queued_revisions: positions,
             assignments,
             ranges_to_poll: Vec::new(),
             response_seq: 0,
-            memory,
+            event_memory: memory,
         }
     }
 
     /// Registers a watcher of `ranges`. Keys that the feed does not follow yet start at their revision in `current`,
     /// which must come from the stores and cover `ranges`.
-    pub fn subscribe(&mut self, ranges: &[KeyRange], number: u64, queue: &Arc<WatcherQueue>, current: &[Span]) {
-        for Span { range, revision } in current {
-            for new in matching_ranges(&self.positions, range, |position| position.is_none()) {
-                self.positions.set(&new.start, &new.end, Some(*revision));
+    pub fn subscribe(&mut self, ranges: &[KeyRange], number: u64, queue: &Arc<WatcherQueue>, current: &[RevisionSpan]) {
+        for RevisionSpan { range, revision } in current {
+            for new in matching_ranges(&self.queued_revisions, range, |position| position.is_none()) {
+                self.queued_revisions.set(&new.start, &new.end, Some(*revision));
                 self.ranges_to_poll.push(new);
             }
         }
@@ -75,14 +75,14 @@ impl FeedState {
     }
 
     /// Returns the revision that the change feed has reached for each part of `range` that it follows.
-    pub fn spans<'a>(&'a self, range: &'a KeyRange) -> impl Iterator<Item = Span> {
-        let spans = self.positions.within(&range.start, &range.end);
-        spans.filter_map(|(start, end, revision)| Some(Span { revision: revision?, range: range_of(start, end) }))
+    pub fn spans<'a>(&'a self, range: &'a KeyRange) -> impl Iterator<Item = RevisionSpan> {
+        let spans = self.queued_revisions.within(&range.start, &range.end);
+        spans.filter_map(|(start, end, revision)| Some(RevisionSpan { revision: revision?, range: range_of(start, end) }))
     }
 
     /// Queues the revisions that the change feed has reached in `ranges`, so that a watcher's resume token advances
     /// even if none of its keys changed.
-    pub fn queue_position(&self, ranges: &[KeyRange], queue: &WatcherQueue) {
+    pub fn queue_progress_event(&self, ranges: &[KeyRange], queue: &WatcherQueue) {
         queue
             .push(QueueEntry::Progress(ranges.iter().flat_map(|range| self.spans(range)).collect()), self.response_seq);
     }
@@ -90,18 +90,18 @@ impl FeedState {
     /// Returns whether `shard` has so many separately watched key ranges that the next subscription should follow the
     /// whole shard.
     pub fn should_follow_whole_shard(&self, shard: &KeyRange) -> bool {
-        self.positions.within(&shard.start, &shard.end).nth(2 * WATCHED_RANGES_PER_SHARD_MAX.get() - 1).is_some()
+        self.queued_revisions.within(&shard.start, &shard.end).nth(2 * WATCHED_RANGES_PER_SHARD_MAX.get() - 1).is_some()
     }
 
     /// Returns the key ranges and revisions for the next poll of `shard`, and stops following keys that no longer have
     /// a watcher. Polling all ranges together lets their revisions converge, so that adjacent ranges merge.
-    pub fn spans_to_poll(&mut self, shard: &KeyRange) -> Vec<Span> {
+    pub fn spans_to_poll(&mut self, shard: &KeyRange) -> Vec<RevisionSpan> {
         let wanted =
             self.watchers.overlapping(shard).take(WATCHED_RANGES_PER_SHARD_MAX.get()).map(|topic| topic.range.clone());
         let wanted: Vec<_> = wanted.collect();
         if wanted.len() < WATCHED_RANGES_PER_SHARD_MAX.get() {
             for KeyRange { start, end } in shard.subtract(wanted) {
-                self.positions.set(&start, &end, None);
+                self.queued_revisions.set(&start, &end, None);
                 self.assignments.set(&start, &end, AssignedTask::None);
             }
         }
@@ -126,17 +126,17 @@ impl FeedState {
     }
 
     fn has_known_revisions(&self, range: &KeyRange) -> bool {
-        self.positions.within(&range.start, &range.end).all(|(.., position)| position.is_some())
+        self.queued_revisions.within(&range.start, &range.end).all(|(.., position)| position.is_some())
     }
 
-    pub fn assign(&mut self, range: &KeyRange, task: AssignedTask) {
+    pub fn assign_ranges(&mut self, range: &KeyRange, task: AssignedTask) {
         self.assignments.set(&range.start, &range.end, task);
     }
 
     /// Unassigns and returns the parts of `range` that are still assigned to `task`.
-    pub fn release(&mut self, range: &KeyRange, task: AssignedTask) -> Vec<KeyRange> {
+    pub fn unassign_ranges(&mut self, range: &KeyRange, task: AssignedTask) -> Vec<KeyRange> {
         let own = matching_ranges(&self.assignments, range, |other| other == task);
-        own.iter().for_each(|range| self.assign(range, AssignedTask::None));
+        own.iter().for_each(|range| self.assign_ranges(range, AssignedTask::None));
         own
     }
 
@@ -149,16 +149,16 @@ impl FeedState {
             "the changes after revision {from} and up to {to} are out of order, or have other revisions"
         );
         if !changes.is_empty() {
-            self.begin_dispatch();
+            self.begin_response_dispatch();
         }
         let spans: Vec<_> = self.spans(range).filter(|span| (from..to).contains(&span.revision)).collect();
-        for Span { range, revision } in spans {
-            self.positions.set(&range.start, &range.end, Some(to));
+        for RevisionSpan { range, revision } in spans {
+            self.queued_revisions.set(&range.start, &range.end, Some(to));
             let later = changes.iter().filter(|change| change.revision > revision);
             let changes: Vec<_> = later.filter_map(|change| change.within(&range)).collect();
             let part = Arc::new(range);
             for (index, change) in changes.iter().enumerate() {
-                let new = || Arc::new(EncodedEvent::from_change(change, changes.get(index + 1), &part, &self.memory));
+                let new = || Arc::new(EncodedEvent::from_change(change, changes.get(index + 1), &part, &self.event_memory));
                 let mut event = None;
                 for queue in self.watchers.watchers(&affected_keys(change)) {
                     queue.push(QueueEntry::Change(event.get_or_insert_with(new).clone()), self.response_seq);
@@ -169,11 +169,11 @@ impl FeedState {
 
     /// Skips changes that are lost. The keys in `current` that are still at revision `from` move to its revision, and
     /// their watchers are told about the gap.
-    pub fn skip_to_current(&mut self, from: u64, current: &Span) {
-        self.begin_dispatch();
-        for range in matching_ranges(&self.positions, &current.range, |position| position == Some(from)) {
-            self.positions.set(&range.start, &range.end, Some(current.revision));
-            let gap = Arc::new(Gap { range, from_revision: from, to_revision: current.revision });
+    pub fn skip_lost_changes(&mut self, from: u64, current: &RevisionSpan) {
+        self.begin_response_dispatch();
+        for range in matching_ranges(&self.queued_revisions, &current.range, |position| position == Some(from)) {
+            self.queued_revisions.set(&range.start, &range.end, Some(current.revision));
+            let gap = Arc::new(MissedRevisions { range, last_delivered_revision: from, to_revision: current.revision });
             self.watchers
                 .watchers(&gap.range)
                 .for_each(|queue| queue.push(QueueEntry::Gap(gap.clone()), self.response_seq));
@@ -189,16 +189,16 @@ impl FeedState {
 
     /// Starts dispatching a new store response. While queued events exceed the node's memory limit, evicts the watchers
     /// with the largest backlog.
-    fn begin_dispatch(&mut self) {
+    fn begin_response_dispatch(&mut self) {
         self.response_seq += 1;
-        if !self.memory.is_over_limit() {
+        if !self.event_memory.is_over_limit() {
             return;
         }
         let all = KeyRange::all();
         let queues = self.watchers.watchers(&all).map(|queue| (queue.bytes(), queue));
         let mut behind: Vec<_> = queues.filter(|(bytes, _)| *bytes > 0).collect();
         behind.sort_by_key(|(bytes, _)| Reverse(*bytes));
-        behind.into_iter().take_while(|_| self.memory.is_over_limit()).for_each(|(_, queue)| queue.evict());
+        behind.into_iter().take_while(|_| self.event_memory.is_over_limit()).for_each(|(_, queue)| queue.evict());
     }
 }
 
@@ -229,14 +229,14 @@ mod tests {
 
     impl TestFeed {
         fn new() -> TestFeed {
-            TestFeed { hub: FeedState::new(Arc::new(EventMemory::new(&Config::default().limits))), watchers: 0 }
+            TestFeed { hub: FeedState::new(Arc::new(QueuedEventMemory::new(&Config::default().limits))), watchers: 0 }
         }
 
         fn watch(&mut self, prefix: &str) -> Arc<WatcherQueue> {
-            let queue = Arc::new(WatcherQueue::new(self.hub.memory.clone()));
+            let queue = Arc::new(WatcherQueue::new(self.hub.event_memory.clone()));
             let range = KeyRange::of_prefix(prefix.as_bytes());
             self.watchers += 1;
-            let current = [Span { range: range.clone(), revision: 0 }];
+            let current = [RevisionSpan { range: range.clone(), revision: 0 }];
             self.hub.subscribe(&[range], self.watchers, &queue, &current);
             queue
         }
@@ -268,16 +268,16 @@ mod tests {
         let mut feed = TestFeed::new();
         let _queues = ["", "a"].map(|prefix| feed.watch(prefix));
         feed.hub.unsubscribe(&[KeyRange::all()], 1);
-        assert_eq!(feed.hub.spans_to_poll(&KeyRange::all()), [Span { range: KeyRange::of_prefix(b"a"), revision: 0 }]);
+        assert_eq!(feed.hub.spans_to_poll(&KeyRange::all()), [RevisionSpan { range: KeyRange::of_prefix(b"a"), revision: 0 }]);
         feed.hub.unsubscribe(&[KeyRange::of_prefix(b"a")], 2);
         assert_eq!(feed.hub.spans_to_poll(&KeyRange::all()), []);
-        assert_eq!(feed.hub.positions.boundaries(), 0);
+        assert_eq!(feed.hub.queued_revisions.boundaries(), 0);
     }
 
     #[test]
     fn slow_watchers_are_evicted_when_the_node_limit_is_exceeded() {
         let mut feed = TestFeed::new();
-        let bytes = feed.hub.memory.bytes_max / 8;
+        let bytes = feed.hub.event_memory.bytes_max / 8;
         let keys: Vec<_> = (10..30).map(|number| number.to_string()).collect();
         let fast = feed.watch("");
         let stalled = keys.iter().map(|key| feed.watch(key)).collect::<Vec<_>>();

@@ -20,13 +20,13 @@ use matrixkv_base::{
     probe::probe,
     threshold::{Threshold, threshold},
     types::{Instant, KeyRange, StoreId},
-    wire::{PollOutcome, Span, SpanUpdate},
+    wire::{PollOutcome, RevisionSpan, SpanUpdate},
 };
 use tokio::sync::{Notify, Semaphore};
 
 use super::{
     feed_state::{AssignedTask, FeedState},
-    queue::{EventMemory, WatcherQueue},
+    queue::{QueuedEventMemory, WatcherQueue},
     stores::{POLL_SPANS_MAX, WatchStoreClient},
 };
 use crate::{error::Error, router::Router};
@@ -36,7 +36,7 @@ use crate::{error::Error, router::Router};
 const LONG_POLL_WAIT: Duration = Duration::from_secs(1);
 /// Once this many polls for changes are in flight that carry fewer key ranges than a poll could, idle ranges are
 /// collected for one [`POLL_BATCH_INTERVAL`] and polled together.
-const PARTIAL_POLLS_MAX: Threshold<usize> = threshold!("short-polls", 64);
+const UNDERFILLED_POLLS_MAX: Threshold<usize> = threshold!("short-polls", 64);
 /// How long idle ranges are collected into one batch of polls when many polls are in flight.
 const POLL_BATCH_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum number of concurrent searches for a shard's leader, or for a replica that still has older changes. A failed
@@ -50,20 +50,20 @@ const NO_RESPONSE_BACKOFF: Duration = Duration::from_millis(100);
 /// A node's change feed: polls the stores on behalf of all its watchers.
 pub(crate) struct ChangeFeed {
     router: Router,
-    stores: WatchStoreClient,
+    store_client: WatchStoreClient,
     state: Mutex<FeedState>,
-    pub memory: Arc<EventMemory>,
+    pub event_memory: Arc<QueuedEventMemory>,
     /// Whether the feed's background task is running. Modified only while `state` is locked.
     is_running: AtomicBool,
     has_work: Notify,
-    search_permits: Semaphore,
+    replica_search_permits: Semaphore,
     /// Source of ids for subscriptions and polls.
     next_id: AtomicU64,
 }
 
 /// A watcher's registration with the node's change feed. Dropping it unsubscribes.
 pub(crate) struct Subscription {
-    feeds: Arc<ChangeFeed>,
+    change_feed: Arc<ChangeFeed>,
     id: u64,
     pub ranges: Vec<KeyRange>,
     pub queue: Arc<WatcherQueue>,
@@ -72,34 +72,34 @@ pub(crate) struct Subscription {
 impl Subscription {
     /// Adds the revisions that the change feed has reached to the watcher's queue, behind all changes up to those
     /// revisions.
-    pub fn request_position(&self) {
-        lock(&self.feeds.state).queue_position(&self.ranges, &self.queue);
+    pub fn request_progress_event(&self) {
+        lock(&self.change_feed.state).queue_progress_event(&self.ranges, &self.queue);
     }
 }
 
 impl Drop for Subscription {
     fn drop(&mut self) {
-        lock(&self.feeds.state).unsubscribe(&self.ranges, self.id);
+        lock(&self.change_feed.state).unsubscribe(&self.ranges, self.id);
     }
 }
 
 impl ChangeFeed {
     pub fn new(router: Router, limits: &Limits) -> Arc<ChangeFeed> {
-        let memory = Arc::new(EventMemory::new(limits));
-        gauge("bytes of events", &memory, EventMemory::bytes);
+        let memory = Arc::new(QueuedEventMemory::new(limits));
+        gauge("bytes of events", &memory, QueuedEventMemory::bytes);
         let feeds = Arc::new(ChangeFeed {
-            stores: WatchStoreClient::new(router.clone()),
+            store_client: WatchStoreClient::new(router.clone()),
             router,
             state: Mutex::new(FeedState::new(memory.clone())),
-            memory,
+            event_memory: memory,
             is_running: AtomicBool::new(false),
             has_work: Notify::new(),
-            search_permits: Semaphore::new(CONCURRENT_REPLICA_SEARCHES_MAX.get()),
+            replica_search_permits: Semaphore::new(CONCURRENT_REPLICA_SEARCHES_MAX.get()),
             next_id: AtomicU64::new(0),
         });
         gauge("running feeds", &feeds, |feeds| feeds.is_running.load(Relaxed).into());
         gauge("searches of the feed", &feeds, |feeds| {
-            feeds.search_permits.available_permits().abs_diff(CONCURRENT_REPLICA_SEARCHES_MAX.get())
+            feeds.replica_search_permits.available_permits().abs_diff(CONCURRENT_REPLICA_SEARCHES_MAX.get())
         });
         feeds
     }
@@ -110,14 +110,14 @@ impl ChangeFeed {
     pub async fn subscribe(
         self: &Arc<Self>,
         ranges: Vec<KeyRange>,
-    ) -> Result<(Subscription, Vec<Span>, Vec<Span>), Error> {
+    ) -> Result<(Subscription, Vec<RevisionSpan>, Vec<RevisionSpan>), Error> {
         let mut current = Vec::new();
         for range in &ranges {
-            current.extend(self.stores.current_positions(&self.widen_to_shard(range)).await?);
+            current.extend(self.store_client.current_positions(&self.widen_to_shard(range)).await?);
         }
         buggify!(Watches, "watch-subscription-late");
         let id = self.next_id.fetch_add(1, Relaxed);
-        let queue = Arc::new(WatcherQueue::new(self.memory.clone()));
+        let queue = Arc::new(WatcherQueue::new(self.event_memory.clone()));
         let mut state = lock(&self.state);
         state.subscribe(&ranges, id, &queue, &current);
         let feed_positions = ranges.iter().flat_map(|range| state.spans(range)).collect();
@@ -126,29 +126,29 @@ impl ChangeFeed {
         } else if !state.ranges_to_poll.is_empty() {
             self.has_work.notify_one();
         }
-        Ok((Subscription { feeds: self.clone(), id, ranges, queue }, current, feed_positions))
+        Ok((Subscription { change_feed: self.clone(), id, ranges, queue }, current, feed_positions))
     }
 
     /// Returns the range of the whole shard that contains `range` if many other ranges in it are watched, and otherwise
     /// `range`.
     fn widen_to_shard(&self, range: &KeyRange) -> KeyRange {
-        let shard = self.router.routes().range_around(&range.start);
+        let shard = self.router.routes().enclosing_shard_or_gap(&range.start);
         if shard.covers(range) && lock(&self.state).should_follow_whole_shard(&shard) { shard } else { range.clone() }
     }
 
     /// Looks up the leaders of `span`, and takes at least `min_duration` to do so. If the lookup fails, ends the
     /// watches on those keys.
-    async fn find_leader(self: Arc<Self>, span: Span, min_duration: Duration) -> FeedTaskResult {
+    async fn find_leader(self: Arc<Self>, span: RevisionSpan, min_duration: Duration) -> FeedTaskResult {
         let min_duration = self.router.env().sleep(min_duration);
-        let _permit = self.search_permits.acquire().await;
-        match self.stores.current_positions(&span.range).await {
+        let _permit = self.replica_search_permits.acquire().await;
+        match self.store_client.current_positions(&span.range).await {
             Ok(current) => {
                 // A revision decreases only after a recovery from quorum loss. Report that to the watchers as a gap.
                 let mut state = lock(&self.state);
                 current
                     .iter()
                     .filter(|current| current.revision < span.revision)
-                    .for_each(|current| state.skip_to_current(span.revision, current));
+                    .for_each(|current| state.skip_lost_changes(span.revision, current));
             }
             Err(error) => lock(&self.state).fail_watchers(&span.range, &error.to_string()),
         }
@@ -158,9 +158,9 @@ impl ChangeFeed {
 
     /// Asks the other replicas for changes that the leader no longer has in its history. If none has them, skips them
     /// and reports a gap.
-    async fn find_changes(self: Arc<Self>, span: Span) -> FeedTaskResult {
-        let permit = self.search_permits.acquire().await;
-        let parts = self.stores.poll_all_replicas(&span).await;
+    async fn recover_changes_from_replicas(self: Arc<Self>, span: RevisionSpan) -> FeedTaskResult {
+        let permit = self.replica_search_permits.acquire().await;
+        let parts = self.store_client.poll_all_replicas(&span).await;
         if parts.is_empty() {
             drop(permit);
             return self.clone().find_leader(span, NO_RESPONSE_BACKOFF).await;
@@ -170,9 +170,9 @@ impl ChangeFeed {
                 PollOutcome::Changes(changes, to) => {
                     lock(&self.state).dispatch_changes(&range, span.revision, &changes, to)
                 }
-                _ => match self.stores.current_positions(&range).await {
+                _ => match self.store_client.current_positions(&range).await {
                     Ok(current) => {
-                        current.iter().for_each(|current| lock(&self.state).skip_to_current(span.revision, current))
+                        current.iter().for_each(|current| lock(&self.state).skip_lost_changes(span.revision, current))
                     }
                     Err(error) => lock(&self.state).fail_watchers(&range, &error.to_string()),
                 },
@@ -185,14 +185,14 @@ impl ChangeFeed {
 /// The result of a finished task of the change feed: a poll for changes, or a search for a leader or for compacted
 /// changes.
 enum FeedTaskResult {
-    Poll { id: u64, store: StoreId, spans: Vec<Span>, response: Option<Vec<SpanUpdate>> },
+    Poll { id: u64, store: StoreId, spans: Vec<RevisionSpan>, response: Option<Vec<SpanUpdate>> },
     ReplicaSearch(KeyRange),
 }
 
 /// The change feed's background task, which polls the stores for changes and searches for shard leaders. It exits when
 /// no keys are watched.
 struct FeedWorker {
-    feeds: Arc<ChangeFeed>,
+    change_feed: Arc<ChangeFeed>,
     in_flight: FuturesUnordered<BoxFuture<'static, FeedTaskResult>>,
     /// Number of polls in flight that carry fewer than [`POLL_SPANS_MAX`] spans.
     underfilled_polls_in_flight: usize,
@@ -203,7 +203,7 @@ struct FeedWorker {
 impl FeedWorker {
     fn new(feeds: Arc<ChangeFeed>) -> FeedWorker {
         FeedWorker {
-            feeds,
+            change_feed: feeds,
             in_flight: FuturesUnordered::new(),
             underfilled_polls_in_flight: 0,
             last_batch_at: Instant::default(),
@@ -211,13 +211,13 @@ impl FeedWorker {
     }
 
     async fn run(mut self) {
-        let feeds = self.feeds.clone();
+        let feeds = self.change_feed.clone();
         let mut done = None;
         loop {
             buggify!(Watches, "watch-feed-late");
             let is_batching = {
                 let state = &mut *lock(&feeds.state);
-                let busy = done.take().map(|done| self.handle_result(state, done)).unwrap_or_default();
+                let busy = done.take().map(|done| self.handle_task_result(state, done)).unwrap_or_default();
                 self.send_polls(state, busy);
                 invariant!(
                     state.are_all_ranges_scheduled(),
@@ -249,9 +249,9 @@ impl FeedWorker {
     /// Sends polls for the `busy` ranges, whose last poll returned changes. Also polls the idle ranges in
     /// `ranges_to_poll`, unless they are being held back for batching.
     fn send_polls(&mut self, state: &mut FeedState, mut busy: Vec<KeyRange>) {
-        let router = self.feeds.router.clone();
+        let router = self.change_feed.router.clone();
         let now = router.env().now();
-        if self.underfilled_polls_in_flight < PARTIAL_POLLS_MAX.get()
+        if self.underfilled_polls_in_flight < UNDERFILLED_POLLS_MAX.get()
             || now.since(self.last_batch_at) >= POLL_BATCH_INTERVAL
         {
             self.last_batch_at = now;
@@ -262,10 +262,10 @@ impl FeedWorker {
             let shards = busy
                 .iter()
                 .flat_map(|range| cache.split_at_boundaries(range))
-                .map(|piece| cache.range_around(&piece.start));
+                .map(|piece| cache.enclosing_shard_or_gap(&piece.start));
             shards.map(|KeyRange { start, end }| (start, end)).collect()
         };
-        let mut polls: BTreeMap<StoreId, Vec<Span>> = BTreeMap::new();
+        let mut polls: BTreeMap<StoreId, Vec<RevisionSpan>> = BTreeMap::new();
         for (start, end) in shards {
             let shard = KeyRange { start, end };
             let spans = state.spans_to_poll(&shard);
@@ -279,13 +279,13 @@ impl FeedWorker {
         }
     }
 
-    fn send_poll(&mut self, state: &mut FeedState, store: StoreId, spans: Vec<Span>) {
-        let feeds = self.feeds.clone();
+    fn send_poll(&mut self, state: &mut FeedState, store: StoreId, spans: Vec<RevisionSpan>) {
+        let feeds = self.change_feed.clone();
         let id = feeds.next_id.fetch_add(1, Relaxed);
-        spans.iter().for_each(|span| state.assign(&span.range, AssignedTask::Poll(id)));
+        spans.iter().for_each(|span| state.assign_ranges(&span.range, AssignedTask::Poll(id)));
         self.underfilled_polls_in_flight += usize::from(spans.len() < POLL_SPANS_MAX.get());
         let poll = async move {
-            let response = feeds.stores.poll(store, spans.clone(), LONG_POLL_WAIT, false).await;
+            let response = feeds.store_client.poll(store, spans.clone(), LONG_POLL_WAIT, false).await;
             buggify!(Watches, "watch-poll-answer-late", response);
             FeedTaskResult::Poll { id, store, spans, response }
         };
@@ -294,11 +294,11 @@ impl FeedWorker {
 
     /// Handles the result of a poll for changes, or of a search for a leader or for compacted changes. Returns the
     /// ranges that must be polled again immediately.
-    fn handle_result(&mut self, state: &mut FeedState, done: FeedTaskResult) -> Vec<KeyRange> {
+    fn handle_task_result(&mut self, state: &mut FeedState, done: FeedTaskResult) -> Vec<KeyRange> {
         let (number, store, spans, response) = match done {
             FeedTaskResult::Poll { id, store, spans, response } => (id, store, spans, response),
             FeedTaskResult::ReplicaSearch(range) => {
-                let released = state.release(&range, AssignedTask::ReplicaSearch);
+                let released = state.unassign_ranges(&range, AssignedTask::ReplicaSearch);
                 state.ranges_to_poll.extend(released);
                 return Vec::new();
             }
@@ -308,24 +308,24 @@ impl FeedWorker {
         let has_failed = response.is_none();
         probe!(Watches, has_failed, "the poll of a watch gets no answer");
         let mut is_busy = false;
-        for SpanUpdate { span, range, outcome } in response.into_iter().flatten() {
+        for SpanUpdate { span_index: span, range, outcome } in response.into_iter().flatten() {
             is_busy |= matches!(&outcome, PollOutcome::Changes(changes, _) if !changes.is_empty());
             match outcome {
                 PollOutcome::Changes(changes, to) => {
                     state.dispatch_changes(&range, spans[span as usize].revision, &changes, to)
                 }
                 PollOutcome::Compacted => {
-                    state.release(&range, poll).iter().for_each(|released| self.start_history_search(state, released))
+                    state.unassign_ranges(&range, poll).iter().for_each(|released| self.start_change_recovery(state, released))
                 }
                 PollOutcome::NotServedHere(route)
-                    if self.feeds.router.record_redirect(&range.start, store, route.as_deref()) => {}
+                    if self.change_feed.router.record_redirect(&range.start, store, route.as_deref()) => {}
                 PollOutcome::NotServedHere(_) => state
-                    .release(&range, poll)
+                    .unassign_ranges(&range, poll)
                     .iter()
                     .for_each(|released| self.start_leader_search(state, released, NO_LEADER_BACKOFF)),
             }
         }
-        let mut rest: Vec<_> = spans.iter().flat_map(|span| state.release(&span.range, poll)).collect();
+        let mut rest: Vec<_> = spans.iter().flat_map(|span| state.unassign_ranges(&span.range, poll)).collect();
         if has_failed {
             rest.drain(..).for_each(|released| self.start_leader_search(state, &released, NO_RESPONSE_BACKOFF));
         } else if !is_busy {
@@ -335,13 +335,13 @@ impl FeedWorker {
     }
 
     fn start_leader_search(&mut self, state: &mut FeedState, range: &KeyRange, min_duration: Duration) {
-        state.assign(range, AssignedTask::ReplicaSearch);
+        state.assign_ranges(range, AssignedTask::ReplicaSearch);
         self.in_flight
-            .extend(state.spans(range).map(|span| self.feeds.clone().find_leader(span, min_duration).boxed()));
+            .extend(state.spans(range).map(|span| self.change_feed.clone().find_leader(span, min_duration).boxed()));
     }
 
-    fn start_history_search(&mut self, state: &mut FeedState, range: &KeyRange) {
-        state.assign(range, AssignedTask::ReplicaSearch);
-        self.in_flight.extend(state.spans(range).map(|span| self.feeds.clone().find_changes(span).boxed()));
+    fn start_change_recovery(&mut self, state: &mut FeedState, range: &KeyRange) {
+        state.assign_ranges(range, AssignedTask::ReplicaSearch);
+        self.in_flight.extend(state.spans(range).map(|span| self.change_feed.clone().recover_changes_from_replicas(span).boxed()));
     }
 }

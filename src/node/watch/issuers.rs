@@ -18,7 +18,7 @@ use futures_util::{StreamExt, stream::FuturesUnordered};
 use matrixkv_base::{
     mutex::lock,
     types::{ClusterId, Incarnation, NodeToken, StoreId},
-    wire::{Forwarded, Response},
+    wire::{ForwardedRequest, Response},
 };
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -30,16 +30,16 @@ use crate::error::Error;
 /// new field would break them.
 const CLUSTER_ID_MASK: u64 = (1 << 24) - 1;
 /// Flag bit that is set in every [`TokenIssuer`] and in no cluster id, to tell the two apart.
-const ISSUER_FLAG_BIT: u64 = 1 << 63;
+const TOKEN_ISSUER_MARKER_BIT: u64 = 1 << 63;
 /// Maximum number of other nodes' incarnations that a node remembers in order to validate the resume tokens that they
 /// issued.
 const PEER_ISSUERS_MAX: usize = 4096;
 /// Maximum number of attempts to ask an unresponsive store whether it knows the node incarnation that issued a resume
 /// token.
-const LOOKUP_ATTEMPTS: usize = 2;
+const ISSUER_LOOKUP_ATTEMPTS_MAX: usize = 2;
 /// Timeout for asking another store whether it knows the node incarnation that issued a resume token. Also the minimum
 /// interval between two attempts.
-const LOOKUP_TIMEOUT: Duration = Duration::from_millis(800);
+const ISSUER_LOOKUP_TIMEOUT: Duration = Duration::from_millis(800);
 
 /// Identifies the node incarnation that issued a resume token: a hash of the node and its incarnation number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,7 +47,7 @@ pub(crate) struct TokenIssuer(pub u64);
 
 impl TokenIssuer {
     pub fn new(node: NodeToken, incarnation: Incarnation) -> TokenIssuer {
-        TokenIssuer((xxh3_64_with_seed(&incarnation.0.to_le_bytes(), node.0) | ISSUER_FLAG_BIT) & !CLUSTER_ID_MASK)
+        TokenIssuer((xxh3_64_with_seed(&incarnation.0.to_le_bytes(), node.0) | TOKEN_ISSUER_MARKER_BIT) & !CLUSTER_ID_MASK)
     }
 
     /// Extracts the issuer from a token's `cluster` field, or returns `None` if the field holds only the cluster id.
@@ -55,7 +55,7 @@ impl TokenIssuer {
     pub fn from_cluster_field(cluster: u64, own: ClusterId) -> Result<Option<TokenIssuer>, Error> {
         if cluster == own.0 {
             Ok(None)
-        } else if cluster & ISSUER_FLAG_BIT == 0 {
+        } else if cluster & TOKEN_ISSUER_MARKER_BIT == 0 {
             Err(Error::invalid(format!("the token belongs to cluster {cluster}, but this is cluster {}", own.0)))
         } else if cluster & CLUSTER_ID_MASK != own.0 & CLUSTER_ID_MASK {
             Err(Error::invalid(format!("the token belongs to another cluster, but this is cluster {}", own.0)))
@@ -72,19 +72,19 @@ pub(crate) struct IssuerRegistry(Arc<Mutex<KnownIssuers>>);
 #[derive(Default)]
 struct KnownIssuers {
     /// This node's incarnations, as recorded in its data directory. The current one is last.
-    own: Vec<TokenIssuer>,
+    own_incarnations: Vec<TokenIssuer>,
     /// Incarnations of other nodes, oldest first.
-    peers: VecDeque<TokenIssuer>,
+    peer_issuers: VecDeque<TokenIssuer>,
 }
 
 impl IssuerRegistry {
-    pub fn set_own(&self, own: Vec<TokenIssuer>) {
-        lock(&self.0).own = own;
+    pub fn set_own_incarnations(&self, own: Vec<TokenIssuer>) {
+        lock(&self.0).own_incarnations = own;
     }
 
     /// Remembers an incarnation of another node, and evicts the oldest one if the list is full.
     pub fn record_peer(&self, issuer: TokenIssuer) {
-        let peers = &mut lock(&self.0).peers;
+        let peers = &mut lock(&self.0).peer_issuers;
         if peers.iter().rev().any(|known| *known == issuer) {
             return;
         }
@@ -99,7 +99,7 @@ impl Watches {
     /// Returns the `cluster` field for tokens that this node issues: its current incarnation's hash combined with the
     /// cluster id.
     pub(super) fn cluster_id_with_issuer_hash(&self) -> u64 {
-        let issuer = *lock(&self.issuers.0).own.last().expect("the data directory lists the current incarnation");
+        let issuer = *lock(&self.resume_token_issuers.0).own_incarnations.last().expect("the data directory lists the current incarnation");
         issuer.0 | (self.router.cluster().0 & CLUSTER_ID_MASK)
     }
 
@@ -115,32 +115,32 @@ impl Watches {
         {
             return true;
         }
-        let known = lock(&self.issuers.0);
-        known.own.contains(&issuer) || known.peers.contains(&issuer)
+        let known = lock(&self.resume_token_issuers.0);
+        known.own_incarnations.contains(&issuer) || known.peer_issuers.contains(&issuer)
     }
 
     /// Returns whether this node or any reachable store knows the incarnation `issuer`.
-    pub(super) async fn find_issuer(&self, issuer: TokenIssuer) -> bool {
+    pub(super) async fn is_issuer_known_in_cluster(&self, issuer: TokenIssuer) -> bool {
         if self.knows_issuer(issuer) {
             return true;
         }
         let mut unanswered: Vec<_> = {
             let address_book = self.router.address_book();
-            let stores = address_book.stores.values().filter(|store| !store.state.is_gone());
+            let stores = address_book.stores.values().filter(|store| !store.state.is_lost_or_removed());
             stores.map(|store| store.id).collect()
         };
-        for round in 1..=LOOKUP_ATTEMPTS {
+        for round in 1..=ISSUER_LOOKUP_ATTEMPTS_MAX {
             let started_at = self.router.env().now();
             let query = |store: StoreId| async move {
                 let response =
-                    self.router.call_store(store, Forwarded::KnowsWatchTokenIssuer(issuer.0), LOOKUP_TIMEOUT).await;
+                    self.router.call_store(store, ForwardedRequest::KnowsWatchTokenIssuer(issuer.0), ISSUER_LOOKUP_TIMEOUT).await;
                 (store, response)
             };
             let mut responses: FuturesUnordered<_> = std::mem::take(&mut unanswered).into_iter().map(query).collect();
             while let Some((store, response)) = responses.next().await {
                 match response {
                     Ok(Response::KnowsWatchTokenIssuer(true)) => {
-                        self.issuers.record_peer(issuer);
+                        self.resume_token_issuers.record_peer(issuer);
                         return true;
                     }
                     Ok(Response::KnowsWatchTokenIssuer(false)) => {}
@@ -149,8 +149,8 @@ impl Watches {
             }
             // Wait out the rest of the timeout before retrying: a call over a broken link fails immediately, but
             // finding a relay takes time.
-            if round < LOOKUP_ATTEMPTS && !unanswered.is_empty() {
-                self.router.env().sleep(LOOKUP_TIMEOUT.saturating_sub(self.router.env().now().since(started_at))).await;
+            if round < ISSUER_LOOKUP_ATTEMPTS_MAX && !unanswered.is_empty() {
+                self.router.env().sleep(ISSUER_LOOKUP_TIMEOUT.saturating_sub(self.router.env().now().since(started_at))).await;
             }
         }
         false

@@ -15,30 +15,30 @@ use bytes::Bytes;
 use matrixkv_base::mutex::lock;
 use matrixkv_client::api::watch::{Data, Event};
 
-use crate::router::LIST_PAGE_BYTES;
+use crate::router::WATCH_LIST_PAGE_BYTES;
 
 /// The text that ends an event's `data` line.
-const DATA_END: &str = "}\n";
+const SSE_DATA_LINE_SUFFIX: &str = "}\n";
 
 /// The encoded large values that at least one watcher still has to write, by key and version.
 #[derive(Default)]
 pub(crate) struct LargeValueCache {
     by_version: Mutex<BTreeMap<(Bytes, u64), Weak<LargeValue>>>,
-    bytes: Arc<AtomicUsize>,
+    total_bytes: Arc<AtomicUsize>,
 }
 
 /// The encoded `put` event of a large value, up to the fields that differ between watchers.
 pub(crate) struct LargeValue {
     encoded_event: OnceLock<Box<[u8]>>,
     /// The memory that a watcher reserved for the text. It is released when the last watcher drops the value.
-    pub reservation: OnceLock<Arc<dyn Send + Sync>>,
-    total_bytes: Arc<AtomicUsize>,
+    pub memory_reservation: OnceLock<Arc<dyn Send + Sync>>,
+    cache_total_bytes: Arc<AtomicUsize>,
 }
 
 impl LargeValueCache {
     /// Returns the total size of all encoded large values.
     pub fn bytes(&self) -> usize {
-        self.bytes.load(Relaxed)
+        self.total_bytes.load(Relaxed)
     }
 
     /// Returns the additional bytes that encoding `value` would take, or zero if it is small or already shared.
@@ -48,16 +48,16 @@ impl LargeValueCache {
                 .get(&(key.clone(), version))
                 .is_some_and(|large_value| large_value.strong_count() > 0)
         };
-        if value.len() <= LIST_PAGE_BYTES.get() || is_shared() { 0 } else { encoded_len(key, version, value) }
+        if value.len() <= WATCH_LIST_PAGE_BYTES.get() || is_shared() { 0 } else { encoded_len(key, version, value) }
     }
 
     /// Encodes `event`. Returns the shared prefix, if the event has a large value, and the remaining bytes.
     pub(super) fn encode_event(&self, event: &Event) -> (Option<Arc<LargeValue>>, Vec<u8>) {
         match event {
-            Event::Put { key, value, version, ttl_ms, listed } if value.len() > LIST_PAGE_BYTES.get() => {
+            Event::Put { key, value, version, ttl_ms, listed } if value.len() > WATCH_LIST_PAGE_BYTES.get() => {
                 let ttl = ttl_ms.map(|millis| format!(r#","ttl-ms":{millis}"#)).unwrap_or_default();
                 let listed = if *listed { r#","listed":true"# } else { "" };
-                (Some(self.get_or_encode(key, *version, value)), [&ttl, listed, DATA_END].concat().into())
+                (Some(self.get_or_encode(key, *version, value)), [&ttl, listed, SSE_DATA_LINE_SUFFIX].concat().into())
             }
             _ => (None, event.lines()),
         }
@@ -69,8 +69,8 @@ impl LargeValueCache {
         let known = by_version.entry((key.clone(), version)).or_default();
         let new = || LargeValue {
             encoded_event: OnceLock::new(),
-            reservation: OnceLock::new(),
-            total_bytes: self.bytes.clone(),
+            memory_reservation: OnceLock::new(),
+            cache_total_bytes: self.total_bytes.clone(),
         };
         let large_value = known.upgrade().unwrap_or_else(|| Arc::new(new()));
         *known = Arc::downgrade(&large_value);
@@ -78,8 +78,8 @@ impl LargeValueCache {
         drop(by_version);
         large_value.encoded_event.get_or_init(|| {
             let mut text = Vec::with_capacity(encoded_len(key, version, value));
-            write_text(&mut text, key, version, value).expect("writing to a Vec cannot fail");
-            self.bytes.fetch_add(text.len(), Relaxed);
+            write_put_event(&mut text, key, version, value).expect("writing to a Vec cannot fail");
+            self.total_bytes.fetch_add(text.len(), Relaxed);
             text.into()
         });
         large_value
@@ -88,7 +88,7 @@ impl LargeValueCache {
 
 /// Writes the text of a [`LargeValue`] directly to `out`. This avoids the intermediate base64 copy that
 /// [`Event::lines`] makes of a binary value.
-fn write_text(mut out: impl Write, key: &Bytes, version: u64, value: &[u8]) -> io::Result<()> {
+fn write_put_event(mut out: impl Write, key: &Bytes, version: u64, value: &[u8]) -> io::Result<()> {
     let empty = Event::Put { key: key.clone(), value: Bytes::new(), version, ttl_ms: None, listed: false };
     let fields = serde_json::to_vec(&Data { value: None, ..empty.data() })?;
     write!(out, "event: {}\ndata: ", empty.name())?;
@@ -104,7 +104,7 @@ fn write_text(mut out: impl Write, key: &Bytes, version: u64, value: &[u8]) -> i
 /// every watcher that waits for memory calls it repeatedly.
 fn encoded_len(key: &Bytes, version: u64, value: &[u8]) -> usize {
     let mut without_value = Vec::new();
-    write_text(&mut without_value, key, version, &[]).expect("writing to a Vec cannot fail");
+    write_put_event(&mut without_value, key, version, &[]).expect("writing to a Vec cannot fail");
     if str::from_utf8(value).is_err() {
         return without_value.len() + "-base64".len() + value.len().div_ceil(3) * 4;
     }
@@ -117,14 +117,14 @@ fn encoded_len(key: &Bytes, version: u64, value: &[u8]) -> usize {
 }
 
 impl LargeValue {
-    pub fn text(&self) -> &[u8] {
+    pub fn encoded_event_bytes(&self) -> &[u8] {
         self.encoded_event.get().map_or(&[], |text| text)
     }
 }
 
 impl Drop for LargeValue {
     fn drop(&mut self) {
-        self.total_bytes.fetch_sub(self.text().len(), Relaxed);
+        self.cache_total_bytes.fetch_sub(self.encoded_event_bytes().len(), Relaxed);
     }
 }
 
@@ -137,12 +137,12 @@ mod tests {
         let all_bytes = Vec::from_iter(0..=u8::MAX);
         for piece in [&b"plain"[..], &all_bytes, b"\"\n\0\xc3\xa9", b"\xff\xc3(\xf0\x9f\0"] {
             let key = Bytes::from_static(b"k\xff");
-            let value = Bytes::from(piece.repeat(LIST_PAGE_BYTES.get() / piece.len() + 1));
+            let value = Bytes::from(piece.repeat(WATCH_LIST_PAGE_BYTES.get() / piece.len() + 1));
             let cache = LargeValueCache::default();
             let announced = cache.unshared_bytes(&key, 7, &value);
             let event = Event::Put { key, value, version: 7, ttl_ms: Some(5), listed: true };
             let (large_value, rest) = cache.encode_event(&event);
-            let text = large_value.as_ref().unwrap().text();
+            let text = large_value.as_ref().unwrap().encoded_event_bytes();
             let fields = |lines: &[u8]| {
                 serde_json::from_slice::<serde_json::Value>(lines.strip_prefix(b"event: put\ndata: ").unwrap()).unwrap()
             };

@@ -35,8 +35,8 @@ use matrixkv_client::api::watch::Token;
 use matrixkv_env::Signal;
 
 pub(crate) use self::issuers::{IssuerRegistry, TokenIssuer};
-pub use self::{abridged::AbridgedToken, watcher::Watcher};
-use self::{admission::WatchPools, feeds::ChangeFeed, stores::WatchStoreClient};
+pub use self::{abridged::CompressedResumeToken, watcher::Watcher};
+use self::{admission::WatchResourcePools, feeds::ChangeFeed, stores::WatchStoreClient};
 use crate::{
     access::{self, AccessControl, Caller},
     error::Error,
@@ -47,10 +47,10 @@ use crate::{
 /// The watch service of a node: starts watches, and owns the feed and the resource pools that they share.
 pub(crate) struct Watches {
     router: Router,
-    stores: WatchStoreClient,
-    feeds: Arc<ChangeFeed>,
-    pub issuers: IssuerRegistry,
-    pools: WatchPools,
+    store_client: WatchStoreClient,
+    change_feed: Arc<ChangeFeed>,
+    pub resume_token_issuers: IssuerRegistry,
+    pools: WatchResourcePools,
     access: Arc<AccessControl>,
     limits: Limits,
     metrics: Arc<Metrics>,
@@ -63,24 +63,24 @@ pub(crate) struct Subscriber {
     /// The client's access token. Permissions are rechecked with it for as long as the watch lasts.
     pub token: Option<access::Token>,
     /// The number of open watchers from the client's address, shared between all of them.
-    pub watchers: Arc<AtomicUsize>,
+    pub client_watcher_count: Arc<AtomicUsize>,
 }
 
 /// Where a watch starts.
 pub enum WatchStart {
     /// Streams the changes to this range from now on.
-    Now(KeyRange),
+    ChangesFromNow(KeyRange),
     /// Lists the existing keys in this range, and streams their changes.
     List(KeyRange),
     /// Resumes an earlier watch from its token. If the token was compressed, its per-range revisions must first be
     /// reconstructed from the second field.
-    Resume(Token, Option<Box<AbridgedToken>>),
+    Resume(Token, Option<Box<CompressedResumeToken>>),
 }
 
 impl WatchStart {
     fn range(&self) -> KeyRange {
         match self {
-            WatchStart::Now(range) | WatchStart::List(range) => range.clone(),
+            WatchStart::ChangesFromNow(range) | WatchStart::List(range) => range.clone(),
             WatchStart::Resume(token, _) => KeyRange { start: token.start.clone(), end: token.end.clone() },
         }
     }
@@ -106,12 +106,12 @@ impl Watches {
     ) -> Self {
         let feeds = ChangeFeed::new(router.clone(), limits);
         Watches {
-            stores: WatchStoreClient::new(router.clone()),
-            issuers: IssuerRegistry::default(),
-            pools: WatchPools::new(limits, feeds.memory.bytes_max),
+            store_client: WatchStoreClient::new(router.clone()),
+            resume_token_issuers: IssuerRegistry::default(),
+            pools: WatchResourcePools::new(limits, feeds.event_memory.bytes_max),
             limits: limits.clone(),
             router,
-            feeds,
+            change_feed: feeds,
             access,
             metrics,
             stop,

@@ -14,7 +14,7 @@ use matrixkv_base::{
     invariant::invariant,
     mutex::lock,
     types::KeyRange,
-    wire::{ChangeEvent, ChangeKind, FoundValue, Span},
+    wire::{ChangeEvent, ChangeKind, FoundValue, RevisionSpan},
 };
 use matrixkv_client::api::watch::{Code, Event};
 use tokio::sync::Notify;
@@ -24,7 +24,7 @@ use super::large_values::{LargeValue, LargeValueCache};
 /// Estimated memory of an [`EncodedEvent`] in bytes, excluding its keys and its encoded text.
 const EVENT_OVERHEAD_BYTES: usize = 160;
 /// Bytes charged for one queue slot. Doubled, because the queue's buffer may be only half full.
-const SLOT_BYTES: usize = 2 * size_of::<QueueEntry>();
+const QUEUE_SLOT_BYTES: usize = 2 * size_of::<QueueEntry>();
 /// Capacity to which a queue shrinks when it becomes empty.
 const IDLE_QUEUE_CAPACITY: usize = 8;
 /// Lower bound for the byte limit of one watcher's queue.
@@ -33,9 +33,9 @@ const QUEUE_BYTES_MIN: usize = 4 << 10;
 const NODE_QUEUE_BYTES_MIN: usize = 1 << 20;
 
 /// Accounts for the memory of all queued events on this node. An event is charged once, however many queues hold it.
-pub(crate) struct EventMemory {
+pub(crate) struct QueuedEventMemory {
     /// Bytes in use, excluding those in `large_values`.
-    used: AtomicUsize,
+    used_bytes: AtomicUsize,
     pub large_values: LargeValueCache,
     /// Limit for all queued events. Above it, the watchers with the longest queues are evicted.
     pub bytes_max: usize,
@@ -44,11 +44,11 @@ pub(crate) struct EventMemory {
     queue_bytes_max: usize,
 }
 
-impl EventMemory {
-    pub fn new(limits: &Limits) -> EventMemory {
-        let history = limits.history_bytes_max();
-        EventMemory {
-            used: AtomicUsize::new(0),
+impl QueuedEventMemory {
+    pub fn new(limits: &Limits) -> QueuedEventMemory {
+        let history = limits.watch_history_bytes_max();
+        QueuedEventMemory {
+            used_bytes: AtomicUsize::new(0),
             large_values: LargeValueCache::default(),
             bytes_max: history.max(NODE_QUEUE_BYTES_MIN),
             queue_bytes_max: (history / 4).max(QUEUE_BYTES_MIN),
@@ -61,7 +61,7 @@ impl EventMemory {
     }
 
     pub fn bytes(&self) -> usize {
-        self.used.load(Relaxed) + self.large_values.bytes()
+        self.used_bytes.load(Relaxed) + self.large_values.bytes()
     }
 }
 
@@ -81,7 +81,7 @@ pub(crate) struct EncodedEvent {
     pub large_value: Option<Arc<LargeValue>>,
     /// The encoded event (see [`Event::lines`]), or only its remainder if `large_value` is set.
     pub lines: Box<[u8]>,
-    memory: Arc<EventMemory>,
+    event_memory: Arc<QueuedEventMemory>,
 }
 
 impl EncodedEvent {
@@ -90,7 +90,7 @@ impl EncodedEvent {
         change: &ChangeEvent,
         next: Option<&ChangeEvent>,
         part: &Arc<KeyRange>,
-        memory: &Arc<EventMemory>,
+        memory: &Arc<QueuedEventMemory>,
     ) -> EncodedEvent {
         let key = change.key.clone();
         let event = match &change.kind {
@@ -111,7 +111,7 @@ impl EncodedEvent {
         found: FoundValue,
         page: &Arc<KeyRange>,
         revision: u64,
-        memory: &Arc<EventMemory>,
+        memory: &Arc<QueuedEventMemory>,
     ) -> EncodedEvent {
         let keys = KeyRange::of_key(&key);
         let FoundValue { value, version, millis_left } = found;
@@ -125,7 +125,7 @@ impl EncodedEvent {
         part: &Arc<KeyRange>,
         revision: u64,
         is_last_of_revision: bool,
-        memory: &Arc<EventMemory>,
+        memory: &Arc<QueuedEventMemory>,
     ) -> EncodedEvent {
         let is_range_delete = matches!(event, Event::DeleteRange { .. });
         let (large_value, lines) = memory.large_values.encode_event(event);
@@ -138,9 +138,9 @@ impl EncodedEvent {
             is_last_of_revision,
             large_value,
             lines,
-            memory: memory.clone(),
+            event_memory: memory.clone(),
         };
-        memory.used.fetch_add(item.bytes(), Relaxed);
+        memory.used_bytes.fetch_add(item.bytes(), Relaxed);
         item
     }
 
@@ -152,7 +152,7 @@ impl EncodedEvent {
 
 impl Drop for EncodedEvent {
     fn drop(&mut self) {
-        self.memory.used.fetch_sub(self.bytes(), Relaxed);
+        self.event_memory.used_bytes.fetch_sub(self.bytes(), Relaxed);
     }
 }
 
@@ -165,10 +165,10 @@ pub(super) fn affected_keys(change: &ChangeEvent) -> KeyRange {
 }
 
 /// A span of revisions that the feed skipped, because no replica has their changes any more.
-pub(crate) struct Gap {
+pub(crate) struct MissedRevisions {
     pub range: KeyRange,
     /// The last revision that was delivered before this gap in the watch's changes.
-    pub from_revision: u64,
+    pub last_delivered_revision: u64,
     /// Changes after this revision follow the gap. Lower than `from` if a recovery rolled back writes.
     pub to_revision: u64,
 }
@@ -180,17 +180,17 @@ pub(crate) enum QueueEntry {
     /// An existing key and its value, sent while a watch lists its keys at the start.
     Row(Arc<EncodedEvent>),
     /// Marks the end of a page of listed keys: all its rows have been delivered.
-    PageEnd(Arc<Span>),
+    PageEnd(Arc<RevisionSpan>),
     /// Marks progress: all changes to these key ranges up to their revisions have been delivered.
-    Progress(Arc<[Span]>),
-    Gap(Arc<Gap>),
+    Progress(Arc<[RevisionSpan]>),
+    Gap(Arc<MissedRevisions>),
 }
 
 impl QueueEntry {
     fn bytes(&self) -> usize {
         match self {
             QueueEntry::Change(item) | QueueEntry::Row(item) => {
-                item.bytes() + item.large_value.as_ref().map_or(0, |large_value| large_value.text().len())
+                item.bytes() + item.large_value.as_ref().map_or(0, |large_value| large_value.encoded_event_bytes().len())
             }
             _ => EVENT_OVERHEAD_BYTES,
         }
@@ -200,8 +200,8 @@ impl QueueEntry {
 /// The pending entries of one watcher.
 pub(crate) struct WatcherQueue {
     state: Mutex<WatcherQueueState>,
-    changed: Notify,
-    memory: Arc<EventMemory>,
+    change_notifier: Notify,
+    event_memory: Arc<QueuedEventMemory>,
 }
 
 #[derive(Default)]
@@ -215,8 +215,8 @@ struct WatcherQueueState {
 }
 
 impl WatcherQueue {
-    pub(super) fn new(memory: Arc<EventMemory>) -> WatcherQueue {
-        WatcherQueue { state: Mutex::default(), changed: Notify::new(), memory }
+    pub(super) fn new(memory: Arc<QueuedEventMemory>) -> WatcherQueue {
+        WatcherQueue { state: Mutex::default(), change_notifier: Notify::new(), event_memory: memory }
     }
 
     /// Appends an entry, or evicts the watcher if its backlog from earlier store responses exceeds the limit.
@@ -225,16 +225,16 @@ impl WatcherQueue {
     pub(super) fn push(&self, entry: QueueEntry, response_seq: u64) {
         let mut state = lock(&self.state);
         let is_first = std::mem::replace(&mut state.response_seq, response_seq) != response_seq;
-        if is_first && state.bytes > self.memory.queue_bytes_max {
+        if is_first && state.bytes > self.event_memory.queue_bytes_max {
             drop(state);
             return self.evict();
         }
         if state.close_reason.is_none() {
             state.bytes += entry.bytes();
             state.entries.push_back(entry);
-            self.memory.used.fetch_add(SLOT_BYTES, Relaxed);
+            self.event_memory.used_bytes.fetch_add(QUEUE_SLOT_BYTES, Relaxed);
             drop(state);
-            self.changed.notify_one();
+            self.change_notifier.notify_one();
         }
     }
 
@@ -245,14 +245,14 @@ impl WatcherQueue {
             state.bytes = 0;
             std::mem::take(&mut state.entries)
         };
-        self.memory.used.fetch_sub(dropped.len() * SLOT_BYTES, Relaxed);
+        self.event_memory.used_bytes.fetch_sub(dropped.len() * QUEUE_SLOT_BYTES, Relaxed);
         self.close(Code::Slow, &"the watcher reads more slowly than its keys change".into());
     }
 
     /// Closes the queue to new entries. If it is already closed, the first reason is kept.
     pub(super) fn close(&self, code: Code, reason: &Arc<str>) {
         lock(&self.state).close_reason.get_or_insert_with(|| (code, reason.clone()));
-        self.changed.notify_one();
+        self.change_notifier.notify_one();
     }
 
     pub(super) fn bytes(&self) -> usize {
@@ -260,7 +260,7 @@ impl WatcherQueue {
     }
 
     /// Returns the number of queued entries.
-    pub fn count(&self) -> usize {
+    pub fn entry_count(&self) -> usize {
         lock(&self.state).entries.len()
     }
 
@@ -273,7 +273,7 @@ impl WatcherQueue {
             invariant!(state.bytes == 0, "an empty watcher queue still accounts for {} bytes", state.bytes);
             state.entries.shrink_to(IDLE_QUEUE_CAPACITY);
         }
-        self.memory.used.fetch_sub(SLOT_BYTES, Relaxed);
+        self.event_memory.used_bytes.fetch_sub(QUEUE_SLOT_BYTES, Relaxed);
         Some(entry)
     }
 
@@ -285,12 +285,12 @@ impl WatcherQueue {
 
     /// Waits until an entry is pushed or the queue is closed. Returns immediately if that happened since the last call.
     pub async fn wait_for_change(&self) {
-        self.changed.notified().await;
+        self.change_notifier.notified().await;
     }
 }
 
 impl Drop for WatcherQueue {
     fn drop(&mut self) {
-        self.memory.used.fetch_sub(self.count() * SLOT_BYTES, Relaxed);
+        self.event_memory.used_bytes.fetch_sub(self.entry_count() * QUEUE_SLOT_BYTES, Relaxed);
     }
 }

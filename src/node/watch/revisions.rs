@@ -5,4 +5,4 @@
 pub(super) const UNWATCHED_REVISION: u64 = u64::MAX;
 /// Sentinel revision in a resume token for keys whose last delivered revision is unknown. No shard ever reaches this
 /// revision, so a watcher that resumes from it receives `read-again`.
-pub(super) const LOST_REVISION: u64 = UNWATCHED_REVISION - 1;
+pub(super) const UNKNOWN_POSITION_REVISION: u64 = UNWATCHED_REVISION - 1;

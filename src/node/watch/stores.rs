@@ -8,19 +8,19 @@ use matrixkv_base::{
     probe::probe,
     threshold::{Threshold, threshold},
     types::{KeyRange, StoreId},
-    wire::{Forwarded, Poll, PollOutcome, Response, Span, SpanUpdate},
+    wire::{ForwardedRequest, WatchPoll, PollOutcome, Response, RevisionSpan, SpanUpdate},
 };
 
 use crate::{
     error::Error,
-    router::{LIST_PAGE_BYTES, ListedPage, Router},
+    router::{WATCH_LIST_PAGE_BYTES, ListedPage, Router},
 };
 
 /// Approximate maximum number of spans (key ranges with a revision) in one poll for changes. Kept small, because all of
 /// them are sent again after each response.
 pub(super) const POLL_SPANS_MAX: Threshold<usize> = threshold!("poll-spans", 64);
 /// Maximum number of shards whose current revisions one watch requests concurrently.
-const CONCURRENT_SHARDS_MAX: Threshold<usize> = threshold!("watch-shards", 16);
+const CONCURRENT_SHARD_REQUESTS_MAX: Threshold<usize> = threshold!("watch-shards", 16);
 /// Time allowed for a store's response to a poll, in addition to the poll's wait time and one tick.
 const POLL_RESPONSE_TIMEOUT: Duration = Duration::from_millis(900);
 /// How long a follower may take to catch up when it is polled for changes that the leader no longer has.
@@ -39,19 +39,19 @@ impl WatchStoreClient {
 
     /// Returns the current revision of each shard in `range`, in key order. They cover every write that was
     /// acknowledged before the call. As a side effect, this discovers the leaders and wakes up shards that have none.
-    pub async fn current_positions(&self, range: &KeyRange) -> Result<Vec<Span>, Error> {
+    pub async fn current_positions(&self, range: &KeyRange) -> Result<Vec<RevisionSpan>, Error> {
         let pieces = self.router.routes().split_at_boundaries(range);
         stream::iter(pieces)
             .map(|piece| self.read_positions_sequentially(piece))
-            .buffered(CONCURRENT_SHARDS_MAX.get())
+            .buffered(CONCURRENT_SHARD_REQUESTS_MAX.get())
             .try_concat()
             .await
     }
 
-    async fn read_positions_sequentially(&self, mut rest: KeyRange) -> Result<Vec<Span>, Error> {
+    async fn read_positions_sequentially(&self, mut rest: KeyRange) -> Result<Vec<RevisionSpan>, Error> {
         let mut spans = Vec::new();
         while rest.end.is_empty() || rest.start < rest.end {
-            let ListedPage { span, .. } = self.router.list(&rest, 0).await?;
+            let ListedPage { span, .. } = self.router.list_first_page(&rest, 0).await?;
             rest.start.clone_from(&span.range.end);
             spans.push(span);
             if rest.start.is_empty() {
@@ -66,7 +66,7 @@ impl WatchStoreClient {
     pub async fn poll(
         &self,
         store: StoreId,
-        spans: Vec<Span>,
+        spans: Vec<RevisionSpan>,
         wait: Duration,
         allows_followers: bool,
     ) -> Option<Vec<SpanUpdate>> {
@@ -75,13 +75,13 @@ impl WatchStoreClient {
         }
         buggify!(Watches, "watch-poll-refused", return None);
         buggify!(Watches, "watch-poll-late");
-        let poll = Poll { spans: spans.clone(), wait, bytes_max: LIST_PAGE_BYTES.get() as u32, allows_followers };
-        let timeout = wait + self.router.tick_interval() + self.router.rpc().extend_timeout(POLL_RESPONSE_TIMEOUT);
-        match self.router.call_store(store, Forwarded::Poll(Box::new(poll)), timeout).await {
+        let poll = WatchPoll { spans: spans.clone(), wait_timeout: wait, response_bytes_max: WATCH_LIST_PAGE_BYTES.get() as u32, allows_followers };
+        let timeout = wait + self.router.tick_interval() + self.router.rpc().add_round_trip_margin(POLL_RESPONSE_TIMEOUT);
+        match self.router.call_store(store, ForwardedRequest::Poll(Box::new(poll)), timeout).await {
             Ok(Response::Polled(Ok(mut parts))) => {
                 let is_part = |part: &SpanUpdate| {
                     let is_empty = !part.range.end.is_empty() && part.range.end <= part.range.start;
-                    !is_empty && spans.get(part.span as usize).is_some_and(|span| span.range.covers(&part.range))
+                    !is_empty && spans.get(part.span_index as usize).is_some_and(|span| span.range.covers(&part.range))
                 };
                 parts.retain(is_part);
                 Some(parts)
@@ -98,7 +98,7 @@ impl WatchStoreClient {
     /// Polls all replicas of a shard for changes that one of them has compacted. Returns the first response that has
     /// progress for any part of `span`. If none has, returns the parts that a replica reported as compacted, whose
     /// changes are lost.
-    pub async fn poll_all_replicas(&self, span: &Span) -> Vec<SpanUpdate> {
+    pub async fn poll_all_replicas(&self, span: &RevisionSpan) -> Vec<SpanUpdate> {
         let route = self.router.routes().find_before(&span.range.start).cloned();
         let peers = route.map(|route| route.shard.peers).unwrap_or_default();
         let polls = peers.iter().map(|peer| self.poll(peer.store, vec![span.clone()], FOLLOWER_CATCH_UP_TIMEOUT, true));
@@ -121,10 +121,10 @@ impl WatchStoreClient {
     /// Fetches the next changes for the first few `spans` without long-polling, for a watcher that is behind the node's
     /// change feed. Each update is returned with the revision that it continues from. [`PollOutcome::Compacted`] means
     /// that those changes are lost. The result is empty while leadership is changing.
-    pub async fn catch_up(&self, spans: impl Iterator<Item = Span>) -> Result<Vec<(u64, SpanUpdate)>, Error> {
-        let pieces = spans.flat_map(|Span { range, revision }| {
+    pub async fn fetch_missed_changes(&self, spans: impl Iterator<Item = RevisionSpan>) -> Result<Vec<(u64, SpanUpdate)>, Error> {
+        let pieces = spans.flat_map(|RevisionSpan { range, revision }| {
             let pieces = self.router.routes().split_at_boundaries(&range);
-            pieces.into_iter().map(move |range| Span { range, revision })
+            pieces.into_iter().map(move |range| RevisionSpan { range, revision })
         });
         let mut spans: Vec<_> = pieces.take(POLL_SPANS_MAX.get()).collect();
         let first = spans.first().expect("the watcher is behind").range.clone();
@@ -133,12 +133,12 @@ impl WatchStoreClient {
             spans.retain(|span| span.range == first || self.router.likely_leader(&span.range.start) == Some(store));
             let mut compacted = None;
             for part in self.poll(store, spans.clone(), Duration::ZERO, false).await.into_iter().flatten() {
-                let from = spans[part.span as usize].revision;
+                let from = spans[part.span_index as usize].revision;
                 match part.outcome {
                     PollOutcome::Changes(_, to) if to > from => updates.push((from, part)),
                     PollOutcome::Changes(..) => {}
                     PollOutcome::Compacted => {
-                        compacted = compacted.or(Some(Span { range: part.range, revision: from }))
+                        compacted = compacted.or(Some(RevisionSpan { range: part.range, revision: from }))
                     }
                     PollOutcome::NotServedHere(route) => {
                         _ = self.router.record_redirect(&part.range.start, store, route.as_deref())
@@ -150,7 +150,7 @@ impl WatchStoreClient {
             }
         }
         if updates.is_empty() {
-            self.router.list(&first, 0).await?;
+            self.router.list_first_page(&first, 0).await?;
         }
         Ok(updates)
     }

@@ -5,15 +5,15 @@ use std::sync::Arc;
 use bytes::Bytes;
 use matrixkv_base::{
     config::Config,
-    types::reserved::RESERVED,
-    wire::{ChangeEvent, ChangeKind, FoundValue, Span},
+    types::reserved::RESERVED_RANGE_START,
+    wire::{ChangeEvent, ChangeKind, FoundValue, RevisionSpan},
 };
 use matrixkv_client::api::watch::{Event, Message, Parser, Position, RangeMap};
 use proptest::{collection::vec, prelude::*};
 
 use super::{
     cursor::*,
-    queue::{EncodedEvent, EventMemory, Gap, QueueEntry},
+    queue::{EncodedEvent, QueuedEventMemory, MissedRevisions, QueueEntry},
     revisions::*,
     *,
 };
@@ -24,8 +24,8 @@ fn range(start: u8, end: u8) -> KeyRange {
     KeyRange { start: vec![start], end: vec![end] }
 }
 
-fn memory() -> Arc<EventMemory> {
-    Arc::new(EventMemory::new(&Config::default().limits))
+fn new_event_memory() -> Arc<QueuedEventMemory> {
+    Arc::new(QueuedEventMemory::new(&Config::default().limits))
 }
 
 /// Returns a token in which the n-th key is at the n-th of `revisions`.
@@ -39,10 +39,10 @@ fn token(revisions: impl IntoIterator<Item = Option<u64>>, has_initial_list: boo
 /// token. Omits the initial `position` event.
 fn messages(token: Token, entries: &[QueueEntry]) -> Vec<(Message, Token)> {
     let mut cursor = WatchCursor::new(token, Vec::new());
-    cursor.send_with_token(&Event::Position, true);
+    cursor.send_with_full_token(&Event::Position, true);
     entries.iter().for_each(|entry| cursor.apply_entry(entry));
     let mut parser = Parser::default();
-    parser.push(&cursor.output.into_chunks().concat());
+    parser.push(&cursor.encoded_events.into_chunks().concat());
     let mut position = Position::default();
     let messages = std::iter::from_fn(|| parser.next_message().unwrap()).map(|message| {
         position.apply(&message).unwrap();
@@ -57,7 +57,7 @@ fn events(token: Token, entries: &[QueueEntry]) -> Vec<Event> {
 
 fn entries(changes: &[ChangeEvent]) -> Vec<QueueEntry> {
     let part = Arc::new(range(0, KEYS));
-    let item = |(index, change)| EncodedEvent::from_change(change, changes.get(index + 1), &part, &memory());
+    let item = |(index, change)| EncodedEvent::from_change(change, changes.get(index + 1), &part, &new_event_memory());
     changes.iter().enumerate().map(|change| QueueEntry::Change(Arc::new(item(change)))).collect()
 }
 
@@ -110,7 +110,7 @@ proptest! {
 fn long_resume_token_is_sent_as_deltas_until_it_is_short_again() {
     let change = |revision, key| ChangeEvent { revision, key: vec![key].into(), kind: ChangeKind::Expire };
     let sent = messages(token((0..).map(Some), false), &entries(&[change(50, 1), change(50, 2)]));
-    let forms: Vec<_> = sent.iter().map(|(message, _)| (message.id.is_some(), message.step.is_some())).collect();
+    let forms: Vec<_> = sent.iter().map(|(message, _)| (message.id.is_some(), message.token_delta.is_some())).collect();
     assert_eq!(forms, [(false, true), (true, false)]);
     assert_eq!(sent[1].1, token([Some(50); KEYS as usize], false));
 }
@@ -120,9 +120,9 @@ fn initial_list_resumes_after_its_last_row_and_skips_older_changes() {
     let page = Arc::new(range(0, KEYS));
     let found = FoundValue { version: 3, millis_left: None, value: "v".into() };
     let row =
-        |key| QueueEntry::Row(Arc::new(EncodedEvent::from_row(vec![key].into(), found.clone(), &page, 7, &memory())));
+        |key| QueueEntry::Row(Arc::new(EncodedEvent::from_row(vec![key].into(), found.clone(), &page, 7, &new_event_memory())));
     let change = |revision| ChangeEvent { revision, key: vec![5].into(), kind: ChangeKind::Delete };
-    let list = [row(5), row(9), QueueEntry::PageEnd(Arc::new(Span { range: range(0, KEYS), revision: 7 }))];
+    let list = [row(5), row(9), QueueEntry::PageEnd(Arc::new(RevisionSpan { range: range(0, KEYS), revision: 7 }))];
     let all = [entries(&[change(6)]), list.into(), entries(&[change(7), change(8)])].concat();
     let sent = messages(token([], true), &all);
     assert_eq!(
@@ -138,7 +138,7 @@ fn initial_list_resumes_after_its_last_row_and_skips_older_changes() {
 #[test]
 fn read_again_is_sent_only_for_keys_that_missed_changes() {
     let gap =
-        |from, to| [QueueEntry::Gap(Arc::new(Gap { range: KeyRange::all(), from_revision: from, to_revision: to }))];
+        |from, to| [QueueEntry::Gap(Arc::new(MissedRevisions { range: KeyRange::all(), last_delivered_revision: from, to_revision: to }))];
     let read_again = |start, end| Event::ReadAgain { start: vec![start].into(), end: vec![end].into() };
     let revisions = || [3, 5, UNWATCHED_REVISION].into_iter().chain([9; KEYS as usize]).map(Some);
     assert_eq!(events(token(revisions(), false), &gap(5, 9)), [read_again(0, 2)]);
@@ -151,19 +151,19 @@ fn read_again_is_sent_only_for_keys_that_missed_changes() {
 #[test]
 fn read_again_up_to_the_etcd_range_reports_the_end_key_of_the_watch() {
     let mut spans = RangeMap::default();
-    let before = KeyRange { start: Vec::new(), end: RESERVED.to_vec() };
-    spans.set(&[], RESERVED, Some(5));
-    spans.set(RESERVED, &[], Some(UNWATCHED_REVISION));
+    let before = KeyRange { start: Vec::new(), end: RESERVED_RANGE_START.to_vec() };
+    spans.set(&[], RESERVED_RANGE_START, Some(5));
+    spans.set(RESERVED_RANGE_START, &[], Some(UNWATCHED_REVISION));
     let all =
         Token { cluster: 1, start: Vec::new(), end: Vec::new(), has_initial_list: false, is_listing: false, spans };
-    let gap = QueueEntry::Gap(Arc::new(Gap { range: before, from_revision: 5, to_revision: 9 }));
+    let gap = QueueEntry::Gap(Arc::new(MissedRevisions { range: before, last_delivered_revision: 5, to_revision: 9 }));
     assert_eq!(events(all, &[gap]), [Event::ReadAgain { start: Bytes::new(), end: Bytes::new() }]);
 }
 
 #[test]
 fn listed_rows_and_changes_share_the_encoding_of_a_large_value() {
     let page = Arc::new(range(0, KEYS));
-    let memory = memory();
+    let memory = new_event_memory();
     let key = Bytes::from(vec![5]);
     let value = Bytes::from([&[0xff][..], &vec![b'v'; 200_000]].concat());
     let row = |millis_left| {
@@ -194,13 +194,13 @@ fn latest_event_id_never_marks_a_delivered_row_as_unlisted() {
     for key in 0..KEYS {
         let found = FoundValue { version: 1, millis_left: None, value: "v".into() };
         let row =
-            EncodedEvent::from_row(vec![key].into(), found, &Arc::new(range(key, key + 1)), key.into(), &memory());
+            EncodedEvent::from_row(vec![key].into(), found, &Arc::new(range(key, key + 1)), key.into(), &new_event_memory());
         cursor.apply_entry(&QueueEntry::Row(Arc::new(row)));
-        let text = String::from_utf8(std::mem::take(&mut cursor.output).into_chunks().concat()).unwrap();
+        let text = String::from_utf8(std::mem::take(&mut cursor.encoded_events).into_chunks().concat()).unwrap();
         if let Some(id) = text.lines().find_map(|line| line.strip_prefix("id: ")) {
             last_id = id.into();
         }
         let position = Token::decode(&last_id).unwrap().spans.get(&[key]);
-        assert!(position == Some(key.into()) || position == Some(LOST_REVISION), "{key}: {position:?}");
+        assert!(position == Some(key.into()) || position == Some(UNKNOWN_POSITION_REVISION), "{key}: {position:?}");
     }
 }

@@ -11,16 +11,16 @@ use matrixkv_base::{
     threshold::{Threshold, threshold},
     types::{
         Instant, KeyRange,
-        reserved::{RESERVED, is_reserved_key},
+        reserved::{RESERVED_RANGE_START, is_reserved_key},
     },
-    wire::{ChangeKind, PollOutcome, Span, SpanUpdate},
+    wire::{ChangeKind, PollOutcome, RevisionSpan, SpanUpdate},
 };
 use matrixkv_client::api::watch::{Code, Event};
 use matrixkv_env::within;
 
 use super::{
     Subscriber, TokenFormat, Watches,
-    admission::{WatchPools, WatcherPermit},
+    admission::{WatchResourcePools, WatcherPermit},
     cursor::WatchCursor,
     feeds::Subscription,
     queue::{EncodedEvent, QueueEntry},
@@ -38,10 +38,10 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(4);
 /// Approximate number of event bytes that are batched into one write.
 const WRITE_BATCH_BYTES: Threshold<usize> = threshold!("watch-output-bytes", 16 << 10);
 /// Maximum number of rows in one page of a watch's initial list.
-const PAGE_ROWS: Threshold<u32> = threshold!("list-page-rows", 1000);
+const INITIAL_LIST_PAGE_ROWS: Threshold<u32> = threshold!("list-page-rows", 1000);
 /// A page fetch that takes longer than this releases its permit from [`WatchPools::fetches`], so that an unavailable
 /// shard does not block watchers of other shards.
-const FETCH_PERMIT_TIMEOUT: Duration = Duration::from_millis(500);
+const PAGE_FETCH_PERMIT_HOLD_MAX: Duration = Duration::from_millis(500);
 /// Delay before a watcher retries a catch-up poll that returned nothing.
 const CATCH_UP_RETRY_DELAY: Duration = Duration::from_millis(20);
 
@@ -54,15 +54,15 @@ pub struct Watcher {
     permit: WatcherPermit,
     token_format: TokenFormat,
     /// Entries that the watcher fetched directly from the stores. They are sent before the entries in its queue.
-    fetched: VecDeque<QueueEntry>,
+    fetched_entries: VecDeque<QueueEntry>,
     /// The permit that accounts for the memory of the page of entries in `fetched`.
-    page_permit: Option<Reservation>,
+    fetched_page_permit: Option<Reservation>,
     /// Bytes for large values that could not be reserved for the last page, or zero. That page was dropped, and is
     /// fetched again once this much memory is available.
     bytes_to_reserve: usize,
     /// Number of queued changes to send before the next page of existing keys is listed, so that neither the changes
     /// nor the listing starve the other.
-    entries_before_next_page: usize,
+    changes_before_next_page: usize,
     /// When the next `position` event is due.
     next_position_at: Instant,
     /// Whether the resume token has changed since the last `position` event.
@@ -77,13 +77,13 @@ pub struct Watcher {
 fn reveals_reserved_key(entry: &QueueEntry) -> bool {
     match entry {
         QueueEntry::Change(event) => is_reserved_key(&event.keys.start),
-        QueueEntry::Progress(spans) => spans.iter().any(|span| has_reserved_boundary(&span.range)),
-        QueueEntry::Gap(gap) => has_reserved_boundary(&gap.range),
+        QueueEntry::Progress(spans) => spans.iter().any(|span| starts_or_ends_in_reserved_range(&span.range)),
+        QueueEntry::Gap(gap) => starts_or_ends_in_reserved_range(&gap.range),
         QueueEntry::Row(_) | QueueEntry::PageEnd(_) => false,
     }
 }
 
-fn has_reserved_boundary(range: &KeyRange) -> bool {
+fn starts_or_ends_in_reserved_range(range: &KeyRange) -> bool {
     is_reserved_key(&range.start) || is_reserved_key(&range.end)
 }
 
@@ -115,10 +115,10 @@ impl Watcher {
             cursor,
             permit,
             token_format,
-            fetched: VecDeque::new(),
-            page_permit: None,
+            fetched_entries: VecDeque::new(),
+            fetched_page_permit: None,
             bytes_to_reserve: 0,
-            entries_before_next_page: 0,
+            changes_before_next_page: 0,
             token_changed: false,
             has_ended: false,
         }
@@ -139,22 +139,22 @@ impl Watcher {
             probe!(Watches, code == Code::Stopping, "a watch ends with its node");
             self.has_ended = true;
             self.watches.metrics.record_watch_end(code.into());
-            if code == Code::Stopping && self.subscription.queue.count() == 0 && !self.cursor.needs_catch_up() {
+            if code == Code::Stopping && self.subscription.queue.entry_count() == 0 && !self.cursor.needs_catch_up() {
                 self.advance_to_feed_position();
             }
-            self.cursor.send_with_token(&Event::Error { code, error }, true);
+            self.cursor.send_with_full_token(&Event::Error { code, error }, true);
         }
-        let output = mem::take(&mut self.cursor.output);
-        self.token_changed |= output.events > 0;
-        self.watches.metrics.record_watch_events(output.events, output.read_again_events);
+        let output = mem::take(&mut self.cursor.encoded_events);
+        self.token_changed |= output.key_event_count > 0;
+        self.watches.metrics.record_watch_events(output.key_event_count, output.resync_event_count);
         Some(output.into_chunks())
     }
 
     /// Returns whether the memory that watchers share is exhausted. In that case a stalled connection should be closed
     /// to free its part.
     pub fn is_under_memory_pressure(&self) -> bool {
-        let WatchPools { pages, large_values, .. } = &self.watches.pools;
-        self.watches.feeds.memory.is_over_limit() || pages.is_exhausted() || large_values.is_exhausted()
+        let WatchResourcePools { unsent_page_slots: pages, large_value_bytes: large_values, .. } = &self.watches.pools;
+        self.watches.change_feed.event_memory.is_over_limit() || pages.is_exhausted() || large_values.is_exhausted()
     }
 
     /// Records in the metrics that the connection was closed because the client stopped reading.
@@ -167,8 +167,8 @@ impl Watcher {
     /// Advances the resume token to the revisions that the node's change feed has reached, before the final event. The
     /// more recent the token, the more likely a store still has the history to resume from it.
     fn advance_to_feed_position(&mut self) {
-        self.subscription.request_position();
-        if let Some(entry @ QueueEntry::Progress(_)) = self.subscription.queue.pop().filter(|_| self.fetched.is_empty())
+        self.subscription.request_progress_event();
+        if let Some(entry @ QueueEntry::Progress(_)) = self.subscription.queue.pop().filter(|_| self.fetched_entries.is_empty())
         {
             self.cursor.apply_entry(&entry);
         }
@@ -178,26 +178,26 @@ impl Watcher {
     async fn fill_output(&mut self) -> Result<(), WatchCloseReason> {
         loop {
             self.check_permissions()?;
-            if self.fetched.is_empty() {
-                (self.fetched, self.page_permit) = (VecDeque::new(), None);
+            if self.fetched_entries.is_empty() {
+                (self.fetched_entries, self.fetched_page_permit) = (VecDeque::new(), None);
             }
             let now = self.watches.router.env().now();
             let is_position_due = now >= self.next_position_at;
             if is_position_due {
-                self.subscription.request_position();
+                self.subscription.request_progress_event();
             }
             while !self.encode_entries() {
                 Box::pin(self.unwatch_etcd_range_if_reserved()).await?;
-                let checked = self.fetched.pop_front().expect("the entry was put back");
+                let checked = self.fetched_entries.pop_front().expect("the entry was put back");
                 self.cursor.apply_entry(&checked);
             }
             if is_position_due {
                 self.send_position(now)?;
             }
-            if self.cursor.output.bytes > 0 {
+            if self.cursor.encoded_events.total_bytes > 0 {
                 return Ok(());
             }
-            self.page_permit = None;
+            self.fetched_page_permit = None;
             if let Some((code, reason)) = self.subscription.queue.close_reason() {
                 return Err(WatchCloseReason(code, reason.to_string()));
             }
@@ -240,10 +240,10 @@ impl Watcher {
     /// Encodes pending entries until the output is full or none are left. Returns `false` if it stopped at an entry
     /// that needs [`Self::unwatch_etcd_range_if_reserved`] first, which it leaves at the front of `fetched`.
     fn encode_entries(&mut self) -> bool {
-        while self.cursor.output.bytes < WRITE_BATCH_BYTES.get() {
-            let Some(entry) = self.fetched.pop_front().or_else(|| self.pop_queue()) else { break };
+        while self.cursor.encoded_events.total_bytes < WRITE_BATCH_BYTES.get() {
+            let Some(entry) = self.fetched_entries.pop_front().or_else(|| self.pop_queue()) else { break };
             if self.overlaps_etcd_range && reveals_reserved_key(&entry) {
-                self.fetched.push_front(entry);
+                self.fetched_entries.push_front(entry);
                 return false;
             }
             self.cursor.apply_entry(&entry);
@@ -256,24 +256,24 @@ impl Watcher {
         let is_reserved = self.watches.router.is_etcd_range_reserved().await?;
         if is_reserved {
             self.overlaps_etcd_range = false;
-            self.cursor.unwatch(&KeyRange::of_prefix(RESERVED));
+            self.cursor.unwatch(&KeyRange::of_prefix(RESERVED_RANGE_START));
         }
         Ok(is_reserved)
     }
 
     fn pop_queue(&mut self) -> Option<QueueEntry> {
-        if self.cursor.needs_catch_up() || self.cursor.token.is_listing && self.entries_before_next_page == 0 {
+        if self.cursor.needs_catch_up() || self.cursor.token.is_listing && self.changes_before_next_page == 0 {
             return None;
         }
-        self.entries_before_next_page = self.entries_before_next_page.saturating_sub(1);
+        self.changes_before_next_page = self.changes_before_next_page.saturating_sub(1);
         self.subscription.queue.pop()
     }
 
     /// Sends a `position` event, and updates the memory reservation for the token's spans.
     fn send_position(&mut self, now: Instant) -> Result<(), Error> {
         self.next_position_at = now + KEEP_ALIVE_INTERVAL;
-        self.token_changed |= self.watches.set_issuer(&mut self.cursor, self.token_format);
-        self.cursor.send_with_token(&Event::Position, mem::take(&mut self.token_changed));
+        self.token_changed |= self.watches.set_token_issuer(&mut self.cursor, self.token_format);
+        self.cursor.send_with_full_token(&Event::Position, mem::take(&mut self.token_changed));
         let token = &self.cursor.token;
         self.permit
             .reserve_spans(&KeyRange { start: token.start.clone(), end: token.end.clone() }, token.spans.boundaries())
@@ -286,9 +286,9 @@ impl Watcher {
         let pools = &self.watches.pools;
         // Reserve the memory for large values before the permit for the page. Otherwise a watcher that is waiting for
         // that memory would hold a permit that other watchers need.
-        let both = async { (pools.large_values.reserve(self.bytes_to_reserve).await, pools.pages.reserve(1).await) };
+        let both = async { (pools.large_value_bytes.reserve(self.bytes_to_reserve).await, pools.unsent_page_slots.reserve(1).await) };
         let (large_value_memory, page) = within(env, self.next_position_at.since(env.now()), both).await?;
-        self.page_permit = Some(page);
+        self.fetched_page_permit = Some(page);
         Some(large_value_memory)
     }
 
@@ -300,9 +300,9 @@ impl Watcher {
     ) -> impl Future<Output = (F::Output, Option<Reservation>)> + use<F> {
         let watches = self.watches.clone();
         async move {
-            let permit = watches.pools.fetches.reserve(1).await;
+            let permit = watches.pools.page_request_permits.reserve(1).await;
             let mut request = pin!(request);
-            if let Some(page) = within(watches.router.env(), FETCH_PERMIT_TIMEOUT, &mut request).await {
+            if let Some(page) = within(watches.router.env(), PAGE_FETCH_PERMIT_HOLD_MAX, &mut request).await {
                 return (page, Some(permit));
             }
             drop(permit);
@@ -313,7 +313,7 @@ impl Watcher {
     /// Grows `reserved` to cover `bytes` of large values. Returns `false` if the pool lacks the memory, in which case
     /// the caller must drop the page that it has fetched.
     fn reserve_large_values(&mut self, reserved: &mut Reservation, bytes: usize) -> bool {
-        let pool = &self.watches.pools.large_values;
+        let pool = &self.watches.pools.large_value_bytes;
         // Cap the reservation at half the pool, so that one slow watcher cannot block all others. A page that is larger
         // than twice the pool takes the whole pool instead, because two such pages at once would use far too much
         // memory.
@@ -332,11 +332,11 @@ impl Watcher {
             return;
         }
         let reserved = Arc::new(reserved);
-        for entry in &self.fetched {
+        for entry in &self.fetched_entries {
             if let QueueEntry::Row(event) | QueueEntry::Change(event) = entry
                 && let Some(large_value) = &event.large_value
             {
-                large_value.reservation.get_or_init(|| reserved.clone());
+                large_value.memory_reservation.get_or_init(|| reserved.clone());
             }
         }
     }
@@ -344,17 +344,17 @@ impl Watcher {
     /// Fetches the next page of the initial list into `fetched`.
     async fn fetch_list_page(&mut self, range: KeyRange) -> Result<(), Error> {
         if let Some(mut reserved) = self.reserve_page().await {
-            let (page, _permit) = self.fetch_with_permit(self.watches.router.list(&range, PAGE_ROWS.get())).await;
+            let (page, _permit) = self.fetch_with_permit(self.watches.router.list_first_page(&range, INITIAL_LIST_PAGE_ROWS.get())).await;
             buggify!(Watches, "watch-list-late", page);
             let ListedPage { rows, span } = page?;
             let has_reached =
-                has_reserved_boundary(&span.range) || rows.last().is_some_and(|(key, _)| is_reserved_key(key));
+                starts_or_ends_in_reserved_range(&span.range) || rows.last().is_some_and(|(key, _)| is_reserved_key(key));
             if self.overlaps_etcd_range && has_reached && self.unwatch_etcd_range_if_reserved().await? {
                 // The page may contain rows of the etcd layer's reserved range, so discard it. That range is no longer
                 // watched, so the next page will end before it.
                 return Ok(());
             }
-            let memory = &self.watches.feeds.memory.clone();
+            let memory = &self.watches.change_feed.event_memory.clone();
             let large_bytes =
                 rows.iter().map(|(key, row)| memory.large_values.unshared_bytes(key, row.version, &row.value));
             if self.reserve_large_values(&mut reserved, large_bytes.sum()) {
@@ -362,12 +362,12 @@ impl Watcher {
                 let rows = rows
                     .into_iter()
                     .map(|(key, found)| EncodedEvent::from_row(key, found, &page, span.revision, memory));
-                self.fetched.extend(rows.map(|row| QueueEntry::Row(Arc::new(row))));
-                self.fetched.push_back(QueueEntry::PageEnd(Arc::new(span)));
+                self.fetched_entries.extend(rows.map(|row| QueueEntry::Row(Arc::new(row))));
+                self.fetched_entries.push_back(QueueEntry::PageEnd(Arc::new(span)));
                 self.attach_reservation(reserved);
             }
         }
-        self.entries_before_next_page = self.subscription.queue.count();
+        self.changes_before_next_page = self.subscription.queue.entry_count();
         Ok(())
     }
 
@@ -378,11 +378,11 @@ impl Watcher {
         let deadline = self.watches.router.env().now() + self.watches.limits.request_deadline;
         loop {
             let (updates, permit) =
-                self.fetch_with_permit(self.watches.stores.catch_up(self.cursor.catch_up_spans())).await;
+                self.fetch_with_permit(self.watches.store_client.fetch_missed_changes(self.cursor.catch_up_spans())).await;
             buggify!(Watches, "watch-catch-up-late", updates);
             let updates = updates?;
             if !updates.is_empty() {
-                let large_bytes = updates.iter().map(|(_, part)| self.unshared_bytes(&part.outcome)).sum();
+                let large_bytes = updates.iter().map(|(_, part)| self.uncached_large_value_bytes(&part.outcome)).sum();
                 if self.reserve_large_values(&mut reserved, large_bytes) {
                     updates.into_iter().for_each(|(from, part)| self.enqueue_fetched(from, part));
                     self.attach_reservation(reserved);
@@ -401,9 +401,9 @@ impl Watcher {
     }
 
     /// Returns the encoded size of the large values in `outcome` that no other watcher already holds.
-    fn unshared_bytes(&self, outcome: &PollOutcome) -> usize {
+    fn uncached_large_value_bytes(&self, outcome: &PollOutcome) -> usize {
         let PollOutcome::Changes(changes, _) = outcome else { return 0 };
-        let large_values = &self.watches.feeds.memory.large_values;
+        let large_values = &self.watches.change_feed.event_memory.large_values;
         let bytes = changes.iter().map(|change| match &change.kind {
             ChangeKind::Put { value, version, .. } => large_values.unshared_bytes(&change.key, *version, value),
             _ => 0,
@@ -415,14 +415,14 @@ impl Watcher {
     /// more.
     fn enqueue_fetched(&mut self, from: u64, SpanUpdate { range, outcome, .. }: SpanUpdate) {
         let PollOutcome::Changes(changes, revision) = outcome else {
-            return self.fetched.extend(self.cursor.gaps(&range, from).map(|gap| QueueEntry::Gap(Arc::new(gap))));
+            return self.fetched_entries.extend(self.cursor.missed_revision_intervals(&range, from).map(|gap| QueueEntry::Gap(Arc::new(gap))));
         };
         let part = Arc::new(range.clone());
-        let memory = &self.watches.feeds.memory;
+        let memory = &self.watches.change_feed.event_memory;
         for (index, change) in changes.iter().enumerate() {
             let event = EncodedEvent::from_change(change, changes.get(index + 1), &part, memory);
-            self.fetched.push_back(QueueEntry::Change(Arc::new(event)));
+            self.fetched_entries.push_back(QueueEntry::Change(Arc::new(event)));
         }
-        self.fetched.push_back(QueueEntry::Progress([Span { range, revision }].into()));
+        self.fetched_entries.push_back(QueueEntry::Progress([RevisionSpan { range, revision }].into()));
     }
 }

@@ -46,12 +46,12 @@ mod write;
 
 pub use api::{Caller, Connection, KeyspaceReport, KeyspaceSizes, Layer, Peer, client};
 pub use format::{
-    Cause, Code, Error, Status, fence_appliers,
+    Cause, Code, Error, Status, fence_off_log_appliers,
     grpc::{Socket, Spawner},
     proto, rows,
 };
 pub use host::{
-    Freshness, Host, Node, Pending, Permit, Pool, REQUEST_BYTES, RowPage, Scan, ScanQueue, SpacePolicy, StaleRead,
+    Freshness, Host, Node, Pending, Permit, Pool, WRITE_REQUEST_BYTES_MAX, RowPage, Scan, ScanQueue, DiskSpacePolicy, StaleRead,
     Storage,
 };
 pub use prost::Message;

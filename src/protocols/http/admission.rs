@@ -10,7 +10,7 @@ use matrixkv_node::{
     gateway::Gateway,
 };
 
-use super::{bodies::attach_to_response, error::ApiError, request::head::is_read, responses::error_response};
+use super::{bodies::attach_to_response, error::ApiError, request::head::is_read_only_method, responses::error_response};
 
 /// Bytes reserved for a cluster status response while it is being collected and its real size is unknown.
 const STATUS_RESERVATION_BYTES: usize = 32 << 10;
@@ -23,12 +23,12 @@ pub(super) async fn call_with_limits<F: Future<Output = Response>>(
 ) -> Response {
     let response = match request.uri().path() {
         "/scan" | "/export" => serve_scan_page(gateway, call(request)).await,
-        "/ui/events" => return serve_console_events(&gateway.budget.console_streams, call(request)).await,
+        "/ui/events" => return serve_console_events(&gateway.budget.console_stream_permits, call(request)).await,
         "/watch" | "/delete-range" => return call(request).await,
         // These routes need no token, and their responses are short or constant.
         "/" | "/health" | "/ready" | "/version" | "/openapi.json" => Ok(call(request).await),
-        path if path.starts_with("/ui") || !is_read(request.method()) => Ok(call(request).await),
-        _ => serve_cluster_status(&gateway.budget.status_responses, call(request)).await,
+        path if path.starts_with("/ui") || !is_read_only_method(request.method()) => Ok(call(request).await),
+        _ => serve_cluster_status(&gateway.budget.status_response_bytes, call(request)).await,
     };
     response.unwrap_or_else(|full| error_response(&ApiError::for_key("", full)))
 }
@@ -38,7 +38,7 @@ async fn serve_scan_page(
     gateway: &Gateway,
     handler: impl Future<Output = Response>,
 ) -> Result<Response, PoolExhausted> {
-    let _permit = within(&gateway.env, gateway.limits.request_deadline, gateway.budget.pages.reserve(1))
+    let _permit = within(&gateway.env, gateway.limits.request_deadline, gateway.budget.page_read_permits.reserve(1))
         .await
         .ok_or(PoolExhausted)?;
     Ok(handler.await)

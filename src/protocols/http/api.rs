@@ -8,7 +8,7 @@ use matrixkv_base::{probe::probe_each, types::Instant};
 use matrixkv_client::api::{OPENAPI, keyspaces::Keyspaces};
 use matrixkv_node::{
     error::{Cause, Error},
-    gateway::{Admin, Exporter, Gateway, Viewer},
+    gateway::{AdminGateway, Exporter, Gateway, ViewerGateway},
     metrics::MetricsAudience,
     port::{Handler, Port, PortContext},
 };
@@ -23,7 +23,7 @@ use super::{
     request::ignored_params,
     responses::{add_hint, error_response, failure_response, json, json_body, key_read_error, wants_hint},
     restored,
-    routing::{Endpoint, dispatch, endpoints, finish_response, head_as_get, is_served, unknown_path, wrong_method},
+    routing::{Endpoint, dispatch, endpoints, finish_response, head_as_get, is_success_or_redirect, unknown_path, wrong_method},
     scan, settings, timeline, top, txn, upgrade, users, verify, views,
 };
 
@@ -35,7 +35,7 @@ enum Route {
     /// The path is a prefix that is followed by a key. [`kv::kv`] handles all methods.
     KeyInPath,
     /// A path with one endpoint per method. The method is checked first, and the handler's arguments check the role.
-    Plain(&'static [Endpoint<Gateway>]),
+    MethodFirst(&'static [Endpoint<Gateway>]),
     /// Like `Plain`, but the role is checked before the method, so an unauthorized caller gets 401 or 403, not 405.
     RoleFirst(&'static [Endpoint<Gateway>]),
 }
@@ -64,50 +64,50 @@ static ROUTES: &[(&str, Route)] = &[
     ("/txn", Route::Key(Method::POST, KeyHandler::Txn)),
     ("/batch", Route::Key(Method::POST, KeyHandler::Batch)),
     (kv::PATH, Route::KeyInPath),
-    route!(Plain "/scan": GET scan::scan(Authorized, Uri, HeaderMap)),
-    route!(Plain "/cuts": POST consistent_snapshots::create(Authorized),
+    route!(MethodFirst "/scan": GET scan::scan(Authorized, Uri, HeaderMap)),
+    route!(MethodFirst "/cuts": POST consistent_snapshots::create(Authorized),
         DELETE consistent_snapshots::release(Authorized, Uri)),
-    route!(Plain "/export": GET export::export(Exporter, Uri), POST export::export_from_body(Exporter, Uri, Body)),
-    route!(Plain "/export/metadata": GET export::metadata(Exporter)),
-    route!(Plain "/export/revisions": POST export_changes::revisions(Exporter, Body)),
-    route!(Plain "/export/changes": POST export_changes::changes(Exporter, Body)),
-    route!(Plain "/export/rows": POST export_changes::rows(Exporter, Body)),
-    route!(Plain "/time": GET export::time(Authorized)),
-    route!(Plain "/backups": POST export::backup_command(Exporter, Body)),
-    route!(Plain "/import": POST kv::import(Authorized, Uri, HeaderMap, Body)),
-    route!(Plain "/split": POST operate::split(Admin, Body)),
-    route!(Plain "/presplit": POST ranges::presplit(Admin, Body)),
-    route!(Plain "/merge": POST ranges::merge(Admin, Body)),
-    route!(Plain "/delete-range": POST ranges::delete_range(Authorized, Body)),
-    route!(Plain "/watch": GET ranges::watch(Authorized, Method, Uri, HeaderMap, Body),
+    route!(MethodFirst "/export": GET export::export(Exporter, Uri), POST export::export_from_body(Exporter, Uri, Body)),
+    route!(MethodFirst "/export/metadata": GET export::metadata(Exporter)),
+    route!(MethodFirst "/export/revisions": POST export_changes::export_shard_revisions(Exporter, Body)),
+    route!(MethodFirst "/export/changes": POST export_changes::export_changed_keys(Exporter, Body)),
+    route!(MethodFirst "/export/rows": POST export_changes::export_snapshot_rows(Exporter, Body)),
+    route!(MethodFirst "/time": GET export::get_cluster_time(Authorized)),
+    route!(MethodFirst "/backups": POST export::backup_command(Exporter, Body)),
+    route!(MethodFirst "/import": POST kv::import(Authorized, Uri, HeaderMap, Body)),
+    route!(MethodFirst "/split": POST operate::split(AdminGateway, Body)),
+    route!(MethodFirst "/presplit": POST ranges::presplit(AdminGateway, Body)),
+    route!(MethodFirst "/merge": POST ranges::merge(AdminGateway, Body)),
+    route!(MethodFirst "/delete-range": POST ranges::delete_range(Authorized, Body)),
+    route!(MethodFirst "/watch": GET ranges::watch(Authorized, Method, Uri, HeaderMap, Body),
         POST ranges::watch(Authorized, Method, Uri, HeaderMap, Body)),
-    route!(Plain "/explain": GET operate::explain(Viewer, Uri)),
-    route!(Plain "/recovery": GET recovery::preview(Viewer, Uri)),
-    route!(Plain "/restored": GET restored::show(Viewer), POST restored::confirm(Admin, Body)),
-    route!(Plain "/verify": GET verify::progress(Viewer), POST verify::begin(Admin, Body)),
-    route!(Plain "/upgrade": GET upgrade::show(Viewer), POST upgrade::finish(Admin, Body)),
-    route!(Plain "/keyspaces": GET keyspaces(Viewer)),
-    route!(Plain "/top": GET top::show(Admin)),
-    route!(Plain "/timeline": GET timeline::show(Viewer)),
-    route!(Plain "/shards": GET shards(Viewer, Uri)),
-    route!(Plain "/status": GET status(Viewer, Uri)),
-    route!(Plain "/stores": GET stores(Viewer)),
-    route!(Plain "/health": GET monitor::health()),
-    route!(Plain "/ready": GET ready(Authorized, Uri, HeaderMap)),
-    route!(Plain "/metrics": GET metrics_text(Authorized)),
-    route!(Plain "/version": GET version(Authorized)),
-    route!(Plain "/openapi.json": GET openapi()),
-    route!(RoleFirst "/operators": GET operate::operators(Viewer), POST operate::submit_command(Admin, Body)),
-    route!(RoleFirst "/config": GET settings::show(Viewer), POST settings::set(Admin, Body)),
-    route!(RoleFirst "/users": GET users::show(Admin), POST users::change(Admin, Body)),
-    route!(RoleFirst "/prophet": GET prophet(Viewer), POST operate::recover_prophet(Admin, Body)),
-    route!(Plain "/": GET console::redirect_from_root()),
-    route!(Plain "/ui": GET console::add_trailing_slash()),
-    route!(Plain "/ui/": GET console::page(Authorized)),
-    route!(Plain "/ui/app.js": GET console::script()),
-    route!(Plain "/ui/style.css": GET console::style()),
-    route!(Plain "/ui/icon.svg": GET console::icon()),
-    route!(Plain "/ui/events": GET console::events(Viewer)),
+    route!(MethodFirst "/explain": GET operate::explain(ViewerGateway, Uri)),
+    route!(MethodFirst "/recovery": GET recovery::preview(ViewerGateway, Uri)),
+    route!(MethodFirst "/restored": GET restored::get_restore_status(ViewerGateway), POST restored::confirm(AdminGateway, Body)),
+    route!(MethodFirst "/verify": GET verify::progress(ViewerGateway), POST verify::start_verification(AdminGateway, Body)),
+    route!(MethodFirst "/upgrade": GET upgrade::get_upgrade_status(ViewerGateway), POST upgrade::finish(AdminGateway, Body)),
+    route!(MethodFirst "/keyspaces": GET list_keyspaces(ViewerGateway)),
+    route!(MethodFirst "/top": GET top::get_usage_report(AdminGateway)),
+    route!(MethodFirst "/timeline": GET timeline::get_timeline(ViewerGateway)),
+    route!(MethodFirst "/shards": GET list_shards(ViewerGateway, Uri)),
+    route!(MethodFirst "/status": GET status(ViewerGateway, Uri)),
+    route!(MethodFirst "/stores": GET list_stores(ViewerGateway)),
+    route!(MethodFirst "/health": GET monitor::health()),
+    route!(MethodFirst "/ready": GET ready(Authorized, Uri, HeaderMap)),
+    route!(MethodFirst "/metrics": GET metrics_text(Authorized)),
+    route!(MethodFirst "/version": GET version(Authorized)),
+    route!(MethodFirst "/openapi.json": GET openapi()),
+    route!(RoleFirst "/operators": GET operate::operators(ViewerGateway), POST operate::submit_command(AdminGateway, Body)),
+    route!(RoleFirst "/config": GET settings::show(ViewerGateway), POST settings::set(AdminGateway, Body)),
+    route!(RoleFirst "/users": GET users::list_users(AdminGateway), POST users::handle_user_change(AdminGateway, Body)),
+    route!(RoleFirst "/prophet": GET prophet(ViewerGateway), POST operate::recover_prophet(AdminGateway, Body)),
+    route!(MethodFirst "/": GET console::redirect_from_root()),
+    route!(MethodFirst "/ui": GET console::add_trailing_slash()),
+    route!(MethodFirst "/ui/": GET console::page(Authorized)),
+    route!(MethodFirst "/ui/app.js": GET console::script()),
+    route!(MethodFirst "/ui/style.css": GET console::style()),
+    route!(MethodFirst "/ui/icon.svg": GET console::icon()),
+    route!(MethodFirst "/ui/events": GET console::events(ViewerGateway)),
 ];
 
 fn find_route(path: &str) -> Option<&'static Route> {
@@ -190,7 +190,7 @@ impl ApiHandler {
                 batch::batch(gateway, &head, body).await.unwrap_or_else(|error| error_response(&error))
             }
         };
-        probe_each!(is_served(&response), "HTTP serves", format!("{method} {}", head.uri.path()), key_route_names());
+        probe_each!(is_success_or_redirect(&response), "HTTP serves", format!("{method} {}", head.uri.path()), key_route_names());
         response
     }
 
@@ -198,7 +198,7 @@ impl ApiHandler {
     async fn call_endpoint(&self, route: Option<&'static Route>, request: Request) -> Response {
         let method = request.method().clone();
         let response = match route {
-            Some(Route::Plain(endpoints)) => dispatch(endpoints, &self.gateway, request).await,
+            Some(Route::MethodFirst(endpoints)) => dispatch(endpoints, &self.gateway, request).await,
             Some(Route::RoleFirst(endpoints)) => {
                 let (head, body) = request.into_parts();
                 if let Err(error) = authorize(&head, &self.gateway) {
@@ -229,7 +229,7 @@ impl Handler for ApiHandler {
 
     async fn handle(&self, mut request: Request) -> Response {
         let has_token = request.headers().contains_key(header::AUTHORIZATION);
-        let warning = ignored_params::strip(&mut request);
+        let warning = ignored_params::strip_ignored_params(&mut request);
         let event_source = EventSource::from_request(&request);
         let mut response = self.route(request).await;
         if let Some(event_source) = event_source {
@@ -249,28 +249,28 @@ async fn openapi() -> Response {
     json_body(StatusCode::OK, OPENAPI.into())
 }
 
-async fn shards(gateway: Viewer, uri: Uri) -> Response {
-    match parse::is_local(&uri) {
+async fn list_shards(gateway: ViewerGateway, uri: Uri) -> Response {
+    match parse::requests_only_local_shards(&uri) {
         Err(error) => error_response(&error),
         Ok(true) => {
             let store = gateway.store();
             let (routes, quarantined) = gateway.local_shards().await;
-            json(StatusCode::OK, &views::store_shards(store, routes, &quarantined))
+            json(StatusCode::OK, &views::store_shards_json(store, routes, &quarantined))
         }
         Ok(false) => {
             let status = gateway.cluster_status().await;
             let diagnosis = gateway.health_checker().diagnose_shards(&status).await;
-            json(StatusCode::OK, &views::cluster_shards(status, &diagnosis))
+            json(StatusCode::OK, &views::cluster_shards_json(status, &diagnosis))
         }
     }
 }
 
-async fn status(gateway: Viewer, uri: Uri) -> Response {
+async fn status(gateway: ViewerGateway, uri: Uri) -> Response {
     let to_stop = match parse::node_to_stop(&uri) {
         Ok(node) => node,
         Err(error) => return error_response(&error),
     };
-    match views::status(&gateway.health_checker().diagnose().await, to_stop) {
+    match views::status_json(&gateway.health_checker().diagnose().await, to_stop) {
         Ok(status) => json(StatusCode::OK, &status),
         Err(_) if gateway.store().is_none() => failure_response(&Error::new(
             Cause::Starting,
@@ -280,16 +280,16 @@ async fn status(gateway: Viewer, uri: Uri) -> Response {
     }
 }
 
-async fn stores(gateway: Viewer) -> Response {
-    json(StatusCode::OK, &views::stores(&gateway.cluster_status().await))
+async fn list_stores(gateway: ViewerGateway) -> Response {
+    json(StatusCode::OK, &views::stores_json(&gateway.cluster_status().await))
 }
 
-async fn keyspaces(gateway: Viewer) -> Result<Response, ApiError> {
+async fn list_keyspaces(gateway: ViewerGateway) -> Result<Response, ApiError> {
     Ok(json(StatusCode::OK, &Keyspaces { keyspaces: gateway.keyspaces().await?, error: String::new() }))
 }
 
-async fn prophet(gateway: Viewer) -> Response {
-    json(StatusCode::OK, &views::prophet(&gateway.cluster_status().await))
+async fn prophet(gateway: ViewerGateway) -> Response {
+    json(StatusCode::OK, &views::prophet_status_json(&gateway.cluster_status().await))
 }
 
 async fn ready(Authorized(gateway): Authorized, uri: Uri, headers: HeaderMap) -> Response {
@@ -306,5 +306,5 @@ async fn metrics_text(Authorized(gateway): Authorized) -> Response {
 
 async fn version(Authorized(gateway): Authorized) -> Response {
     let cluster_version = gateway.cluster_version().map_or(0, |version| version.0);
-    json(StatusCode::OK, &views::version(cluster_version))
+    json(StatusCode::OK, &views::version_json(cluster_version))
 }

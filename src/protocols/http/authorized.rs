@@ -13,7 +13,7 @@ use matrixkv_node::{
 
 use super::{
     error::ApiError,
-    request::head::{self, is_read},
+    request::head::{self, is_read_only_method},
     responses::error_response,
 };
 
@@ -30,7 +30,7 @@ pub(super) fn authorize(request: &Parts, gateway: &Gateway) -> Result<Gateway, A
         RequiredPermission::Role(role) => gateway.caller().require_role(role)?,
         RequiredPermission::Backups => gateway.caller().require_backup_access()?,
     }
-    head::check(request, &gateway.limits)?;
+    head::validate_headers(request, &gateway.limits)?;
     if !matches!(path, "/export" | "/scan" | "/txn") {
         return Ok(gateway);
     }
@@ -82,7 +82,7 @@ fn required_permission(method: &Method, path: &str) -> Option<RequiredPermission
         "/export" | "/export/metadata" | "/backups" => return Some(RequiredPermission::Backups),
         "/export/revisions" | "/export/changes" | "/export/rows" => return Some(RequiredPermission::Backups),
         "/split" | "/presplit" | "/merge" | "/users" | "/top" => Role::Admin,
-        _ if is_read(method) => Role::Viewer,
+        _ if is_read_only_method(method) => Role::Viewer,
         _ => Role::Admin,
     };
     Some(RequiredPermission::Role(role))

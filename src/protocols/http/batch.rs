@@ -28,7 +28,7 @@ use matrixkv_base::{
     probe::probe,
     wire::{ConditionResult, FoundValue, Op, OpResult, ReadDetail},
 };
-use matrixkv_client::api::batch::{MEDIA_TYPE, append_field, field_bytes_max};
+use matrixkv_client::api::batch::{MEDIA_TYPE, append_field, encoded_field_bytes_max};
 use matrixkv_node::{
     budget::{PoolExhausted, Reservation},
     error::{Cause, Error},
@@ -45,7 +45,7 @@ use super::{
 
 /// Bytes of each batch response that are not charged to the node's memory budget, so that small batches still work
 /// while other clients have exhausted it.
-const UNCHARGED_BYTES: usize = 16 << 10;
+const UNCHARGED_RESPONSE_BYTES_MAX: usize = 16 << 10;
 /// Bytes charged for each response line, excluding its value and route hint. They are reserved before any operation of
 /// the batch starts, so that lack of memory cannot lose the outcome of a write.
 const LINE_OVERHEAD_BYTES: usize = 256;
@@ -53,34 +53,34 @@ const LINE_OVERHEAD_BYTES: usize = 256;
 const CHUNK_BYTES: usize = 64 << 10;
 
 /// Headers of a batch response. `x-accel-buffering` makes nginx forward each line immediately.
-const HEADERS: [(HeaderName, &str); 2] =
+const BATCH_RESPONSE_HEADERS: [(HeaderName, &str); 2] =
     [(header::CONTENT_TYPE, MEDIA_TYPE), (HeaderName::from_static("x-accel-buffering"), "no")];
 
 /// One or more lines of a batch response, and whether they are the last lines of that response.
-type Chunk = (Bytes, bool);
+type ResponseChunk = (Bytes, bool);
 
 /// Handles `POST /batch`. The response is streamed unless all parts complete within the first chunk.
 pub(super) async fn batch(gateway: Gateway, head: &Parts, body: Body) -> Result<Response, ApiError> {
     let body = read_body(&gateway, body).await?;
-    let detail = ReadDetail::Ttl;
+    let detail = ReadDetail::VersionAndTtl;
     let limits = &gateway.limits;
     let caller = gateway.caller();
     let unix_time = gateway.env.unix_time();
     let parts = BatchParser { body: &body.bytes, limits, caller, unix_time, detail }.parse_parts()?;
     let mut line_memory = Reservation::default();
     let line_bytes = parts.len() * LINE_OVERHEAD_BYTES;
-    let reserved = gateway.budget.responses.resize(&mut line_memory, line_bytes.saturating_sub(UNCHARGED_BYTES));
+    let reserved = gateway.budget.response_bytes.resize(&mut line_memory, line_bytes.saturating_sub(UNCHARGED_RESPONSE_BYTES_MAX));
     reserved.map_err(|full| ApiError::for_key("", full))?;
     let wants_hints = wants_hint(&head.headers);
     let lines = BatchResponseWriter {
         wants_hints,
-        uncharged_bytes_left: UNCHARGED_BYTES.saturating_sub(line_bytes),
+        uncharged_bytes_left: UNCHARGED_RESPONSE_BYTES_MAX.saturating_sub(line_bytes),
         ..BatchResponseWriter::default()
     };
     // The channel can be unbounded, because its chunks are charged to the memory budget.
     let (sender, mut chunks) = mpsc::unbounded_channel();
     gateway.env.spawn("batch", run_parts(gateway.clone(), parts, body, lines, sender));
-    let shutdown_error = || Error::new(Cause::Stopping, "the node is shutting down").may_have_happened();
+    let shutdown_error = || Error::new(Cause::Stopping, "the node is shutting down").with_unknown_outcome();
     let (first, is_last) = chunks.recv().await.ok_or_else(shutdown_error)?;
     probe!(Protocols, !is_last, "a batch answers some parts before the others");
     let body = if is_last {
@@ -92,7 +92,7 @@ pub(super) async fn batch(gateway: Gateway, head: &Parts, body: Body) -> Result<
         });
         Body::from_stream(stream::iter([first]).chain(rest).map(Ok::<_, Infallible>))
     };
-    let mut response = (HEADERS, body).into_response();
+    let mut response = (BATCH_RESPONSE_HEADERS, body).into_response();
     if wants_hints {
         add_hint(&mut response, gateway.route_hint(None));
     }
@@ -106,7 +106,7 @@ async fn run_parts(
     parts: Vec<Result<Op, ApiError>>,
     _body: RequestBody,
     mut lines: BatchResponseWriter,
-    chunks: mpsc::UnboundedSender<Chunk>,
+    chunks: mpsc::UnboundedSender<ResponseChunk>,
 ) {
     planted!(NumberResponsesByCompletion, keep count = parts.len());
     let mut running: FuturesUnordered<_> = (0..).zip(parts).map(|(part, op)| execute(&gateway, part, op)).collect();
@@ -115,7 +115,7 @@ async fn run_parts(
         let mut next = Some(first);
         // Operations that complete together share a response chunk, and thus a single socket write.
         while let Some(completed) = next.take() {
-            planted!(NumberResponsesByCompletion, let completed = CompletedPart { part: count - running.len() - 1, ..completed });
+            planted!(NumberResponsesByCompletion, let completed = CompletedPart { operation_index: count - running.len() - 1, ..completed });
             lines.write_part(&gateway, completed);
             if lines.json.len() < CHUNK_BYTES {
                 next = running.next().now_or_never().flatten();
@@ -128,7 +128,7 @@ async fn run_parts(
 /// The result of one part (a single get, set or delete) of a `POST /batch` request.
 struct CompletedPart {
     /// The index of the operation within its batch.
-    part: usize,
+    operation_index: usize,
     /// The key of the operation. Empty if the operation failed validation.
     key: Bytes,
     result: Result<OpResult, ApiError>,
@@ -145,7 +145,7 @@ async fn execute(gateway: &Gateway, part: usize, op: Result<Op, ApiError>) -> Co
         let _in_flight = gateway.admit(op.name()).map_err(|full| ApiError::for_key("", full))?;
         Ok(gateway.execute(op).await?)
     };
-    CompletedPart { part, result: result.await, key }
+    CompletedPart { operation_index: part, result: result.await, key }
 }
 
 /// Builds the chunks of a batch response, with one [`matrixkv_client::api::batch::PartResponse`] per line.
@@ -162,11 +162,11 @@ struct BatchResponseWriter {
 
 impl BatchResponseWriter {
     /// Appends the response line for a completed operation of the batch.
-    fn write_part(&mut self, gateway: &Gateway, CompletedPart { part, key, result }: CompletedPart) {
+    fn write_part(&mut self, gateway: &Gateway, CompletedPart { operation_index: part, key, result }: CompletedPart) {
         self.write_formatted(format_args!(r#"{{"part":{part}"#));
         match result {
             Ok(OpResult::Found(Some(found), _)) => {
-                match self.reserve(gateway, field_bytes_max("value", &found.value)) {
+                match self.reserve(gateway, encoded_field_bytes_max("value", &found.value)) {
                     Ok(()) => self.write_value(&found),
                     Err(full) => self.write_error(&ApiError::for_key("", full)),
                 }
@@ -175,7 +175,7 @@ impl BatchResponseWriter {
                 self.write_error(&ApiError::new(StatusCode::NOT_FOUND, "", "the key is missing"))
             }
             Ok(OpResult::Written(written)) => self.write_write_result(written.condition_result),
-            Ok(_) => self.write_error(&Error::unexpected_reply("a part").may_have_happened().into()),
+            Ok(_) => self.write_error(&Error::unexpected_reply("a part").with_unknown_outcome().into()),
             Err(error) => self.write_error(&error),
         }
         // Look up the route hint only after the operation has run, because running it refreshes a stale entry in the
@@ -211,7 +211,7 @@ impl BatchResponseWriter {
         }
     }
 
-    fn write_error(&mut self, ApiError { status, code, error, next_number, .. }: &ApiError) {
+    fn write_error(&mut self, ApiError { status, code, error, next_sequence_number: next_number, .. }: &ApiError) {
         self.write_formatted(format_args!(r#","status":{}"#, status.as_u16()));
         append_field(&mut self.json, "error", error.as_bytes());
         append_field(&mut self.json, "code", <&str>::from(code).as_bytes());
@@ -233,7 +233,7 @@ impl BatchResponseWriter {
             return Ok(());
         }
         let total = self.reservation.size() + bytes;
-        gateway.budget.responses.resize(&mut self.reservation, total)
+        gateway.budget.response_bytes.resize(&mut self.reservation, total)
     }
 
     /// Takes the current chunk, with its memory reservation attached.

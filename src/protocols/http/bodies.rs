@@ -9,7 +9,7 @@ use http_body_util::BodyExt;
 use hyper::body::Body as _;
 use matrixkv_env::within;
 use matrixkv_node::{
-    budget::{Budget, CHARGED_BYTES_MIN, PoolExhausted, Reservation},
+    budget::{ClientResourcePools, CHARGED_BYTES_MIN, PoolExhausted, Reservation},
     gateway::Gateway,
 };
 use serde::de::DeserializeOwned;
@@ -21,17 +21,17 @@ use super::{
 };
 
 /// Maximum size of an admin command, in bytes. The limit is low because parsed JSON takes many times as much memory.
-const COMMAND_BYTES_MAX: usize = 1 << 20;
+const ADMIN_COMMAND_BYTES_MAX: usize = 1 << 20;
 
 /// Charges a response body to the budget until the client has read it or disconnected. Small bodies are not charged.
-pub(super) async fn charge_response(budget: &Budget, response: Response) -> Result<Response, PoolExhausted> {
+pub(super) async fn charge_response(budget: &ClientResourcePools, response: Response) -> Result<Response, PoolExhausted> {
     let bytes = response.body().size_hint().lower();
     if bytes < CHARGED_BYTES_MIN {
         return Ok(response);
     }
     // A value near the size limit can exceed the whole pool once it is encoded as JSON. Cap the reservation, so that
     // such a response succeeds when the pool is otherwise unused.
-    attach_to_response(budget.responses.try_reserve_capped(bytes as usize)?, response).await
+    attach_to_response(budget.response_bytes.try_reserve_capped(bytes as usize)?, response).await
 }
 
 /// Attaches a memory reservation to a response, to be released when the client has read the body or disconnected.
@@ -47,16 +47,16 @@ pub(super) async fn attach_to_response(
 /// Ties a memory reservation to the lifetime of `bytes`. Attaching it to the body would release it too soon: hyper
 /// drops a body early, but keeps its bytes until they are written.
 pub(super) fn attach_reservation(bytes: Bytes, reservation: impl Send + 'static) -> Bytes {
-    Bytes::from_owner(ReservedBytes { bytes, _reservation: reservation })
+    Bytes::from_owner(BytesWithReservation { bytes, _reservation: reservation })
 }
 
 /// Response bytes together with the memory reservation that covers them.
-struct ReservedBytes<S> {
+struct BytesWithReservation<S> {
     bytes: Bytes,
     _reservation: S,
 }
 
-impl<S> AsRef<[u8]> for ReservedBytes<S> {
+impl<S> AsRef<[u8]> for BytesWithReservation<S> {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
@@ -88,7 +88,7 @@ pub(super) async fn read_json<T: DeserializeOwned>(
     body: Body,
     error_prefix: &str,
 ) -> Result<T, ApiError> {
-    read_json_limited(gateway, body, gateway.limits.body_bytes_max.min(COMMAND_BYTES_MAX), error_prefix).await
+    read_json_limited(gateway, body, gateway.limits.body_bytes_max.min(ADMIN_COMMAND_BYTES_MAX), error_prefix).await
 }
 
 /// Reads and parses a JSON body that contains escaped keys. Unlike [`read_json`], this ignores `body-bytes-max`,
@@ -99,7 +99,7 @@ pub(super) async fn read_json_with_keys<T: DeserializeOwned>(
     error_prefix: &str,
 ) -> Result<T, ApiError> {
     // A range has two keys, and each key byte takes up to five bytes once escaped.
-    read_json_limited(gateway, body, COMMAND_BYTES_MAX + 10 * gateway.limits.key_bytes_max, error_prefix).await
+    read_json_limited(gateway, body, ADMIN_COMMAND_BYTES_MAX + 10 * gateway.limits.key_bytes_max, error_prefix).await
 }
 
 async fn read_json_limited<T: DeserializeOwned>(
@@ -133,7 +133,7 @@ async fn read_body_limited(
 ///
 /// The buffer grows only as data arrives, so a client that announces a large body and sends nothing takes no memory.
 /// Frames are copied, because each would otherwise keep one of hyper's buffers alive.
-async fn collect_body(mut body: Body, max: usize, budget: &Budget) -> Result<Option<RequestBody>, ApiError> {
+async fn collect_body(mut body: Body, max: usize, budget: &ClientResourcePools) -> Result<Option<RequestBody>, ApiError> {
     let mut bytes = Vec::new();
     let mut reservations = Vec::new();
     let len_max = body.size_hint().exact().map_or(max, |announced| usize::try_from(announced).unwrap_or(usize::MAX));
@@ -151,8 +151,8 @@ async fn collect_body(mut body: Body, max: usize, budget: &Budget) -> Result<Opt
             let capacity = needed.max(2 * bytes.capacity()).min(len_max);
             let more = capacity - bytes.capacity();
             let is_short = len_max as u64 <= CHARGED_BYTES_MIN;
-            let use_fallback_pool = |full| if is_short { budget.short_requests.try_reserve(more) } else { Err(full) };
-            let reservation = budget.requests.try_reserve(more).or_else(use_fallback_pool);
+            let use_fallback_pool = |full| if is_short { budget.short_request_reserve_bytes.try_reserve(more) } else { Err(full) };
+            let reservation = budget.request_body_bytes.try_reserve(more).or_else(use_fallback_pool);
             reservations.push(reservation.map_err(|full| ApiError::for_key("", full))?);
             bytes.reserve_exact(capacity - bytes.len());
         }

@@ -19,14 +19,14 @@ use matrixkv_base::{
 };
 use matrixkv_client::api::timeline::TimelineEvent;
 use matrixkv_env::within;
-use matrixkv_node::gateway::{Admin, Viewer};
+use matrixkv_node::gateway::{AdminGateway, ViewerGateway};
 use serde::Serialize;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{authorized::Authorized, event_source, operate, samples::SamplesEvent, timeline, top, views};
 
 /// How often the cluster state is polled for each open console.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const STATUS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How many of the latest timeline events of each kind the page receives. They are all resent whenever there is a new
 /// one.
 const EVENTS_PER_KIND_MAX: usize = 50;
@@ -95,7 +95,7 @@ type SentEventHashes = BTreeMap<&'static str, u64>;
 ///
 /// The streams are separate because polling an unhealthy cluster takes seconds. The counts arrive every second or two
 /// regardless, which also shows the page that this node has not hung.
-pub(super) async fn events(gateway: Viewer) -> Response {
+pub(super) async fn events(gateway: ViewerGateway) -> Response {
     let state = stream::unfold((gateway.clone(), SentEventHashes::new()), async |(gateway, mut sent)| {
         wait_for_next_poll(&gateway, sent.is_empty()).await?;
         Some((cluster_state_events(&gateway, &mut sent).await, (gateway, sent)))
@@ -112,9 +112,9 @@ pub(super) async fn events(gateway: Viewer) -> Response {
 
 /// Waits until it is time to poll the cluster again for a web console. Returns `None` if the user has lost access or
 /// the node is shutting down, so that an open console never delays a shutdown.
-async fn wait_for_next_poll(gateway: &Viewer, is_first: bool) -> Option<()> {
+async fn wait_for_next_poll(gateway: &ViewerGateway, is_first: bool) -> Option<()> {
     gateway.reauthenticate().caller().require_role(Role::Viewer).ok()?;
-    (is_first || within(&gateway.env, POLL_INTERVAL, gateway.stop.raised()).await.is_none()).then_some(())
+    (is_first || within(&gateway.env, STATUS_POLL_INTERVAL, gateway.stop_signal.raised()).await.is_none()).then_some(())
 }
 
 /// One node's entry in the console's `traffic` event.
@@ -139,7 +139,7 @@ struct RequestCountsJson {
 impl NodeTraffic {
     fn new((store, traffic): (StoreId, Option<Traffic>)) -> NodeTraffic {
         let millis = |time: Duration| time.as_micros() as f64 / 1000.0;
-        let counts = traffic.map(|Traffic { incarnation, clock, requests, latency_buckets, .. }| RequestCountsJson {
+        let counts = traffic.map(|Traffic { incarnation, monotonic_time: clock, requests, latency_buckets, .. }| RequestCountsJson {
             incarnation: incarnation.0,
             clock: millis(clock),
             requests,
@@ -151,13 +151,13 @@ impl NodeTraffic {
 
 /// Returns server-sent events for the web console: the current request counts, the load samples after `cursor`, and the
 /// event timeline if it has changed.
-async fn traffic_events(gateway: &Viewer, sent: &mut SentEventHashes, cursor: &mut TelemetryCursor) -> String {
-    let (nodes, mut timeline) = join(gateway.health_checker().traffic(), timeline::collect(gateway)).await;
+async fn traffic_events(gateway: &ViewerGateway, sent: &mut SentEventHashes, cursor: &mut TelemetryCursor) -> String {
+    let (nodes, mut timeline) = join(gateway.health_checker().request_counts_by_store(), timeline::collect_timeline(gateway)).await;
     let mut text = event("traffic", &nodes.into_iter().map(NodeTraffic::new).collect::<Vec<_>>());
     // The call to `timeline::collect` has also fetched the other nodes' latest load samples into the local telemetry.
     text += &event("samples", &SamplesEvent::collect_after(&gateway.metrics.telemetry, gateway.env.now(), cursor));
     keep_latest_of_each_kind(&mut timeline.events);
-    append_if_changed(&mut text, sent, "timeline", &timeline);
+    append_event_if_changed(&mut text, sent, "timeline", &timeline);
     text
 }
 
@@ -177,12 +177,12 @@ fn keep_latest_of_each_kind(events: &mut Vec<TimelineEvent>) {
 
 /// Returns server-sent events for each part of the cluster state that has changed. The text starts with an SSE comment,
 /// so that it is never empty.
-async fn cluster_state_events(gateway: &Viewer, sent: &mut SentEventHashes) -> String {
+async fn cluster_state_events(gateway: &ViewerGateway, sent: &mut SentEventHashes) -> String {
     let mut text = ":\n\n".to_owned();
     // Only administrators get the `top` report (the busiest users and keys), because it contains keys that a viewer may
     // not read.
-    let admin = Admin::new(gateway.reauthenticate()).ok();
-    let top = OptionFuture::from(admin.as_ref().map(top::collect));
+    let admin = AdminGateway::new(gateway.reauthenticate()).ok();
+    let top = OptionFuture::from(admin.as_ref().map(top::collect_usage_report));
     let (cluster, diagnosis, operators, top, loads) = join5(
         gateway.cluster_status(),
         gateway.health_checker().diagnose(),
@@ -191,28 +191,28 @@ async fn cluster_state_events(gateway: &Viewer, sent: &mut SentEventHashes) -> S
         gateway.health_checker().shard_loads(),
     )
     .await;
-    append_if_changed(&mut text, sent, "stores", &views::stores(&cluster));
-    append_if_changed(&mut text, sent, "consoles", &diagnosis.other_consoles(cluster.store));
-    append_if_changed(&mut text, sent, "shards", &views::cluster_shards(cluster, &diagnosis));
+    append_event_if_changed(&mut text, sent, "stores", &views::stores_json(&cluster));
+    append_event_if_changed(&mut text, sent, "consoles", &diagnosis.other_consoles(cluster.store));
+    append_event_if_changed(&mut text, sent, "shards", &views::cluster_shards_json(cluster, &diagnosis));
     let sizes: BTreeMap<_, _> = diagnosis.shard_sizes().map(|(shard, size)| (shard.0, size)).collect();
-    append_if_changed(&mut text, sent, "sizes", &sizes);
+    append_event_if_changed(&mut text, sent, "sizes", &sizes);
     let rounded = |(shard, rate): (ShardId, f64)| (shard.0, (rate * 10.0).round() / 10.0);
-    append_if_changed(&mut text, sent, "loads", &loads.into_iter().map(rounded).collect::<BTreeMap<_, _>>());
-    append_if_changed(
+    append_event_if_changed(&mut text, sent, "loads", &loads.into_iter().map(rounded).collect::<BTreeMap<_, _>>());
+    append_event_if_changed(
         &mut text,
         sent,
         "status",
-        &views::status(&diagnosis, None).expect("status cannot fail without a can-stop node"),
+        &views::status_json(&diagnosis, None).expect("status cannot fail without a can-stop node"),
     );
     if let Ok(operators) = operators {
-        append_if_changed(&mut text, sent, "operators", &operators);
+        append_event_if_changed(&mut text, sent, "operators", &operators);
     }
-    append_if_changed(&mut text, sent, "top", &top);
+    append_event_if_changed(&mut text, sent, "top", &top);
     text
 }
 
 /// Appends a server-sent event to `text`, unless it equals the last one sent under `name`.
-fn append_if_changed(text: &mut String, sent: &mut SentEventHashes, name: &'static str, content: &impl Serialize) {
+fn append_event_if_changed(text: &mut String, sent: &mut SentEventHashes, name: &'static str, content: &impl Serialize) {
     let event = event(name, content);
     let hash = xxh3_64(event.as_bytes());
     if sent.insert(name, hash) != Some(hash) {

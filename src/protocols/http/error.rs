@@ -16,7 +16,7 @@ pub struct ApiError {
     /// The error message: what went wrong and, for invalid input, what would be valid.
     pub error: String,
     /// The next valid sequence number of the client's session, if the request had a stale one.
-    pub next_number: Option<u64>,
+    pub next_sequence_number: Option<u64>,
     /// Seconds until a retry can succeed, if known. Sent as the `Retry-After` header.
     pub retry_after: Option<u64>,
 }
@@ -35,7 +35,7 @@ impl ApiError {
             | StatusCode::NOT_IMPLEMENTED => ErrorCode::Unsupported,
             _ => ErrorCode::Invalid,
         };
-        ApiError { status, code, key: key.to_owned(), error: error.into(), next_number: None, retry_after: None }
+        ApiError { status, code, key: key.to_owned(), error: error.into(), next_sequence_number: None, retry_after: None }
     }
 
     /// Creates a 400 Bad Request error.
@@ -62,7 +62,7 @@ impl ApiError {
             Cause::Denied => (StatusCode::FORBIDDEN, ErrorCode::Denied),
             Cause::Starting => (UNAVAILABLE, ErrorCode::Starting),
             Cause::Stopping => (UNAVAILABLE, ErrorCode::Stopping),
-            Cause::NeedsVersion { .. } => (UNAVAILABLE, ErrorCode::NeedsVersion),
+            Cause::ClusterVersionTooOld { .. } => (UNAVAILABLE, ErrorCode::NeedsVersion),
             Cause::NoMajority => (UNAVAILABLE, ErrorCode::NoMajority),
             Cause::Unavailable => (UNAVAILABLE, ErrorCode::Unavailable),
             Cause::ProphetUnavailable => (UNAVAILABLE, ErrorCode::NoProphet),
@@ -82,7 +82,7 @@ impl ApiError {
         };
         let retry_after =
             if let Cause::IdempotencyLimitReached { seconds } = error.cause() { Some(seconds) } else { None };
-        ApiError { status, code, key: key.to_owned(), error: error.to_string(), next_number, retry_after }
+        ApiError { status, code, key: key.to_owned(), error: error.to_string(), next_sequence_number: next_number, retry_after }
     }
 }
 
@@ -103,10 +103,10 @@ mod tests {
 
     #[test]
     fn stale_sequence_number_is_409_unless_the_outcome_is_unknown() {
-        let stale = Error::refused(StoreId(1), &RefusalCause::StaleNumber(StaleSequenceNumber { next: 7 }).into());
-        let parts = |ApiError { status, code, next_number, .. }| (status.as_u16(), code, next_number);
+        let stale = Error::refused(StoreId(1), &RefusalCause::OutdatedSequenceNumber(StaleSequenceNumber { next: 7 }).into());
+        let parts = |ApiError { status, code, next_sequence_number: next_number, .. }| (status.as_u16(), code, next_number);
         assert_eq!(parts(stale.clone().into()), (409, ErrorCode::StaleNumber, Some(7)));
-        assert_eq!(parts(stale.clone().may_have_happened().into()), (504, ErrorCode::StaleNumber, None));
+        assert_eq!(parts(stale.clone().with_unknown_outcome().into()), (504, ErrorCode::StaleNumber, None));
         assert_eq!(parts(Error::invalid(stale.to_string()).into()), (400, ErrorCode::Invalid, None));
     }
 }

@@ -19,7 +19,7 @@ use super::request::keys::LAST_EVENT_ID;
 const MEDIA_TYPE: &str = "text/event-stream";
 
 /// The routes that respond with server-sent events.
-const PATHS: [&str; 2] = ["/watch", "/ui/events"];
+const EVENT_STREAM_PATHS: [&str; 2] = ["/watch", "/ui/events"];
 
 /// Response headers of every event stream. Without `x-accel-buffering`, nginx buffers the events.
 pub(super) const HEADERS: [(HeaderName, &str); 3] = [
@@ -43,7 +43,7 @@ impl EventSource {
     /// Detects an `EventSource` from its request. Returns `None` for other clients, which get the real error status and
     /// can use it to fail over.
     pub fn from_request(request: &Request) -> Option<EventSource> {
-        if request.method() != Method::GET || !PATHS.contains(&request.uri().path()) {
+        if request.method() != Method::GET || !EVENT_STREAM_PATHS.contains(&request.uri().path()) {
             return None;
         }
         let headers = request.headers();
@@ -82,5 +82,5 @@ impl EventSource {
 
 /// Returns whether a request that begins with the bytes `head` may come from an `EventSource`.
 pub(super) fn may_be_event_source(head: &[u8]) -> bool {
-    head.strip_prefix(b"GET ").is_some_and(|target| PATHS.iter().any(|path| target.starts_with(path.as_bytes())))
+    head.strip_prefix(b"GET ").is_some_and(|target| EVENT_STREAM_PATHS.iter().any(|path| target.starts_with(path.as_bytes())))
 }

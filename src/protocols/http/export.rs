@@ -89,7 +89,7 @@ pub(super) fn write_page(
         json.push_escaped(StringEncoding::ExportRowFormat, &value)?;
         json.push_raw(r"\n");
     }
-    let mut rest = Page { ttls: page.ttls.take().unwrap_or_default(), cluster_id: gateway.cluster().0, ..page.into() };
+    let mut rest = Page { ttls: page.ttl_millis_by_row_index.take().unwrap_or_default(), cluster_id: gateway.cluster().0, ..page.into() };
     if let Some(next) = rest.next.as_mut().filter(|_| is_from_snapshot) {
         next.view.clear();
     }
@@ -105,17 +105,17 @@ pub(super) async fn metadata(gateway: Exporter) -> Result<Response, ApiError> {
         stored.settings.describe().into_iter().map(|setting| (setting.key.to_owned(), setting.value)).collect();
     let metadata = Metadata {
         cluster_id: gateway.cluster().0,
-        fresh: stored.is_fresh,
+        fresh: stored.is_fresh_from_prophet,
         users,
         settings,
-        generation: stored.generation,
+        generation: stored.key_version_generation,
     };
     // Going through `json!` sorts the fields of this response alphabetically.
     Ok(json(StatusCode::OK, &serde_json::json!(ExportedMetadata { metadata, error: String::new() })))
 }
 
 /// Handles `GET /time`: returns the latest Unix time that the clocks of a majority of the nodes have reached.
-pub(super) async fn time(Authorized(gateway): Authorized) -> Result<Response, ApiError> {
+pub(super) async fn get_cluster_time(Authorized(gateway): Authorized) -> Result<Response, ApiError> {
     if gateway.is_below_version(ClusterVersion::SAFE_DEFAULTS) {
         return Err(ApiError::needs_version("some nodes run a build without /time, or hold the upgrade open"));
     }

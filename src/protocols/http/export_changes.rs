@@ -32,17 +32,17 @@ fn escape_all(keys: &[Bytes]) -> Vec<String> {
 }
 
 /// Handles `POST /export/revisions`: returns each shard's revision and locked keys in a consistent snapshot.
-pub(super) async fn revisions(gateway: Exporter, body: Body) -> Result<Response, ApiError> {
+pub(super) async fn export_shard_revisions(gateway: Exporter, body: Body) -> Result<Response, ApiError> {
     let RevisionsRequest { cut } = read_request(&gateway, body).await?;
     let found = gateway.revisions(parse::snapshot_id(&cut)?).await?;
     let stores = found.stores.iter().map(|(store, incarnation)| format!("{}.{}", store.0, incarnation.0)).collect();
     let shards = found.shard_views.iter().map(|entry| ShardRevision {
         start: escape(&entry.range.start),
         revision: entry.revision,
-        locked: escape_all(&entry.locked),
+        locked: escape_all(&entry.locked_keys),
     });
-    let times = found.times.iter().map(|entry| (entry.shard.0, entry.time)).collect();
-    let stamp = found.times.iter().map(|entry| entry.ttl_base_unix_millis).max();
+    let times = found.shard_clock_times.iter().map(|entry| (entry.shard.0, entry.time)).collect();
+    let stamp = found.shard_clock_times.iter().map(|entry| entry.ttl_base_unix_millis).max();
     let cluster_id = gateway.cluster().0;
     Ok(json(
         StatusCode::OK,
@@ -52,7 +52,7 @@ pub(super) async fn revisions(gateway: Exporter, body: Body) -> Result<Response,
 
 /// Handles `POST /export/changes`: returns a page of the keys and ranges that changed between a revision and a
 /// consistent snapshot.
-pub(super) async fn changes(gateway: Exporter, body: Body) -> Result<Response, ApiError> {
+pub(super) async fn export_changed_keys(gateway: Exporter, body: Body) -> Result<Response, ApiError> {
     let ChangesRequest { cut, range, after } = read_request(&gateway, body).await?;
     let changed = gateway.changed_keys(parse::snapshot_id(&cut)?, parse_range(&range)?, after).await?;
     let ranges = changed.ranges.iter().map(EscapedRange::from).collect();
@@ -62,7 +62,7 @@ pub(super) async fn changes(gateway: Exporter, body: Body) -> Result<Response, A
 }
 
 /// Handles `POST /export/rows`: returns the rows for a list of keys, or for a range, from a consistent snapshot.
-pub(super) async fn rows(gateway: Exporter, body: Body) -> Result<Response, ApiError> {
+pub(super) async fn export_snapshot_rows(gateway: Exporter, body: Body) -> Result<Response, ApiError> {
     let RowsRequest { cut, keys, range, bytes } = read_request(&gateway, body).await?;
     let cut = parse::snapshot_id(&cut)?;
     let bytes_max = bytes.unwrap_or(BYTES_MAX);

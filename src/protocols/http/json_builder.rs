@@ -55,7 +55,7 @@ pub(super) struct JsonBuilder<'a> {
     /// Total length of `parts` after escaping, in bytes.
     length: usize,
     /// Finished JSON that follows `parts`, and is not yet charged to the pool.
-    tail: Vec<u8>,
+    trailing_json: Vec<u8>,
     /// Estimated length of the whole response in bytes, or zero if unknown.
     expected_len: usize,
 }
@@ -63,13 +63,13 @@ pub(super) struct JsonBuilder<'a> {
 impl JsonBuilder<'_> {
     pub fn new(gateway: &Gateway) -> JsonBuilder<'_> {
         JsonBuilder {
-            pool: &gateway.budget.responses,
-            chargeable_bytes_left: gateway.limits.bodies_bytes_max(),
+            pool: &gateway.budget.response_bytes,
+            chargeable_bytes_left: gateway.limits.request_bodies_bytes_max(),
             buffered_bytes_max: gateway.limits.header_bytes_max + 7 * ESCAPE_CHUNK_BYTES.get(),
             reservations: Vec::new(),
             parts: VecDeque::new(),
             length: 0,
-            tail: Vec::with_capacity(256),
+            trailing_json: Vec::with_capacity(256),
             expected_len: 0,
         }
     }
@@ -81,12 +81,12 @@ impl JsonBuilder<'_> {
 
     /// Appends JSON text without escaping it.
     pub fn push_raw(&mut self, json: &str) {
-        self.tail.extend_from_slice(json.as_bytes());
+        self.trailing_json.extend_from_slice(json.as_bytes());
     }
 
     /// Appends formatted JSON text without escaping it, for example a field with a number.
     pub fn push_formatted(&mut self, json: fmt::Arguments<'_>) {
-        io::Write::write_fmt(&mut self.tail, json).expect("writing to a Vec cannot fail");
+        io::Write::write_fmt(&mut self.trailing_json, json).expect("writing to a Vec cannot fail");
     }
 
     /// Appends `json`, which must end in a field name, and then `bytes` as that field's string value.
@@ -104,7 +104,7 @@ impl JsonBuilder<'_> {
     }
 
     /// Appends a comma and the field `value`, or `value-base64` if `bytes` are not UTF-8.
-    pub fn value(&mut self, bytes: &Bytes) -> Result<(), PoolExhausted> {
+    pub fn append_value_field(&mut self, bytes: &Bytes) -> Result<(), PoolExhausted> {
         if is_text(bytes) {
             self.field(r#","value""#, StringEncoding::Text, bytes)
         } else {
@@ -117,19 +117,19 @@ impl JsonBuilder<'_> {
     pub fn push_escaped(&mut self, encoding: StringEncoding, bytes: &Bytes) -> Result<(), PoolExhausted> {
         if bytes.len() <= ESCAPE_CHUNK_BYTES.get() {
             let part_bytes = self.expected_len.saturating_sub(self.length).min(3 * ESCAPE_CHUNK_BYTES.get());
-            self.tail.reserve(part_bytes.saturating_sub(self.tail.len()));
-            encoding.write(bytes, &mut self.tail);
-            return if self.tail.len() > 2 * ESCAPE_CHUNK_BYTES.get() { self.flush_tail() } else { Ok(()) };
+            self.trailing_json.reserve(part_bytes.saturating_sub(self.trailing_json.len()));
+            encoding.write(bytes, &mut self.trailing_json);
+            return if self.trailing_json.len() > 2 * ESCAPE_CHUNK_BYTES.get() { self.flush_pending_text() } else { Ok(()) };
         }
-        self.flush_tail()?;
-        self.reserve(bytes.len())?;
+        self.flush_pending_text()?;
+        self.reserve_memory(bytes.len())?;
         let mut rest = bytes.clone();
         let before = self.length;
         while !rest.is_empty() {
             self.length += encoding.escape_next_chunk(&mut rest).len();
         }
         self.parts.push_back((Some(encoding), bytes.clone()));
-        self.reserve(self.buffered_bytes_max.min(self.length - before))
+        self.reserve_memory(self.buffered_bytes_max.min(self.length - before))
     }
 
     /// Serializes a value and appends all of its JSON except the prefix `start`, which the caller has already written.
@@ -142,10 +142,10 @@ impl JsonBuilder<'_> {
 
     /// Returns the finished response, with status 200.
     pub fn finish(mut self) -> Result<Response, PoolExhausted> {
-        if self.parts.is_empty() && (self.tail.len() as u64) < CHARGED_BYTES_MIN {
-            return Ok(json_body(StatusCode::OK, self.tail.into()));
+        if self.parts.is_empty() && (self.trailing_json.len() as u64) < CHARGED_BYTES_MIN {
+            return Ok(json_body(StatusCode::OK, self.trailing_json.into()));
         }
-        self.flush_tail()?;
+        self.flush_pending_text()?;
         let body = StreamedJsonBody {
             parts: self.parts,
             remaining_bytes: self.length,
@@ -155,14 +155,14 @@ impl JsonBuilder<'_> {
     }
 
     /// Charges `tail` to the memory pool for responses and moves it into `parts`.
-    fn flush_tail(&mut self) -> Result<(), PoolExhausted> {
-        self.reserve(self.tail.len())?;
-        self.length += self.tail.len();
-        self.parts.push_back((None, mem::take(&mut self.tail).into_boxed_slice().into()));
+    fn flush_pending_text(&mut self) -> Result<(), PoolExhausted> {
+        self.reserve_memory(self.trailing_json.len())?;
+        self.length += self.trailing_json.len();
+        self.parts.push_back((None, mem::take(&mut self.trailing_json).into_boxed_slice().into()));
         Ok(())
     }
 
-    fn reserve(&mut self, bytes: usize) -> Result<(), PoolExhausted> {
+    fn reserve_memory(&mut self, bytes: usize) -> Result<(), PoolExhausted> {
         let bytes = bytes.min(self.chargeable_bytes_left);
         self.chargeable_bytes_left -= bytes;
         self.reservations.push(self.pool.try_reserve_capped(bytes)?);

@@ -44,7 +44,7 @@ async fn write(
     // Free the body's bytes but keep its reservation, which from here on covers the parsed value.
     let (name, edit) = parse(&std::mem::take(&mut body.bytes), &gateway.limits)?;
     let key = Bytes::from(name.clone());
-    if !write.is_plain() {
+    if !write.has_no_options() {
         return Box::pin(write.run(gateway, &name, key, edit)).await;
     }
     // Fast path for a write without conditions, TTL, idempotency key or client session.
@@ -55,9 +55,9 @@ async fn write(
 
 pub(super) async fn get(gateway: &Gateway, head: &Parts) -> Result<Response, ApiError> {
     let conditions = Conditions::for_read(&head.headers)?;
-    let name = parse::get(&head.uri, &gateway.limits)?;
+    let name = parse::parse_key_param(&head.uri, &gateway.limits)?;
     let _in_flight = gateway.admit("get").map_err(|full| ApiError::for_key(&name, full))?;
-    let (version, value) = match gateway.read(Read { key: name.clone().into(), detail: ReadDetail::Version }).await {
+    let (version, value) = match gateway.read(Read { key: name.clone().into(), requested_fields: ReadDetail::Version }).await {
         Ok(found) => found.map(|found| (found.version, found.value)).unzip(),
         failed => return Ok(key_response(&name, failed, true)),
     };
@@ -78,7 +78,7 @@ fn value_response(gateway: &Gateway, name: &str, value: Option<Bytes>) -> Result
     let outcome = if value.is_some() { r#","error":"","found":true"# } else { r#","error":"","found":false"# };
     let value = value.unwrap_or_default();
     json.field(r#"{"key""#, StringEncoding::Text, &Bytes::copy_from_slice(name.as_bytes()))?;
-    json.value(&value)?;
+    json.append_value_field(&value)?;
     json.push_raw(outcome);
     json.push_raw("}");
     json.finish()

@@ -20,12 +20,12 @@ use super::{
     authorized::{Authorized, require_any_write_access},
     bodies::{charge_response, read_body},
     error::ApiError,
-    parse::{self, TTL, check_key_bytes, check_value_bytes},
+    parse::{self, TTL_HEADER, check_key_bytes, check_value_bytes},
     request::{conditions::Conditions, ranges},
     responses::{
         add_hint, conditional_read_response, error_response, format_etag, key_read_error, key_response, wants_hint,
     },
-    routing::{is_served, join_methods},
+    routing::{is_success_or_redirect, join_methods},
     write::WriteOptions,
 };
 
@@ -55,7 +55,7 @@ pub(super) async fn kv(gateway: Gateway, Parts { method, uri, headers, .. }: Par
             return ([(header::ALLOW, methods)], response).into_response();
         }
     };
-    probe_each!(response.as_ref().is_ok_and(is_served), "HTTP serves a key with", method, &METHODS);
+    probe_each!(response.as_ref().is_ok_and(is_success_or_redirect), "HTTP serves a key with", method, &METHODS);
     let mut response = response.unwrap_or_else(|error| error_response(&error));
     // Look up the route hint only after the request has run, because running it refreshes a stale entry in the route
     // cache.
@@ -99,7 +99,7 @@ pub(super) async fn import(Authorized(gateway): Authorized, uri: Uri, headers: H
         for (name, value) in parse::parameters(&uri)? {
             match name.as_str() {
                 "key-bytes" => key_bytes = value.parse().ok(),
-                "ttl" => ttl = parse::ttl(&value)?,
+                "ttl" => ttl = parse::parse_ttl_duration(&value)?,
                 _ => {
                     return Err(ApiError::bad_request(
                         "",
@@ -128,9 +128,9 @@ async fn get(
 ) -> Result<Response, ApiError> {
     let conditions = Conditions::for_read(headers)?;
     check_key_bytes(name, &key, &gateway.limits)?;
-    let detail = ReadDetail::Ttl;
+    let detail = ReadDetail::VersionAndTtl;
     let _in_flight = gateway.admit("get").map_err(|full| ApiError::for_key(name, full))?;
-    let found = match gateway.read(Read { key, detail }).await {
+    let found = match gateway.read(Read { key, requested_fields: detail }).await {
         Ok(found) => found,
         failed => return Ok(key_response(name, failed, false)),
     };
@@ -149,7 +149,7 @@ async fn get(
             charge_response(&gateway.budget, response).await.map_err(|full| ApiError::for_key(name, full))?
         }
     };
-    let ttl = millis_left.map(|millis| [(TTL, format!("{millis}ms"))]);
+    let ttl = millis_left.map(|millis| [(TTL_HEADER, format!("{millis}ms"))]);
     Ok(([(header::ETAG, tag)], ttl, [(header::ACCEPT_RANGES, "bytes")], response).into_response())
 }
 

@@ -73,4 +73,4 @@ mod verify;
 mod views;
 mod write;
 
-pub use protocol::{HttpApi, Monitoring};
+pub use protocol::{HttpApi, MonitoringProtocol};

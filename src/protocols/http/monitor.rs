@@ -17,7 +17,7 @@ use super::{
     error::ApiError,
     parse,
     responses::{error_response, json},
-    routing::{Argument, Endpoint, dispatch, endpoints, finish_response, unknown_path},
+    routing::{HandlerArgument, Endpoint, dispatch, endpoints, finish_response, unknown_path},
     views,
 };
 
@@ -60,7 +60,7 @@ impl DynHandler for MonitorHandler {
 }
 
 /// Only on the monitoring port can a handler take a gateway without authorization.
-impl Argument<MonitorHandler> for Gateway {
+impl HandlerArgument<MonitorHandler> for Gateway {
     fn extract(_: &Parts, _: &mut Body, handler: &MonitorHandler) -> Result<Self, ApiError> {
         Ok(handler.0.clone())
     }
@@ -80,7 +80,7 @@ async fn metrics(gateway: Gateway) -> Response {
 
 /// Builds the response to `GET /ready`. Unauthenticated callers do not get the reasons for failed checks.
 pub(super) async fn readiness(gateway: &Gateway, uri: &Uri, audience: MetricsAudience) -> Response {
-    let parse::ReadinessParams { is_verbose, is_strict } = match parse::readiness(uri) {
+    let parse::ReadinessParams { is_verbose, is_strict } = match parse::parse_readiness_params(uri) {
         Ok(params) => params,
         Err(error) => return error_response(&error),
     };
@@ -90,7 +90,7 @@ pub(super) async fn readiness(gateway: &Gateway, uri: &Uri, audience: MetricsAud
             *problem = REDACTED_REASON.into();
         }
     }
-    let (status, ready) = views::readiness(&checks, &gateway.status.state(), is_verbose);
+    let (status, ready) = views::readiness_json(&checks, &gateway.status.state(), is_verbose);
     json(status, &ready)
 }
 

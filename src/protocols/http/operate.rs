@@ -13,7 +13,7 @@ use matrixkv_client::api::{
 };
 use matrixkv_node::{
     error::Error,
-    gateway::{Admin, Viewer},
+    gateway::{AdminGateway, ViewerGateway},
 };
 use strum::VariantNames;
 
@@ -25,7 +25,7 @@ use super::{
 };
 
 /// Handles `POST /split {"key": ...}`: splits a shard so that the key becomes the first key of a new shard.
-pub(super) async fn split(gateway: Admin, body: Body) -> Result<Response, ApiError> {
+pub(super) async fn split(gateway: AdminGateway, body: Body) -> Result<Response, ApiError> {
     let key = parse::split(&read_body(&gateway, body).await?, &gateway.limits)?;
     Ok(key_response(&key, gateway.split(key.clone().into(), true).await, false))
 }
@@ -38,14 +38,14 @@ fn admin_request(admin: Command) -> AdminRequest {
         Command::Drain { store } => AdminRequest::Drain(StoreId(store)),
         Command::Undrain { store } => AdminRequest::Undrain(StoreId(store)),
         Command::RemoveStore { store } => AdminRequest::RemoveStore(StoreId(store)),
-        Command::GiveUp { store } => AdminRequest::GiveUp(StoreId(store)),
+        Command::GiveUp { store } => AdminRequest::DeclareStoreLost(StoreId(store)),
         Command::RemoveMember { member } => AdminRequest::RemoveMember(ReplicaId(member)),
     }
 }
 
 /// Handles `POST /operators`: submits an admin command. A 200 means that the command was accepted and is starting, not
 /// that it has finished.
-pub(super) async fn submit_command(gateway: Admin, body: Body) -> Result<Response, ApiError> {
+pub(super) async fn submit_command(gateway: AdminGateway, body: Body) -> Result<Response, ApiError> {
     let command: Command = read_json(&gateway, body, "the body is not a command").await?;
     gateway.submit_command(admin_request(command)).await?;
     probe_each!(true, "POST /operators accepts", command, Command::VARIANTS);
@@ -54,7 +54,7 @@ pub(super) async fn submit_command(gateway: Admin, body: Body) -> Result<Respons
 
 /// Handles `POST /prophet {"lost": [...]}`. If losing the listed nodes has cost Prophet its quorum, a surviving member
 /// continues as the only member. A 200 means that Prophet has a leader.
-pub(super) async fn recover_prophet(gateway: Admin, body: Body) -> Result<Response, ApiError> {
+pub(super) async fn recover_prophet(gateway: AdminGateway, body: Body) -> Result<Response, ApiError> {
     let Lost { lost, stores } = read_json(&gateway, body, "invalid request body").await?;
     let stores = stores.map(|stores| Vec::from_iter(stores.into_iter().map(StoreId)));
     gateway.recover_prophet(&lost, stores.as_deref()).await?;
@@ -62,14 +62,14 @@ pub(super) async fn recover_prophet(gateway: Admin, body: Body) -> Result<Respon
 }
 
 /// Handles `GET /operators`: lists running and recent operators, and Prophet's decisions about stores.
-pub(super) async fn operators(gateway: Viewer) -> Result<Response, ApiError> {
+pub(super) async fn operators(gateway: ViewerGateway) -> Result<Response, ApiError> {
     Ok(json(StatusCode::OK, &fetch_operators(&gateway).await?))
 }
 
 /// Fetches the running and recent operators from Prophet's leader.
-pub(super) async fn fetch_operators(gateway: &Viewer) -> Result<Operators, Error> {
+pub(super) async fn fetch_operators(gateway: &ViewerGateway) -> Result<Operators, Error> {
     let listed = gateway.operators().await?;
-    let decision = |wire::Decision { what, age_ms }| Decision { what, age_ms };
+    let decision = |wire::Decision { description: what, age_ms }| Decision { what, age_ms };
     Ok(Operators {
         running: listed.running.into_iter().map(operator).collect(),
         recent: listed.recent.into_iter().map(operator).collect(),
@@ -87,7 +87,7 @@ fn operator(
 
 /// Handles `GET /explain?shard=ID`: returns Prophet's explanation of why the shard's replicas are placed where they
 /// are.
-pub(super) async fn explain(gateway: Viewer, uri: Uri) -> Result<Response, ApiError> {
-    let explanation = gateway.explain(parse::shard_id(&uri)?).await?;
+pub(super) async fn explain(gateway: ViewerGateway, uri: Uri) -> Result<Response, ApiError> {
+    let explanation = gateway.explain_shard(parse::parse_shard_id(&uri)?).await?;
     Ok(json(StatusCode::OK, &Explained { explanation, error: String::new() }))
 }

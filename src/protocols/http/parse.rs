@@ -13,7 +13,7 @@ use serde_json::{Map, Value};
 use super::{error::ApiError, request::json::fields};
 
 /// The response header that reports a key's remaining TTL.
-pub(super) const TTL: HeaderName = HeaderName::from_static("ttl");
+pub(super) const TTL_HEADER: HeaderName = HeaderName::from_static("ttl");
 
 /// The request header that makes a write safe to retry.
 pub(super) const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
@@ -43,12 +43,12 @@ pub(super) fn query_ttl(uri: &Uri, takes_ttl: bool, hint: &str) -> Result<Ttl, A
         if name != "ttl" || !takes_ttl {
             return Err(ApiError::bad_request("", format!("?{name}: {hint}")));
         }
-        parsed = ttl(&value)?;
+        parsed = parse_ttl_duration(&value)?;
     }
     Ok(parsed)
 }
 
-pub(super) fn ttl(value: &str) -> Result<Ttl, ApiError> {
+pub(super) fn parse_ttl_duration(value: &str) -> Result<Ttl, ApiError> {
     let expected = || format!("ttl={value}: expected a duration from 1ms to 1000 years, such as 30s or 1h30m");
     let ttl =
         parse_user_duration(value).map_err(|reason| ApiError::bad_request("", format!("{}; {reason}", expected())))?;
@@ -85,7 +85,7 @@ pub(super) fn split(body: &[u8], limits: &Limits) -> Result<String, ApiError> {
 }
 
 /// Parses the shard id from `GET /explain?shard=ID`.
-pub(super) fn shard_id(uri: &Uri) -> Result<ShardId, ApiError> {
+pub(super) fn parse_shard_id(uri: &Uri) -> Result<ShardId, ApiError> {
     let mut shard = None;
     for (name, value) in parameters(uri)? {
         match name.as_str() {
@@ -102,9 +102,9 @@ pub(super) fn shard_id(uri: &Uri) -> Result<ShardId, ApiError> {
 }
 
 /// Parses the key from `GET /get?key=...`.
-pub(super) fn get(uri: &Uri, limits: &Limits) -> Result<String, ApiError> {
+pub(super) fn parse_key_param(uri: &Uri, limits: &Limits) -> Result<String, ApiError> {
     let mut key = None;
-    for (name, value) in query(uri)? {
+    for (name, value) in decode_query_parameters(uri)? {
         match name.as_str() {
             "key" if key.is_some() => return Err(ApiError::bad_request("", "the parameter key is given twice")),
             "key" => key = Some(value),
@@ -117,7 +117,7 @@ pub(super) fn get(uri: &Uri, limits: &Limits) -> Result<String, ApiError> {
 }
 
 /// Returns whether `GET /shards` requests only this node's shards (`local=true`).
-pub(super) fn is_local(uri: &Uri) -> Result<bool, ApiError> {
+pub(super) fn requests_only_local_shards(uri: &Uri) -> Result<bool, ApiError> {
     let mut local = false;
     for (name, value) in parameters(uri)? {
         local = match (name.as_str(), value.as_str()) {
@@ -141,9 +141,9 @@ pub(super) struct ReadinessParams {
     pub is_strict: bool,
 }
 
-pub(super) fn readiness(uri: &Uri) -> Result<ReadinessParams, ApiError> {
+pub(super) fn parse_readiness_params(uri: &Uri) -> Result<ReadinessParams, ApiError> {
     let mut params = ReadinessParams::default();
-    for (name, value) in query(uri)? {
+    for (name, value) in decode_query_parameters(uri)? {
         match (name.as_str(), value.as_str()) {
             ("verbose", "") => params.is_verbose = true,
             ("strict", "true" | "false") => params.is_strict = value == "true",
@@ -159,7 +159,7 @@ pub(super) fn readiness(uri: &Uri) -> Result<ReadinessParams, ApiError> {
 /// Parses the optional node name from `GET /status?can-stop=NODE`.
 pub(super) fn node_to_stop(uri: &Uri) -> Result<Option<String>, ApiError> {
     let mut node = None;
-    for (name, value) in query(uri)? {
+    for (name, value) in decode_query_parameters(uri)? {
         match name.as_str() {
             "can-stop" if node.is_some() => {
                 return Err(ApiError::bad_request("", "can-stop takes one node: stop one after the other"));
@@ -177,7 +177,7 @@ pub(super) fn node_to_stop(uri: &Uri) -> Result<Option<String>, ApiError> {
 /// values.
 pub(super) fn parameters(uri: &Uri) -> Result<BTreeMap<String, String>, ApiError> {
     let mut parameters = BTreeMap::new();
-    for (name, value) in query(uri)? {
+    for (name, value) in decode_query_parameters(uri)? {
         if parameters.get(&name).is_some_and(|first| *first != value) {
             return Err(ApiError::bad_request(
                 "",
@@ -191,7 +191,7 @@ pub(super) fn parameters(uri: &Uri) -> Result<BTreeMap<String, String>, ApiError
 
 /// Returns the percent-decoded query parameters in order. A plus sign decodes to a space, as HTML forms and curl's
 /// `--data-urlencode` expect, so a literal plus must be sent as `%2B`.
-pub(super) fn query(uri: &Uri) -> Result<Vec<(String, String)>, ApiError> {
+pub(super) fn decode_query_parameters(uri: &Uri) -> Result<Vec<(String, String)>, ApiError> {
     let pairs = uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty());
     pairs
         .map(|pair| {
@@ -312,7 +312,7 @@ mod tests {
 
     #[test]
     fn a_query_is_percent_decoded() {
-        let key = |text: &str| get(&text.parse().unwrap(), &limits());
+        let key = |text: &str| parse_key_param(&text.parse().unwrap(), &limits());
         assert_eq!(key("/get?key=a%20b+c").unwrap(), "a b c");
         assert_eq!(key("/get?key=%2B%26=").unwrap(), "+&=");
         for (uri, part) in [

@@ -38,9 +38,9 @@ impl Service for ApiService {
 }
 
 /// The port at `monitor.addr`, which serves health, readiness and metrics without credentials.
-pub struct Monitoring;
+pub struct MonitoringProtocol;
 
-impl Protocol for Monitoring {
+impl Protocol for MonitoringProtocol {
     fn port(&self, config: &Config) -> Option<(PortType, String)> {
         Some((PortType::Monitor, config.monitor_addr.clone()?))
     }

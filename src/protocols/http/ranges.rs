@@ -7,7 +7,7 @@ use axum_core::{
 use http::{HeaderMap, Method, StatusCode, Uri, header};
 use matrixkv_client::api::{Outcome, watch::Watch};
 use matrixkv_node::{
-    gateway::{Admin, Gateway},
+    gateway::{AdminGateway, Gateway},
     watch::TokenFormat,
 };
 use serde::de::DeserializeOwned;
@@ -42,7 +42,7 @@ pub(super) async fn watch(
         let watcher = gateway.watch(start, token_format).await?;
         let mut response = (event_source::HEADERS, [(header::CONNECTION, "close")], ()).into_response();
         if method != Method::HEAD {
-            response.extensions_mut().insert(stream::events(gateway.env.clone(), watcher));
+            response.extensions_mut().insert(stream::stream_watch_events(gateway.env.clone(), watcher));
         }
         Ok::<_, ApiError>(response)
     };
@@ -61,8 +61,8 @@ pub(super) async fn delete_range(Authorized(gateway): Authorized, body: Body) ->
 }
 
 /// Handles `POST /merge {"key": ...}`: merges the shard that starts at the key into its left neighbour.
-pub(super) async fn merge(gateway: Admin, body: Body) -> Response {
-    match read_json_object(&gateway, body).await.and_then(|boundary| keys::boundary(boundary, &gateway.limits)) {
+pub(super) async fn merge(gateway: AdminGateway, body: Body) -> Response {
+    match read_json_object(&gateway, body).await.and_then(|boundary| keys::parse_shard_boundary(boundary, &gateway.limits)) {
         Err(error) => error_response(&error),
         Ok(key) => {
             let name = String::from_utf8_lossy(&key).into_owned();
@@ -73,8 +73,8 @@ pub(super) async fn merge(gateway: Admin, body: Body) -> Response {
 
 /// Handles `POST /presplit {"key": ...}`: splits a shard ahead of a bulk load. Unlike `/split`, this does not pin the
 /// boundary, so a later merge may remove it.
-pub(super) async fn presplit(gateway: Admin, body: Body) -> Response {
-    match read_json_object(&gateway, body).await.and_then(|boundary| keys::boundary(boundary, &gateway.limits)) {
+pub(super) async fn presplit(gateway: AdminGateway, body: Body) -> Response {
+    match read_json_object(&gateway, body).await.and_then(|boundary| keys::parse_shard_boundary(boundary, &gateway.limits)) {
         Err(error) => error_response(&error),
         Ok(key) => {
             let name = String::from_utf8_lossy(&key).into_owned();

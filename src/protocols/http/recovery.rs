@@ -11,7 +11,7 @@ use matrixkv_client::{
     },
     row_format::escape,
 };
-use matrixkv_node::{coordinator::recovery::RecoveryPreview, gateway::Viewer};
+use matrixkv_node::{coordinator::recovery::RecoveryPreview, gateway::ViewerGateway};
 
 use super::{
     error::ApiError,
@@ -19,15 +19,15 @@ use super::{
     responses::{error_response, failure_response, json},
 };
 
-fn describe(
+fn preview_to_response(
     RecoveryPreview {
         survivors,
-        unresponsive,
+        unresponsive_stores: unresponsive,
         running_stores_declared_lost: still_running,
-        with_quarantined_files,
-        shards,
+        lost_stores_with_quarantined_files: with_quarantined_files,
+        range_outcomes: shards,
         ranges_with_provisional_outcome: provisional_ranges,
-        at_risk_keys,
+        at_risk_locked_keys: at_risk_keys,
         prophet_keeps_quorum,
         user_count,
     }: RecoveryPreview,
@@ -48,20 +48,20 @@ fn describe(
         files_aside: stores(with_quarantined_files),
         shards: shards.collect(),
         locked_keys: at_risk_keys.keys.iter().map(|key| escape(key)).collect(),
-        locked_keys_complete: at_risk_keys.is_complete,
+        locked_keys_complete: at_risk_keys.is_search_complete,
         prophet_keeps_majority: prophet_keeps_quorum,
         users: user_count,
         error: String::new(),
     }
 }
 
-pub(super) async fn preview(gateway: Viewer, uri: Uri) -> Response {
+pub(super) async fn preview(gateway: ViewerGateway, uri: Uri) -> Response {
     let lost = match parse_lost_nodes(&uri) {
         Ok(lost) => lost,
         Err(error) => return error_response(&error),
     };
     match gateway.preview_recovery(&lost).await {
-        Ok(preview) => json(StatusCode::OK, &describe(preview)),
+        Ok(preview) => json(StatusCode::OK, &preview_to_response(preview)),
         Err(failure) => failure_response(&failure),
     }
 }
@@ -72,5 +72,5 @@ fn parse_lost_nodes(uri: &Uri) -> Result<Vec<String>, ApiError> {
         "lost" => Ok(value),
         other => Err(ApiError::bad_request("", format!("unknown parameter {other:?}; /recovery takes lost"))),
     };
-    parse::query(uri)?.into_iter().map(value).collect()
+    parse::decode_query_parameters(uri)?.into_iter().map(value).collect()
 }

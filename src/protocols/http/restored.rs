@@ -10,7 +10,7 @@ use matrixkv_client::api::{
     restored::{ConfirmRestore, LostKeys, RestoreState, Restored},
 };
 use matrixkv_core::restore::NodeRestoreState;
-use matrixkv_node::gateway::{Admin, Viewer};
+use matrixkv_node::gateway::{AdminGateway, ViewerGateway};
 
 use super::{bodies::read_json, error::ApiError, responses::json};
 
@@ -18,38 +18,38 @@ const NOTHING_RESTORED_MESSAGE: &str = "this start has restored nothing, since t
                                 If you have put snapshots back, stop all nodes, put them back again, and give `restored` a \
                                 new name. After a mere restart, use `matrixkv ctl settled`";
 
-pub(super) async fn show(gateway: Viewer) -> Response {
-    json(StatusCode::OK, &describe(&gateway.restore_state()))
+pub(super) async fn get_restore_status(gateway: ViewerGateway) -> Response {
+    json(StatusCode::OK, &describe_restore_state(&gateway.restore_state()))
 }
 
-pub(super) async fn confirm(gateway: Admin, body: Body) -> Result<Response, ApiError> {
+pub(super) async fn confirm(gateway: AdminGateway, body: Body) -> Result<Response, ApiError> {
     let ConfirmRestore { name, without, accept_loss } = read_json(&gateway, body, "invalid request body").await?;
     gateway.confirm_restore(&name, &without, accept_loss)?;
-    Ok(json(StatusCode::OK, &describe(&gateway.restore_state())))
+    Ok(json(StatusCode::OK, &describe_restore_state(&gateway.restore_state())))
 }
 
-fn describe(restore: &NodeRestoreState) -> Restored {
+fn describe_restore_state(restore: &NodeRestoreState) -> Restored {
     let named = |store: &StoreInfo| NamedStore { store_id: store.id.0, name: store.name.clone() };
     let keys = |loss: &RestoreLoss| LostKeys {
         range: Range::new(&loss.range.start, &loss.range.end),
         is_empty: loss.is_entirely_lost,
     };
-    match (&restore.wait, &restore.record.plan) {
+    match (&restore.wait, &restore.persisted_record.plan) {
         (Some(wait), _) => Restored {
-            name: wait.name().into(),
+            name: wait.restore_name().into(),
             state: RestoreState::Waiting,
-            missing: wait.missing().iter().map(named).collect(),
+            missing: wait.missing_stores().iter().map(named).collect(),
             given_up: wait.stores_declared_lost().iter().map(named).collect(),
-            losses: wait.losses().iter().map(keys).collect(),
+            losses: wait.possible_data_losses().iter().map(keys).collect(),
             why: wait.wait_reason(),
         },
         (None, Some(plan)) => Restored {
             name: plan.name.clone(),
             state: RestoreState::Decided,
-            given_up: plan.knowledge.stores.iter().filter(|store| store.state == StoreState::Lost).map(named).collect(),
+            given_up: plan.cluster_knowledge.stores.iter().filter(|store| store.state == StoreState::Lost).map(named).collect(),
             losses: plan.losses.iter().map(keys).collect(),
             missing: Vec::new(),
-            why: if restore.was_complete_at_start { NOTHING_RESTORED_MESSAGE.into() } else { String::new() },
+            why: if restore.was_restored_before_startup { NOTHING_RESTORED_MESSAGE.into() } else { String::new() },
         },
         (None, None) => Restored::default(),
     }

@@ -10,12 +10,12 @@ use axum_core::{
 use futures_util::{FutureExt, future::BoxFuture};
 use http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header, request::Parts};
 use hyper::body::Body as _;
-use matrixkv_node::gateway::{Admin, Exporter, Gateway, Viewer};
+use matrixkv_node::gateway::{AdminGateway, Exporter, Gateway, ViewerGateway};
 
 use super::{
     authorized::{Authorized, authorize, unauthorized},
     error::ApiError,
-    request::{conditions::Conditions, head::is_read},
+    request::{conditions::Conditions, head::is_read_only_method},
     responses::error_response,
 };
 
@@ -24,7 +24,7 @@ const PATHS_WITH_PARAMETERS: [&str; 8] =
     ["/scan", "/watch", "/export", "/explain", "/recovery", "/shards", "/status", "/ready"];
 
 /// Maximum length of a placeholder body such as `{}` or `null`, which is treated as no body.
-const EMPTY_BODY_BYTES_MAX: u64 = 4;
+const PLACEHOLDER_BODY_BYTES_MAX: u64 = 4;
 
 /// Builds the [`Endpoint`]s of a path from a list such as `GET show(Viewer), POST change(Admin, Body)`. Each entry has a
 /// method, an async handler, and the types of the handler's [`Argument`]s. It also declares a coverage probe for the
@@ -51,9 +51,9 @@ pub(super) use endpoints;
 pub(super) struct Endpoint<S> {
     pub method: Method,
     /// Extracts the handler's arguments and calls it. Fails if the request is not authorized.
-    pub start: fn(&Parts, &mut Body, &S) -> Result<ResponseFuture, ApiError>,
+    pub call_handler: fn(&Parts, &mut Body, &S) -> Result<ResponseFuture, ApiError>,
     /// Fires the route's coverage probe if the response shows that the request was served.
-    pub probe: fn(&Response),
+    pub fire_coverage_probe: fn(&Response),
 }
 
 /// A running handler, with its type erased.
@@ -67,7 +67,7 @@ pub(super) fn boxed(response: impl Future<Output: IntoResponse> + Send + 'static
 ///
 /// The state of the API's port is the connection's [`Gateway`]. Every argument that contains it is built by
 /// [`authorize`], so a handler cannot forget that check.
-pub(super) trait Argument<S>: Sized {
+pub(super) trait HandlerArgument<S>: Sized {
     /// Builds the value from a request and the port's state.
     fn extract(head: &Parts, body: &mut Body, state: &S) -> Result<Self, ApiError>;
 }
@@ -90,7 +90,7 @@ request_arguments! {
     Body: |_, body| mem::take(body);
 }
 
-impl Argument<Gateway> for Authorized {
+impl HandlerArgument<Gateway> for Authorized {
     fn extract(head: &Parts, _: &mut Body, gateway: &Gateway) -> Result<Self, ApiError> {
         authorize(head, gateway).map(Authorized)
     }
@@ -107,7 +107,7 @@ macro_rules! privileged_arguments {
     };
 }
 
-privileged_arguments!(Viewer, Exporter, Admin);
+privileged_arguments!(ViewerGateway, Exporter, AdminGateway);
 
 /// Calls the endpoint for the request's method, or responds with 405 if there is none.
 pub(super) async fn dispatch<S>(endpoints: &[Endpoint<S>], state: &S, request: Request) -> Response {
@@ -118,10 +118,10 @@ pub(super) async fn dispatch<S>(endpoints: &[Endpoint<S>], state: &S, request: R
     };
     let start = |request: Request| {
         let (head, mut body) = request.into_parts();
-        (endpoint.start)(&head, &mut body, state).unwrap_or_else(|error| boxed(ready(unauthorized(&error))))
+        (endpoint.call_handler)(&head, &mut body, state).unwrap_or_else(|error| boxed(ready(unauthorized(&error))))
     };
-    let response = call(request, start).await;
-    (endpoint.probe)(&response);
+    let response = call_route_handler(request, start).await;
+    (endpoint.fire_coverage_probe)(&response);
     response
 }
 
@@ -138,17 +138,17 @@ pub(super) fn finish_response(method: &Method, mut response: Response) -> Respon
 
 /// Maps HEAD to GET, and returns any other method unchanged.
 pub(super) fn head_as_get(method: &Method) -> Method {
-    if is_read(method) { Method::GET } else { method.clone() }
+    if is_read_only_method(method) { Method::GET } else { method.clone() }
 }
 
 /// Calls a route's handler. For `GET` and `HEAD`, also evaluates conditional headers, and rejects or warns about an
 /// unexpected body or query, since the handlers ignore these. No route that is served this way has an `ETag`.
-async fn call(request: Request, handler: impl FnOnce(Request) -> ResponseFuture) -> Response {
-    if !is_read(request.method()) {
+async fn call_route_handler(request: Request, handler: impl FnOnce(Request) -> ResponseFuture) -> Response {
+    if !is_read_only_method(request.method()) {
         return handler(request).await;
     }
     let path = request.uri().path();
-    let has_body = request.body().size_hint().lower() > EMPTY_BODY_BYTES_MAX;
+    let has_body = request.body().size_hint().lower() > PLACEHOLDER_BODY_BYTES_MAX;
     let has_query = request.uri().query().is_some_and(|query| !query.is_empty());
     let has_ignored_input = has_body || has_query && !PATHS_WITH_PARAMETERS.contains(&path);
     // Reject a GET with a body, since the client has probably put its parameters there. The route would otherwise run
@@ -177,7 +177,7 @@ async fn call(request: Request, handler: impl FnOnce(Request) -> ResponseFuture)
 }
 
 /// Returns whether the request was carried out, that is, whether the status is 2xx or 3xx.
-pub(super) fn is_served(response: &Response) -> bool {
+pub(super) fn is_success_or_redirect(response: &Response) -> bool {
     response.status().is_success() || response.status().is_redirection()
 }
 

@@ -12,7 +12,7 @@ use serde::Serialize;
 
 /// Maximum number of telemetry records per event. A console that opens on a large cluster receives the past hour in
 /// several events.
-const RECORDS_MAX: usize = 8000;
+const RECORDS_PER_EVENT_MAX: usize = 8000;
 
 /// The payload of the console's `samples` event. Times are Unix milliseconds, by the clock of the node that serves the
 /// console.
@@ -35,12 +35,12 @@ struct IncarnationSamples {
     store_id: u64,
     version: String,
     started: i64,
-    samples: Vec<Sample>,
+    samples: Vec<LoadSampleJson>,
 }
 
 /// The JSON form of a [`LoadSample`], with its timestamp.
 #[derive(Serialize)]
-struct Sample {
+struct LoadSampleJson {
     at: i64,
     window: u32,
     requests: Vec<u32>,
@@ -54,13 +54,13 @@ impl SamplesEvent {
     /// Collects the samples after `cursor`, and advances the cursor past them.
     pub fn collect_after(telemetry: &Telemetry, now: Instant, cursor: &mut TelemetryCursor) -> SamplesEvent {
         let is_first = cursor.is_empty();
-        let epoch = telemetry.epoch_ms();
+        let epoch = telemetry.unix_time_offset_ms();
         // Remove from the cursor the node incarnations (process runs) for which no telemetry is kept any longer. A
         // console may stay open for months, and its cursor would otherwise grow with every node restart.
         let known = telemetry.cursor();
         cursor.retain(|run, _| known.contains_key(run));
         let mut runs = Vec::new();
-        for (info, records) in telemetry.records_after(cursor, RECORDS_MAX) {
+        for (info, records) in telemetry.records_after(cursor, RECORDS_PER_EVENT_MAX) {
             // The web console identifies nodes by store id, so skip a node's samples until it has registered and has an
             // id.
             if info.store.is_none() {
@@ -68,24 +68,24 @@ impl SamplesEvent {
             }
             let mut samples = Vec::new();
             for record in records {
-                cursor.insert(info.id, record.number);
+                cursor.insert(info.id, record.sequence_number);
                 if let RecordContent::RecordContent(sample) = record.content {
                     let LoadSample {
                         window_ms,
                         requests_by_latency_bucket: requests,
-                        errors,
+                        failed_requests: errors,
                         cpu_ms,
-                        memory,
-                        available,
+                        resident_memory_bytes: memory,
+                        available_disk_bytes: available,
                     } = sample;
-                    let at = record.at.saturating_add(epoch);
-                    samples.push(Sample { at, window: window_ms, requests, errors, cpu: cpu_ms, memory, available });
+                    let at = record.timestamp_ms.saturating_add(epoch);
+                    samples.push(LoadSampleJson { at, window: window_ms, requests, errors, cpu: cpu_ms, memory, available });
                 }
             }
-            let started = info.started.saturating_add(epoch);
+            let started = info.started_at_ms.saturating_add(epoch);
             runs.push(IncarnationSamples { store_id: info.store.0, version: info.version, started, samples });
         }
         let limits = latency_buckets().map(|seconds| seconds * 1000.0).collect();
-        SamplesEvent { now: telemetry::millis(now) + epoch, is_first, limits, runs }
+        SamplesEvent { now: telemetry::monotonic_millis(now) + epoch, is_first, limits, runs }
     }
 }

@@ -8,7 +8,7 @@ use matrixkv_base::{
     config::Limits,
     threshold::{Threshold, threshold},
     types::{ClusterVersion, KeyRange, Order},
-    wire::{ConsistentSnapshotId, ScanDetail, TimedValue, decode},
+    wire::{ConsistentSnapshotId, ScanDetail, ValueWithTtl, decode},
 };
 use matrixkv_client::api::keys::{Scanned, WANT_TTLS_HEADER};
 use matrixkv_node::{error::Error, gateway::Gateway};
@@ -56,7 +56,7 @@ fn encode_page(
     for (index, (key, value)) in rows.iter().enumerate() {
         json.field(if index == 0 { r#"{"key""# } else { r#",{"key""# }, StringEncoding::Text, key)?;
         if detail == ScanDetail::Values {
-            json.value(value)?;
+            json.append_value_field(value)?;
         } else if detail == ScanDetail::ValuesWithTtls {
             write_value_with_ttl(&mut json, value)?;
         }
@@ -66,15 +66,15 @@ fn encode_page(
     // Pass the page's last key only for an ascending scan. `next_key_as_text` may tell the client to resume just above
     // that key, which would be wrong for a descending scan, because it has already returned the higher keys.
     let last = rows.last().filter(|_| order == Order::Ascending).map(|(key, _)| &key[..]);
-    json.push_remaining_fields(RESPONSE_PREFIX, &continuation_fields(next, last, snapshot));
+    json.push_remaining_fields(RESPONSE_PREFIX, &empty_page_with_cursor(next, last, snapshot));
     Ok(json.finish()?)
 }
 
 /// Decodes a [`TimedValue`], and appends to `json` its value, its remaining TTL, and the Unix time from which that TTL
 /// counts.
 fn write_value_with_ttl(json: &mut JsonBuilder<'_>, row: &Bytes) -> Result<(), Error> {
-    let TimedValue { value, millis_left, stamp } = decode(row).map_err(|_| Error::unexpected_reply("a scan"))?;
-    json.value(&value)?;
+    let ValueWithTtl { value, millis_left, ttl_base_unix_millis: stamp } = decode(row).map_err(|_| Error::unexpected_reply("a scan"))?;
+    json.append_value_field(&value)?;
     if let Some(millis) = millis_left {
         json.push_formatted(format_args!(r#","ttl":"{millis}ms""#));
     }
@@ -86,7 +86,7 @@ fn write_value_with_ttl(json: &mut JsonBuilder<'_>, row: &Bytes) -> Result<(), E
 
 /// Returns a page without rows, with only the fields that a client needs to continue the scan. `last` is the page's
 /// last key.
-fn continuation_fields(next: Option<Bytes>, last: Option<&[u8]>, snapshot: Option<ConsistentSnapshotId>) -> Scanned {
+fn empty_page_with_cursor(next: Option<Bytes>, last: Option<&[u8]>, snapshot: Option<ConsistentSnapshotId>) -> Scanned {
     let snapshot = snapshot.filter(|_| next.is_some()).map(|snapshot| snapshot.to_string());
     let next_base64 = next.as_deref().and_then(base64_if_binary);
     let next = next.and_then(|next| next_key_as_text(next.into(), last));
@@ -148,9 +148,9 @@ pub(super) async fn scan(Authorized(gateway): Authorized, uri: Uri, headers: Hea
     match scanned {
         Ok((found, snapshot)) if detail == ScanDetail::Count => json(
             StatusCode::OK,
-            &Scanned { count: Some(found.count), ..continuation_fields(found.next, None, snapshot) },
+            &Scanned { count: Some(found.count), ..empty_page_with_cursor(found.next_page_key, None, snapshot) },
         ),
-        Ok((found, snapshot)) => encode_page(&gateway, &found.rows, found.next, snapshot, detail, order)
+        Ok((found, snapshot)) => encode_page(&gateway, &found.rows, found.next_page_key, snapshot, detail, order)
             .unwrap_or_else(|error| error_response(&error.into())),
         Err(failure) => failure_response(&failure),
     }
@@ -160,7 +160,7 @@ fn parse_bool(name: &str, value: &str) -> Result<bool, ApiError> {
     value.parse().map_err(|_| ApiError::bad_request("", format!("{name}={value}: expected true or false")))
 }
 
-fn base64(name: &str, value: &str) -> Result<Vec<u8>, ApiError> {
+fn decode_base64_param(name: &str, value: &str) -> Result<Vec<u8>, ApiError> {
     BASE64_STANDARD.decode(value).map_err(|error| ApiError::bad_request("", format!("{name}={value}: {error}")))
 }
 
@@ -179,7 +179,7 @@ fn parameters(uri: &Uri, limits: &Limits) -> Result<ScanParams, ApiError> {
         match name.as_str() {
             "start" => range.start = value.into_bytes(),
             "start-base64" => {
-                let start = base64(&name, &value)?;
+                let start = decode_base64_param(&name, &value)?;
                 // A client may send both `start` and `start-base64`, copied from `next` and `next-base64` of the
                 // previous page. The two differ if the next key is not UTF-8: `next` is then the successor of that
                 // page's last key, which ends in a zero byte (see `next_key_as_text`). Accept that difference.
@@ -194,7 +194,7 @@ fn parameters(uri: &Uri, limits: &Limits) -> Result<ScanParams, ApiError> {
             "prefix-base64" => prefix_base64 = Some(value),
             "end" => range.end = value.into_bytes(),
             "end-base64" => {
-                let end = base64(&name, &value)?;
+                let end = decode_base64_param(&name, &value)?;
                 // Reject `end` and `end-base64` if they name different keys. Parameters are visited in alphabetical
                 // order, so `range.end` already holds the value of `end`.
                 if !(range.end.is_empty() || end.is_empty() || range.end == end) {

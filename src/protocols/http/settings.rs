@@ -7,7 +7,7 @@ use matrixkv_base::{
     probe::probe_each,
 };
 use matrixkv_client::api::settings::{Change, Setting, Settings};
-use matrixkv_node::gateway::{Admin, Viewer};
+use matrixkv_node::gateway::{AdminGateway, ViewerGateway};
 
 use super::{
     bodies::read_json,
@@ -16,18 +16,18 @@ use super::{
 };
 
 /// Handles `GET /config`: lists all cluster settings with their current values.
-pub(super) async fn show(gateway: Viewer) -> Result<Response, ApiError> {
+pub(super) async fn show(gateway: ViewerGateway) -> Result<Response, ApiError> {
     let settings = gateway.settings().await?.describe().into_iter().map(setting).collect();
     Ok(json(StatusCode::OK, &Settings { settings, error: String::new() }))
 }
 
-fn setting(SettingInfo { key, value, valid, meaning }: SettingInfo) -> Setting {
+fn setting(SettingInfo { key, value, valid_values: valid, meaning }: SettingInfo) -> Setting {
     Setting { key: key.into(), value, valid, meaning: meaning.into() }
 }
 
 /// Handles `POST /config {"key": ..., "value": ...}`: changes one setting. A 200 means that the cluster has stored the
 /// new value.
-pub(super) async fn set(gateway: Admin, body: Body) -> Result<Response, ApiError> {
+pub(super) async fn set(gateway: AdminGateway, body: Body) -> Result<Response, ApiError> {
     let Change { key, value } = read_json(&gateway, body, "invalid request body").await?;
     gateway.set_cluster_setting(key.clone(), value).await?;
     probe_each!(true, "POST /config sets", key.rsplit('.').next().unwrap_or_default(), setting_names());

@@ -17,17 +17,17 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 const WRITE_STALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns a response extension that takes over the connection, and streams the events of `watcher` as the body.
-pub(super) fn events(env: Platform, watcher: Watcher) -> ConnectionTakeover {
+pub(super) fn stream_watch_events(env: Platform, watcher: Watcher) -> ConnectionTakeover {
     let watcher = Box::new(watcher);
     ConnectionTakeover::new(move |stream, head, is_chunked| {
-        Box::pin(WatchResponseWriter { head, is_chunked, watcher }.run(env, stream))
+        Box::pin(WatchResponseWriter { encoded_headers: head, is_chunked, watcher }.run(env, stream))
     })
 }
 
 /// A watch response that is written directly to the connection, bypassing hyper.
 struct WatchResponseWriter {
     /// The encoded status line and headers.
-    head: Vec<u8>,
+    encoded_headers: Vec<u8>,
     is_chunked: bool,
     watcher: Box<Watcher>,
 }
@@ -44,7 +44,7 @@ impl WatchResponseWriter {
     }
 
     async fn write_all(&mut self, env: &Platform, stream: &mut Box<dyn ByteStream>) -> io::Result<()> {
-        let head = std::mem::take(&mut self.head);
+        let head = std::mem::take(&mut self.encoded_headers);
         self.write(env, stream, &mut [IoSlice::new(&head)]).await?;
         drop(head);
         loop {

@@ -4,7 +4,7 @@ use axum_core::response::Response;
 use http::StatusCode;
 use matrixkv_base::{types::Role, wire::EventKind};
 use matrixkv_client::api::timeline::{Timeline, TimelineEvent};
-use matrixkv_node::{gateway::Viewer, metrics::telemetry::NodeEvent};
+use matrixkv_node::{gateway::ViewerGateway, metrics::telemetry::NodeEvent};
 
 use super::responses::json;
 
@@ -12,12 +12,12 @@ use super::responses::json;
 /// When a node becomes unreachable, all its peers report it within this time.
 const EVENT_MERGE_WINDOW_MS: u64 = 15_000;
 
-pub(super) async fn show(gateway: Viewer) -> Response {
-    json(StatusCode::OK, &collect(&gateway).await)
+pub(super) async fn get_timeline(gateway: ViewerGateway) -> Response {
+    json(StatusCode::OK, &collect_timeline(&gateway).await)
 }
 
 /// Fetches the latest telemetry from all nodes, and returns its events as a timeline.
-pub(super) async fn collect(gateway: &Viewer) -> Timeline {
+pub(super) async fn collect_timeline(gateway: &ViewerGateway) -> Timeline {
     let telemetry = &gateway.metrics.telemetry;
     let responses = gateway.health_checker().copy_telemetry(telemetry, usize::MAX).await;
     let missing_nodes =

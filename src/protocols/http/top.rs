@@ -11,7 +11,7 @@ use matrixkv_base::{
     wire::{self, SlowAttempts},
 };
 use matrixkv_client::api::top::{Busy, SlowRequest, Top};
-use matrixkv_node::gateway::Admin;
+use matrixkv_node::gateway::AdminGateway;
 
 use super::responses::json;
 
@@ -22,24 +22,24 @@ const SLOW_REQUESTS_MAX: usize = 20;
 /// Minimum time window for computing a rate.
 const RATE_WINDOW_MIN: Duration = Duration::from_secs(1);
 
-pub(super) async fn show(gateway: Admin) -> Response {
-    json(StatusCode::OK, &collect(&gateway).await)
+pub(super) async fn get_usage_report(gateway: AdminGateway) -> Response {
+    json(StatusCode::OK, &collect_usage_report(&gateway).await)
 }
 
 /// Fetches the usage statistics of all nodes and merges them into one report.
-pub(super) async fn collect(gateway: &Admin) -> Top {
-    let tops = gateway.health_checker().top_reports().await;
+pub(super) async fn collect_usage_report(gateway: &AdminGateway) -> Top {
+    let tops = gateway.health_checker().collect_top_load_reports().await;
     let names: BTreeMap<_, _> = tops.iter().map(|(info, _)| (info.id, info.name.clone())).collect();
     let mut all = Top::default();
     let mut rates = <[BTreeMap<Bytes, (f64, f64)>; 3]>::default();
     for (info, top) in tops {
-        let Some(wire::Top { window, busiest_users_addresses_keys: busiest, slow }) = top else {
+        let Some(wire::TopUsageReport { measurement_period: window, busiest_users_addresses_keys: busiest, slow_requests: slow }) = top else {
             all.missing_nodes.push(info.name);
             continue;
         };
         let seconds = window.max(RATE_WINDOW_MIN).as_secs_f64();
         for (rates, busiest) in rates.iter_mut().zip(busiest) {
-            for wire::TopEntry { name, requests, bytes } in busiest {
+            for wire::TopEntry { name, requests, transferred_bytes: bytes } in busiest {
                 let rate = rates.entry(name).or_default();
                 *rate = (rate.0 + requests as f64 / seconds, rate.1 + bytes as f64 / seconds);
             }
@@ -48,13 +48,13 @@ pub(super) async fn collect(gateway: &Admin) -> Top {
     }
     all.slow_requests.sort_by_key(|slow| Reverse(slow.began_ms));
     all.slow_requests.truncate(SLOW_REQUESTS_MAX);
-    [all.users, all.addresses, all.keys] = rates.map(busiest);
+    [all.users, all.addresses, all.keys] = rates.map(busiest_entries);
     all
 }
 
 /// Returns the entries that are among the top [`TOP_ENTRIES_MAX`] by request rate or by byte rate, sorted by request
 /// rate. Each value of `rates` is requests and bytes per second.
-fn busiest(rates: BTreeMap<Bytes, (f64, f64)>) -> Vec<Busy> {
+fn busiest_entries(rates: BTreeMap<Bytes, (f64, f64)>) -> Vec<Busy> {
     let mut all = Vec::from_iter(rates);
     all.sort_by(|(_, a), (_, b)| b.1.total_cmp(&a.1));
     let mut by_bytes = Vec::from_iter(all.into_iter().enumerate());
@@ -77,7 +77,7 @@ fn printable_name(name: &[u8]) -> String {
 }
 
 fn slow_request(node: &str, slow: wire::SlowRequest, names: &BTreeMap<StoreId, String>) -> SlowRequest {
-    let wire::SlowRequest { began, took, kind, outcome, user, address, key, attempts, .. } = slow;
+    let wire::SlowRequest { started_at: began, took, kind, outcome, user, address, key, attempt_breakdown: attempts, .. } = slow;
     let began_ms = began.as_millis() as u64;
     let took_ms = took.as_millis() as u64;
     let spent = attempts.map_or_else(

@@ -26,7 +26,7 @@ pub(super) async fn txn(gateway: &Gateway, head: &Parts, body: Body) -> Result<R
     let name = parse::idempotency_key(&head.headers)?;
     let session = ClientSession::from_headers(&head.headers)?;
     let mut body = read_body(gateway, body).await?;
-    let uncharged_capacity = gateway.limits.bodies_bytes_max() - body.len();
+    let uncharged_capacity = gateway.limits.request_bodies_bytes_max() - body.len();
     // Free the body's bytes but keep its reservation, which from here on covers the parsed keys and values.
     let program = program(&std::mem::take(&mut body.bytes), &gateway.limits)?;
     let Program { conditions, then, otherwise } = &program;
@@ -34,15 +34,15 @@ pub(super) async fn txn(gateway: &Gateway, head: &Parts, body: Body) -> Result<R
     // Charge memory for the transaction's conditions and steps, but no more than the pool's size minus the body, which
     // is already charged. Any transaction can then run when the pool is otherwise unused.
     let charged_bytes = uncharged_capacity.min(entries * ENTRY_OVERHEAD_BYTES);
-    let _entries = gateway.budget.requests.try_reserve(charged_bytes).map_err(|full| ApiError::for_key("", full))?;
+    let _entries = gateway.budget.request_body_bytes.try_reserve(charged_bytes).map_err(|full| ApiError::for_key("", full))?;
     let _in_flight = gateway.admit("txn").map_err(|full| ApiError::for_key("", full))?;
     let then = BranchSummary::from_steps(then);
     let otherwise = BranchSummary::from_steps(otherwise);
     let id = match session {
         Some(session) => {
-            Some(WriteId::in_session(session.sequence(gateway.caller(), gateway.env.unix_time())?, &program))
+            Some(WriteId::in_session(session.to_write_sequence(gateway.caller(), gateway.env.unix_time())?, &program))
         }
-        None => name.map(|name| program.id(name.as_bytes()).with_name(name.as_bytes())),
+        None => name.map(|name| program.deduplication_id(name.as_bytes()).with_idempotency_key(name.as_bytes())),
     };
     let executed = gateway.transact(program, id).await?;
     let branch = if executed.conditions_held { then } else { otherwise };
@@ -60,7 +60,7 @@ pub(super) async fn txn(gateway: &Gateway, head: &Parts, body: Body) -> Result<R
 struct BranchSummary {
     has_write: bool,
     /// For each step, whether its result includes a number: the sum of an add, or the length after an append.
-    step_has_number: SmallVec<bool, 16>,
+    has_numeric_result_by_step: SmallVec<bool, 16>,
 }
 
 impl BranchSummary {
@@ -68,7 +68,7 @@ impl BranchSummary {
         let has_number = |step: &Step| matches!(step, Step::Write(_, Edit::Add(_) | Edit::Append(_), _));
         BranchSummary {
             has_write: steps.iter().any(|step| !matches!(step, Step::Get(_))),
-            step_has_number: steps.iter().map(has_number).collect(),
+            has_numeric_result_by_step: steps.iter().map(has_number).collect(),
         }
     }
 }
@@ -86,7 +86,7 @@ fn encode_response(
         return json.finish();
     };
     json.push_raw("[");
-    for (index, (result, has_number)) in results.into_iter().zip(&branch.step_has_number).enumerate() {
+    for (index, (result, has_number)) in results.into_iter().zip(&branch.has_numeric_result_by_step).enumerate() {
         json.push_raw(if index == 0 { "{" } else { ",{" });
         write_result(&mut json, result, *has_number)?;
         json.push_raw("}");
@@ -100,7 +100,7 @@ fn write_result(json: &mut JsonBuilder<'_>, result: StepResult, has_number: bool
         StepResult::Found(None) => write_found_and_version(json, false, None),
         StepResult::Found(Some(FoundValue { value, version, millis_left })) => {
             write_found_and_version(json, true, Some(version));
-            json.value(&value)?;
+            json.append_value_field(&value)?;
             if let Some(millis) = millis_left {
                 json.push_formatted(format_args!(r#","ttl":"{millis}ms""#));
             }

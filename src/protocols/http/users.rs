@@ -11,7 +11,7 @@ use matrixkv_base::{
     types::{Grant, Rights, Role, User, UserEdit},
 };
 use matrixkv_client::api::users::{self, Change, UserChanged, Users};
-use matrixkv_node::gateway::Admin;
+use matrixkv_node::gateway::AdminGateway;
 use strum::VariantNames;
 
 use super::{bodies::read_json, error::ApiError, responses::json};
@@ -39,17 +39,17 @@ pub(super) fn describe(user: &User) -> users::User {
     }
 }
 
-pub(super) async fn show(gateway: Admin) -> Result<Response, ApiError> {
+pub(super) async fn list_users(gateway: AdminGateway) -> Result<Response, ApiError> {
     let users = gateway.users().await?.iter().map(describe).collect();
     Ok(json(StatusCode::OK, &Users { users, error: String::new() }))
 }
 
 /// Handles `POST /users`. A 200 means that the change is committed, and the response lists the nodes that have received
 /// it.
-pub(super) async fn change(gateway: Admin, body: Body) -> Result<Response, ApiError> {
+pub(super) async fn handle_user_change(gateway: AdminGateway, body: Body) -> Result<Response, ApiError> {
     let change: Change = read_json(&gateway, body, "the body is not a command").await?;
     let command = <&str>::from(&change);
-    let nodes = match parse_change(change, gateway.env.unix_time())? {
+    let nodes = match parse_user_change(change, gateway.env.unix_time())? {
         ParsedUserChange::PutOrRemove(name, user) => gateway.change_user(name, user).await?,
         ParsedUserChange::Edit(name, edit) => gateway.edit_user(name, edit).await?,
     };
@@ -65,7 +65,7 @@ enum ParsedUserChange {
     Edit(String, UserEdit),
 }
 
-fn parse_change(change: Change, now: Duration) -> Result<ParsedUserChange, ApiError> {
+fn parse_user_change(change: Change, now: Duration) -> Result<ParsedUserChange, ApiError> {
     Ok(match change {
         Change::Remove { name } => ParsedUserChange::PutOrRemove(name, None),
         Change::Put { name, token_hash, role, read, write, keyspace, prefixes_apply, backup } => {

@@ -9,17 +9,17 @@ use matrixkv_base::{
 use matrixkv_client::api::verify::{Compared, ScrubState, Verified, VerifiedStore, Verify};
 use matrixkv_node::{
     error::{Cause, Error},
-    gateway::{Admin, Gateway, Viewer},
+    gateway::{AdminGateway, Gateway, ViewerGateway},
 };
 
 use super::{error::ApiError, ranges::read_json_object, responses::json};
 
-pub(super) async fn progress(gateway: Viewer) -> Result<Response, ApiError> {
+pub(super) async fn progress(gateway: ViewerGateway) -> Result<Response, ApiError> {
     require_registered(&gateway)?;
     Ok(progress_response(&gateway, gateway.disk_reports().await).await)
 }
 
-pub(super) async fn begin(gateway: Admin, body: Body) -> Result<Response, ApiError> {
+pub(super) async fn start_verification(gateway: AdminGateway, body: Body) -> Result<Response, ApiError> {
     let Verify { delete_lost } = read_json_object(&gateway, body).await?;
     require_registered(&gateway)?;
     Ok(progress_response(&gateway, gateway.verify(delete_lost).await).await)
@@ -33,14 +33,14 @@ fn require_registered(gateway: &Gateway) -> Result<(), ApiError> {
 }
 
 /// Builds the progress response. Once no store is still reading, it also compares the replicas of each shard.
-async fn progress_response(gateway: &Viewer, reports: Vec<(StoreInfo, Option<DiskReport>)>) -> Response {
+async fn progress_response(gateway: &ViewerGateway, reports: Vec<(StoreInfo, Option<DiskReport>)>) -> Response {
     let mut stores: Vec<_> = reports.into_iter().map(store_progress).collect();
     stores.sort_by_key(|store| store.store_id);
     let mut replicas = None;
     if stores.iter().all(|store| store.state != ScrubState::Reading) {
         let found = gateway.compare_replicas().await;
-        let [different, undecided] = [found.different, found.inconclusive_shards].map(shard_ids);
-        replicas = Some(Compared { equal: found.equal.len(), different, undecided });
+        let [different, undecided] = [found.diverged_shards, found.inconclusive_shards].map(shard_ids);
+        replicas = Some(Compared { equal: found.consistent_shards.len(), different, undecided });
     }
     json(StatusCode::OK, &Verified { stores, replicas, error: String::new() })
 }
@@ -56,7 +56,7 @@ fn store_progress((info, report): (StoreInfo, Option<DiskReport>)) -> VerifiedSt
         Some((Some(progress), None)) if progress.is_done => ScrubState::Done,
         Some(_) => ScrubState::Reading,
     };
-    let DiskReport { corrupt_values, keys, repaired, corrupt_file, verification, .. } = report.unwrap_or_default();
+    let DiskReport { corrupt_values, corrupt_keys: keys, repaired_value_count: repaired, corrupt_file, verification, .. } = report.unwrap_or_default();
     let progress = verification.unwrap_or_default();
     let lost = keys.into_iter().filter(|(_, fate)| *fate >= RepairState::Lost);
     VerifiedStore {

@@ -23,7 +23,7 @@ use matrixkv_node::{
 use super::{error::ApiError, responses::base64_if_binary};
 
 /// Builds the status code and body for `GET /ready`. The body lists the individual checks only if `verbose` is set.
-pub(super) fn readiness<'a>(
+pub(super) fn readiness_json<'a>(
     checks: &'a [router::ReadinessCheck],
     state: &NodeState,
     verbose: bool,
@@ -49,24 +49,24 @@ fn readiness_check_json(router::ReadinessCheck { name, is_required, problem }: &
 }
 
 /// Returns the versions of this build, together with `cluster_version`.
-pub(super) fn version(cluster_version: u16) -> Version<'static> {
+pub(super) fn version_json(cluster_version: u16) -> Version<'static> {
     Version {
         version: env!("CARGO_PKG_VERSION"),
-        wire: wire::VERSION,
+        wire: wire::ENCODING_VERSION,
         data_format: matrixkv_core::engine::FORMAT_VERSION,
         cluster_version,
     }
 }
 
-pub(super) fn store_shards(store: StoreId, routes: Vec<ShardRoute>, quarantined: &BTreeSet<ReplicaId>) -> Shards {
-    let shards: Vec<_> = routes.iter().map(|route| shard(route, quarantined)).collect();
+pub(super) fn store_shards_json(store: StoreId, routes: Vec<ShardRoute>, quarantined: &BTreeSet<ReplicaId>) -> Shards {
+    let shards: Vec<_> = routes.iter().map(|route| shard_json(route, quarantined)).collect();
     Shards { store_id: store.0, shards: (!shards.is_empty()).then_some(shards) }
 }
 
 /// Lists all shards of the cluster. A shard that `diagnosis` reports as unavailable is shown without a leader.
-pub(super) fn cluster_shards(mut cluster: ClusterStatus, diagnosis: &Diagnosis) -> Shards {
+pub(super) fn cluster_shards_json(mut cluster: ClusterStatus, diagnosis: &Diagnosis) -> Shards {
     cluster.routes.iter_mut().for_each(|route| diagnosis.correct_leader(route));
-    let mut shards = store_shards(cluster.store, cluster.routes, &cluster.quarantined);
+    let mut shards = store_shards_json(cluster.store, cluster.routes, &cluster.quarantined);
     for shard in shards.shards.iter_mut().flatten() {
         shard.unserved = diagnosis.unavailable_reason(ShardId(shard.shard_id)).map(|reason| match reason {
             health::UnavailableReason::NoMajority => Unserved::NoMajority,
@@ -76,7 +76,7 @@ pub(super) fn cluster_shards(mut cluster: ClusterStatus, diagnosis: &Diagnosis) 
     shards
 }
 
-fn shard(ShardRoute { shard, leader, term }: &ShardRoute, quarantined: &BTreeSet<ReplicaId>) -> Shard {
+fn shard_json(ShardRoute { shard, leader, term }: &ShardRoute, quarantined: &BTreeSet<ReplicaId>) -> Shard {
     let leads = |peer: &Peer| leader.is_some_and(|leader| leader.replica == peer.replica);
     let replica = |peer: &Peer| Replica {
         replica_id: peer.replica.0,
@@ -96,7 +96,7 @@ fn shard(ShardRoute { shard, leader, term }: &ShardRoute, quarantined: &BTreeSet
 }
 
 /// Builds the body of `GET /status`. Fails with 404 if `to_stop` is not a node of the cluster.
-pub(super) fn status(diagnosis: &Diagnosis, to_stop: Option<String>) -> Result<Status, ApiError> {
+pub(super) fn status_json(diagnosis: &Diagnosis, to_stop: Option<String>) -> Result<Status, ApiError> {
     let can_stop = to_stop.map(|node| match diagnosis.stop_blockers(&node) {
         Some(obstacles) => Ok(CanStop { node, yes: obstacles.is_empty(), obstacles }),
         None => Err(ApiError::new(StatusCode::NOT_FOUND, "", format!("no node {node:?} is known"))),
@@ -111,21 +111,21 @@ pub(super) fn status(diagnosis: &Diagnosis, to_stop: Option<String>) -> Result<S
         shards_leaderless: health.shards_leaderless,
         shards_short: health.shards_short,
         replicas: health.replicas,
-        problems: health.problems.into_iter().map(problem).collect(),
+        problems: health.problems.into_iter().map(problem_json).collect(),
         silent_store_ids: diagnosis.unresponsive_stores().map(|store| store.0).collect(),
-        hot_keys: diagnosis.hot_keys.iter().map(hot_key).collect(),
-        last_backup: diagnosis.last_backup,
-        last_point: diagnosis.last_restore_point,
+        hot_keys: diagnosis.hot_keys.iter().map(hot_key_json).collect(),
+        last_backup: diagnosis.last_backup_unix_secs,
+        last_point: diagnosis.last_restore_point_unix_secs,
         can_stop: can_stop.transpose()?,
     })
 }
 
-fn hot_key(wire::HotKey { key, shard, per_second }: &wire::HotKey) -> HotKey {
+fn hot_key_json(wire::HotKey { key, shard, per_second }: &wire::HotKey) -> HotKey {
     let text = String::from_utf8_lossy(key).into_owned();
     HotKey { key: text, key_base64: base64_if_binary(key), shard: shard.0, per_second: *per_second }
 }
 
-fn problem(
+fn problem_json(
     wire::Problem { code, severity, what, since_ms, action_under_way: under_way, remedy }: wire::Problem,
 ) -> Problem {
     let severity = match severity {
@@ -136,11 +136,11 @@ fn problem(
     Problem { code: <&str>::from(code).into(), severity, what, since_ms, under_way, remedy }
 }
 
-pub(super) fn stores(status: &ClusterStatus) -> Stores {
-    Stores { fresh: status.is_fresh, stores: status.stores.iter().map(store).collect() }
+pub(super) fn stores_json(status: &ClusterStatus) -> Stores {
+    Stores { fresh: status.is_fresh_from_prophet, stores: status.stores.iter().map(store_json).collect() }
 }
 
-fn store(store: &StoreInfo) -> Store {
+fn store_json(store: &StoreInfo) -> Store {
     let state = match store.state {
         wire::StoreState::Up => StoreState::Up,
         wire::StoreState::Down => StoreState::Down,
@@ -154,8 +154,8 @@ fn store(store: &StoreInfo) -> Store {
         raft_address: store.raft_address.clone(),
         client_address: store.client_address.clone(),
         labels: store.labels.clone(),
-        capacity: store.capacity,
-        available: store.available,
+        capacity: store.disk_capacity_bytes,
+        available: store.available_disk_bytes,
         shard_count: store.shard_count,
         leader_count: store.leader_count,
         state,
@@ -164,7 +164,7 @@ fn store(store: &StoreInfo) -> Store {
     }
 }
 
-pub(super) fn prophet(status: &ClusterStatus) -> Prophet {
+pub(super) fn prophet_status_json(status: &ClusterStatus) -> Prophet {
     let member = |member: &MemberInfo| Member {
         id: member.id.0,
         name: member.name.clone(),
@@ -174,5 +174,5 @@ pub(super) fn prophet(status: &ClusterStatus) -> Prophet {
         voter: member.voter,
     };
     let members = status.members.iter().map(member).collect();
-    Prophet { fresh: status.is_fresh, cluster_id: status.cluster.0, leader: status.leader.0, members }
+    Prophet { fresh: status.is_fresh_from_prophet, cluster_id: status.cluster.0, leader: status.leader.0, members }
 }

@@ -7,7 +7,7 @@ use http::{HeaderMap, HeaderValue, StatusCode, header};
 use matrixkv_base::{
     planted,
     probe::probe,
-    wire::{self, ConditionResult, Edit, Ttl, When, WriteDetail},
+    wire::{self, ConditionResult, Edit, Ttl, When, WriteReplyDetail},
 };
 use matrixkv_env::within;
 use matrixkv_node::{
@@ -25,7 +25,7 @@ use super::{
 /// Maximum number of attempts for a write whose condition lists several ETags. A shard compares only one version per
 /// attempt, and reports the current version if that fails. Two attempts therefore suffice, unless the list
 /// contains versions that the key has not reached yet.
-const ATTEMPTS_MAX: u8 = 8;
+const CONDITIONAL_WRITE_ATTEMPTS_MAX: u8 = 8;
 
 /// The options of a single-key write, parsed from the request's headers and query.
 pub(super) struct WriteOptions {
@@ -42,7 +42,7 @@ impl WriteOptions {
         let conditions = Conditions::for_write(headers)?;
         let session = ClientSession::from_headers(headers)?;
         // A session stores one result per write, but a condition with several ETags may need several attempts.
-        if session.is_some() && !conditions.need_only_one_attempt() {
+        if session.is_some() && !conditions.fit_one_conditional_write() {
             let reason = "client-session: a session supports only if-match with one ETag or *, and if-none-match: *";
             return Err(ApiError::bad_request("", reason));
         }
@@ -50,7 +50,7 @@ impl WriteOptions {
     }
 
     /// Returns whether the write has no conditions, TTL, idempotency key or session.
-    pub fn is_plain(&self) -> bool {
+    pub fn has_no_options(&self) -> bool {
         self.conditions.is_empty()
             && self.ttl == Ttl::Forever
             && self.idempotency_key.is_none()
@@ -60,15 +60,15 @@ impl WriteOptions {
     /// Applies `edit` to `key` and builds the response. `name` is the key as the response shows it.
     pub async fn run(&self, gateway: &Gateway, name: &str, key: Bytes, edit: Edit) -> Result<Response, ApiError> {
         check_key_bytes(name, &key, &gateway.limits)?;
-        let write = self.build_attempt(&key, &edit, self.conditions.first_attempt(), 0);
+        let write = self.build_attempt(&key, &edit, self.conditions.initial_write_condition(), 0);
         let write = match &self.session {
-            Some(session) => write.in_session(session.sequence(gateway.caller(), gateway.env.unix_time())?),
+            Some(session) => write.in_session(session.to_write_sequence(gateway.caller(), gateway.env.unix_time())?),
             None => write,
         };
         let _in_flight = gateway.admit(write.name()).map_err(|full| ApiError::for_key(name, full))?;
         planted!(CheckConditionBeforeProposal, let write = {
-            let read = wire::Read { key: write.key.clone(), detail: wire::ReadDetail::Version };
-            let found = if write.needs_time() { None } else { gateway.read(read).await.ok() };
+            let read = wire::Read { key: write.key.clone(), requested_fields: wire::ReadDetail::Version };
+            let found = if write.needs_shard_time() { None } else { gateway.read(read).await.ok() };
             let holds = found.is_some_and(|found| write.when.holds(found.map(|found| found.version)));
             wire::Write { when: if holds { When::Always } else { write.when }, ..write }
         });
@@ -79,19 +79,19 @@ impl WriteOptions {
                 Ok(written) => written.condition_result,
                 failed => return Ok(key_response(name, failed, false)),
             };
-            let Some(when) = self.conditions.next_attempt(version).filter(|_| !is_done) else {
+            let Some(when) = self.conditions.condition_for_retry(version).filter(|_| !is_done) else {
                 let response =
                     if is_done { key_response(name, Ok(()), false) } else { precondition_failed(name, version) };
                 return Ok((version.map(|version| [(header::ETAG, format_etag(version))]), response).into_response());
             };
             assert!(self.session.is_none(), "a write in a client session must need only one attempt");
-            if attempt == ATTEMPTS_MAX || gateway.env.now() >= deadline {
+            if attempt == CONDITIONAL_WRITE_ATTEMPTS_MAX || gateway.env.now() >= deadline {
                 break;
             }
             probe!(Protocols, "a write with a list of tags is tried again with the version that it has found");
             let retry = Box::pin(gateway.write(self.build_attempt(&key, &edit, when, attempt)));
             let timed_out =
-                || Err(Error::unknown(Cause::Unavailable, "the outcome is unknown (limits.request-deadline)"));
+                || Err(Error::unknown_outcome(Cause::Unavailable, "the outcome is unknown (limits.request-deadline)"));
             result = within(&gateway.env, deadline.since(gateway.env.now()), retry).await.unwrap_or_else(timed_out);
         }
         Err(ApiError::for_key(
@@ -105,7 +105,7 @@ impl WriteOptions {
     /// the same result as before.
     fn build_attempt(&self, key: &Bytes, edit: &Edit, when: When, attempt: u8) -> wire::Write {
         let plain = wire::Write::plain(key.clone(), edit.clone());
-        let write = wire::Write { when, ttl: self.ttl, detail: WriteDetail::Version, ..plain };
+        let write = wire::Write { when, ttl: self.ttl, detail: WriteReplyDetail::Version, ..plain };
         match &self.idempotency_key {
             // Append one zero byte per attempt. Header values cannot contain zero bytes, so the result cannot collide
             // with another request's idempotency key.

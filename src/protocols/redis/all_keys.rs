@@ -24,19 +24,19 @@ use super::{
 };
 
 /// The maximum number of rows in a page of a scan.
-const PAGE_ROWS: Threshold<usize> = threshold!("redis-page-rows", 1000);
+const SCAN_PAGE_ROWS_MAX: Threshold<usize> = threshold!("redis-page-rows", 1000);
 /// The maximum size of a page of a scan, in bytes.
-pub(super) const PAGE_BYTES: usize = 1 << 20;
+pub(super) const SCAN_PAGE_BYTES_MAX: usize = 1 << 20;
 /// The number of pages' worth of keys that `DBSIZE` counts per scan request. Counting needs no memory, so its requests
 /// can cover more keys.
 const DBSIZE_PAGES_PER_REQUEST: usize = 10;
 /// The estimated memory overhead of each key that `KEYS` returns, in bytes.
 const KEY_OVERHEAD_BYTES: usize = 64;
 /// The maximum total size in bytes of the keys that `KEYS` returns.
-const KEYS_BYTES_MAX: usize = 16 << 20;
+const KEYS_REPLY_BYTES_MAX: usize = 16 << 20;
 
 /// The maximum number of pages that `INFO` scans to count the keys.
-const STATS_PAGES_MAX: usize = 32;
+const INFO_SCAN_PAGES_MAX: usize = 32;
 /// The maximum number of keys whose TTLs `INFO` samples.
 const TTL_SAMPLES_MAX: usize = 32;
 
@@ -53,21 +53,21 @@ pub(super) async fn scan_page(
         return Ok((Vec::new(), None));
     };
     let page =
-        gateway.scan(ScanDetail::Keys, range, Order::Ascending, rows_max.clamp(1, PAGE_ROWS.get()), PAGE_BYTES).await?;
-    Ok((page.rows.into_iter().map(|(key, _)| key).collect(), page.next))
+        gateway.scan(ScanDetail::Keys, range, Order::Ascending, rows_max.clamp(1, SCAN_PAGE_ROWS_MAX.get()), SCAN_PAGE_BYTES_MAX).await?;
+    Ok((page.rows.into_iter().map(|(key, _)| key).collect(), page.next_page_key))
 }
 
 /// Handles `DBSIZE`.
-pub(super) async fn count(gateway: &Gateway) -> Result<Reply, Error> {
+pub(super) async fn count_all_keys(gateway: &Gateway) -> Result<Reply, Error> {
     let mut count = 0;
     let mut next = Some(Bytes::new());
     while let Some(start) = next {
         let range = KeyRange { start: start.to_vec(), end: Vec::new() };
         let counted = gateway
-            .scan(ScanDetail::Count, range, Order::Ascending, DBSIZE_PAGES_PER_REQUEST * PAGE_ROWS.get(), PAGE_BYTES)
+            .scan(ScanDetail::Count, range, Order::Ascending, DBSIZE_PAGES_PER_REQUEST * SCAN_PAGE_ROWS_MAX.get(), SCAN_PAGE_BYTES_MAX)
             .await?;
         count += counted.count as i64;
-        next = counted.next;
+        next = counted.next_page_key;
     }
     Ok(Reply::Number(count))
 }
@@ -87,10 +87,10 @@ pub(super) async fn keyspace_stats(gateway: &Gateway) -> Result<Option<KeyspaceS
     let mut next = Some(Bytes::new());
     let mut sample = Vec::new();
     let mut stride = 1;
-    for _ in 0..STATS_PAGES_MAX {
+    for _ in 0..INFO_SCAN_PAGES_MAX {
         let Some(start) = next else { break };
         let keys;
-        (keys, next) = scan_page(gateway, None, start, PAGE_ROWS.get()).await?;
+        (keys, next) = scan_page(gateway, None, start, SCAN_PAGE_ROWS_MAX.get()).await?;
         for key in keys {
             if count % stride == 0 {
                 sample.push(key);
@@ -107,7 +107,7 @@ pub(super) async fn keyspace_stats(gateway: &Gateway) -> Result<Option<KeyspaceS
     }
     let mut ttls = Vec::new();
     for key in &sample {
-        let found = gateway.read(Read { key: key.clone(), detail: ReadDetail::Ttl }).await?;
+        let found = gateway.read(Read { key: key.clone(), requested_fields: ReadDetail::VersionAndTtl }).await?;
         ttls.extend(found.and_then(|found| found.millis_left));
     }
     let mean_ttl_millis = ttls.iter().sum::<u64>() / ttls.len().max(1) as u64;
@@ -124,7 +124,7 @@ struct MatchingKeys<'a> {
 
 impl KeyFilter for MatchingKeys<'_> {
     fn page_limits(&self) -> (u32, u32) {
-        (PAGE_ROWS.get() as u32, PAGE_BYTES as u32)
+        (SCAN_PAGE_ROWS_MAX.get() as u32, SCAN_PAGE_BYTES_MAX as u32)
     }
 
     fn keeps(&self, key: &Bytes) -> bool {
@@ -133,7 +133,7 @@ impl KeyFilter for MatchingKeys<'_> {
 
     fn reserve_memory(&self, keys: usize, bytes: usize) -> Result<(), Error> {
         let bytes = bytes + keys * KEY_OVERHEAD_BYTES;
-        if bytes > KEYS_BYTES_MAX.min(self.batch.gateway.budget.responses.size()) {
+        if bytes > KEYS_REPLY_BYTES_MAX.min(self.batch.gateway.budget.response_bytes.size()) {
             return Err(Error::invalid("too many keys match; use SCAN instead"));
         }
         let mut memory = lock(&self.memory);

@@ -14,7 +14,7 @@ use matrixkv_env::within;
 use matrixkv_node::{
     budget::{Pool, PoolExhausted, Reservation},
     error::{Cause, Error},
-    gateway::{Gateway, InFlight},
+    gateway::{Gateway, InFlightRequestGuard},
 };
 
 use super::{error, group_limits::PipelineLimits, resp::Reply, slot::CommandClock};
@@ -28,19 +28,19 @@ const COMMIT_TIME_RESERVE: Duration = Duration::from_millis(150);
 /// nothing within its timeout resends the whole pipeline.
 const REPLY_FLUSH_DELAY_MAX: Duration = Duration::from_millis(200);
 /// The maximum number of *lanes*, the independent command sequences of a pipeline, that a connection runs concurrently.
-pub(super) const CONCURRENT_LANES_MAX: Threshold<usize> = threshold!("redis-keys-at-once", 64);
+pub(super) const CONCURRENT_PIPELINE_LANES_MAX: Threshold<usize> = threshold!("redis-keys-at-once", 64);
 /// The bytes of requests, and likewise of replies, that each connection may hold without reserving memory. This keeps
 /// small commands working while other clients exhaust the memory.
-pub(super) const BYTES_WITHOUT_RESERVATION_MAX: usize = 16 << 10;
+pub(super) const UNCHARGED_BUFFER_BYTES_MAX: usize = 16 << 10;
 /// The delay before retrying when the node has too many requests in flight, or no free memory.
-const RETRY_DELAY: Duration = Duration::from_millis(5);
+const OVERLOAD_RETRY_DELAY: Duration = Duration::from_millis(5);
 
 /// The execution context shared by the commands that arrived together on a connection.
 pub(super) struct CommandBatch {
     pub gateway: Gateway,
     /// The number of lanes (independent command sequences of the pipeline) that are running concurrently. The lanes
     /// share the [`BYTES_WITHOUT_RESERVATION_MAX`] that a connection may hold without reserving memory.
-    pub running_lanes: usize,
+    pub running_pipeline_lanes: usize,
     /// The connection's adaptive pipeline limits, which are carried over to its next batch.
     pub pipeline_limits: PipelineLimits,
     /// When an earlier write in the pipeline failed with `UNKNOWN` or `NOTDONE`. Later writes are rejected, since they
@@ -48,18 +48,18 @@ pub(super) struct CommandBatch {
     pub write_failed_at: Option<Instant>,
     /// Whether the node could not reserve memory for this batch's requests. They are small enough to run anyway, but
     /// `MULTI` and `WATCH` must not keep them in memory afterwards.
-    pub lacks_reservation: bool,
+    pub lacks_memory_reservation: bool,
     /// Whether the port is closing, so that commands on keys are rejected.
     pub is_port_closing: bool,
     /// The number of keys that `GET` and `MGET` have found.
-    pub hits: u64,
+    pub keyspace_hits: u64,
     /// The number of keys that `GET` and `MGET` have not found.
-    pub misses: u64,
+    pub keyspace_misses: u64,
     /// Whether the batch is a single command whose client waits for the reply before it sends another.
     is_unpipelined: bool,
     deadline: Instant,
     /// When replies were last flushed, or when the commands arrived if none have been.
-    flushed_at: Instant,
+    replies_flushed_at: Instant,
     /// Whether a command has timed out.
     has_timed_out: AtomicBool,
 }
@@ -105,16 +105,16 @@ impl CommandBatch {
         let now = gateway.env.now();
         CommandBatch {
             gateway,
-            running_lanes: 1,
+            running_pipeline_lanes: 1,
             pipeline_limits,
             write_failed_at: None,
-            lacks_reservation: false,
+            lacks_memory_reservation: false,
             is_port_closing: false,
-            hits: 0,
-            misses: 0,
+            keyspace_hits: 0,
+            keyspace_misses: 0,
             is_unpipelined,
             deadline: now + COMMAND_TIMEOUT,
-            flushed_at: now,
+            replies_flushed_at: now,
             has_timed_out: AtomicBool::new(false),
         }
     }
@@ -140,7 +140,7 @@ impl CommandBatch {
     /// Records the failure of a command that may write. After `UNKNOWN` or `NOTDONE`, later writes in the pipeline are
     /// rejected.
     pub fn record_failed_write(&mut self, failure: &Error) {
-        if failure.is_unknown() || failure.is_transient() {
+        if failure.is_outcome_unknown() || failure.is_transient() {
             self.write_failed_at.get_or_insert(self.gateway.env.now());
         }
     }
@@ -156,12 +156,12 @@ impl CommandBatch {
 
     /// Returns whether the client has waited so long that the buffered replies should be flushed.
     pub fn is_flush_due(&self) -> bool {
-        self.gateway.env.now().since(self.flushed_at) >= REPLY_FLUSH_DELAY_MAX
+        self.gateway.env.now().since(self.replies_flushed_at) >= REPLY_FLUSH_DELAY_MAX
     }
 
     /// Records that the buffered replies have been flushed.
-    pub fn record_flush(&mut self) {
-        self.flushed_at = self.gateway.env.now();
+    pub fn record_reply_flush(&mut self) {
+        self.replies_flushed_at = self.gateway.env.now();
         // Authenticate again: the client controls how long a flush takes, and its user may have been removed meanwhile.
         self.gateway = self.gateway.reauthenticate();
     }
@@ -169,8 +169,8 @@ impl CommandBatch {
     /// Counts the hits and misses in the reply to `GET` or `MGET`.
     pub fn record_hits(&mut self, reply: &Reply) {
         match reply {
-            Reply::Text(_) => self.hits += 1,
-            Reply::Nil => self.misses += 1,
+            Reply::Text(_) => self.keyspace_hits += 1,
+            Reply::Nil => self.keyspace_misses += 1,
             Reply::List(replies) => replies.iter().for_each(|reply| self.record_hits(reply)),
             _ => {}
         }
@@ -211,7 +211,7 @@ impl CommandBatch {
         let timed_out = || {
             self.has_timed_out.store(true, Ordering::Relaxed);
             let reason = "no answer in time";
-            if is_read { Error::new(Cause::Unavailable, reason) } else { Error::unknown(Cause::Unavailable, reason) }
+            if is_read { Error::new(Cause::Unavailable, reason) } else { Error::unknown_outcome(Cause::Unavailable, reason) }
         };
         match within(&self.gateway.env, remaining, work).await {
             Some(result) => Ok(result?),
@@ -233,7 +233,7 @@ impl CommandBatch {
 
     /// Counts a command as in flight. If the node has too many requests in flight, waits for a free slot until the
     /// deadline.
-    pub async fn admit(&self, is_read: bool) -> Result<InFlight<'_>, Error> {
+    pub async fn acquire_request_slot(&self, is_read: bool) -> Result<InFlightRequestGuard<'_>, Error> {
         self.ensure_port_open()?;
         if !is_read {
             self.ensure_no_failed_write()?;
@@ -241,7 +241,7 @@ impl CommandBatch {
         while self.gateway.env.now() < self.deadline {
             match self.gateway.try_admit() {
                 Ok(in_flight) => return Ok(in_flight),
-                Err(_) => self.gateway.env.sleep(RETRY_DELAY).await,
+                Err(_) => self.gateway.env.sleep(OVERLOAD_RETRY_DELAY).await,
             }
         }
         self.gateway.admit(if is_read { "get" } else { "set" }).map_err(Error::from)
@@ -250,7 +250,7 @@ impl CommandBatch {
     /// Returns whether a reply of `bytes` bytes needs a memory reservation, because it exceeds its share of the
     /// [`BYTES_WITHOUT_RESERVATION_MAX`] that a connection may hold without one.
     pub fn needs_reservation(&self, bytes: usize) -> bool {
-        bytes * self.running_lanes > BYTES_WITHOUT_RESERVATION_MAX
+        bytes * self.running_pipeline_lanes > UNCHARGED_BUFFER_BYTES_MAX
     }
 
     /// Resizes `memory` to cover a reply of `bytes` bytes, without waiting.
@@ -260,29 +260,29 @@ impl CommandBatch {
         // Leave half of the memory pool free while several lanes (independent command sequences) of a pipeline run
         // concurrently. Replies are sent in order, so this reply keeps its memory until all earlier commands have
         // replied. If it took the last memory, an earlier command in another lane could never get any.
-        if self.running_lanes > 1 && more > 0 && !self.gateway.budget.responses.leaves_half_free(more) {
+        if self.running_pipeline_lanes > 1 && more > 0 && !self.gateway.budget.response_bytes.leaves_half_free(more) {
             return Err(CommandError::NeedsMemory(bytes));
         }
-        self.gateway.budget.responses.resize(memory, charged_bytes).map_err(|_| CommandError::NeedsMemory(bytes))
+        self.gateway.budget.response_bytes.resize(memory, charged_bytes).map_err(|_| CommandError::NeedsMemory(bytes))
     }
 
     /// Resizes `memory` to `bytes` in `pool`, waiting for other commands to free memory if necessary.
-    pub async fn reserve(&self, pool: &Pool, memory: &mut Reservation, bytes: usize) -> Result<(), Error> {
+    pub async fn wait_to_reserve_memory(&self, pool: &Pool, memory: &mut Reservation, bytes: usize) -> Result<(), Error> {
         while let Err(full) = pool.resize(memory, bytes) {
             // Give up just before the deadline, so that a write fails as not executed rather than with an unknown
             // outcome.
-            if self.deadline - self.gateway.env.now() <= 2 * RETRY_DELAY {
+            if self.deadline - self.gateway.env.now() <= 2 * OVERLOAD_RETRY_DELAY {
                 self.has_timed_out.store(true, Ordering::Relaxed);
                 return Err(full.into());
             }
-            self.gateway.env.sleep(RETRY_DELAY).await;
+            self.gateway.env.sleep(OVERLOAD_RETRY_DELAY).await;
         }
         Ok(())
     }
 
     /// Runs `work`, and retries it whenever it lacks the memory for its reply. The connection must not hold another
     /// large reply meanwhile.
-    pub async fn retry_until_memory<F>(&self, work: impl Fn() -> F) -> Result<ReservedReply, Error>
+    pub async fn retry_on_memory_shortage<F>(&self, work: impl Fn() -> F) -> Result<ReservedReply, Error>
     where
         F: Future<Output = Result<ReservedReply, CommandError>>,
     {
@@ -294,7 +294,7 @@ impl CommandBatch {
                     return Err(Error::from(PoolExhausted));
                 }
                 Err(CommandError::NeedsMemory(bytes)) => {
-                    self.reserve(&self.gateway.budget.responses, &mut Reservation::default(), bytes).await?
+                    self.wait_to_reserve_memory(&self.gateway.budget.response_bytes, &mut Reservation::default(), bytes).await?
                 }
             }
         }

@@ -24,7 +24,7 @@ use matrixkv_node::{
 };
 
 use super::{
-    batch::{BYTES_WITHOUT_RESERVATION_MAX, COMMAND_TIMEOUT, CommandBatch},
+    batch::{UNCHARGED_BUFFER_BYTES_MAX, COMMAND_TIMEOUT, CommandBatch},
     cursors::ScanCursors,
     draft::KeyCommand,
     group_limits::{PipelineLimits, PipelineOrder},
@@ -44,7 +44,7 @@ const BATCH_BYTES_MAX: Threshold<usize> = threshold!("pipeline-bytes", 1 << 20);
 /// The maximum number of arguments in one request.
 const ARGS_MAX: usize = 65_536;
 /// The request limits for unauthenticated clients, which must not be able to exhaust the node's memory.
-const UNAUTHENTICATED_LIMITS: RequestLimits = RequestLimits { bytes: 16 << 10, args: 64 };
+const UNAUTHENTICATED_LIMITS: RequestLimits = RequestLimits { arg_bytes_max: 16 << 10, arg_count_max: 64 };
 /// How long a node that is shutting down continues to execute the commands of a pipeline.
 const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_secs(2);
 /// How long a connection may continue to read requests after its port has closed.
@@ -71,7 +71,7 @@ pub(crate) async fn serve(
 ) {
     let addresses =
         SentinelAddresses::new(port.address(), &config.addr_advertise_client, config.redis_advertise_addr.as_deref());
-    let stats = PortStats { started_at: gateway.env.now(), port: addresses.direct.port, ..PortStats::default() };
+    let stats = PortStats { started_at: gateway.env.now(), port: addresses.listen_address.port, ..PortStats::default() };
     let (scripts, connections) = Default::default();
     let shared = Arc::new(ServerState {
         cursors,
@@ -79,13 +79,13 @@ pub(crate) async fn serve(
         addresses,
         stats,
         connections,
-        order: PipelineOrder::from_config(config),
+        pipeline_order: PipelineOrder::from_config(config),
     });
     gauge("listed Redis sessions", &shared, |shared| shared.connections.count());
     gauge("Redis sessions", &shared, |shared| {
         shared.stats.open_connections.load(std::sync::atomic::Ordering::Relaxed) as usize
     });
-    port.serve(owner, |connection| run(shared.clone(), gateway.for_client(&connection.client), connection)).await;
+    port.serve(owner, |connection| run(shared.clone(), gateway.for_client(&connection.client_host), connection)).await;
 }
 
 /// Serves a connection until the client disconnects or the port closes.
@@ -110,7 +110,7 @@ struct PendingRequests {
     reader: RequestParser,
     requests: Vec<Request>,
     /// The memory in bytes used by `requests`, and by the commands and watched keys waiting for `EXEC`.
-    bytes: usize,
+    buffered_request_bytes: usize,
     /// The memory reservation for `bytes` and the parser's partial request, minus the [`BYTES_WITHOUT_RESERVATION_MAX`] that a
     /// connection may hold without one.
     memory: Reservation,
@@ -119,15 +119,15 @@ struct PendingRequests {
 impl PendingRequests {
     /// Resizes the reservation to cover all pending requests, and returns whether enough memory was available.
     fn reserve_memory(&mut self, gateway: &Gateway) -> bool {
-        let bytes = (self.bytes + self.reader.memory()).saturating_sub(BYTES_WITHOUT_RESERVATION_MAX);
-        gateway.budget.requests.resize(&mut self.memory, bytes.next_multiple_of(BYTES_WITHOUT_RESERVATION_MAX)).is_ok()
+        let bytes = (self.buffered_request_bytes + self.reader.partial_request_bytes()).saturating_sub(UNCHARGED_BUFFER_BYTES_MAX);
+        gateway.budget.request_body_bytes.resize(&mut self.memory, bytes.next_multiple_of(UNCHARGED_BUFFER_BYTES_MAX)).is_ok()
     }
 
     /// Parses the requests that have already arrived, up to the limits of one batch.
     fn read_batch(&mut self, gateway: &Gateway, socket: &mut Socket) -> Result<(), ProtocolError> {
         let is_authenticated = gateway.caller().require_role(Role::Client).is_ok();
         let allowed = if is_authenticated {
-            RequestLimits { bytes: gateway.limits.body_bytes_max, args: ARGS_MAX }
+            RequestLimits { arg_bytes_max: gateway.limits.body_bytes_max, arg_count_max: ARGS_MAX }
         } else {
             UNAUTHENTICATED_LIMITS
         };
@@ -136,24 +136,24 @@ impl PendingRequests {
         let requests_max = if is_authenticated { BATCH_REQUESTS_MAX.get() } else { 1 };
         while self.requests.len() < requests_max {
             let request = self.reader.next(&mut socket.input, allowed)?;
-            let bytes = request.as_ref().map_or(0, Request::memory);
-            self.bytes += bytes;
+            let bytes = request.as_ref().map_or(0, Request::estimated_memory_bytes);
+            self.buffered_request_bytes += bytes;
             let fits = self.reserve_memory(gateway);
             match request {
-                Some(request) if !fits && bytes > BYTES_WITHOUT_RESERVATION_MAX => {
+                Some(request) if !fits && bytes > UNCHARGED_BUFFER_BYTES_MAX => {
                     self.requests.push(request.skip(SkipReason::NoMemory))
                 }
                 Some(request) => self.requests.push(request),
                 None if self.requests.is_empty() => {
-                    if !fits && self.reader.memory() > BYTES_WITHOUT_RESERVATION_MAX {
+                    if !fits && self.reader.partial_request_bytes() > UNCHARGED_BUFFER_BYTES_MAX {
                         self.reader.skip(SkipReason::NoMemory);
                         self.reserve_memory(gateway);
                     }
                     break;
                 }
                 None => {
-                    let is_short = self.bytes + self.reader.memory() < BATCH_BYTES_MAX.get();
-                    if !(fits && is_short && gateway.budget.requests.leaves_half_free(0) && socket.try_read()) {
+                    let is_short = self.buffered_request_bytes + self.reader.partial_request_bytes() < BATCH_BYTES_MAX.get();
+                    if !(fits && is_short && gateway.budget.request_body_bytes.leaves_half_free(0) && socket.try_read()) {
                         break;
                     }
                 }
@@ -170,7 +170,7 @@ async fn serve_requests(session: &mut Session, socket: &mut Socket) -> Result<()
     let mut pending = PendingRequests::default();
     let mut is_pipeline = false;
     let mut closing_since = None;
-    let mut pipeline_limits = PipelineLimits::new(session.order());
+    let mut pipeline_limits = PipelineLimits::new(session.pipeline_order());
     let mut write_failed_at = None;
     while !session.should_close() {
         let gateway = session.gateway();
@@ -187,7 +187,7 @@ async fn serve_requests(session: &mut Session, socket: &mut Socket) -> Result<()
             session.has_token() && matches!(gateway.caller(), Caller::Unauthenticated(_)),
             "the user of an open Redis connection is removed"
         );
-        pending.bytes = session.queued_memory();
+        pending.buffered_request_bytes = session.queued_memory();
         let parse_result = pending.read_batch(&gateway, socket);
         let requests = std::mem::take(&mut pending.requests);
         if requests.is_empty() && parse_result.is_ok() {
@@ -213,19 +213,19 @@ async fn serve_requests(session: &mut Session, socket: &mut Socket) -> Result<()
         // without ever pausing, and would be rejected forever.
         batch.write_failed_at =
             write_failed_at.filter(|at| is_pipeline && batch.gateway.env.now().since(*at) < COMMAND_TIMEOUT);
-        batch.lacks_reservation = !pending.reserve_memory(&batch.gateway);
+        batch.lacks_memory_reservation = !pending.reserve_memory(&batch.gateway);
         // While closing, reply to the rest of a pipeline with errors. Without replies, the client would resend the
         // whole pipeline, including the commands already executed.
         batch.is_port_closing =
-            closing_for.is_some_and(|time| !batch.gateway.stop.is_raised() || time > SHUTDOWN_GRACE_PERIOD);
+            closing_for.is_some_and(|time| !batch.gateway.stop_signal.is_raised() || time > SHUTDOWN_GRACE_PERIOD);
         let count = requests.len() as u64;
-        session.stats().commands.fetch_add(count, Ordering::Relaxed);
+        session.stats().processed_commands.fetch_add(count, Ordering::Relaxed);
         execute_batch(session, requests, &mut batch, socket).await?;
         pipeline_limits = batch.pipeline_limits;
         write_failed_at = batch.write_failed_at;
         session.update_client_entry(&batch.gateway, count);
-        session.stats().hits.fetch_add(batch.hits, Ordering::Relaxed);
-        session.stats().misses.fetch_add(batch.misses, Ordering::Relaxed);
+        session.stats().keyspace_hits.fetch_add(batch.keyspace_hits, Ordering::Relaxed);
+        session.stats().keyspace_misses.fetch_add(batch.keyspace_misses, Ordering::Relaxed);
         socket.flush().await?;
         parse_result?;
         // If more input has already arrived, the client sent it without waiting for the replies, so it is pipelining.
@@ -247,7 +247,7 @@ async fn execute_batch(
         if matches!(request, Request::Skipped(_, SkipReason::NoMemory)) {
             // The skipped request may have been a write, so record a failed write, which makes the pipeline's later
             // writes fail too. Run the commands queued before it first, since they must not be affected.
-            std::mem::take(&mut pipeline).run(batch, session.protocol(), socket).await?;
+            std::mem::take(&mut pipeline).run(batch, session.resp_version(), socket).await?;
             batch.record_failed_write(&Error::from(PoolExhausted));
         }
         let command = parse_request(request, session, batch).inspect(|command| session.record_command(command));
@@ -256,12 +256,12 @@ async fn execute_batch(
                 pipeline.add(name, on_keys);
             }
             other => {
-                std::mem::take(&mut pipeline).run(batch, session.protocol(), socket).await?;
+                std::mem::take(&mut pipeline).run(batch, session.resp_version(), socket).await?;
                 let reply = match other {
                     Ok(command) => session.run(command, batch).await,
                     Err(error) => session.refuse(error).into(),
                 };
-                socket.push_reply(reply, session.protocol());
+                socket.push_reply(reply, session.resp_version());
                 if session.should_close() {
                     return Ok(());
                 }
@@ -269,7 +269,7 @@ async fn execute_batch(
             }
         }
     }
-    pipeline.run(batch, session.protocol(), socket).await
+    pipeline.run(batch, session.resp_version(), socket).await
 }
 
 /// Parses a request into a command, or returns its error reply.

@@ -19,43 +19,43 @@ const CURSORS_MAX: usize = 16_384;
 /// are evicted first, so a long scan evicts its own old cursors rather than those of other connections.
 const RECENT_CURSORS_MAX: usize = 8;
 /// The maximum total size in bytes of the keys in the cursor table.
-const BYTES_MAX: usize = 4 << 20;
+const CURSOR_TABLE_BYTES_MAX: usize = 4 << 20;
 /// How often a scan may restart after losing its position. Without a limit, a scan that alternates between nodes that
 /// cannot reach each other would never finish.
 const SCAN_RESTARTS_MAX: u64 = 3;
 
-const SERIAL_MODULUS: u64 = 1 << 38;
-const ISSUER_MODULUS: u64 = 1 << 12;
+const CURSOR_SERIAL_MODULUS: u64 = 1 << 38;
+const CURSOR_ISSUER_MODULUS: u64 = 1 << 12;
 /// The lowest valid `SCAN` cursor number. All cursors lie between 2^52 and 2^53, so clients that parse them as
 /// floating-point numbers represent them exactly.
 const CURSOR_NUMBER_MIN: u64 = 1 << 52;
 
 /// The fields packed into the number that `SCAN` returns as its cursor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct CursorParts {
-    restarts: u64,
+struct ScanCursorFields {
+    restart_count: u64,
     /// The low bits of the issuing store's id.
     issuer: u64,
     /// The serial number under which the issuing node has stored the key at which the scan resumes.
-    serial: u64,
+    resume_key_serial: u64,
 }
 
-impl CursorParts {
-    fn parse(number: u64) -> Option<CursorParts> {
+impl ScanCursorFields {
+    fn parse(number: u64) -> Option<ScanCursorFields> {
         let rest = number.checked_sub(CURSOR_NUMBER_MIN).filter(|rest| *rest < CURSOR_NUMBER_MIN)?;
-        Some(CursorParts {
-            restarts: rest / SERIAL_MODULUS / ISSUER_MODULUS,
-            issuer: rest / SERIAL_MODULUS % ISSUER_MODULUS,
-            serial: rest % SERIAL_MODULUS,
+        Some(ScanCursorFields {
+            restart_count: rest / CURSOR_SERIAL_MODULUS / CURSOR_ISSUER_MODULUS,
+            issuer: rest / CURSOR_SERIAL_MODULUS % CURSOR_ISSUER_MODULUS,
+            resume_key_serial: rest % CURSOR_SERIAL_MODULUS,
         })
     }
 
-    fn number(self) -> u64 {
-        CURSOR_NUMBER_MIN + (self.restarts * ISSUER_MODULUS + self.issuer) * SERIAL_MODULUS + self.serial
+    fn to_cursor_number(self) -> u64 {
+        CURSOR_NUMBER_MIN + (self.restart_count * CURSOR_ISSUER_MODULUS + self.issuer) * CURSOR_SERIAL_MODULUS + self.resume_key_serial
     }
 
-    fn may_be_from(self, store: StoreId) -> bool {
-        self.issuer == store.0 % ISSUER_MODULUS
+    fn may_be_issued_by(self, store: StoreId) -> bool {
+        self.issuer == store.0 % CURSOR_ISSUER_MODULUS
     }
 }
 
@@ -65,14 +65,14 @@ pub(super) struct ScanPosition {
     /// The key at which the scan resumes.
     pub key: Bytes,
     /// The number of times that the scan has lost its position and restarted.
-    pub restarts: u64,
+    pub restart_count: u64,
 }
 
 /// Maps the serial number of each `SCAN` cursor that this node has issued to the key at which its scan resumes.
 #[derive(Default)]
 struct CursorTable {
     by_serial: BTreeMap<u64, Bytes>,
-    stale: BTreeSet<u64>,
+    stale_cursor_serials: BTreeSet<u64>,
     bytes: usize,
 }
 
@@ -83,20 +83,20 @@ pub(super) struct RecentCursors(Mutex<VecDeque<u64>>);
 impl CursorTable {
     /// Stores the resume `key` of a new cursor, evicting other cursors if necessary, and returns the cursor's serial
     /// number. If the table is empty, numbering starts at `first`.
-    fn add(&mut self, key: Bytes, first: u64, recent: &RecentCursors) -> u64 {
-        let serial = self.by_serial.last_key_value().map_or(first, |(last, _)| last + 1) % SERIAL_MODULUS;
+    fn add_cursor(&mut self, key: Bytes, first: u64, recent: &RecentCursors) -> u64 {
+        let serial = self.by_serial.last_key_value().map_or(first, |(last, _)| last + 1) % CURSOR_SERIAL_MODULUS;
         if serial == 0 {
             // Clear the table when the serial wraps around, since eviction relies on ascending serials.
             *self = CursorTable::default();
         }
         let mut recent = lock(&recent.0);
         if recent.len() == RECENT_CURSORS_MAX {
-            self.stale.extend(recent.pop_front().filter(|oldest| self.by_serial.contains_key(oldest)));
+            self.stale_cursor_serials.extend(recent.pop_front().filter(|oldest| self.by_serial.contains_key(oldest)));
         }
         recent.push_back(serial);
         self.bytes += key.len();
-        while (self.by_serial.len() >= CURSORS_MAX || self.bytes > BYTES_MAX)
-            && let Some(evicted) = self.stale.pop_first().or_else(|| self.by_serial.keys().next().copied())
+        while (self.by_serial.len() >= CURSORS_MAX || self.bytes > CURSOR_TABLE_BYTES_MAX)
+            && let Some(evicted) = self.stale_cursor_serials.pop_first().or_else(|| self.by_serial.keys().next().copied())
         {
             self.bytes -= self.by_serial.remove(&evicted).map_or(0, |key| key.len());
         }
@@ -114,19 +114,19 @@ impl ScanCursors {
     pub(super) fn issue(
         &self,
         gateway: &Gateway,
-        ScanPosition { key, restarts }: ScanPosition,
+        ScanPosition { key, restart_count: restarts }: ScanPosition,
         recent: &RecentCursors,
     ) -> u64 {
         // Start at a random serial, so that cursors issued before a restart are not mistaken for new ones.
-        let serial = lock(&self.0).add(key, gateway.random_below(SERIAL_MODULUS), recent);
-        CursorParts { restarts, issuer: gateway.store().0 % ISSUER_MODULUS, serial }.number()
+        let serial = lock(&self.0).add_cursor(key, gateway.random_below(CURSOR_SERIAL_MODULUS), recent);
+        ScanCursorFields { restart_count: restarts, issuer: gateway.store().0 % CURSOR_ISSUER_MODULUS, resume_key_serial: serial }.to_cursor_number()
     }
 
     /// Returns the key at which the `SCAN` cursor `number` resumes, if this node issued it. `store` is this node's
     /// store id. The cursor stays valid, since the reply may be lost and the request retried.
     pub fn lookup_local(&self, store: StoreId, number: u64) -> Option<Bytes> {
-        let cursor = CursorParts::parse(number).filter(|cursor| cursor.may_be_from(store))?;
-        lock(&self.0).by_serial.get(&cursor.serial).cloned()
+        let cursor = ScanCursorFields::parse(number).filter(|cursor| cursor.may_be_issued_by(store))?;
+        lock(&self.0).by_serial.get(&cursor.resume_key_serial).cloned()
     }
 
     /// Returns the position for a cursor issued by any node, or `None` if its scan cannot be continued.
@@ -134,13 +134,13 @@ impl ScanCursors {
         if number == 0 {
             return Some(ScanPosition::default());
         }
-        let cursor = CursorParts::parse(number)?;
+        let cursor = ScanCursorFields::parse(number)?;
         let key = match self.lookup_local(gateway.store(), number) {
-            None => gateway.resolve_scan_cursor(number, |store| cursor.may_be_from(store)).await,
+            None => gateway.resolve_scan_cursor(number, |store| cursor.may_be_issued_by(store)).await,
             own => own,
         };
-        let restarts = cursor.restarts + u64::from(key.is_none());
-        (restarts <= SCAN_RESTARTS_MAX).then(|| ScanPosition { key: key.unwrap_or_default(), restarts })
+        let restarts = cursor.restart_count + u64::from(key.is_none());
+        (restarts <= SCAN_RESTARTS_MAX).then(|| ScanPosition { key: key.unwrap_or_default(), restart_count: restarts })
     }
 }
 
@@ -151,25 +151,25 @@ mod tests {
     #[test]
     fn oldest_cursor_is_evicted() {
         let mut cursors = CursorTable::default();
-        let first = cursors.add("a".into(), 7, &RecentCursors::default());
+        let first = cursors.add_cursor("a".into(), 7, &RecentCursors::default());
         assert_eq!(cursors.by_serial[&first], "a");
         for _ in 0..CURSORS_MAX {
-            cursors.add("b".into(), 7, &RecentCursors::default());
+            cursors.add_cursor("b".into(), 7, &RecentCursors::default());
         }
         assert_eq!((cursors.by_serial.get(&first), cursors.by_serial.len()), (None, CURSORS_MAX));
         for _ in 0..5 {
-            cursors.add(vec![0; BYTES_MAX / 4].into(), 7, &RecentCursors::default());
+            cursors.add_cursor(vec![0; CURSOR_TABLE_BYTES_MAX / 4].into(), 7, &RecentCursors::default());
         }
-        assert_eq!((cursors.bytes, cursors.by_serial.len()), (BYTES_MAX, 4));
+        assert_eq!((cursors.bytes, cursors.by_serial.len()), (CURSOR_TABLE_BYTES_MAX, 4));
     }
 
     #[test]
     fn a_long_scan_evicts_no_cursor_of_another_connection() {
         let mut cursors = CursorTable::default();
         let busy = RecentCursors::default();
-        let slow = cursors.add("a".into(), 7, &RecentCursors::default());
+        let slow = cursors.add_cursor("a".into(), 7, &RecentCursors::default());
         for _ in 0..2 * CURSORS_MAX {
-            cursors.add("b".into(), 7, &busy);
+            cursors.add_cursor("b".into(), 7, &busy);
         }
         assert_eq!((&cursors.by_serial[&slow][..], cursors.by_serial.len()), (&b"a"[..], CURSORS_MAX));
     }
@@ -177,8 +177,8 @@ mod tests {
     #[test]
     fn the_highest_cursor_is_exact_as_a_floating_point_number() {
         let highest =
-            CursorParts { restarts: SCAN_RESTARTS_MAX, issuer: ISSUER_MODULUS - 1, serial: SERIAL_MODULUS - 1 };
-        assert_eq!(CursorParts::parse(highest.number() as f64 as u64), Some(highest));
-        assert_eq!(CursorParts::parse(highest.number() + 1), None);
+            ScanCursorFields { restart_count: SCAN_RESTARTS_MAX, issuer: CURSOR_ISSUER_MODULUS - 1, resume_key_serial: CURSOR_SERIAL_MODULUS - 1 };
+        assert_eq!(ScanCursorFields::parse(highest.to_cursor_number() as f64 as u64), Some(highest));
+        assert_eq!(ScanCursorFields::parse(highest.to_cursor_number() + 1), None);
     }
 }

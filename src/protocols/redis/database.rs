@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use matrixkv_base::{log, wire::parse_integer};
-use matrixkv_node::{error::Error, gateway::Gateway, metrics::RedisEvent};
+use matrixkv_node::{error::Error, gateway::Gateway, metrics::RedisMetricEvent};
 
 use super::{name::CommandName, parse::Command};
 
@@ -11,7 +11,7 @@ use super::{name::CommandName, parse::Command};
 #[derive(Default)]
 pub(super) struct DatabaseSelection {
     /// Whether the client may believe that it is using a database other than 0.
-    pub is_nonzero: bool,
+    pub is_other_database_selected: bool,
     /// Whether this connection's rejected `SELECT` has already been logged and counted in the metrics.
     is_rejection_logged: bool,
 }
@@ -19,7 +19,7 @@ pub(super) struct DatabaseSelection {
 impl DatabaseSelection {
     /// Records a `SELECT` that is being executed.
     pub fn select(&mut self, index: &Bytes, gateway: &Gateway) {
-        self.is_nonzero = false;
+        self.is_other_database_selected = false;
         self.record_select_request(index, gateway);
     }
 
@@ -29,9 +29,9 @@ impl DatabaseSelection {
         if parse_integer(index) == Some(0) {
             return;
         }
-        self.is_nonzero = true;
+        self.is_other_database_selected = true;
         if !std::mem::replace(&mut self.is_rejection_logged, true) {
-            gateway.record_redis_event(RedisEvent::SelectRefused);
+            gateway.record_redis_event(RedisMetricEvent::SelectRefused);
             log::warn!(
                 from = gateway.client_address(),
                 user = gateway.caller().name(),
@@ -42,11 +42,11 @@ impl DatabaseSelection {
 
     /// Rejects a command that accesses the selected database, unless that is database 0.
     pub fn check(&self, command: &Command, gateway: &Gateway) -> Result<(), Error> {
-        if !self.is_nonzero || !uses_selected_database(command) {
+        if !self.is_other_database_selected || !uses_selected_database(command) {
             return Ok(());
         }
         if matches!(command, Command::Other(CommandName::FlushDb, _)) {
-            gateway.record_redis_event(RedisEvent::FlushRefused);
+            gateway.record_redis_event(RedisMetricEvent::FlushRefused);
         }
         // Use `NOPERM`, for which phpredis raises an exception. For `ERR` it only returns false, which hides the
         // message.

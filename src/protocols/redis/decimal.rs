@@ -6,7 +6,7 @@ use bigdecimal::{BigDecimal, RoundingMode, Zero};
 /// The number of decimal places to which a sum is rounded.
 const DECIMAL_PLACES: i64 = 17;
 /// The limit on the length of a number's text in bytes, as in Redis.
-const BYTES_MAX: usize = 5 << 10;
+const NUMBER_TEXT_BYTES_MAX: usize = 5 << 10;
 /// The largest decimal exponent of a number, positive or negative. This roughly matches Redis.
 const EXPONENT_MAX: i128 = 4932;
 
@@ -34,7 +34,7 @@ pub(super) fn add(left: &[u8], right: &[u8]) -> Result<String, DecimalError> {
 
 /// Parses a decimal number. Returns `None` for an infinity.
 fn parse_decimal(text: &[u8]) -> Result<Option<BigDecimal>, DecimalError> {
-    let text = Some(text).filter(|text| text.len() < BYTES_MAX).and_then(|text| str::from_utf8(text).ok());
+    let text = Some(text).filter(|text| text.len() < NUMBER_TEXT_BYTES_MAX).and_then(|text| str::from_utf8(text).ok());
     // Validate with Rust's `f64` parser, whose syntax is closer to that of Redis than `BigDecimal`'s is.
     let text =
         text.filter(|text| text.parse::<f64>().is_ok_and(|number| !number.is_nan())).ok_or(DecimalError::NotFloat)?;

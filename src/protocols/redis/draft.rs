@@ -72,7 +72,7 @@ pub(super) enum KeyCommand {
 
 impl KeyCommand {
     /// Returns the single-key commands that this command consists of. `RENAME` and `COPY` have none.
-    pub fn parts(&self) -> &[(Bytes, SingleKeyCommand)] {
+    pub fn single_key_commands(&self) -> &[(Bytes, SingleKeyCommand)] {
         match self {
             KeyCommand::PerKey((parts, _)) | KeyCommand::SetAllIfAbsent(parts) => parts,
             KeyCommand::Rename { .. } | KeyCommand::Copy { .. } => &[],
@@ -80,19 +80,19 @@ impl KeyCommand {
     }
 
     /// Returns the command's keys with their kinds of access, possibly with duplicates.
-    pub fn uses(&self) -> impl Iterator<Item = (&Bytes, KeyUse)> {
+    pub fn key_uses(&self) -> impl Iterator<Item = (&Bytes, KeyUse)> {
         let replace = KeyUse { may_write: true, needs_value: false };
         let pair = match self {
             KeyCommand::Rename { from, to, .. } => Some([(from, KeyUse::UPDATE), (to, replace)]),
             KeyCommand::Copy { from, to, .. } => Some([(from, KeyUse::READ), (to, replace)]),
             KeyCommand::PerKey(_) | KeyCommand::SetAllIfAbsent(_) => None,
         };
-        self.parts().iter().map(|(key, command)| (key, command.key_use())).chain(pair.into_iter().flatten())
+        self.single_key_commands().iter().map(|(key, command)| (key, command.key_use())).chain(pair.into_iter().flatten())
     }
 
     /// Returns the total size of the command's keys and values, in bytes.
     pub fn bytes(&self) -> usize {
-        self.uses().map(|(key, _)| key.len()).chain(self.parts().iter().map(|(_, command)| command.bytes())).sum()
+        self.key_uses().map(|(key, _)| key.len()).chain(self.single_key_commands().iter().map(|(_, command)| command.bytes())).sum()
     }
 
     /// Checks the command's keys and values against the size limits.
@@ -101,7 +101,7 @@ impl KeyCommand {
             Program::check_key(from, limits.key_bytes_max)?;
             Program::check_key(to, limits.key_bytes_max)?;
         }
-        check_part_sizes(self.parts(), limits)
+        check_part_sizes(self.single_key_commands(), limits)
     }
 }
 
@@ -122,7 +122,7 @@ pub(super) fn is_storable(key: &[u8], limits: &Limits) -> bool {
 }
 
 /// The working copy of a transaction's keys, with the effects of the commands evaluated so far.
-pub(super) struct TxnDraft {
+pub(super) struct TxnWorkingSet {
     working_keys: BTreeMap<Bytes, WorkingKey>,
     pub clock: CommandClock,
     pub limits: Limits,
@@ -133,12 +133,12 @@ pub(super) struct TxnDraft {
     written_bytes: usize,
 }
 
-impl TxnDraft {
+impl TxnWorkingSet {
     /// Creates a working copy from the `observed` state of the keys. It must contain every key that the commands use,
     /// except for keys of an invalid length.
-    pub fn new(observed: &BTreeMap<Bytes, ObservedKey>, clock: CommandClock, limits: &Limits) -> TxnDraft {
+    pub fn new(observed: &BTreeMap<Bytes, ObservedKey>, clock: CommandClock, limits: &Limits) -> TxnWorkingSet {
         let working_keys = observed.iter().map(|(key, observed)| (key.clone(), WorkingKey::new(observed))).collect();
-        TxnDraft { working_keys, clock, limits: limits.clone(), value_growth_bytes: 0, written_bytes: 0 }
+        TxnWorkingSet { working_keys, clock, limits: limits.clone(), value_growth_bytes: 0, written_bytes: 0 }
     }
 
     /// Evaluates a command, and returns its reply. After an `Err`, the whole transaction must be aborted.
@@ -173,7 +173,7 @@ impl TxnDraft {
 
     /// Runs `commands` with the clock set to `unix_time`. A script's `EXPIREAT` must be relative to the time that its
     /// `TIME` command returns.
-    pub fn at_time<T>(&mut self, unix_time: u64, commands: impl FnOnce(&mut TxnDraft) -> T) -> T {
+    pub fn with_clock_set_to<T>(&mut self, unix_time: u64, commands: impl FnOnce(&mut TxnWorkingSet) -> T) -> T {
         let original_time = std::mem::replace(&mut self.clock.unix_millis, unix_time);
         let result = commands(self);
         self.clock.unix_millis = original_time;
@@ -182,16 +182,16 @@ impl TxnDraft {
 
     /// Returns the net change to each key that the commands have written.
     pub fn changes(self) -> BTreeMap<Bytes, Change> {
-        self.working_keys.into_iter().filter_map(|(key, working_key)| Some((key, working_key.change()?))).collect()
+        self.working_keys.into_iter().filter_map(|(key, working_key)| Some((key, working_key.into_net_change()?))).collect()
     }
 
     fn run_per_key(&mut self, parts: &[(Bytes, SingleKeyCommand)]) -> Vec<Reply> {
         let clock = self.clock;
         let value_bytes_max = self.limits.value_bytes_max;
         let run = |(key, command): &(Bytes, SingleKeyCommand)| {
-            let before = self.working_keys[key].length();
+            let before = self.working_keys[key].value_length();
             let reply = self.edit(key, |working_key| command.apply(working_key, clock, value_bytes_max));
-            self.value_growth_bytes += self.working_keys[key].length().saturating_sub(before + command.bytes());
+            self.value_growth_bytes += self.working_keys[key].value_length().saturating_sub(before + command.bytes());
             reply
         };
         parts.iter().map(run).collect()

@@ -16,7 +16,7 @@ pub(super) fn reply(error: &Error, is_unpipelined: bool) -> Reply {
         Cause::Denied => format!("NOPERM {error}"),
         Cause::Starting
         | Cause::Stopping
-        | Cause::NeedsVersion { .. }
+        | Cause::ClusterVersionTooOld { .. }
         | Cause::NoMajority
         | Cause::Unavailable
         | Cause::ProphetUnavailable

@@ -1,7 +1,7 @@
 //! Runs a single command that operates on each of its keys independently.
 
 use bytes::Bytes;
-use matrixkv_base::wire::{Op, Write, WriteDetail};
+use matrixkv_base::wire::{Op, Write, WriteReplyDetail};
 use matrixkv_node::{budget::Reservation, error::Error};
 
 use super::{
@@ -46,9 +46,9 @@ impl CommandBatch {
             return Ok(reserved.reply);
         };
         let is_read = command.is_read();
-        let _in_flight = self.admit(is_read).await?;
+        let _in_flight = self.acquire_request_slot(is_read).await?;
         let work = async {
-            if let Op::Write(write @ Write { detail: WriteDetail::OldValue, .. }) = &op
+            if let Op::Write(write @ Write { detail: WriteReplyDetail::OldValue, .. }) = &op
                 && let Some(reply) = Box::pin(self.reserve_for_old_value(write, memory)).await?
             {
                 return Ok(reply);
@@ -66,7 +66,7 @@ impl CommandBatch {
         write: &Write,
         memory: &mut Reservation,
     ) -> Result<Option<Reply>, CommandError> {
-        let pool = &self.gateway.budget.responses;
+        let pool = &self.gateway.budget.response_bytes;
         let longest = self.gateway.limits.value_bytes_max;
         if pool.leaves_half_free(longest) && pool.resize(memory, longest).is_ok() {
             return Ok(None);
@@ -77,7 +77,7 @@ impl CommandBatch {
         // Reserve memory only if no other commands of the pipeline are running concurrently. Replies are sent in order,
         // so this one would keep its memory until the earlier commands have replied, and they may need that memory to
         // do so.
-        let may_reserve = self.running_lanes == 1;
+        let may_reserve = self.running_pipeline_lanes == 1;
         if !may_reserve && self.needs_reservation(reply.bytes()) {
             return Err(CommandError::NeedsMemory(reply.bytes()));
         }
@@ -93,7 +93,7 @@ impl CommandBatch {
         if !may_reserve {
             return Err(CommandError::NeedsMemory(longest));
         }
-        self.reserve(&self.gateway.budget.responses, memory, longest).await?;
+        self.wait_to_reserve_memory(&self.gateway.budget.response_bytes, memory, longest).await?;
         Ok(None)
     }
 }

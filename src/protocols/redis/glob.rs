@@ -9,7 +9,7 @@ use matrixkv_base::types::KeyRange;
 use matrixkv_node::error::Error;
 
 /// The maximum length of a pattern, in bytes.
-const BYTES_MAX: usize = 16 << 10;
+const PATTERN_BYTES_MAX: usize = 16 << 10;
 const BYTE_VALUES: usize = 256;
 
 /// A compiled glob pattern. In state `n`, the first `n` elements have matched. Each element matches exactly one byte,
@@ -17,7 +17,7 @@ const BYTE_VALUES: usize = 256;
 pub(super) struct GlobPattern {
     /// The literal prefix with which every matching key starts.
     prefix: Vec<u8>,
-    elements: usize,
+    element_count: usize,
     /// For each byte value, the bitmap of the states whose next element matches that byte. Each bitmap has the length
     /// of `star_mask`.
     byte_masks: Vec<u64>,
@@ -27,8 +27,8 @@ pub(super) struct GlobPattern {
 
 impl GlobPattern {
     pub fn new(mut pattern: &[u8]) -> Result<GlobPattern, Error> {
-        if pattern.len() > BYTES_MAX {
-            return Err(Error::invalid(format!("pattern: {} bytes; the maximum is {BYTES_MAX}", pattern.len())));
+        if pattern.len() > PATTERN_BYTES_MAX {
+            return Err(Error::invalid(format!("pattern: {} bytes; the maximum is {PATTERN_BYTES_MAX}", pattern.len())));
         }
         let words = pattern.len() / 64 + 1;
         let mut elements = 0;
@@ -40,7 +40,7 @@ impl GlobPattern {
             let bit = 1 << (elements % 64);
             let mut take = |byte: u8| byte_masks[usize::from(byte) * words + word] |= bit;
             pattern = match pattern {
-                [] => return Ok(GlobPattern { prefix, elements, byte_masks, star_mask }),
+                [] => return Ok(GlobPattern { prefix, element_count: elements, byte_masks, star_mask }),
                 [b'*', rest @ ..] => {
                     star_mask[word] |= bit;
                     pattern = rest;
@@ -71,10 +71,10 @@ impl GlobPattern {
 
     /// Returns whether the pattern matches the whole of `text`.
     pub fn matches(&self, text: &[u8]) -> bool {
-        if text.len() < self.elements {
+        if text.len() < self.element_count {
             return false;
         }
-        let mut states = vec![0_u64; self.elements / 64 + 1];
+        let mut states = vec![0_u64; self.element_count / 64 + 1];
         states[0] = 1;
         for byte in text {
             let mask = &self.byte_masks[usize::from(*byte) * self.star_mask.len()..];
@@ -90,7 +90,7 @@ impl GlobPattern {
                 return false;
             }
         }
-        (states[self.elements / 64] >> (self.elements % 64)) & 1 == 1
+        (states[self.element_count / 64] >> (self.element_count % 64)) & 1 == 1
     }
 }
 

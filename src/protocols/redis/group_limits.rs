@@ -6,30 +6,30 @@ use std::time::Duration;
 use matrixkv_base::{
     config::Config,
     threshold::{Threshold, threshold},
-    wire::KEYS_MAX,
+    wire::PROGRAM_KEYS_MAX,
 };
 
 /// The maximum number of keys in a group of pipelined commands.
-const GROUP_KEYS_MAX: Threshold<usize> = threshold!("pipeline-stretch-keys", KEYS_MAX);
+const GROUP_KEYS_MAX: Threshold<usize> = threshold!("pipeline-stretch-keys", PROGRAM_KEYS_MAX);
 /// The maximum number of keys in the next group of pipelined commands after a group has failed. Merely halving the
 /// group would lock hundreds of keys in vain several times in a row.
 const KEYS_AFTER_FAILURE_MAX: usize = 16;
 /// How long a pipelined command may be retried as part of a group of commands. After that it runs alone, with most of
 /// its timeout still left.
-const GROUP_RETRY_TIMEOUT: Duration = Duration::from_millis(500);
+const PIPELINE_GROUP_RETRY_TIMEOUT: Duration = Duration::from_millis(500);
 /// If a group of pipelined commands on several shards takes this long, the limit on its size is halved, so that the
 /// next group does not time out.
 const SLOW_GROUP_THRESHOLD: Duration = Duration::from_millis(1250);
 /// After a success, the maximum number of keys in a single-shard group of pipelined commands grows by itself divided by
 /// this number. Growth is fast, since a failed single-shard group wastes only one request.
-const ONE_SHARD_GROWTH_DIVISOR: usize = 4;
+const ONE_SHARD_LIMIT_GROWTH_DIVISOR: usize = 4;
 /// After a success, the maximum number of keys in a multi-shard group of pipelined commands grows by itself divided by
 /// this number. Growth is slow, since a failed multi-shard group has also taken locks in vain. At this rate, about one
 /// attempt in twelve conflicts under contention.
-const MULTI_SHARD_GROWTH_DIVISOR: usize = 16;
+const MULTI_SHARD_LIMIT_GROWTH_DIVISOR: usize = 16;
 /// The fixed-point scale of the limit on keys per group of pipelined commands. Counting fractions of a key lets a low
 /// limit grow slowly.
-const FIXED_POINT_SCALE: usize = 64;
+const KEY_LIMIT_FIXED_POINT_SCALE: usize = 64;
 
 /// The setting `redis.pipeline-order`, which specifies which commands of a connection keep their order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,12 +37,12 @@ pub(super) enum PipelineOrder {
     /// All commands of a connection take effect in order.
     Connection,
     /// Only commands that have keys in the same shard take effect in order.
-    Shard,
+    PerShard,
 }
 
 impl PipelineOrder {
     pub fn from_config(config: &Config) -> PipelineOrder {
-        if config.redis_pipeline_order == "shard" { PipelineOrder::Shard } else { PipelineOrder::Connection }
+        if config.redis_pipeline_order == "shard" { PipelineOrder::PerShard } else { PipelineOrder::Connection }
     }
 }
 
@@ -51,7 +51,7 @@ impl PipelineOrder {
 pub(super) struct CommandGroup {
     pub commands: usize,
     /// The number of keys in the commands, counting duplicates.
-    pub keys: usize,
+    pub key_count: usize,
     pub is_one_shard: bool,
     /// Whether the commands may write the same key more than once.
     pub has_repeated_writes: bool,
@@ -62,51 +62,51 @@ pub(super) struct CommandGroup {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PipelineLimits {
     pub order: PipelineOrder,
-    within_shard: KeyLimit,
-    across_shards: KeyLimit,
+    single_shard_key_limit: GroupKeyLimit,
+    cross_shard_key_limit: GroupKeyLimit,
 }
 
 /// The maximum number of keys in a group of pipelined commands, as a fixed-point number scaled by [`FIXED_POINT_SCALE`].
 #[derive(Clone, Copy, Debug)]
-struct KeyLimit(usize);
+struct GroupKeyLimit(usize);
 
-impl KeyLimit {
-    fn grow(&mut self, divisor: usize) {
-        self.0 = (self.0 + self.0 / divisor).min(GROUP_KEYS_MAX.get() * FIXED_POINT_SCALE);
+impl GroupKeyLimit {
+    fn grow_by_fraction(&mut self, divisor: usize) {
+        self.0 = (self.0 + self.0 / divisor).min(GROUP_KEYS_MAX.get() * KEY_LIMIT_FIXED_POINT_SCALE);
     }
 
     fn lower_to(&mut self, keys: usize) {
-        self.0 = self.0.min(keys.max(1) * FIXED_POINT_SCALE);
+        self.0 = self.0.min(keys.max(1) * KEY_LIMIT_FIXED_POINT_SCALE);
     }
 }
 
 impl PipelineLimits {
     pub fn new(order: PipelineOrder) -> PipelineLimits {
-        let longest = KeyLimit(GROUP_KEYS_MAX.get() * FIXED_POINT_SCALE);
-        PipelineLimits { order, within_shard: longest, across_shards: longest }
+        let longest = GroupKeyLimit(GROUP_KEYS_MAX.get() * KEY_LIMIT_FIXED_POINT_SCALE);
+        PipelineLimits { order, single_shard_key_limit: longest, cross_shard_key_limit: longest }
     }
 
     /// Returns the maximum number of keys in the next group of pipelined commands.
     pub fn keys_max(&self, is_one_shard: bool) -> usize {
-        let limit = if is_one_shard { self.within_shard } else { self.across_shards };
-        limit.0 / FIXED_POINT_SCALE
+        let limit = if is_one_shard { self.single_shard_key_limit } else { self.cross_shard_key_limit };
+        limit.0 / KEY_LIMIT_FIXED_POINT_SCALE
     }
 
     /// Adjusts the size limits after a round of attempts. Each attempt is a group of pipelined commands, given with the
     /// number of its commands that completed. `waited` is how long the first command has been waiting. If a group
     /// completed no command, the next group is smaller, so that retries terminate.
     pub fn adapt(&mut self, attempts: impl Iterator<Item = (CommandGroup, usize)>, waited: Duration) {
-        self.within_shard.grow(ONE_SHARD_GROWTH_DIVISOR);
-        self.across_shards.grow(MULTI_SHARD_GROWTH_DIVISOR);
+        self.single_shard_key_limit.grow_by_fraction(ONE_SHARD_LIMIT_GROWTH_DIVISOR);
+        self.cross_shard_key_limit.grow_by_fraction(MULTI_SHARD_LIMIT_GROWTH_DIVISOR);
         for (group, completed) in attempts.filter(|(group, _)| group.commands > 1) {
-            if completed == 0 && waited >= GROUP_RETRY_TIMEOUT {
-                self.within_shard.lower_to(1);
-                self.across_shards.lower_to(1);
+            if completed == 0 && waited >= PIPELINE_GROUP_RETRY_TIMEOUT {
+                self.single_shard_key_limit.lower_to(1);
+                self.cross_shard_key_limit.lower_to(1);
             } else if completed < group.commands {
-                let limit = if group.is_one_shard { &mut self.within_shard } else { &mut self.across_shards };
-                limit.lower_to((group.keys / 2).min(KEYS_AFTER_FAILURE_MAX).max(completed));
+                let limit = if group.is_one_shard { &mut self.single_shard_key_limit } else { &mut self.cross_shard_key_limit };
+                limit.lower_to((group.key_count / 2).min(KEYS_AFTER_FAILURE_MAX).max(completed));
             } else if !group.is_one_shard && waited >= SLOW_GROUP_THRESHOLD {
-                self.across_shards.lower_to(group.keys / 2);
+                self.cross_shard_key_limit.lower_to(group.key_count / 2);
             }
         }
     }
@@ -119,7 +119,7 @@ mod tests {
     /// Simulates one attempt of a multi-shard group of commands of the maximum size, and returns the new size limit.
     fn limit_after(pipeline_limits: &mut PipelineLimits, succeeds: bool, waited: Duration) -> usize {
         let keys = pipeline_limits.keys_max(false);
-        let group = CommandGroup { commands: keys, keys, is_one_shard: false, has_repeated_writes: false };
+        let group = CommandGroup { commands: keys, key_count: keys, is_one_shard: false, has_repeated_writes: false };
         pipeline_limits.adapt([(group, if succeeds { keys } else { 0 })].into_iter(), waited);
         pipeline_limits.keys_max(false)
     }
@@ -128,10 +128,10 @@ mod tests {
     fn groups_shrink_quickly_on_conflicts_and_grow_slowly() {
         let mut pipeline_limits = PipelineLimits::new(PipelineOrder::Connection);
         assert_eq!([(); 5].map(|()| limit_after(&mut pipeline_limits, false, Duration::ZERO)), [16, 8, 4, 2, 1]);
-        assert_eq!(pipeline_limits.keys_max(true), KEYS_MAX, "one shard's commands still share a request");
+        assert_eq!(pipeline_limits.keys_max(true), PROGRAM_KEYS_MAX, "one shard's commands still share a request");
         let limits = [(); 130].map(|()| limit_after(&mut pipeline_limits, true, Duration::ZERO));
-        assert_eq!((limits[10], limits[129]), (1, KEYS_MAX));
-        assert_eq!(limit_after(&mut pipeline_limits, true, SLOW_GROUP_THRESHOLD), KEYS_MAX / 2);
-        assert_eq!(limit_after(&mut pipeline_limits, false, GROUP_RETRY_TIMEOUT), 1);
+        assert_eq!((limits[10], limits[129]), (1, PROGRAM_KEYS_MAX));
+        assert_eq!(limit_after(&mut pipeline_limits, true, SLOW_GROUP_THRESHOLD), PROGRAM_KEYS_MAX / 2);
+        assert_eq!(limit_after(&mut pipeline_limits, false, PIPELINE_GROUP_RETRY_TIMEOUT), 1);
     }
 }

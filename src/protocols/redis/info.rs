@@ -14,7 +14,7 @@ use matrixkv_node::{budget::Reservation, gateway::Gateway};
 use super::{all_keys, resp::Reply, script::Scripts, server::REDIS_VERSION};
 
 /// The timeout for counting keys. The other sections must be returned even while shards are unavailable.
-const KEYSPACE_TIMEOUT: Duration = Duration::from_secs(1);
+const KEY_COUNT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The statistics of the Redis port, as reported by `INFO`.
 #[derive(Default)]
@@ -22,13 +22,13 @@ pub(super) struct PortStats {
     pub started_at: Instant,
     pub port: u16,
     /// The total number of connections accepted.
-    pub connections: AtomicU64,
+    pub accepted_connections: AtomicU64,
     pub open_connections: AtomicU64,
-    pub commands: AtomicU64,
+    pub processed_commands: AtomicU64,
     /// The number of keys that `GET` and `MGET` have found, outside of transactions.
-    pub hits: AtomicU64,
+    pub keyspace_hits: AtomicU64,
     /// The number of keys that `GET` and `MGET` have not found, outside of transactions.
-    pub misses: AtomicU64,
+    pub keyspace_misses: AtomicU64,
 }
 
 fn contains_any(wanted: &[Bytes], names: &[&str]) -> bool {
@@ -54,7 +54,7 @@ fn sections(gateway: &Gateway, stats: &PortStats, scripts: &Scripts) -> [(&'stat
     let count = |name: &str, count: &AtomicU64| format!("{name}:{}", count.load(Ordering::Relaxed));
     let uptime = gateway.env.now().since(stats.started_at).as_secs();
     let memory = gateway.env.resident_bytes();
-    let (script_count, script_bytes) = scripts.size();
+    let (script_count, script_bytes) = scripts.count_and_bytes();
     let server = vec![
         format!("redis_version:{REDIS_VERSION}"),
         "redis_mode:standalone".into(),
@@ -78,10 +78,10 @@ fn sections(gateway: &Gateway, stats: &PortStats, scripts: &Scripts) -> [(&'stat
         "maxmemory_policy:noeviction".into(),
     ];
     let counts = vec![
-        count("total_connections_received", &stats.connections),
-        count("total_commands_processed", &stats.commands),
-        count("keyspace_hits", &stats.hits),
-        count("keyspace_misses", &stats.misses),
+        count("total_connections_received", &stats.accepted_connections),
+        count("total_commands_processed", &stats.processed_commands),
+        count("keyspace_hits", &stats.keyspace_hits),
+        count("keyspace_misses", &stats.keyspace_misses),
         "evicted_keys:0".into(),
     ];
     [
@@ -98,8 +98,8 @@ fn sections(gateway: &Gateway, stats: &PortStats, scripts: &Scripts) -> [(&'stat
 /// Returns the `db0` line of the keyspace section, or `None` if there are no keys or they cannot be counted.
 async fn keyspace(gateway: &Gateway) -> Option<String> {
     let mut page = Reservation::default();
-    gateway.budget.requests.resize(&mut page, all_keys::PAGE_BYTES).ok()?;
-    let stats = within(&gateway.env, KEYSPACE_TIMEOUT, all_keys::keyspace_stats(gateway)).await?.ok()??;
+    gateway.budget.request_body_bytes.resize(&mut page, all_keys::SCAN_PAGE_BYTES_MAX).ok()?;
+    let stats = within(&gateway.env, KEY_COUNT_TIMEOUT, all_keys::keyspace_stats(gateway)).await?.ok()??;
     let all_keys::KeyspaceStats { keys, with_ttl, mean_ttl_millis } = stats;
     (keys > 0).then(|| format!("db0:keys={keys},expires={with_ttl},avg_ttl={mean_ttl_millis}"))
 }

@@ -23,7 +23,7 @@ const QUEUE_ARGS_MAX: usize = 65_536;
 #[derive(Default)]
 pub(super) struct MultiQueue {
     commands: Vec<Command>,
-    args: usize,
+    argument_count: usize,
     bytes: usize,
     is_aborted: bool,
 }
@@ -34,15 +34,15 @@ impl MultiQueue {
         // Do not keep commands for a transaction that `EXEC` is going to abort.
         if !self.is_aborted {
             let (args, bytes) = match &command {
-                Command::OnKeys(_, command) => (command.uses().count(), command.bytes()),
+                Command::OnKeys(_, command) => (command.key_uses().count(), command.bytes()),
                 Command::Invalid(reason) => (1, reason.to_string().len()),
                 Command::Other(_, args) => (args.len().max(1), args.iter().map(Bytes::len).sum()),
             };
-            self.args += args;
+            self.argument_count += args;
             self.bytes += bytes;
             self.commands.push(command);
         }
-        self.commands.len() <= QUEUE_COMMANDS_MAX && self.args <= QUEUE_ARGS_MAX && self.bytes <= bytes_max
+        self.commands.len() <= QUEUE_COMMANDS_MAX && self.argument_count <= QUEUE_ARGS_MAX && self.bytes <= bytes_max
     }
 
     /// Discards the queued commands, and makes `EXEC` abort the transaction.
@@ -51,7 +51,7 @@ impl MultiQueue {
     }
 
     pub fn memory(&self) -> usize {
-        self.bytes + self.args * ARG_OVERHEAD_BYTES
+        self.bytes + self.argument_count * ARG_OVERHEAD_BYTES
     }
 
     /// Returns the queued commands, or `None` if any command was rejected.
@@ -85,7 +85,7 @@ impl WatchedKeys {
     }
 
     /// Records that a `WATCH` has failed, which makes `EXEC` abort.
-    pub fn fail(&mut self) {
+    pub fn mark_watch_failed(&mut self) {
         self.has_watch_failed = true;
     }
 
@@ -96,17 +96,17 @@ impl WatchedKeys {
             .map_err(|error| Error::invalid(error.to_string()))?;
         let count = self.observed_keys.len() + keys.len();
         batch.check_key_count(count)?;
-        if batch.lacks_reservation {
+        if batch.lacks_memory_reservation {
             return Err(Error::from(PoolExhausted).into());
         }
-        let _in_flight = batch.admit(true).await?;
+        let _in_flight = batch.acquire_request_slot(true).await?;
         if keys.is_empty() {
             return Ok(ObservedKeys::new());
         }
         batch.with_deadline(true, batch.gateway.read_atomic(keys, false)).await
     }
 
-    pub fn memory(&self) -> usize {
+    pub fn memory_bytes(&self) -> usize {
         self.memory
     }
 

@@ -97,15 +97,15 @@ pub(super) enum CommandName {
 /// The valid range for a command's number of arguments.
 type Arity = RangeInclusive<usize>;
 
-const UNBOUNDED: usize = usize::MAX;
+const UNLIMITED_ARGS: usize = usize::MAX;
 
 /// An upper bound on the length of a command name, in bytes.
-pub(super) const NAME_BYTES_MAX: usize = 32;
+pub(super) const COMMAND_NAME_BYTES_MAX: usize = 32;
 
 impl CommandName {
     /// Parses a command name, ignoring case. Returns `Unknown` if the command is not supported.
     pub fn from_bytes(word: &[u8]) -> CommandName {
-        let word = String::from_utf8_lossy(&word[..word.len().min(NAME_BYTES_MAX)]);
+        let word = String::from_utf8_lossy(&word[..word.len().min(COMMAND_NAME_BYTES_MAX)]);
         word.to_ascii_uppercase().parse().unwrap_or(CommandName::Unknown)
     }
 
@@ -119,11 +119,11 @@ impl CommandName {
             Keys | Echo | Select => 1..=1,
             IncrBy | DecrBy | IncrByFloat | Append | SetNx | GetSet | DelIfEq | Rename | RenameNx => 2..=2,
             GetRange | Substr | SetRange | SetEx | PsetEx => 3..=3,
-            FlushDb | FlushAll | Ping | Hello | Quit | Info | Command | Unknown => 0..=UNBOUNDED,
-            GetEx | Mget | Del | Unlink | Exists | Touch | Scan | Watch | Auth | Client | Config => 1..=UNBOUNDED,
-            Script | Sentinel | Slowlog => 1..=UNBOUNDED,
-            Eval | EvalSha | EvalRo | EvalShaRo => 2..=UNBOUNDED,
-            Set | Expire | Pexpire | ExpireAt | PexpireAt | Mset | MsetNx | Copy => 2..=UNBOUNDED,
+            FlushDb | FlushAll | Ping | Hello | Quit | Info | Command | Unknown => 0..=UNLIMITED_ARGS,
+            GetEx | Mget | Del | Unlink | Exists | Touch | Scan | Watch | Auth | Client | Config => 1..=UNLIMITED_ARGS,
+            Script | Sentinel | Slowlog => 1..=UNLIMITED_ARGS,
+            Eval | EvalSha | EvalRo | EvalShaRo => 2..=UNLIMITED_ARGS,
+            Set | Expire | Pexpire | ExpireAt | PexpireAt | Mset | MsetNx | Copy => 2..=UNLIMITED_ARGS,
         }
     }
 
@@ -146,14 +146,14 @@ impl CommandName {
                 ("GETNAME", 0..=0),
                 ("ID", 0..=0),
                 ("INFO", 0..=0),
-                ("LIST", 0..=UNBOUNDED),
+                ("LIST", 0..=UNLIMITED_ARGS),
                 ("SETINFO", 2..=2),
                 ("NO-EVICT", 1..=1),
                 ("NO-TOUCH", 1..=1),
             ],
             CommandName::Slowlog => &[("GET", 0..=1), ("LEN", 0..=0), ("RESET", 0..=0)],
-            CommandName::Config => &[("GET", 1..=UNBOUNDED)],
-            CommandName::Script => &[("LOAD", 1..=1), ("EXISTS", 1..=UNBOUNDED), ("FLUSH", 0..=UNBOUNDED)],
+            CommandName::Config => &[("GET", 1..=UNLIMITED_ARGS)],
+            CommandName::Script => &[("LOAD", 1..=1), ("EXISTS", 1..=UNLIMITED_ARGS), ("FLUSH", 0..=UNLIMITED_ARGS)],
             CommandName::Sentinel => &[
                 ("GET-MASTER-ADDR-BY-NAME", 1..=1),
                 ("MASTERS", 0..=0),
@@ -167,7 +167,7 @@ impl CommandName {
     }
 
     /// Records in the simulator's coverage probes that this command was served, unless its reply is an error.
-    pub fn probe(self, is_error: bool) {
+    pub fn record_coverage(self, is_error: bool) {
         probe_each!(!is_error, "Redis serves", self, CommandName::iter());
     }
 }

@@ -85,7 +85,7 @@ impl ClientList {
         };
         let all = lock(&self.0);
         let wanted = all.iter().filter(|(id, _)| ids.as_ref().is_none_or(|ids| ids.binary_search(id).is_ok()));
-        Reply::text(wanted.map(|(id, entry)| lock(entry).line(*id, now)).collect::<String>())
+        Reply::text(wanted.map(|(id, entry)| lock(entry).client_list_line(*id, now)).collect::<String>())
     }
 }
 
@@ -94,10 +94,10 @@ impl ClientEntry {
     /// for them, since redis-py 5 raises an error if those fields are missing.
     pub fn info(&self, id: u64, now: Instant) -> Reply {
         let uncounted = "sub=0 psub=0 multi=-1 qbuf=0 qbuf-free=0 argv-mem=0 obl=0 oll=0 omem=0 tot-mem=0";
-        Reply::text(format!("{} {uncounted}\n", self.line(id, now).trim_end()))
+        Reply::text(format!("{} {uncounted}\n", self.client_list_line(id, now).trim_end()))
     }
 
-    fn line(&self, id: u64, now: Instant) -> String {
+    fn client_list_line(&self, id: u64, now: Instant) -> String {
         let ClientEntry { protocol, command_count, .. } = self;
         let age = now.since(self.connected_at).as_secs();
         let idle = now.since(self.last_active_at).as_secs();
@@ -135,7 +135,7 @@ pub(super) fn slowlog(args: &[Bytes], gateway: &Gateway) -> Reply {
         (_, Some(Some(count @ -1..))) => usize::try_from(count).unwrap_or(usize::MAX),
         _ => return Reply::Error("ERR count should be greater than or equal to -1".into()),
     };
-    let entry = |SlowRequest { id, began, took, kind, user, address, key, .. }| {
+    let entry = |SlowRequest { id, started_at: began, took, kind, user, address, key, .. }| {
         let numbers = [id, began.as_secs(), took.as_micros() as u64].map(|number| Reply::Number(number as i64));
         let request = Reply::List(vec![Reply::text(kind), Reply::Text(key)]);
         Reply::List(numbers.into_iter().chain([request, Reply::text(with_port(&address)), Reply::text(user)]).collect())

@@ -15,12 +15,12 @@ pub(super) struct ReplyBuffer {
     chunks: VecDeque<Bytes>,
     /// The chunk being filled, which follows all of `chunks`.
     tail: BytesMut,
-    bytes: usize,
+    buffered_bytes: usize,
 }
 
 impl ReplyBuffer {
     pub fn bytes(&self) -> usize {
-        self.bytes
+        self.buffered_bytes
     }
 
     /// Appends a RESP line that starts with the type byte `kind`.
@@ -35,7 +35,7 @@ impl ReplyBuffer {
             self.push_bytes(&text);
         } else {
             self.finish_chunk();
-            self.bytes += text.len();
+            self.buffered_bytes += text.len();
             self.chunks.push_back(text);
         }
         self.push_bytes(b"\r\n");
@@ -46,7 +46,7 @@ impl ReplyBuffer {
             self.finish_chunk();
         }
         self.tail.extend_from_slice(bytes);
-        self.bytes += bytes.len();
+        self.buffered_bytes += bytes.len();
     }
 
     fn finish_chunk(&mut self) {
@@ -60,7 +60,7 @@ impl ReplyBuffer {
 
     /// Consumes `bytes` bytes of the slice returned by [`Self::next_chunk`].
     pub fn advance(&mut self, bytes: usize) {
-        self.bytes -= bytes;
+        self.buffered_bytes -= bytes;
         match self.chunks.front_mut() {
             Some(part) if part.len() > bytes => part.advance(bytes),
             Some(_) => drop(self.chunks.pop_front()),

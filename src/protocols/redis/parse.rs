@@ -16,7 +16,7 @@ use super::{
 
 const KEYWORD_BYTES_MAX: usize = 64;
 /// The maximum number of bytes of an invalid request that its error message quotes.
-const QUOTED_BYTES_MAX: usize = 128;
+const ERROR_EXCERPT_BYTES_MAX: usize = 128;
 
 /// A command with a valid number of arguments.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,7 +36,7 @@ pub(super) enum InvalidCommand {
     Syntax,
     /// The command names a database other than 0.
     #[error("ERR DB index is out of range")]
-    NoDatabase,
+    DbIndexOutOfRange,
     #[error("ERR value is not an integer or out of range")]
     NotInteger,
     /// Any other reason. The text starts with an error code, such as `ERR`.
@@ -61,7 +61,7 @@ struct CommandArgs<'a> {
     name: CommandName,
     args: &'a [Bytes],
     /// The current Unix time in milliseconds.
-    now: u64,
+    now_unix_millis: u64,
 }
 
 /// Parses a request, whose first element is the command name. `now` is the Unix time in milliseconds.
@@ -71,7 +71,7 @@ pub(super) fn parse(request: &[Bytes], now: u64) -> Result<Command, InvalidComma
         return Ok(Command::Other(CommandName::Unknown, request.to_vec()));
     };
     check_arity(name, args)?;
-    Ok(match (CommandArgs { name, args, now }).parse_key_command() {
+    Ok(match (CommandArgs { name, args, now_unix_millis: now }).parse_key_command() {
         Ok(Some(command)) => Command::OnKeys(name, command),
         Ok(None) => Command::Other(name, args.to_vec()),
         Err(reason) => Command::Invalid(reason),
@@ -90,7 +90,7 @@ fn check_arity(name: CommandName, args: &[Bytes]) -> Result<(), InvalidCommand> 
         Some((_, arity)) if arity.contains(&(args.len() - 1)) => Ok(()),
         Some(_) => Err(wrong_arity_error(format_args!("{name}|{word}"))),
         None => {
-            let quoted = printable_prefix(&args[0], QUOTED_BYTES_MAX);
+            let quoted = printable_prefix(&args[0], ERROR_EXCERPT_BYTES_MAX);
             Err(InvalidCommand::Other(format!("ERR unknown subcommand '{quoted}'. Try {name} HELP.")))
         }
     }
@@ -105,15 +105,15 @@ pub(super) fn wrong_arity_error(name: impl Display) -> InvalidCommand {
 pub(super) fn unknown_command_error(request: &[Bytes]) -> String {
     let mut args = String::new();
     for arg in &request[1..] {
-        if args.len() < QUOTED_BYTES_MAX {
-            args += &format!("'{}' ", printable_prefix(arg, QUOTED_BYTES_MAX - args.len()));
+        if args.len() < ERROR_EXCERPT_BYTES_MAX {
+            args += &format!("'{}' ", printable_prefix(arg, ERROR_EXCERPT_BYTES_MAX - args.len()));
         }
     }
     // Append our explanation at the end, since clients recognise the error by the Redis wording.
     let reason = super::other_types::unsupported_type_hint(&request[0]).unwrap_or_default();
     format!(
         "ERR unknown command '{}', with args beginning with: {args}{reason}",
-        printable_prefix(&request[0], QUOTED_BYTES_MAX)
+        printable_prefix(&request[0], ERROR_EXCERPT_BYTES_MAX)
     )
 }
 
@@ -134,12 +134,12 @@ pub(super) fn integer_argument(text: &Bytes) -> Result<i64, InvalidCommand> {
 
 /// Returns an error unless `text` is 0, the index of the only database.
 pub(super) fn check_database(text: &Bytes) -> Result<(), InvalidCommand> {
-    if integer_argument(text)? == 0 { Ok(()) } else { Err(InvalidCommand::NoDatabase) }
+    if integer_argument(text)? == 0 { Ok(()) } else { Err(InvalidCommand::DbIndexOutOfRange) }
 }
 
 impl CommandArgs<'_> {
     /// Splits the arguments into the first `N` and the options that follow.
-    fn split<const N: usize>(&self) -> (&[Bytes; N], &[Bytes]) {
+    fn split_required_args<const N: usize>(&self) -> (&[Bytes; N], &[Bytes]) {
         self.args.split_first_chunk().expect("the number of arguments was already checked")
     }
 
@@ -153,8 +153,8 @@ impl CommandArgs<'_> {
             (CommandName::Mget, _) => each(SingleKeyCommand::Get, ReplyCombiner::List),
             (CommandName::Del | CommandName::Unlink, _) => each(SingleKeyCommand::Remove, ReplyCombiner::Sum),
             (CommandName::Exists | CommandName::Touch, _) => each(SingleKeyCommand::Exists, ReplyCombiner::Sum),
-            (CommandName::Mset, _) => KeyCommand::PerKey((self.pairs()?, ReplyCombiner::ConstantOk)),
-            (CommandName::MsetNx, _) => match &self.pairs()?[..] {
+            (CommandName::Mset, _) => KeyCommand::PerKey((self.parse_mset_pairs()?, ReplyCombiner::ConstantOk)),
+            (CommandName::MsetNx, _) => match &self.parse_mset_pairs()?[..] {
                 [(_, SingleKeyCommand::Set { value, .. })] => {
                     one(set(value, When::Absent, Expiry::Forever, SetReply::Number))
                 }
@@ -171,7 +171,7 @@ impl CommandArgs<'_> {
     }
 
     /// Parses the key-value pairs of `MSET` or `MSETNX`. If a key is repeated, its last value wins.
-    fn pairs(&self) -> Result<Vec<(Bytes, SingleKeyCommand)>, InvalidCommand> {
+    fn parse_mset_pairs(&self) -> Result<Vec<(Bytes, SingleKeyCommand)>, InvalidCommand> {
         let (pairs, rest) = self.args.as_chunks::<2>();
         let set =
             |[key, value]: &[Bytes; 2]| (to_stored_key(key), set(value, When::Always, Expiry::Forever, SetReply::Ok));
@@ -181,7 +181,7 @@ impl CommandArgs<'_> {
 
     /// Parses `COPY from to [DB 0] [REPLACE]`.
     fn copy(&self) -> Result<KeyCommand, InvalidCommand> {
-        let ([from, to], options) = self.split();
+        let ([from, to], options) = self.split_required_args();
         let mut options = options.iter();
         let mut may_replace = false;
         while let Some(option) = options.next() {
@@ -208,13 +208,13 @@ impl CommandArgs<'_> {
         };
         let millis = if unit.starts_with('P') { Some(length) } else { length.checked_mul(1000) }.ok_or_else(invalid)?;
         let is_absolute = unit.ends_with("AT");
-        let end = if is_absolute { Some(millis) } else { millis.checked_add(self.now as i64) }.ok_or_else(invalid)?;
+        let end = if is_absolute { Some(millis) } else { millis.checked_add(self.now_unix_millis as i64) }.ok_or_else(invalid)?;
         let may_be_in_past = matches!(
             self.name,
             CommandName::Expire | CommandName::Pexpire | CommandName::ExpireAt | CommandName::PexpireAt
         );
         match millis {
-            ..=0 if may_be_in_past => Ok(Expiry::Past),
+            ..=0 if may_be_in_past => Ok(Expiry::AlreadyExpired),
             ..=0 => Err(invalid()),
             _ if is_absolute || millis as u64 > Ttl::MILLIS_MAX => Ok(Expiry::At(end as u64)),
             _ => Ok(Expiry::Millis(millis as u64)),
@@ -268,7 +268,7 @@ impl CommandArgs<'_> {
     }
 
     fn set(&self) -> Result<SingleKeyCommand, InvalidCommand> {
-        let ([_, value], options) = self.split();
+        let ([_, value], options) = self.split_required_args();
         let mut when = When::Always;
         let mut ttl_option = None;
         let mut reply = SetReply::Ok;
@@ -314,7 +314,7 @@ impl CommandArgs<'_> {
     }
 
     fn expire(&self, unit: &str) -> Result<SingleKeyCommand, InvalidCommand> {
-        let ([_, length], options) = self.split();
+        let ([_, length], options) = self.split_required_args();
         let mut given = [false; 4];
         for option in options {
             let index = ["NX", "XX", "GT", "LT"].iter().position(|known| option.eq_ignore_ascii_case(known.as_bytes()));
@@ -332,7 +332,7 @@ impl CommandArgs<'_> {
             [_, true, false, false] => ExpireCondition::HasTtl,
             // A key without a TTL counts as having an infinite one, so `XX` adds nothing to `GT`.
             [_, _, true, false] => ExpireCondition::NewTtlIsLonger,
-            [_, false, false, true] => ExpireCondition::Shorter,
+            [_, false, false, true] => ExpireCondition::NewTtlIsShorter,
             [_, true, false, true] => ExpireCondition::ShortensExistingTtl,
         };
         Ok(SingleKeyCommand::Expire(self.expiry(unit, length)?, condition))
@@ -417,7 +417,7 @@ mod tests {
 
     #[test]
     fn expire_accepts_past_and_future_times() {
-        assert_eq!(on_key("EXPIRE k -5"), SingleKeyCommand::Expire(Expiry::Past, ExpireCondition::Always));
+        assert_eq!(on_key("EXPIRE k -5"), SingleKeyCommand::Expire(Expiry::AlreadyExpired, ExpireCondition::Always));
         assert_eq!(
             on_key("EXPIREAT k 1003 GT"),
             SingleKeyCommand::Expire(Expiry::At(1_003_000), ExpireCondition::NewTtlIsLonger)

@@ -7,7 +7,7 @@ use matrixkv_base::wire::parse_integer;
 
 use super::{
     inline,
-    name::{CommandName, NAME_BYTES_MAX},
+    name::{CommandName, COMMAND_NAME_BYTES_MAX},
     output::ReplyBuffer,
 };
 
@@ -24,14 +24,14 @@ const LINE_BYTES_MAX: usize = 64 << 10;
 pub(super) const ARG_OVERHEAD_BYTES: usize = 192;
 
 /// The estimated overhead in bytes of each list item in a reply.
-pub(super) const ITEM_OVERHEAD_BYTES: usize = 16;
+pub(super) const REPLY_ITEM_OVERHEAD_BYTES: usize = 16;
 
 /// The size limits for one request.
 #[derive(Clone, Copy)]
 pub(super) struct RequestLimits {
     /// The maximum total size of the arguments, in bytes.
-    pub bytes: usize,
-    pub args: usize,
+    pub arg_bytes_max: usize,
+    pub arg_count_max: usize,
 }
 
 /// A protocol error. The connection must be closed, since the start of the next request is unknown.
@@ -76,7 +76,7 @@ impl Request {
     }
 
     /// Returns the estimated memory in bytes that the request occupies until it has a reply.
-    pub fn memory(&self) -> usize {
+    pub fn estimated_memory_bytes(&self) -> usize {
         let Request::Args(args) = self else { return ARG_OVERHEAD_BYTES };
         args.iter().map(|arg| ARG_OVERHEAD_BYTES + arg.len()).sum()
     }
@@ -93,9 +93,9 @@ pub(super) struct RequestParser {
     /// The bytes of the current argument received so far.
     partial_arg: Vec<u8>,
     /// The total length in bytes of the arguments announced so far.
-    bytes: usize,
+    declared_arg_bytes: usize,
     /// The estimated memory used by `args`, in bytes.
-    memory: usize,
+    args_memory_bytes: usize,
     /// The reason why the current request is being discarded, if it is.
     skip_reason: Option<SkipReason>,
     /// The command name of a request that is being discarded, once its first argument has arrived.
@@ -109,16 +109,16 @@ impl RequestParser {
     }
 
     /// Returns the estimated memory in bytes used by the partly received request.
-    pub fn memory(&self) -> usize {
-        self.memory + self.partial_arg.len()
+    pub fn partial_request_bytes(&self) -> usize {
+        self.args_memory_bytes + self.partial_arg.len()
     }
 
     /// Discards the partly received request and its remaining arguments, keeping only the command name.
     pub fn skip(&mut self, reason: SkipReason) {
         if self.has_partial_request() && self.skip_reason.is_none() {
             self.name = self.args.first().map(|word| CommandName::from_bytes(word));
-            self.partial_arg = self.partial_arg[..self.partial_arg.len().min(NAME_BYTES_MAX)].to_vec();
-            (self.args, self.memory, self.skip_reason) = (Vec::new(), 0, Some(reason));
+            self.partial_arg = self.partial_arg[..self.partial_arg.len().min(COMMAND_NAME_BYTES_MAX)].to_vec();
+            (self.args, self.args_memory_bytes, self.skip_reason) = (Vec::new(), 0, Some(reason));
         }
     }
 
@@ -131,8 +131,8 @@ impl RequestParser {
                 Some(count) => {
                     let count = parse_integer(count).filter(|count| *count <= ARGS_MAX);
                     let count = count.ok_or_else(|| protocol_error("invalid multibulk length"))?;
-                    (self.missing_args, self.bytes) = (count.max(0) as usize, 0);
-                    if self.missing_args > allowed.args {
+                    (self.missing_args, self.declared_arg_bytes) = (count.max(0) as usize, 0);
+                    if self.missing_args > allowed.arg_count_max {
                         self.skip(SkipReason::TooLong);
                     }
                 }
@@ -143,7 +143,7 @@ impl RequestParser {
                     let words =
                         inline::split_args(&line).ok_or_else(|| protocol_error("unbalanced quotes in request"))?;
                     if !words.is_empty() {
-                        let is_long = words.len() > allowed.args || line.len() > allowed.bytes;
+                        let is_long = words.len() > allowed.arg_count_max || line.len() > allowed.arg_bytes_max;
                         let request = Request::Args(words);
                         return Ok(Some(if is_long { request.skip(SkipReason::TooLong) } else { request }));
                     }
@@ -151,12 +151,12 @@ impl RequestParser {
             }
         }
         while self.missing_args > 0 {
-            if !self.read_arg(input, allowed.bytes)? {
+            if !self.read_arg(input, allowed.arg_bytes_max)? {
                 return Ok(None);
             }
             self.missing_args -= 1;
         }
-        self.memory = 0;
+        self.args_memory_bytes = 0;
         Ok(Some(match self.skip_reason.take() {
             Some(reason) => Request::Skipped(self.name.take().unwrap_or(CommandName::Unknown), reason),
             None => Request::Args(std::mem::take(&mut self.args)),
@@ -177,8 +177,8 @@ impl RequestParser {
                 })?;
                 let length = parse_integer(digits).filter(|length| (0..=ARG_BYTES_MAX).contains(length));
                 let length = length.ok_or_else(|| protocol_error("invalid bulk length"))? as usize;
-                self.bytes += length;
-                if self.bytes > bytes_max {
+                self.declared_arg_bytes += length;
+                if self.declared_arg_bytes > bytes_max {
                     self.skip(SkipReason::TooLong);
                 }
                 length + 2
@@ -187,7 +187,7 @@ impl RequestParser {
         let available = left.min(input.len());
         let mut wanted = left.saturating_sub(2);
         if self.skip_reason.is_some() {
-            wanted = if self.name.is_some() { 0 } else { wanted.min(NAME_BYTES_MAX - self.partial_arg.len()) };
+            wanted = if self.name.is_some() { 0 } else { wanted.min(COMMAND_NAME_BYTES_MAX - self.partial_arg.len()) };
         }
         self.append_to_arg(&input[..available.min(wanted)], wanted);
         input.advance(available);
@@ -197,7 +197,7 @@ impl RequestParser {
             if self.skip_reason.is_some() {
                 self.name.get_or_insert_with(|| CommandName::from_bytes(&arg));
             } else {
-                self.memory += ARG_OVERHEAD_BYTES + arg.len();
+                self.args_memory_bytes += ARG_OVERHEAD_BYTES + arg.len();
                 self.args.push(arg.into());
             }
         }
@@ -264,9 +264,9 @@ impl Reply {
         match self {
             Reply::Text(text) => text.len(),
             Reply::Error(text) | Reply::Status(Cow::Owned(text)) => text.len(),
-            Reply::List(items) => items.iter().map(|item| ITEM_OVERHEAD_BYTES + item.bytes()).sum(),
+            Reply::List(items) => items.iter().map(|item| REPLY_ITEM_OVERHEAD_BYTES + item.bytes()).sum(),
             Reply::Map(pairs) => {
-                pairs.iter().map(|(name, value)| 2 * ITEM_OVERHEAD_BYTES + name.bytes() + value.bytes()).sum()
+                pairs.iter().map(|(name, value)| 2 * REPLY_ITEM_OVERHEAD_BYTES + name.bytes() + value.bytes()).sum()
             }
             _ => 0,
         }
@@ -309,7 +309,7 @@ mod tests {
     use super::*;
 
     fn read(reader: &mut RequestParser, input: &mut BytesMut) -> Result<Option<Request>, ProtocolError> {
-        reader.next(input, RequestLimits { bytes: 100, args: 3 })
+        reader.next(input, RequestLimits { arg_bytes_max: 100, arg_count_max: 3 })
     }
 
     #[test]
@@ -363,7 +363,7 @@ mod tests {
             let mut reader = RequestParser::default();
             let mut input = BytesMut::from(&whole[..split]);
             assert_eq!(read(&mut reader, &mut input), Ok(None));
-            assert!(split != 19 || reader.memory() == ARG_OVERHEAD_BYTES + 5);
+            assert!(split != 19 || reader.partial_request_bytes() == ARG_OVERHEAD_BYTES + 5);
             reader.skip(SkipReason::NoMemory);
             input.extend_from_slice(&[&whole[split..], b"del b c d\r\nPING\r\n"].concat());
             for expected in [
@@ -371,7 +371,7 @@ mod tests {
                 Request::Skipped(CommandName::Del, SkipReason::TooLong),
                 Request::Args(vec!["PING".into()]),
             ] {
-                assert_eq!((read(&mut reader, &mut input), reader.memory()), (Ok(Some(expected)), 0), "{split}");
+                assert_eq!((read(&mut reader, &mut input), reader.partial_request_bytes()), (Ok(Some(expected)), 0), "{split}");
             }
         }
     }

@@ -32,7 +32,7 @@ impl Address {
 /// The addresses that this node may report to Sentinel clients.
 pub(super) struct SentinelAddresses {
     /// The address on which the Redis port is listening.
-    pub direct: Address,
+    pub listen_address: Address,
     /// The address configured as `redis.advertise-addr`, if any.
     advertised: Option<Address>,
 }
@@ -45,7 +45,7 @@ impl SentinelAddresses {
         if direct.host.is_empty() || direct.host.parse::<IpAddr>().is_ok_and(|host| host.is_unspecified()) {
             direct.host = Address::parse(peer_address).host;
         }
-        SentinelAddresses { direct, advertised: advertised.map(Address::parse) }
+        SentinelAddresses { listen_address: direct, advertised: advertised.map(Address::parse) }
     }
 
     /// Returns the address to report to this client. A client on the local subnet gets the direct address instead of an
@@ -56,10 +56,10 @@ impl SentinelAddresses {
             Some(advertised)
                 if advertised.is_loopback() && gateway.env.network().is_neighbour(gateway.client_address()) =>
             {
-                &self.direct
+                &self.listen_address
             }
             Some(advertised) => advertised,
-            None => &self.direct,
+            None => &self.listen_address,
         }
     }
 }
@@ -87,7 +87,7 @@ pub(super) async fn sentinel(args: &[Bytes], addresses: &SentinelAddresses, gate
 }
 
 async fn can_serve(gateway: &Gateway) -> bool {
-    !gateway.stop.is_raised() && gateway.can_serve().await
+    !gateway.stop_signal.is_raised() && gateway.can_serve().await
 }
 
 fn master_info(address: &Address, serves: bool) -> Reply {
@@ -111,7 +111,7 @@ mod tests {
     #[test]
     fn wildcard_bind_reports_the_host_that_other_nodes_use() {
         for (bound, host) in [("0.0.0.0:7", "node1"), ("[::]:7", "node1"), ("[::1]:7", "::1"), ("web:7", "web")] {
-            let address = SentinelAddresses::new(bound, "node1:20002", None).direct;
+            let address = SentinelAddresses::new(bound, "node1:20002", None).listen_address;
             assert_eq!((&address.host[..], address.port), (host, 7));
         }
     }

@@ -13,7 +13,7 @@ use matrixkv_node::{
 
 use super::{
     all_keys,
-    batch::{BYTES_WITHOUT_RESERVATION_MAX, CommandBatch, CommandError, ReservedReply},
+    batch::{UNCHARGED_BUFFER_BYTES_MAX, CommandBatch, CommandError, ReservedReply},
     cursors::{RecentCursors, ScanCursors, ScanPosition},
     database::DatabaseSelection,
     empty_key,
@@ -43,7 +43,7 @@ pub(super) struct ServerState {
     pub addresses: SentinelAddresses,
     pub stats: PortStats,
     pub connections: ClientList,
-    pub order: PipelineOrder,
+    pub pipeline_order: PipelineOrder,
 }
 
 /// The state of one Redis connection.
@@ -55,11 +55,11 @@ pub(super) struct Session {
     /// The name of the most recent command, for `CLIENT LIST`.
     last_command: Option<CommandName>,
     name: Bytes,
-    protocol: u8,
+    resp_version: u8,
     queue: Option<MultiQueue>,
     /// The credentials supplied by `AUTH`.
     token: Option<Token>,
-    watch: WatchedKeys,
+    watched_keys: WatchedKeys,
     database: DatabaseSelection,
     cursors: RecentCursors,
     /// Whether the previous command was a script that failed with `UNKNOWN`.
@@ -78,7 +78,7 @@ impl Drop for Session {
 
 impl Session {
     pub fn new(shared: Arc<ServerState>, gateway: Gateway) -> Self {
-        let id = shared.stats.connections.fetch_add(1, Ordering::Relaxed) + 1;
+        let id = shared.stats.accepted_connections.fetch_add(1, Ordering::Relaxed) + 1;
         shared.stats.open_connections.fetch_add(1, Ordering::Relaxed);
         Session {
             client_entry: shared.connections.add(id, gateway.client_address(), gateway.env.now()),
@@ -87,10 +87,10 @@ impl Session {
             gateway,
             id,
             name: Bytes::new(),
-            protocol: 2,
+            resp_version: 2,
             queue: None,
             token: None,
-            watch: WatchedKeys::default(),
+            watched_keys: WatchedKeys::default(),
             database: DatabaseSelection::default(),
             cursors: RecentCursors::default(),
             is_script_outcome_unknown: false,
@@ -118,7 +118,7 @@ impl Session {
     pub fn update_client_entry(&self, gateway: &Gateway, commands: u64) {
         let mut entry = lock(&self.client_entry);
         (entry.last_active_at, entry.last_command, entry.protocol) =
-            (gateway.env.now(), self.last_command, self.protocol);
+            (gateway.env.now(), self.last_command, self.resp_version);
         entry.command_count += commands;
         entry.name.clone_from(&self.name);
         if entry.user != gateway.user() {
@@ -131,8 +131,8 @@ impl Session {
     }
 
     /// Returns the value of the setting `redis.pipeline-order`.
-    pub fn order(&self) -> PipelineOrder {
-        self.shared.order
+    pub fn pipeline_order(&self) -> PipelineOrder {
+        self.shared.pipeline_order
     }
 
     /// Returns whether `AUTH` has accepted a token.
@@ -151,8 +151,8 @@ impl Session {
     }
 
     /// Returns the RESP version in use, 2 or 3.
-    pub fn protocol(&self) -> u8 {
-        self.protocol
+    pub fn resp_version(&self) -> u8 {
+        self.resp_version
     }
 
     /// Returns whether the connection is inside `MULTI`, so that commands are queued until `EXEC`.
@@ -162,7 +162,7 @@ impl Session {
 
     /// Returns the memory in bytes used by the queued commands and the watched keys.
     pub fn queued_memory(&self) -> usize {
-        self.queue.as_ref().map_or(0, MultiQueue::memory) + self.watch.memory()
+        self.queue.as_ref().map_or(0, MultiQueue::memory) + self.watched_keys.memory_bytes()
     }
 
     /// Rejects a request with `error`. Inside `MULTI`, this also makes `EXEC` abort the transaction.
@@ -177,7 +177,7 @@ impl Session {
     /// has already pipelined further commands.
     pub fn record_failure(&mut self, name: CommandName, failure: &Error) {
         match name {
-            CommandName::Watch => self.watch.fail(),
+            CommandName::Watch => self.watched_keys.mark_watch_failed(),
             // Close the connection if `MULTI` fails with a transient error, for example while the node is starting. The
             // commands that the client has pipelined after it might otherwise succeed one by one, outside any
             // transaction.
@@ -185,7 +185,7 @@ impl Session {
             // Clear the queue even though `EXEC` or `DISCARD` has failed. The client considers the transaction
             // finished, so its commands must not run as part of the next one.
             CommandName::Exec | CommandName::Discard if self.is_queueing() => {
-                (self.queue, self.watch) = (None, WatchedKeys::default())
+                (self.queue, self.watched_keys) = (None, WatchedKeys::default())
             }
             _ => {}
         }
@@ -224,7 +224,7 @@ impl Session {
         let is_never_queued =
             matches!(command, Command::Other(Exec | Discard | Multi | CommandName::Watch | Reset | Quit, _));
         if self.is_queueing() && !is_never_queued {
-            return self.enqueue(command, batch).into();
+            return self.queue_in_multi(command, batch).into();
         }
         let may_write = match &command {
             Command::OnKeys(..) => true,
@@ -236,11 +236,11 @@ impl Session {
         let (name, result) = match command {
             Command::Invalid(reason) => return Reply::from(reason).into(),
             Command::OnKeys(name, command) => {
-                (name, batch.retry_until_memory(|| batch.transact_one(TxnCommand::OnKeys(command.clone()))).await)
+                (name, batch.retry_on_memory_shortage(|| batch.transact_one(TxnCommand::OnKeys(command.clone()))).await)
             }
             Command::Other(name, args) => (name, self.run_non_key_command(name, &args, batch).await),
         };
-        self.is_script_outcome_unknown = name.runs_script() && result.as_ref().is_err_and(Error::is_unknown);
+        self.is_script_outcome_unknown = name.runs_script() && result.as_ref().is_err_and(Error::is_outcome_unknown);
         if let Err(failure) = &result {
             self.record_failure(name, failure);
             if may_write {
@@ -248,7 +248,7 @@ impl Session {
             }
         }
         let reply = result.unwrap_or_else(|failure| batch.error_reply(&failure).into());
-        name.probe(reply.reply.is_error());
+        name.record_coverage(reply.reply.is_error());
         if matches!(name, CommandName::Auth | CommandName::Hello | CommandName::Reset) {
             batch.gateway = self.gateway();
             if std::mem::take(&mut self.is_login_rejected) {
@@ -274,11 +274,11 @@ impl Session {
         }
         match name {
             CommandName::Exec if self.is_queueing() => self.exec(batch).await,
-            CommandName::Watch if !self.is_queueing() => self.watch.add(args, batch).await.map(|()| Reply::OK.into()),
+            CommandName::Watch if !self.is_queueing() => self.watched_keys.add(args, batch).await.map(|()| Reply::OK.into()),
             _ if name.covers_all_keys() => self.run_keyspace_command(name, args, batch).await,
             _ => match self.prepare_txn_command(name, args, batch).await? {
                 TxnCommand::Replied(reply) => Ok(reply.into()),
-                txn_command => batch.retry_until_memory(|| batch.transact_one(txn_command.clone())).await,
+                txn_command => batch.retry_on_memory_shortage(|| batch.transact_one(txn_command.clone())).await,
             },
         }
     }
@@ -322,7 +322,7 @@ impl Session {
         }))
     }
 
-    fn enqueue(&mut self, command: Command, batch: &CommandBatch) -> Reply {
+    fn queue_in_multi(&mut self, command: Command, batch: &CommandBatch) -> Reply {
         let error = match &command {
             Command::Other(CommandName::Unknown, request) => Reply::Error(unknown_command_error(request)),
             // Reject commands on all keys, and `AUTH` and `HELLO`, inside `MULTI`. A transaction cannot lock the whole
@@ -332,7 +332,7 @@ impl Session {
             {
                 Reply::Error(format!("ERR {name} does not work after MULTI"))
             }
-            _ if batch.lacks_reservation && self.queued_memory() > BYTES_WITHOUT_RESERVATION_MAX => {
+            _ if batch.lacks_memory_reservation && self.queued_memory() > UNCHARGED_BUFFER_BYTES_MAX => {
                 batch.error_reply(&Error::from(PoolExhausted))
             }
             _ => {
@@ -347,7 +347,7 @@ impl Session {
     }
 
     async fn exec(&mut self, batch: &CommandBatch) -> Result<ReservedReply, Error> {
-        let watched = std::mem::take(&mut self.watch).into_observed();
+        let watched = std::mem::take(&mut self.watched_keys).into_observed();
         let Some(commands) = self.queue.take().and_then(MultiQueue::into_commands) else {
             return Ok(Reply::Error("EXECABORT Transaction discarded because of previous errors.".into()).into());
         };
@@ -356,7 +356,7 @@ impl Session {
             // the usual nil reply, which would make the client retry commands that the user is not allowed to run.
             for command in &commands {
                 if let Command::OnKeys(_, command) = command {
-                    command.uses().try_for_each(|(key, key_use)| {
+                    command.key_uses().try_for_each(|(key, key_use)| {
                         batch.gateway.caller().require_key_access(key, !key_use.may_write)
                     })?;
                 }
@@ -364,18 +364,18 @@ impl Session {
             return Ok(Reply::NilList.into());
         };
         let name = self.name.clone();
-        let is_other_database = self.database.is_nonzero;
+        let is_other_database = self.database.is_other_database_selected;
         let reply_bytes_max = self.gateway.limits.body_bytes_max;
         let result = async {
             let mut memory = Reservation::default();
             let txn_commands = self.prepare_txn_commands(commands, &mut memory, batch).await?;
             let transaction = Transaction { txn_commands, watched, reply_bytes_max };
-            batch.retry_until_memory(|| batch.transact(&transaction)).await
+            batch.retry_on_memory_shortage(|| batch.transact(&transaction)).await
         };
         let result = result.await;
         if !matches!(result, Ok(ReservedReply { reply: Reply::List(_), .. })) {
             self.name = name;
-            self.database.is_nonzero = is_other_database;
+            self.database.is_other_database_selected = is_other_database;
         }
         result
     }
@@ -405,10 +405,10 @@ impl Session {
                     return Err(replies_too_long(self.gateway.limits.body_bytes_max));
                 }
                 batch
-                    .reserve(
-                        &batch.gateway.budget.requests,
+                    .wait_to_reserve_memory(
+                        &batch.gateway.budget.request_body_bytes,
                         memory,
-                        bytes.saturating_sub(BYTES_WITHOUT_RESERVATION_MAX),
+                        bytes.saturating_sub(UNCHARGED_BUFFER_BYTES_MAX),
                     )
                     .await?;
             }
@@ -425,16 +425,16 @@ impl Session {
     ) -> Result<ReservedReply, Error> {
         batch.ensure_port_open()?;
         let mut page = Reservation::default();
-        batch.reserve(&batch.gateway.budget.requests, &mut page, all_keys::PAGE_BYTES).await?;
+        batch.wait_to_reserve_memory(&batch.gateway.budget.request_body_bytes, &mut page, all_keys::SCAN_PAGE_BYTES_MAX).await?;
         let is_mode = |mode: &Bytes| mode.eq_ignore_ascii_case(b"SYNC") || mode.eq_ignore_ascii_case(b"ASYNC");
         match (name, args) {
-            (CommandName::DbSize, _) => all_keys::count(&batch.gateway).await.map(ReservedReply::from),
+            (CommandName::DbSize, _) => all_keys::count_all_keys(&batch.gateway).await.map(ReservedReply::from),
             (CommandName::Keys, [pattern]) => {
                 let pattern = GlobPattern::new(pattern)?;
-                batch.retry_until_memory(|| all_keys::keys(batch, &pattern)).await
+                batch.retry_on_memory_shortage(|| all_keys::keys(batch, &pattern)).await
             }
             (CommandName::Scan, [cursor, options @ ..]) => {
-                batch.retry_until_memory(|| self.scan(batch, cursor, options)).await
+                batch.retry_on_memory_shortage(|| self.scan(batch, cursor, options)).await
             }
             (CommandName::FlushDb | CommandName::FlushAll, [] | [_]) if args.iter().all(is_mode) => {
                 batch.ensure_no_failed_write()?;
@@ -457,9 +457,9 @@ impl Session {
                 Reply::OK
             }
             (CommandName::Reset, _) => {
-                (self.queue, self.watch) = (None, WatchedKeys::default());
-                (self.token, self.protocol, self.name) = (None, 2, Bytes::new());
-                self.database.is_nonzero = false;
+                (self.queue, self.watched_keys) = (None, WatchedKeys::default());
+                (self.token, self.resp_version, self.name) = (None, 2, Bytes::new());
+                self.database.is_other_database_selected = false;
                 Reply::status("RESET")
             }
             (CommandName::Client, [subcommand, rest @ ..]) => self.client_command(&to_keyword(subcommand), rest),
@@ -475,13 +475,13 @@ impl Session {
                 Reply::OK
             }
             (CommandName::Discard, _) if self.is_queueing() => {
-                (self.queue, self.watch) = (None, WatchedKeys::default());
+                (self.queue, self.watched_keys) = (None, WatchedKeys::default());
                 Reply::OK
             }
             (CommandName::Exec | CommandName::Discard, _) => Reply::Error(format!("ERR {name} without MULTI")),
             (CommandName::Watch, _) => Reply::Error("ERR WATCH inside MULTI is not allowed".into()),
             (CommandName::Unwatch, _) => {
-                self.watch = WatchedKeys::default();
+                self.watched_keys = WatchedKeys::default();
                 Reply::OK
             }
             (CommandName::Unknown, _) => Reply::Error(unknown_command_error(args)),
@@ -523,7 +523,7 @@ impl Session {
 
     /// Handles `HELLO [version [AUTH user password] [SETNAME name]]`.
     fn hello(&mut self, args: &[Bytes]) -> Reply {
-        let mut protocol = self.protocol;
+        let mut protocol = self.resp_version;
         let mut name = None;
         let mut args = args.iter();
         match args.next().map(|version| parse_integer(version)) {
@@ -547,9 +547,9 @@ impl Session {
                 _ => return syntax_error(),
             }
         }
-        self.protocol = protocol;
+        self.resp_version = protocol;
         self.name = name.unwrap_or_else(|| self.name.clone());
-        server::hello(self.protocol, self.id)
+        server::hello(self.resp_version, self.id)
     }
 
     fn client_command(&mut self, subcommand: &str, args: &[Bytes]) -> Reply {
@@ -604,7 +604,7 @@ impl Session {
         let mut memory = Reservation::default();
         batch.try_reserve_reply(&mut memory, keys.iter().map(Bytes::len).sum())?;
         let next = next.map_or(0, |key| {
-            cursors.issue(&batch.gateway, ScanPosition { key, restarts: start.restarts }, &self.cursors)
+            cursors.issue(&batch.gateway, ScanPosition { key, restart_count: start.restart_count }, &self.cursors)
         });
         let keys = Reply::List(keys.into_iter().map(Reply::Text).collect());
         Ok(ReservedReply { reply: Reply::List(vec![Reply::text(next.to_string()), keys]), memory })

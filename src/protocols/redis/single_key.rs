@@ -4,7 +4,7 @@
 use std::{cmp::Ordering, fmt::Display};
 
 use bytes::Bytes;
-use matrixkv_base::wire::{Edit, KeyUse, Op, OpResult, Program, Step, StepResult, Ttl, When, Write, WriteDetail};
+use matrixkv_base::wire::{Edit, KeyUse, Op, OpResult, Program, Step, StepResult, Ttl, When, Write, WriteReplyDetail};
 
 use super::{
     decimal,
@@ -27,7 +27,7 @@ pub(super) enum ExpireCondition {
     /// The new TTL is longer.
     NewTtlIsLonger,
     /// The new TTL is shorter.
-    Shorter,
+    NewTtlIsShorter,
     /// The key has a TTL, and the new one is shorter.
     ShortensExistingTtl,
 }
@@ -105,7 +105,7 @@ impl ExpireCondition {
             ExpireCondition::HasNoTtl => order.is_none(),
             ExpireCondition::HasTtl => order.is_some(),
             ExpireCondition::NewTtlIsLonger => order == Some(Ordering::Greater),
-            ExpireCondition::Shorter => order.is_none_or(Ordering::is_lt),
+            ExpireCondition::NewTtlIsShorter => order.is_none_or(Ordering::is_lt),
             ExpireCondition::ShortensExistingTtl => order == Some(Ordering::Less),
         }
     }
@@ -151,7 +151,7 @@ impl SingleKeyCommand {
 
     /// Returns the single store operation that implements the command, if there is one.
     pub fn to_op(&self, key: &Bytes, clock: impl FnOnce() -> CommandClock) -> Option<Op> {
-        use WriteDetail::{NumericResult, OldValue, Version};
+        use WriteReplyDetail::{NumericResult, OldValue, Version};
         let write = |when, edit, expiry: Expiry, detail| {
             let (edit, ttl) = expiry.with_edit(edit, clock())?;
             Some(Op::Write(Write { key: key.clone(), when, edit, ttl, id: None, detail }))
@@ -207,7 +207,7 @@ impl SingleKeyCommand {
     }
 
     /// Returns the transaction step that implements the command, if there is one and the command's reply is small.
-    pub fn to_step(&self, key: &Bytes, clock: CommandClock) -> Option<Step> {
+    pub fn to_txn_step(&self, key: &Bytes, clock: CommandClock) -> Option<Step> {
         let (edit, ttl) = match self.clone() {
             SingleKeyCommand::Set { value, when: When::Always, expiry, reply: SetReply::Ok } => {
                 expiry.with_edit(Edit::Put(value), clock)?
@@ -236,25 +236,25 @@ impl SingleKeyCommand {
         match self {
             SingleKeyCommand::Get => Reply::text_or_nil(working_key.value().cloned()),
             SingleKeyCommand::GetRange(from, to) => {
-                Reply::Text(range(working_key.value().map_or(&[], |value| value), *from, *to))
+                Reply::Text(value_substring(working_key.value().map_or(&[], |value| value), *from, *to))
             }
-            SingleKeyCommand::Length => Reply::Number(working_key.length() as i64),
+            SingleKeyCommand::Length => Reply::Number(working_key.value_length() as i64),
             SingleKeyCommand::Exists => Reply::Number(exists.into()),
             SingleKeyCommand::Type => Reply::status(if exists { "string" } else { "none" }),
             SingleKeyCommand::TimeLeft(unit) => unit.reply(exists, millis_left(working_key.ttl(), clock)),
             SingleKeyCommand::ExpireTime(unit) => unit.reply(exists, expires_at_ms(working_key.ttl(), clock)),
             SingleKeyCommand::Set { value, when, expiry, reply } => {
-                set(working_key, when.holds(exists.then_some(0)), value, expiry.ttl(clock), *reply)
+                apply_set_command(working_key, when.holds(exists.then_some(0)), value, expiry.ttl(clock), *reply)
             }
             SingleKeyCommand::SetIf { expected, value, expiry, reply } => {
                 let holds = working_key.value() == Some(expected);
-                set(working_key, holds, value, expiry.ttl(clock), *reply)
+                apply_set_command(working_key, holds, value, expiry.ttl(clock), *reply)
             }
             SingleKeyCommand::RemoveIf(expected) if working_key.value() != Some(expected) => Reply::Number(0),
-            SingleKeyCommand::SetRange(_, part) if part.is_empty() => Reply::Number(working_key.length() as i64),
+            SingleKeyCommand::SetRange(_, part) if part.is_empty() => Reply::Number(working_key.value_length() as i64),
             SingleKeyCommand::SetRange(at, part) => write_at(working_key, *at, part, value_bytes_max),
-            SingleKeyCommand::Append(tail) => write_at(working_key, working_key.length(), tail, value_bytes_max),
-            SingleKeyCommand::Add(by) => add(working_key, *by, value_bytes_max),
+            SingleKeyCommand::Append(tail) => write_at(working_key, working_key.value_length(), tail, value_bytes_max),
+            SingleKeyCommand::Add(by) => increment_by(working_key, *by, value_bytes_max),
             SingleKeyCommand::AddFloat(by) => match decimal::add(working_key.value().map_or(b"0", |value| value), by) {
                 Ok(sum) => {
                     working_key.put(sum.clone().into(), Some(Ttl::Keep));
@@ -302,7 +302,7 @@ impl TimeUnit {
 }
 
 /// Applies a `SET` if its condition `holds`, and returns the reply.
-fn set(working_key: &mut WorkingKey, holds: bool, value: &Bytes, ttl: Option<Ttl>, reply: SetReply) -> Reply {
+fn apply_set_command(working_key: &mut WorkingKey, holds: bool, value: &Bytes, ttl: Option<Ttl>, reply: SetReply) -> Reply {
     let old = working_key.value().cloned();
     if holds {
         working_key.put(value.clone(), ttl);
@@ -324,7 +324,7 @@ fn persist(working_key: &mut WorkingKey) -> bool {
     had_ttl
 }
 
-fn add(working_key: &mut WorkingKey, by: i64, value_bytes_max: usize) -> Reply {
+fn increment_by(working_key: &mut WorkingKey, by: i64, value_bytes_max: usize) -> Reply {
     // Parse only a prefix, which is enough to show that a long value is not an integer.
     let digits = working_key.value().map(|value| value.slice(..value.len().min(INTEGER_BYTES_MAX + 1)));
     match Edit::Add(by).apply(digits.as_ref(), value_bytes_max as u64) {
@@ -337,7 +337,7 @@ fn add(working_key: &mut WorkingKey, by: i64, value_bytes_max: usize) -> Reply {
 }
 
 fn write_at(working_key: &mut WorkingKey, at: usize, part: &[u8], value_bytes_max: usize) -> Reply {
-    let length = working_key.length().max(at.saturating_add(part.len()));
+    let length = working_key.value_length().max(at.saturating_add(part.len()));
     if let Err(reason) = Program::check_value(length, value_bytes_max) {
         // Include the Redis wording, which clients recognise.
         return error(format_args!("{reason} (string exceeds maximum allowed size)"));
@@ -347,7 +347,7 @@ fn write_at(working_key: &mut WorkingKey, at: usize, part: &[u8], value_bytes_ma
 }
 
 /// Returns the bytes from offset `from` to offset `to`, inclusive. Negative offsets count from the end.
-fn range(value: &[u8], from: i64, to: i64) -> Bytes {
+fn value_substring(value: &[u8], from: i64, to: i64) -> Bytes {
     let length = value.len() as i64;
     let resolve_offset = |at: i64| if at < 0 { (length + at).max(0) } else { at };
     let first = resolve_offset(from);
@@ -376,13 +376,13 @@ mod tests {
             expires_at_ms,
             revision: 1,
             last_removal_revision: 0,
-            is_in_doubt: false,
+            may_be_stale: false,
             unix_time: None,
         })
     }
 
     fn apply_to(command: SingleKeyCommand, mut working_key: WorkingKey) -> (Reply, Option<Change>) {
-        (command.apply(&mut working_key, CLOCK, 20), working_key.change())
+        (command.apply(&mut working_key, CLOCK, 20), working_key.into_net_change())
     }
 
     fn put(value: &'static str) -> Option<Change> {
@@ -424,18 +424,18 @@ mod tests {
         let expire = |condition, before| {
             let (reply, change) =
                 apply_to(SingleKeyCommand::Expire(Expiry::Millis(50), condition), working_key("v", before, None));
-            assert_eq!(change, (reply == Reply::Number(1)).then_some(Change::Keep(Ttl::Millis(50))));
+            assert_eq!(change, (reply == Reply::Number(1)).then_some(Change::KeepValue(Ttl::Millis(50))));
             reply == Reply::Number(1)
         };
         assert!(expire(ExpireCondition::Always, Some(9)) && expire(ExpireCondition::HasNoTtl, None));
         assert!(!expire(ExpireCondition::HasNoTtl, Some(9)) && !expire(ExpireCondition::HasTtl, None));
         assert!(expire(ExpireCondition::NewTtlIsLonger, Some(9)) && !expire(ExpireCondition::NewTtlIsLonger, None));
-        assert!(expire(ExpireCondition::Shorter, None) && !expire(ExpireCondition::Shorter, Some(9)));
+        assert!(expire(ExpireCondition::NewTtlIsShorter, None) && !expire(ExpireCondition::NewTtlIsShorter, Some(9)));
         let over =
-            apply_to(SingleKeyCommand::Expire(Expiry::Past, ExpireCondition::Always), working_key("v", None, None));
+            apply_to(SingleKeyCommand::Expire(Expiry::AlreadyExpired, ExpireCondition::Always), working_key("v", None, None));
         assert_eq!(over, (Reply::Number(1), Some(Change::Remove)));
         let persisted = apply_to(SingleKeyCommand::Persist, working_key("v", Some(1), None));
-        assert_eq!(persisted, (Reply::Number(1), Some(Change::Keep(Ttl::Forever))));
+        assert_eq!(persisted, (Reply::Number(1), Some(Change::KeepValue(Ttl::Forever))));
         assert_eq!(apply_to(SingleKeyCommand::Persist, working_key("v", None, None)), (Reply::Number(0), None));
         let left = |command| apply_to(command, working_key("v", Some(1600), None)).0;
         assert_eq!(left(SingleKeyCommand::TimeLeft(TimeUnit::Seconds)), Reply::Number(2));
@@ -450,6 +450,6 @@ mod tests {
             reply(SingleKeyCommand::Expire(Expiry::At(2000), ExpireCondition::NewTtlIsLonger)),
             Reply::Number(0)
         );
-        assert_eq!(reply(SingleKeyCommand::Expire(Expiry::At(1999), ExpireCondition::Shorter)), Reply::Number(1));
+        assert_eq!(reply(SingleKeyCommand::Expire(Expiry::At(1999), ExpireCondition::NewTtlIsShorter)), Reply::Number(1));
     }
 }

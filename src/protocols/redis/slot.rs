@@ -19,7 +19,7 @@ pub(super) enum Expiry {
     /// The key expires at this Unix time, in milliseconds.
     At(u64),
     /// The expiry is already in the past, so the key is deleted.
-    Past,
+    AlreadyExpired,
 }
 
 impl Expiry {
@@ -33,7 +33,7 @@ impl Expiry {
                 let millis = (expires_at_ms - clock.unix_millis).min(Ttl::MILLIS_MAX);
                 Some(Ttl::Until { millis, expires_at_ms })
             }
-            Expiry::At(_) | Expiry::Past => None,
+            Expiry::At(_) | Expiry::AlreadyExpired => None,
         }
     }
 
@@ -82,13 +82,13 @@ impl WorkingKey {
     }
 
     /// Returns the length of the value in bytes, or zero if the key is missing.
-    pub fn length(&self) -> usize {
+    pub fn value_length(&self) -> usize {
         self.value.as_ref().map_or(0, Bytes::len)
     }
 
     /// Returns the length in bytes of the value to be written, or zero if the value is unchanged.
     pub fn written_bytes(&self) -> usize {
-        if self.has_new_value { self.length() } else { 0 }
+        if self.has_new_value { self.value_length() } else { 0 }
     }
 
     pub fn ttl(&self) -> Ttl {
@@ -131,17 +131,17 @@ impl WorkingKey {
         if !self.has_new_value && !self.has_new_ttl {
             return None;
         }
-        let change = self.clone().change();
+        let change = self.clone().into_net_change();
         self.has_new_value = false;
         self.has_new_ttl = false;
         change
     }
 
     /// Returns the net change made by all commands, or `None` if none has written the key.
-    pub fn change(self) -> Option<Change> {
+    pub fn into_net_change(self) -> Option<Change> {
         let ttl = if self.has_new_ttl { self.ttl } else { Ttl::Keep };
         match self.value {
-            _ if !self.has_new_value => self.has_new_ttl.then_some(Change::Keep(ttl)),
+            _ if !self.has_new_value => self.has_new_ttl.then_some(Change::KeepValue(ttl)),
             Some(value) => Some(Change::Put(value, ttl)),
             None => Some(Change::Remove),
         }

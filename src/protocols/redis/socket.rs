@@ -14,12 +14,12 @@ use matrixkv_node::{budget::Reservation, gateway::Gateway, port::Connection};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 
 use super::{
-    batch::{BYTES_WITHOUT_RESERVATION_MAX, CommandBatch, ReservedReply},
+    batch::{UNCHARGED_BUFFER_BYTES_MAX, CommandBatch, ReservedReply},
     output::ReplyBuffer,
 };
 
 /// The buffer size in bytes for one read from the socket.
-const READ_BYTES: usize = 16 << 10;
+const READ_BUFFER_BYTES: usize = 16 << 10;
 /// How long a client that holds memory on the node may neither read nor send before it is disconnected.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The delay before retrying a failed memory reservation for reading ahead.
@@ -46,7 +46,7 @@ impl Socket {
     pub fn new(gateway: Gateway, connection: Connection) -> Self {
         Socket {
             gateway,
-            closing: connection.closing(),
+            closing: connection.port_closing_signal(),
             connection,
             input: BytesMut::new(),
             read_ahead_chunks: ReadAheadChunks::new(),
@@ -63,7 +63,7 @@ impl Socket {
     /// Tells the port that the connection is waiting for input, so that the port can detect a client that stalls in the
     /// middle of a request. A request is incomplete if `has_missing_args` is set, or if a partial line is buffered.
     pub fn mark_waiting_for_request(&self, has_missing_args: bool) {
-        self.connection.stream.progress().await_request(has_missing_args || self.has_input());
+        self.connection.stream.progress().record_waiting_for_input(has_missing_args || self.has_input());
     }
 
     /// Tells the port that complete requests have arrived and are being processed.
@@ -77,11 +77,11 @@ impl Socket {
             self.input.extend_from_slice(&bytes);
             return Ok(true);
         }
-        if self.input.is_empty() && self.input.capacity() > 2 * READ_BYTES {
+        if self.input.is_empty() && self.input.capacity() > 2 * READ_BUFFER_BYTES {
             // Free the large buffer that a long line has left behind.
             self.input = BytesMut::new();
         }
-        self.input.reserve(READ_BYTES);
+        self.input.reserve(READ_BUFFER_BYTES);
         match select(pin!(self.connection.stream.read_buf(&mut self.input)), pin!(self.closing.raised())).await {
             Either::Left((read, _)) => Ok(read? > 0),
             Either::Right(_) => Ok(false),
@@ -98,7 +98,7 @@ impl Socket {
     /// [`PIPELINE_GAP_MAX`].
     pub async fn read_with_short_timeout(&mut self) -> bool {
         assert!(self.read_ahead_chunks.is_empty(), "read-ahead chunks must be consumed before reading from the socket");
-        self.input.reserve(READ_BYTES);
+        self.input.reserve(READ_BUFFER_BYTES);
         matches!(
             within(&self.gateway.env, PIPELINE_GAP_MAX, self.connection.stream.read_buf(&mut self.input)).await,
             Some(Ok(1..))
@@ -119,9 +119,9 @@ impl Socket {
     /// Prepares for the next commands of `batch`, and renews their deadline. Flushes the buffered replies first if they
     /// are large, to free their memory, or if the client has been waiting for long.
     pub async fn flush_if_due(&mut self, batch: &mut CommandBatch) -> io::Result<()> {
-        if self.output.bytes() >= BYTES_WITHOUT_RESERVATION_MAX || self.output.bytes() > 0 && batch.is_flush_due() {
+        if self.output.bytes() >= UNCHARGED_BUFFER_BYTES_MAX || self.output.bytes() > 0 && batch.is_flush_due() {
             self.flush().await?;
-            batch.record_flush();
+            batch.record_reply_flush();
         }
         batch.renew_deadline();
         Ok(())
@@ -171,12 +171,12 @@ async fn read_ahead(
     from: &mut (impl AsyncRead + Unpin),
     ahead: &mut ReadAheadChunks,
 ) -> io::Result<()> {
-    if ahead.back().is_none_or(|(bytes, _)| bytes.len() >= READ_BYTES) {
+    if ahead.back().is_none_or(|(bytes, _)| bytes.len() >= READ_BUFFER_BYTES) {
         let mut memory = Reservation::default();
-        while gateway.budget.pipelines.resize(&mut memory, READ_BYTES).is_err() {
+        while gateway.budget.queued_response_bytes.resize(&mut memory, READ_BUFFER_BYTES).is_err() {
             gateway.env.sleep(MEMORY_RETRY_DELAY).await;
         }
-        ahead.push_back((BytesMut::with_capacity(READ_BYTES), memory));
+        ahead.push_back((BytesMut::with_capacity(READ_BUFFER_BYTES), memory));
     }
     let (bytes, _) = ahead.back_mut().expect("a chunk was pushed above");
     if from.read_buf(bytes).await? == 0 {

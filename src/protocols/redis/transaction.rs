@@ -11,7 +11,7 @@ use matrixkv_base::{
     planted,
     probe::probe,
     wire::{
-        Change, Edit, KEYS_MAX, KeyUse, ObservedKey, Program, Read, ReadDetail, Test, Ttl, When, Write, WriteDetail,
+        Change, Edit, PROGRAM_KEYS_MAX, KeyUse, ObservedKey, Program, Read, ReadDetail, KeyCondition, Ttl, When, Write, WriteReplyDetail,
     },
 };
 use matrixkv_node::{
@@ -21,15 +21,15 @@ use matrixkv_node::{
 };
 
 use super::{
-    batch::{BYTES_WITHOUT_RESERVATION_MAX, CommandBatch, CommandError, ReservedReply},
-    draft::{KeyCommand, TxnDraft, is_storable},
+    batch::{UNCHARGED_BUFFER_BYTES_MAX, CommandBatch, CommandError, ReservedReply},
+    draft::{KeyCommand, TxnWorkingSet, is_storable},
     resp::Reply,
     script::{self, ScriptCall},
 };
 
 /// The maximum number of attempts of a transaction that reads and then writes. It is retried after losing a race, or
 /// after waiting for memory.
-const ATTEMPTS_MAX: usize = 64;
+const TXN_ATTEMPTS_MAX: usize = 64;
 
 /// The state of a set of keys, as observed by a read.
 pub(super) type ObservedKeys = BTreeMap<Bytes, ObservedKey>;
@@ -58,14 +58,14 @@ pub(super) struct Transaction {
 }
 
 /// The replies and changes that result from evaluating a transaction.
-struct Evaluation {
+struct EvaluatedTransaction {
     /// The reply of each command, or `None` if a watched key was written.
     replies: Option<Vec<Reply>>,
     changes: BTreeMap<Bytes, Change>,
 }
 
-impl Evaluation {
-    const ABORTED: Evaluation = Evaluation { replies: None, changes: BTreeMap::new() };
+impl EvaluatedTransaction {
+    const ABORTED: EvaluatedTransaction = EvaluatedTransaction { replies: None, changes: BTreeMap::new() };
 }
 
 impl Transaction {
@@ -83,7 +83,7 @@ impl Transaction {
     fn keys(&self) -> BTreeMap<Bytes, KeyUse> {
         let mut keys: BTreeMap<_, _> = self.watched.keys().map(|key| (key.clone(), KeyUse::default())).collect();
         for (key, key_use) in
-            self.commands().flat_map(KeyCommand::uses).chain(self.script_calls().flat_map(ScriptCall::uses))
+            self.commands().flat_map(KeyCommand::key_uses).chain(self.script_calls().flat_map(ScriptCall::declared_key_uses))
         {
             keys.entry(key.clone()).and_modify(|known| *known = known.and(key_use)).or_insert(key_use);
         }
@@ -94,7 +94,7 @@ impl Transaction {
     /// transaction all that it needs to know about a key.
     fn can_use_plain_read(&self) -> bool {
         let needs_absolute_expiry =
-            self.commands().flat_map(KeyCommand::parts).any(|(_, part)| part.needs_absolute_expiry());
+            self.commands().flat_map(KeyCommand::single_key_commands).any(|(_, part)| part.needs_absolute_expiry());
         self.watched.is_empty() && self.script_calls().next().is_none() && !needs_absolute_expiry
     }
 
@@ -106,7 +106,7 @@ impl Transaction {
 impl CommandBatch {
     /// Runs one command as a transaction.
     pub async fn transact_one(&self, txn_command: TxnCommand) -> Result<ReservedReply, CommandError> {
-        let reply_bytes_max = self.gateway.budget.responses.size();
+        let reply_bytes_max = self.gateway.budget.response_bytes.size();
         let transaction =
             Transaction { txn_commands: vec![txn_command], watched: ObservedKeys::new(), reply_bytes_max };
         let ReservedReply { reply, memory } = self.transact(&transaction).await?;
@@ -122,7 +122,7 @@ impl CommandBatch {
         keys.retain(|key, _| is_storable(key, &self.gateway.limits));
         self.check_key_count(keys.len())?;
         let is_read = keys.values().all(|key_use| !key_use.may_write);
-        let _in_flight = self.admit(is_read).await?;
+        let _in_flight = self.acquire_request_slot(is_read).await?;
         let mut memory = Reservation::default();
         let replies = if is_read {
             let observed = self.read_keys(transaction, &keys).await?;
@@ -140,7 +140,7 @@ impl CommandBatch {
         if count <= max {
             return Ok(());
         }
-        let until = if max == KEYS_MAX { " until the upgrade of the cluster is final" } else { "" };
+        let until = if max == PROGRAM_KEYS_MAX { " until the upgrade of the cluster is final" } else { "" };
         Err(Error::invalid(format!("nothing is done: a transaction has {count} keys; the maximum is {max}{until}")))
     }
 
@@ -162,13 +162,13 @@ impl CommandBatch {
         let mut values = Reservation::default();
         // Watched keys need locks: a version check would miss a watched key that was created and deleted again.
         let mut is_optimistic = keys.len() <= 1 && transaction.watched.is_empty();
-        for _ in 0..ATTEMPTS_MAX {
+        for _ in 0..TXN_ATTEMPTS_MAX {
             if is_optimistic {
                 let mut observed = self.with_precommit_deadline(Box::pin(self.read_keys(transaction, &keys))).await?;
                 let outcome = self.evaluate(transaction, &observed, memory).await?;
                 if let Err(bytes) = self.reserve_generated_values(transaction, &outcome, &mut values) {
                     drop((observed, outcome));
-                    self.reserve(&self.gateway.budget.requests, &mut values, bytes).await?;
+                    self.wait_to_reserve_memory(&self.gateway.budget.request_body_bytes, &mut values, bytes).await?;
                     continue;
                 }
                 let Some((key, change)) = outcome.changes.into_iter().next() else { return Ok(outcome.replies) };
@@ -201,7 +201,7 @@ impl CommandBatch {
                 let outcome = self.evaluate(transaction, locked.observed(), memory).await?;
                 if let Err(bytes) = self.reserve_generated_values(transaction, &outcome, &mut values) {
                     drop((locked, outcome));
-                    self.reserve(&self.gateway.budget.requests, &mut values, bytes).await?;
+                    self.wait_to_reserve_memory(&self.gateway.budget.request_body_bytes, &mut values, bytes).await?;
                     continue;
                 }
                 self.with_deadline(outcome.changes.is_empty(), locked.commit(outcome.changes)).await?;
@@ -217,7 +217,7 @@ impl CommandBatch {
         let clock = self.clock();
         let mut program = Program::default();
         for (key, observed) in &transaction.watched {
-            program.conditions.push((key.clone(), Test::When(When::Version(observed.found.as_ref()?.version))));
+            program.conditions.push((key.clone(), KeyCondition::When(When::Version(observed.found.as_ref()?.version))));
         }
         for txn_command in &transaction.txn_commands {
             let parts = match txn_command {
@@ -226,7 +226,7 @@ impl CommandBatch {
                 _ => return None,
             };
             for (key, command) in parts {
-                program.then.push(command.to_step(key, clock)?);
+                program.then.push(command.to_txn_step(key, clock)?);
             }
         }
         Some(program)
@@ -282,7 +282,7 @@ impl CommandBatch {
     fn retry_on_no_memory(&self, error: CommandError) -> CommandError {
         match error {
             CommandError::Failed(failure) if failure.is(Cause::NoMemory) => {
-                CommandError::NeedsMemory(self.gateway.budget.responses.size() / 2)
+                CommandError::NeedsMemory(self.gateway.budget.response_bytes.size() / 2)
             }
             other => other,
         }
@@ -295,11 +295,11 @@ impl CommandBatch {
         transaction: &Transaction,
         observed: &ObservedKeys,
         memory: &mut Reservation,
-    ) -> Result<Evaluation, CommandError> {
+    ) -> Result<EvaluatedTransaction, CommandError> {
         if transaction.has_watch_conflict(observed) {
-            return Ok(Evaluation::ABORTED);
+            return Ok(EvaluatedTransaction::ABORTED);
         }
-        let draft = TxnDraft::new(observed, self.clock(), &self.gateway.limits);
+        let draft = TxnWorkingSet::new(observed, self.clock(), &self.gateway.limits);
         let replies_max = transaction.reply_bytes_max;
         let outcome = match transaction.script_calls().next() {
             None => evaluate_commands(&transaction.txn_commands, draft, replies_max, |_, _| {
@@ -315,7 +315,7 @@ impl CommandBatch {
                 let work = move |budget| {
                     let budget = Rc::new(budget);
                     evaluate_commands(&txn_commands, draft, replies_max, |call, draft| {
-                        draft.at_time(unix_time, |draft| script::run(&call.script, draft, &budget))
+                        draft.with_clock_set_to(unix_time, |draft| script::run(&call.script, draft, &budget))
                     })
                 };
                 call.threads.run(self, work).await??
@@ -331,13 +331,13 @@ impl CommandBatch {
     fn reserve_generated_values(
         &self,
         transaction: &Transaction,
-        outcome: &Evaluation,
+        outcome: &EvaluatedTransaction,
         values: &mut Reservation,
     ) -> Result<(), usize> {
-        let sent = BYTES_WITHOUT_RESERVATION_MAX / self.running_lanes
+        let sent = UNCHARGED_BUFFER_BYTES_MAX / self.running_pipeline_lanes
             + transaction.commands().map(KeyCommand::bytes).sum::<usize>();
         let generated_bytes = outcome.changes.values().map(Change::bytes).sum::<usize>().saturating_sub(sent);
-        self.gateway.budget.requests.resize(values, generated_bytes).map_err(|_| {
+        self.gateway.budget.request_body_bytes.resize(values, generated_bytes).map_err(|_| {
             *values = Reservation::default();
             generated_bytes
         })
@@ -349,7 +349,7 @@ impl CommandBatch {
         let when = version.map_or(When::Absent, When::Version);
         Ok(self
             .gateway
-            .write(Write { when, detail: WriteDetail::NumericResult, ..write })
+            .write(Write { when, detail: WriteReplyDetail::NumericResult, ..write })
             .await?
             .condition_result
             .is_applied)
@@ -358,10 +358,10 @@ impl CommandBatch {
 
 fn evaluate_commands(
     txn_commands: &[TxnCommand],
-    mut draft: TxnDraft,
+    mut draft: TxnWorkingSet,
     replies_max: usize,
-    run_script: impl Fn(&ScriptCall, &mut TxnDraft) -> Result<Reply, Error>,
-) -> Result<Evaluation, Error> {
+    run_script: impl Fn(&ScriptCall, &mut TxnWorkingSet) -> Result<Reply, Error>,
+) -> Result<EvaluatedTransaction, Error> {
     let mut replies = Vec::with_capacity(txn_commands.len());
     let mut bytes = 0;
     for txn_command in txn_commands {
@@ -376,7 +376,7 @@ fn evaluate_commands(
         }
         replies.push(reply);
     }
-    Ok(Evaluation { replies: Some(replies), changes: draft.changes() })
+    Ok(EvaluatedTransaction { replies: Some(replies), changes: draft.changes() })
 }
 
 pub(super) fn replies_too_long(bytes_max: usize) -> Error {
@@ -387,7 +387,7 @@ pub(super) fn replies_too_long(bytes_max: usize) -> Error {
 pub(super) fn to_edit_and_ttl(change: Change) -> (Edit, Ttl) {
     match change {
         Change::Put(value, ttl) => (Edit::Put(value), ttl),
-        Change::Keep(ttl) => (Edit::Keep, ttl),
+        Change::KeepValue(ttl) => (Edit::Keep, ttl),
         Change::Remove => (Edit::Remove, Ttl::Forever),
     }
 }
@@ -400,13 +400,13 @@ fn to_write(key: Bytes, change: Change) -> Write {
 /// Reads `key` with an ordinary single-key read. The result has the key's version and remaining TTL, but no information
 /// about its shard, such as the revision.
 pub(super) async fn plain_read(gateway: &Gateway, key: &Bytes) -> Result<ObservedKey, Error> {
-    let found = gateway.read(Read { key: key.clone(), detail: ReadDetail::Ttl }).await?;
+    let found = gateway.read(Read { key: key.clone(), requested_fields: ReadDetail::VersionAndTtl }).await?;
     Ok(ObservedKey {
         found,
         expires_at_ms: None,
         revision: 0,
         last_removal_revision: 0,
-        is_in_doubt: false,
+        may_be_stale: false,
         unix_time: None,
     })
 }

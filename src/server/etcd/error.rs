@@ -3,7 +3,7 @@
 use matrixkv_etcd::{self as layer, Code, Status};
 use matrixkv_node::error::{Cause, Error, Outcome};
 
-pub(super) fn to_layer_error(error: Error) -> layer::Error {
+pub(super) fn to_etcd_error(error: Error) -> layer::Error {
     if error.outcome() == Outcome::Unknown {
         return layer::Error::UNKNOWN;
     }
@@ -18,7 +18,7 @@ pub(super) fn to_layer_error(error: Error) -> layer::Error {
         Cause::DiskFull { .. } => layer::Cause::NoSpace.into(),
         Cause::Starting
         | Cause::Stopping
-        | Cause::NeedsVersion { .. }
+        | Cause::ClusterVersionTooOld { .. }
         | Cause::NoMajority
         | Cause::Unavailable
         | Cause::ProphetUnavailable
@@ -34,7 +34,7 @@ pub(super) fn to_layer_error(error: Error) -> layer::Error {
 /// Maps `status` to the node error under which the metrics count the failed request.
 pub(super) fn metrics_error(status: &Status) -> Error {
     match status.code {
-        _ if *status == Status::TIMED_OUT => Error::unknown(Cause::Unavailable, ""),
+        _ if *status == Status::TIMED_OUT => Error::unknown_outcome(Cause::Unavailable, ""),
         Code::UNAVAILABLE | Code::DEADLINE_EXCEEDED | Code::RESOURCE_EXHAUSTED | Code::DATA_LOSS => {
             Error::new(Cause::Unavailable, "")
         }

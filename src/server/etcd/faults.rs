@@ -6,14 +6,14 @@ use std::future::ready;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use matrixkv_base::{
-    buggify::{Pause, buggify, yield_after},
+    buggify::{InjectedDelay, buggify, yield_after},
     wire::ProgramResult,
 };
 use matrixkv_etcd::{Error, Host, Pending};
 
 /// Injects faults into a read of rows.
 pub(super) fn inject_read_faults<'a, T: Send + 'a>(call: Pending<'a, T>) -> Pending<'a, T> {
-    buggify!(Etcd, "etcd-read-refused", return refused());
+    buggify!(Etcd, "etcd-read-refused", return injected_refusal());
     buggify!(Etcd, "etcd-read-late", |pause| return delay_start(pause, call));
     buggify!(Etcd, "etcd-read-answer-late", |pause| return delay_response(pause, call));
     call
@@ -24,8 +24,8 @@ pub(super) fn inject_write_faults<H: Host + Clone>(
     host: &H,
     call: impl FnOnce(&H) -> Pending<'_, ProgramResult> + Send + 'static,
 ) -> Pending<'_, ProgramResult> {
-    buggify!(Etcd, "etcd-write-refused", return refused());
-    buggify!(Etcd, "etcd-write-postponed", |pause| return postpone(pause, host, call));
+    buggify!(Etcd, "etcd-write-refused", return injected_refusal());
+    buggify!(Etcd, "etcd-write-postponed", |pause| return fail_and_run_later(pause, host, call));
     buggify!(Etcd, "etcd-write-answer-lost", return lose_response(call(host)));
     buggify!(Etcd, "etcd-write-timed-out", |pause| return delay_response(pause, lose_response(call(host))));
     buggify!(Etcd, "etcd-write-late", |pause| return delay_start(pause, call(host)));
@@ -38,23 +38,23 @@ pub(super) fn inject_call_faults<H: Host + Clone>(
     host: &H,
     call: impl FnOnce(&H) -> Pending<'_, Bytes> + Send + 'static,
 ) -> Pending<'_, Bytes> {
-    buggify!(Etcd, "etcd-call-refused", return refused());
-    buggify!(Etcd, "etcd-call-postponed", |pause| return postpone(pause, host, call));
+    buggify!(Etcd, "etcd-call-refused", return injected_refusal());
+    buggify!(Etcd, "etcd-call-postponed", |pause| return fail_and_run_later(pause, host, call));
     buggify!(Etcd, "etcd-call-answer-lost", return lose_response(call(host)));
     buggify!(Etcd, "etcd-call-late", |pause| return delay_start(pause, call(host)));
     buggify!(Etcd, "etcd-call-answer-late", |pause| return delay_response(pause, call(host)));
     call(host)
 }
 
-fn refused<'a, T: Send + 'a>() -> Pending<'a, T> {
+fn injected_refusal<'a, T: Send + 'a>() -> Pending<'a, T> {
     ready(Err(Error::unavailable("the simulator has refused the call"))).boxed()
 }
 
-fn delay_start<'a, T: 'a>(pause: Pause, call: Pending<'a, T>) -> Pending<'a, T> {
+fn delay_start<'a, T: 'a>(pause: InjectedDelay, call: Pending<'a, T>) -> Pending<'a, T> {
     pause.then(|()| call).boxed()
 }
 
-fn delay_response<'a, T: Send + 'a>(pause: Pause, call: Pending<'a, T>) -> Pending<'a, T> {
+fn delay_response<'a, T: Send + 'a>(pause: InjectedDelay, call: Pending<'a, T>) -> Pending<'a, T> {
     call.then(|response| yield_after(pause, response)).boxed()
 }
 
@@ -63,8 +63,8 @@ fn lose_response<'a, T: 'a>(call: Pending<'a, T>) -> Pending<'a, T> {
 }
 
 /// Fails immediately with an unknown outcome, and starts `call` in the background after `pause`.
-fn postpone<H: Host + Clone, T: Send + 'static>(
-    pause: Pause,
+fn fail_and_run_later<H: Host + Clone, T: Send + 'static>(
+    pause: InjectedDelay,
     host: &H,
     call: impl FnOnce(&H) -> Pending<'_, T> + Send + 'static,
 ) -> Pending<'static, T> {

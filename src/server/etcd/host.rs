@@ -6,16 +6,16 @@ use bytes::Bytes;
 use futures_util::{FutureExt, future::BoxFuture};
 use matrixkv_base::{
     types::{Instant, KeyRange, StoreId},
-    wire::{EtcdMessage, EtcdPort, Forwarded, Response, StoreInfo},
+    wire::{EtcdMessage, EtcdPort, ForwardedRequest, Response, StoreInfo},
 };
-use matrixkv_etcd::{Error, Host, Node, Pending, Permit, Pool, rows::RESERVED};
+use matrixkv_etcd::{Error, Host, Node, Pending, Permit, Pool, rows::RESERVED_RANGE_START};
 use matrixkv_node::{
     gateway::Gateway,
     router::{CallError, Router},
     status::ReadinessCheck,
 };
 
-use super::{error::to_layer_error, faults};
+use super::{error::to_etcd_error, faults};
 
 /// The node's gateway and router, through which the etcd layer uses the node and the cluster's storage.
 #[derive(Clone)]
@@ -48,11 +48,11 @@ impl Host for NodeHost {
     }
 
     fn random(&self) -> u64 {
-        self.router.rng().id()
+        self.router.rng().nonzero_id()
     }
 
     fn stopped(&self) -> BoxFuture<'_, ()> {
-        self.gateway.stop.raised().boxed()
+        self.gateway.stop_signal.raised().boxed()
     }
 
     fn is_isolated(&self) -> bool {
@@ -81,10 +81,10 @@ impl Host for NodeHost {
 
     fn reserve_memory(&self, pool: Pool, bytes: usize) -> Option<Permit<'static>> {
         let pool = match pool {
-            Pool::Requests => &self.gateway.budget.requests,
-            Pool::RangeReads if !self.gateway.budget.responses.leaves_quarter_free(bytes) => return None,
-            Pool::Responses | Pool::RangeReads => &self.gateway.budget.responses,
-            Pool::Events => &self.gateway.budget.pipelines,
+            Pool::Requests => &self.gateway.budget.request_body_bytes,
+            Pool::RangeReads if !self.gateway.budget.response_bytes.leaves_quarter_free(bytes) => return None,
+            Pool::Responses | Pool::RangeReads => &self.gateway.budget.response_bytes,
+            Pool::Events => &self.gateway.budget.queued_response_bytes,
         };
         Some(Box::new(pool.try_reserve_capped(bytes).ok()?))
     }
@@ -94,35 +94,35 @@ impl Host for NodeHost {
     }
 
     fn require_registered(&self) -> Result<(), Error> {
-        self.router.require_registered().map(drop).map_err(to_layer_error)
+        self.router.require_registered().map(drop).map_err(to_etcd_error)
     }
 
-    fn restore_number(&self) -> u64 {
+    fn restore_generation(&self) -> u64 {
         self.router.address_book().last_restore_first_id().unwrap_or(0)
     }
 
-    fn recovery_count(&self, key: &[u8]) -> Option<u64> {
+    fn quorum_loss_recovery_count(&self, key: &[u8]) -> Option<u64> {
         self.router.routes().find(key).map(|route| route.shard.epoch.quorum_losses_including_merged())
     }
 
     fn is_key_range_reserved(&self) -> Pending<'_, bool> {
-        self.router.is_etcd_range_reserved().map(|is_reserved| is_reserved.map_err(to_layer_error)).boxed()
+        self.router.is_etcd_range_reserved().map(|is_reserved| is_reserved.map_err(to_etcd_error)).boxed()
     }
 
     fn reserve_etcd_key_range(&self) -> Pending<'_, ()> {
         // The etcd layer reserves its key range before it executes the client's write. So if reserving fails, even with
         // an unknown outcome, the client's write has certainly not happened.
-        async move { self.gateway.reserve_etcd_range().await.map_err(|error| to_layer_error(error.mark_not_done())) }
+        async move { self.gateway.reserve_etcd_range().await.map_err(|error| to_etcd_error(error.mark_not_done())) }
             .boxed()
     }
 
-    fn full_nodes(&self) -> Vec<u64> {
-        let is_full = |store: &&StoreInfo| store.capacity > 0 && store.available == 0;
+    fn nodes_with_full_disk(&self) -> Vec<u64> {
+        let is_full = |store: &&StoreInfo| store.disk_capacity_bytes > 0 && store.available_disk_bytes == 0;
         let full = Vec::from_iter(self.router.address_book().stores.values().filter(is_full).map(|store| store.id));
         if full.is_empty() {
             return Vec::new();
         }
-        let reserved = KeyRange::of_prefix(RESERVED);
+        let reserved = KeyRange::of_prefix(RESERVED_RANGE_START);
         let mut blocking = BTreeSet::new();
         for route in self.router.routes().all().iter().filter(|route| route.shard.range.overlaps(&reserved)) {
             let own = Vec::from_iter(route.shard.voters().map(|peer| peer.store).filter(|store| full.contains(store)));
@@ -135,12 +135,12 @@ impl Host for NodeHost {
     }
 
     fn cluster_and_node_id(&self) -> (u64, u64) {
-        (self.router.cluster().0, self.router.store().0)
+        (self.router.cluster().0, self.router.own_store_id().0)
     }
 
     fn nodes(&self) -> Vec<Node> {
         let address_book = self.router.address_book();
-        let stores = address_book.stores.values().filter(|store| !store.state.is_gone());
+        let stores = address_book.stores.values().filter(|store| !store.state.is_lost_or_removed());
         let node = |store: &StoreInfo| Node {
             id: store.id.0,
             name: store.name.clone(),
@@ -150,7 +150,7 @@ impl Host for NodeHost {
                 EtcdPort::Closed => Some(String::new()),
                 EtcdPort::ServedAt(url) => Some(url.clone()),
             },
-            retention: store.etcd_retention,
+            auto_compaction_retention: store.etcd_retention,
         };
         stores.map(node).collect()
     }
@@ -168,7 +168,7 @@ impl Host for NodeHost {
     }
 
     fn scale_timeout(&self, usual: Duration) -> Duration {
-        self.router.rpc().extend_timeout(usual)
+        self.router.rpc().add_round_trip_margin(usual)
     }
 
     fn call(&self, node: u64, message: Bytes, timeout: Duration) -> Pending<'_, Bytes> {
@@ -180,7 +180,7 @@ impl Host for NodeHost {
             _ => Err(Error::UNKNOWN),
         };
         faults::inject_call_faults::<_>(self, move |host| {
-            host.router.call_store(StoreId(node), Forwarded::Etcd(EtcdMessage(message)), timeout).map(reply).boxed()
+            host.router.call_store(StoreId(node), ForwardedRequest::Etcd(EtcdMessage(message)), timeout).map(reply).boxed()
         })
     }
 }

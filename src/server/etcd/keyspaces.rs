@@ -6,7 +6,7 @@ use futures_util::future::BoxFuture;
 use matrixkv_base::wire::Program;
 use matrixkv_client::api::keyspaces::Keyspace;
 use matrixkv_etcd::{
-    KeyspaceReport, Layer, fence_appliers,
+    KeyspaceReport, Layer, fence_off_log_appliers,
     rows::{self, RESTORE_REVISION_BUMP},
 };
 use matrixkv_node::{
@@ -21,7 +21,7 @@ impl Keyspaces for LayerKeyspaces {
     fn report(&self) -> BoxFuture<'_, Result<Vec<Keyspace>, Error>> {
         Box::pin(async {
             let Some(layer) = self.0.upgrade() else { return Ok(Vec::new()) };
-            let reports = layer.report().await.map_err(unavailable)?;
+            let reports = layer.keyspace_reports().await.map_err(unavailable)?;
             Ok(reports.into_iter().map(keyspace_stats).collect())
         })
     }
@@ -30,7 +30,7 @@ impl Keyspaces for LayerKeyspaces {
         self.0.upgrade().iter().flat_map(|layer| layer.local_report()).map(keyspace_stats).collect()
     }
 
-    fn wait_for_repair(&self) -> BoxFuture<'_, Result<(), Error>> {
+    fn wait_for_post_restore_repair(&self) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(async {
             let Some(layer) = self.0.upgrade() else { return Ok(()) };
             layer.wait_for_repair_after_restore().await.map_err(unavailable)
@@ -42,7 +42,7 @@ impl Keyspaces for LayerKeyspaces {
     }
 
     fn fence_writers(&self, program: Program) -> Program {
-        fence_appliers(program)
+        fence_off_log_appliers(program)
     }
 }
 
@@ -50,7 +50,7 @@ fn unavailable(error: matrixkv_etcd::Error) -> Error {
     Error::new(Cause::Unavailable, error.to_string())
 }
 
-fn keyspace_stats(KeyspaceReport { name, head, sizes, watchers, sequencer }: KeyspaceReport) -> Keyspace {
+fn keyspace_stats(KeyspaceReport { name, head_row: head, sizes, watchers, sequencer }: KeyspaceReport) -> Keyspace {
     Keyspace {
         name: if name.is_empty() { Keyspace::DEFAULT.into() } else { name },
         revision: head.revision,

@@ -26,10 +26,10 @@ use matrixkv_node::{
     port::{DynHandler, Port, PortContext, PortType},
 };
 
-use self::{error::to_layer_error, host::NodeHost, keyspaces::LayerKeyspaces, peer::Client};
+use self::{error::to_etcd_error, host::NodeHost, keyspaces::LayerKeyspaces, peer::Client};
 
 /// The delay before retrying to resume the leases at startup.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
+const LEASE_RESUME_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The v3 API of etcd, which a node serves at `etcd.addr`.
 pub(crate) struct Etcd;
@@ -41,7 +41,7 @@ impl Protocol for Etcd {
 
     /// Adds this node's etcd URL and retention to its heartbeat, so that other nodes know them even while this node is
     /// down.
-    fn announce(&self, config: &Config, info: &mut StoreInfo) {
+    fn annotate_store_info(&self, config: &Config, info: &mut StoreInfo) {
         info.etcd_port = client_url(config).map_or(EtcdPort::Closed, EtcdPort::ServedAt);
         if config.etcd_addr.is_some() {
             info.etcd_retention = Some(Duration::from_millis(config.etcd_retention.as_millis() as u64));
@@ -49,7 +49,7 @@ impl Protocol for Etcd {
     }
 
     fn start(&self, node: &NodeHandles) -> Arc<dyn Service> {
-        let router = node.unchecked_router();
+        let router = node.router_bypassing_gateway();
         let host = Box::new(NodeHost::new(node.gateway.clone(), router.clone()));
         let layer = Arc::new(Layer::new(host.clone(), host, node.config, client_url(node.config)));
         router.set_keyspaces(Box::new(LayerKeyspaces(Arc::downgrade(&layer))));
@@ -70,7 +70,7 @@ impl Service for EtcdService {
                     serve_clients(self.gateway.clone(), port, &context, self.layer.clone()).await;
                 }
             };
-            join(clients, supervise(&self.gateway, &self.layer)).await;
+            join(clients, supervise_lease_timers(&self.gateway, &self.layer)).await;
         })
     }
 
@@ -81,8 +81,8 @@ impl Service for EtcdService {
         Some(PeerResponse::Pending(Box::pin(response)))
     }
 
-    fn hand_over(&self) -> BoxFuture<'_, ()> {
-        Box::pin(self.layer.hand_over())
+    fn hand_over_duties(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.layer.hand_over_sequencers())
     }
 }
 
@@ -101,17 +101,17 @@ fn client_url(config: &Config) -> Option<String> {
 
 /// Keeps the lease timers running until the node stops. Starts once any node of the cluster serves etcd clients,
 /// because this node may then become the leader of a keyspace's shard.
-async fn supervise(gateway: &Gateway, layer: &Layer) {
+async fn supervise_lease_timers(gateway: &Gateway, layer: &Layer) {
     let supervise = async {
-        gateway.status.until_etcd_is_served().await;
+        gateway.status.until_etcd_api_discovered().await;
         layer.supervise().await
     };
-    select(Box::pin(supervise), pin!(gateway.stop.raised())).await;
+    select(Box::pin(supervise), pin!(gateway.stop_signal.raised())).await;
 }
 
 /// Serves etcd clients until the node stops.
 async fn serve_clients(gateway: Gateway, port: Port, port_context: &PortContext, layer: Arc<Layer>) {
-    gateway.env.spawn("prepare the etcd layer", resume_leases(gateway.clone(), layer.clone()));
+    gateway.env.spawn("prepare the etcd layer", resume_lease_expiry(gateway.clone(), layer.clone()));
     port.serve_grpc(port_context, move |client| {
         let peer = Client::new(gateway.for_client(client.address), client.common_name);
         Arc::new(Handler(Arc::new(Connection::new(layer.clone(), Box::new(peer)))))
@@ -130,7 +130,7 @@ impl DynHandler for Handler {
     fn refuse_unless_probe(&self, request: &Request, error: Error) -> Option<Response> {
         // API calls always use POST. All other requests are treated as health probes.
         (request.method() == Method::POST)
-            .then(|| Connection::error_response(request.headers(), &to_layer_error(error).into()))
+            .then(|| Connection::error_response(request.headers(), &to_etcd_error(error).into()))
     }
 
     fn cancels_on_close(&self, request: &Request) -> bool {
@@ -138,14 +138,14 @@ impl DynHandler for Handler {
     }
 
     fn close_requested(&self) -> BoxFuture<'_, ()> {
-        Box::pin(self.0.until_overdue())
+        Box::pin(self.0.until_response_overdue())
     }
 }
 
 /// Resumes the expiry of etcd leases as soon as the cluster is available. This does not reserve the etcd layer's key
 /// range, so merely opening the etcd port does not either.
-async fn resume_leases(gateway: Gateway, layer: Arc<Layer>) {
+async fn resume_lease_expiry(gateway: Gateway, layer: Arc<Layer>) {
     while layer.start_lease_expiry_tasks().await.is_err() {
-        gateway.env.sleep(RETRY_DELAY).await;
+        gateway.env.sleep(LEASE_RESUME_RETRY_DELAY).await;
     }
 }

@@ -24,7 +24,7 @@ pub(super) struct Client {
     certified_name: Option<String>,
     /// Whether Prophet was already asked on this connection whether the cluster has users. A client that has only a
     /// certificate triggers that check once.
-    has_checked_users: AtomicBool,
+    has_checked_users_exist: AtomicBool,
 }
 
 /// The authenticated sender of an etcd request.
@@ -60,17 +60,17 @@ impl EtcdCaller {
 
 impl Client {
     pub fn new(gateway: Gateway, certified_name: Option<String>) -> Client {
-        Client { gateway, certified_name, has_checked_users: AtomicBool::new(false) }
+        Client { gateway, certified_name, has_checked_users_exist: AtomicBool::new(false) }
     }
 
     /// Asks Prophet whether the cluster has users. A node can take seconds to learn of the first users, and until then
     /// it would serve their logins from the keyspace `default`.
     async fn sync_first_users(&self, has_password: bool) -> Result<(), Status> {
-        if !has_password && self.has_checked_users.load(Relaxed) {
+        if !has_password && self.has_checked_users_exist.load(Relaxed) {
             return Ok(());
         }
-        match self.gateway.sync_first_users().await {
-            UserSyncResult::UpToDate => self.has_checked_users.store(true, Relaxed),
+        match self.gateway.fetch_initial_users().await {
+            UserSyncResult::UpToDate => self.has_checked_users_exist.store(true, Relaxed),
             UserSyncResult::TimedOut => {
                 return Err(Status::unavailable("this node has not received the users of its cluster yet"));
             }
@@ -79,7 +79,7 @@ impl Client {
             }
             // The client sent no password, so serve it without the check. A client may present a certificate even in a
             // cluster without users, and such a cluster must keep serving while Prophet is down.
-            UserSyncResult::ProphetUnavailable => self.has_checked_users.store(true, Relaxed),
+            UserSyncResult::ProphetUnavailable => self.has_checked_users_exist.store(true, Relaxed),
         }
         Ok(())
     }
@@ -145,7 +145,7 @@ impl matrixkv_etcd::Caller for EtcdCaller {
         Ok(Box::new(self.gateway.admit(kind).map_err(|_| Status::TOO_MANY_REQUESTS)?))
     }
 
-    fn measure<'a>(
+    fn run_with_metrics<'a>(
         &'a self,
         kind: &'static str,
         key: Bytes,
@@ -155,10 +155,10 @@ impl matrixkv_etcd::Caller for EtcdCaller {
         async move {
             let mut failed = None;
             let call = call.map(|outcome| outcome.map_err(|status| metrics_error(failed.insert(status))));
-            let outcome = self.gateway.measure_encoded(kind, key, bytes, call).await;
+            let outcome = self.gateway.measure_encoded_request(kind, key, bytes, call).await;
             // `failed` holds the error of the etcd call. If it is not set, the error comes from the gateway, which
             // rejected the call because the node is not serving keys.
-            outcome.map_err(|error| failed.unwrap_or_else(|| super::error::to_layer_error(error).into()))
+            outcome.map_err(|error| failed.unwrap_or_else(|| super::error::to_etcd_error(error).into()))
         }
         .boxed()
     }

@@ -10,44 +10,44 @@ use matrixkv_base::{
     types::{KeyRange, Order},
     wire::{Edit, Op, OpResult, Program, ProgramResult, ScanDetail},
 };
-use matrixkv_etcd::{Freshness, Pending, RowPage, Scan, ScanQueue, SpacePolicy, StaleRead, Storage};
+use matrixkv_etcd::{Freshness, Pending, RowPage, Scan, ScanQueue, DiskSpacePolicy, StaleRead, Storage};
 use matrixkv_node::{
     budget::PAGE_BYTES_MAX,
     error::Error,
     router::{RequestOrigin, ScanPage, collect_pages, expect_found},
 };
 
-use super::{error::to_layer_error, faults, host::NodeHost};
+use super::{error::to_etcd_error, faults, host::NodeHost};
 
-fn origin(queue: ScanQueue) -> RequestOrigin {
+fn request_origin_for(queue: ScanQueue) -> RequestOrigin {
     match queue {
-        ScanQueue::Bypass => RequestOrigin::URGENT,
+        ScanQueue::Unqueued => RequestOrigin::URGENT,
         ScanQueue::Background => RequestOrigin::default(),
         // The origin is the key by which scans are queued fairly. These small numbers do not collide with the origins
         // of other protocols' clients, because those are hashes.
-        ScanQueue::Clients(number) => RequestOrigin(number + 1),
+        ScanQueue::KeyspaceClients(number) => RequestOrigin(number + 1),
     }
 }
 
 impl Storage for NodeHost {
     fn get(&self, key: Bytes) -> Pending<'_, Option<Bytes>> {
-        faults::inject_read_faults::<_>(self.router.get(key).map(|value| value.map_err(to_layer_error)).boxed())
+        faults::inject_read_faults::<_>(self.router.get(key).map(|value| value.map_err(to_etcd_error)).boxed())
     }
 
     fn scan(&self, Scan { range, detail, rows_max, bytes_max, queue }: Scan) -> Pending<'_, RowPage> {
-        let rows = |page: Result<ScanPage, Error>| page.map(|page| (page.rows, page.next)).map_err(to_layer_error);
+        let rows = |page: Result<ScanPage, Error>| page.map(|page| (page.rows, page.next_page_key)).map_err(to_etcd_error);
         faults::inject_read_faults::<_>(
-            self.router.scan_with_origin(origin(queue), range, rows_max, bytes_max, detail).map(rows).boxed(),
+            self.router.scan_with_origin(request_origin_for(queue), range, rows_max, bytes_max, detail).map(rows).boxed(),
         )
     }
 
     fn get_stale(&self, key: Bytes, freshness: Freshness) -> Pending<'_, StaleRead<Option<Bytes>>> {
         let get = async move {
             let StaleRead { rows, as_of } =
-                self.router.send_recent(RequestOrigin::default(), Op::get(key), freshness).await?;
+                self.router.send_bounded_stale_read(RequestOrigin::default(), Op::get(key), freshness).await?;
             Ok(StaleRead { rows: expect_found(rows)?.map(|found| found.value), as_of })
         };
-        faults::inject_read_faults::<_>(get.map_err(to_layer_error).boxed())
+        faults::inject_read_faults::<_>(get.map_err(to_etcd_error).boxed())
     }
 
     fn scan_stale(&self, scan: Scan, freshness: Freshness) -> Pending<'_, StaleRead<RowPage>> {
@@ -57,21 +57,21 @@ impl Storage for NodeHost {
             let oldest = &Mutex::new(None);
             let page = move |range, rows_max, bytes_max| async move {
                 let op = Op::Scan { range, rows_max, bytes_max, detail, order: Order::Ascending, is_verifiable: false };
-                let StaleRead { rows, as_of } = self.router.send_recent(origin(queue), op, freshness).await?;
+                let StaleRead { rows, as_of } = self.router.send_bounded_stale_read(request_origin_for(queue), op, freshness).await?;
                 let OpResult::Rows { rows, next } = rows else { return Err(Error::unexpected_reply("a scan")) };
                 let mut oldest = lock(oldest);
                 *oldest = oldest.take().into_iter().chain(as_of).min();
                 Ok((rows, next))
             };
-            let ScanPage { rows, next, .. } =
+            let ScanPage { rows, next_page_key: next, .. } =
                 collect_pages(vec![range], Order::Ascending, rows_max, bytes_max, page).await?;
             Ok(StaleRead { rows: (rows, next), as_of: *lock(oldest) })
         };
-        faults::inject_read_faults::<_>(scan.map_err(to_layer_error).boxed())
+        faults::inject_read_faults::<_>(scan.map_err(to_etcd_error).boxed())
     }
 
     fn size(&self, range: KeyRange) -> Pending<'_, u64> {
-        self.router.stored_bytes(range).map(|bytes| bytes.map_err(to_layer_error)).boxed()
+        self.router.stored_bytes(range).map(|bytes| bytes.map_err(to_etcd_error)).boxed()
     }
 
     fn count(&self, range: KeyRange) -> Pending<'_, u64> {
@@ -82,14 +82,14 @@ impl Storage for NodeHost {
             PAGE_BYTES_MAX as usize,
             ScanDetail::Count,
         );
-        counted.map(|counted| counted.map(|counted| counted.count).map_err(to_layer_error)).boxed()
+        counted.map(|counted| counted.map(|counted| counted.count).map_err(to_etcd_error)).boxed()
     }
 
-    fn transact(&self, program: Program, space: SpacePolicy) -> Pending<'_, ProgramResult> {
+    fn transact(&self, program: Program, space: DiskSpacePolicy) -> Pending<'_, ProgramResult> {
         faults::inject_write_faults::<_>(self, move |host| {
             host.gateway
-                .transact_for_etcd(program, space == SpacePolicy::MayUseReserve)
-                .map(|result| result.map_err(to_layer_error))
+                .transact_for_etcd(program, space == DiskSpacePolicy::MayUseReserve)
+                .map(|result| result.map_err(to_etcd_error))
                 .boxed()
         })
     }

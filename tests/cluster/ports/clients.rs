@@ -10,7 +10,7 @@ use std::{
 };
 
 use matrixkv_etcd::{
-    REQUEST_BYTES,
+    WRITE_REQUEST_BYTES_MAX,
     proto::{LeaseId, RangeRequest, WatchRequest},
 };
 use serde_json::json;
@@ -166,7 +166,7 @@ pub fn distant_client(folder: &Folder) {
         });
     }
     each_column(|column| {
-        let longest = if matches!(column, Column::Http | Column::Redis) { 8 * MB } else { REQUEST_BYTES - 100 };
+        let longest = if matches!(column, Column::Http | Column::Redis) { 8 * MB } else { WRITE_REQUEST_BYTES_MAX - 100 };
         assert_eq!(Client::open(column, &relay).put("k", &"v".repeat(longest)), Reply::Done);
     });
 }

@@ -37,7 +37,7 @@ use crate::{
 const RELEASE: &str = "39e3a0cc";
 
 /// The releases 0.1.1 to 0.1.7 send this number in their hello, and refuse any other.
-const RELEASED_PROTOCOL: u32 = 0x100 | matrixkv_base::wire::VERSION as u32;
+const RELEASED_PROTOCOL: u32 = 0x100 | matrixkv_base::wire::ENCODING_VERSION as u32;
 
 fn file(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/releases").join(name)
@@ -329,7 +329,7 @@ fn the_history_in_a_backup_of_version_15_is_not_written_back() {
     let rows = RowKeys::for_keyspace("shop");
     let history = history_in_cluster(&node, &bearer("token-of-root"), &rows);
     // The mark of that backup is at the revision 51.
-    assert_eq!(history, [52, 53, 1_000_000_053].map(|revision| rows.log(revision)));
+    assert_eq!(history, [52, 53, 1_000_000_053].map(|revision| rows.log_row_key(revision)));
 }
 
 #[test]
@@ -343,7 +343,7 @@ fn an_increment_builds_on_a_backup_of_version_15_with_all_its_history() {
     done(&old[0], &["--token", "token-of-root", "backup", &third, "--since", &second]);
     done(&old[0], &["backup", &third, "--verify"]);
     let changes = fs::read_dir(&third).unwrap().map(|file| fs::read_to_string(file.unwrap().path()).unwrap());
-    let deletion = format!("# deleted {}\n", escape(&RowKeys::for_keyspace("shop").log(40)));
+    let deletion = format!("# deleted {}\n", escape(&RowKeys::for_keyspace("shop").log_row_key(40)));
     assert!(String::from_iter(changes).contains(&deletion));
 
     let new = with_etcd(&folder, "");

@@ -5,7 +5,7 @@ use std::path::Path;
 use bytes::Bytes;
 use matrixkv::{
     config::Config,
-    engine::{Batch, Engine, EngineError, LiveBytes, Reclaimer, Table, log_key},
+    engine::{Batch, Engine, EngineError, LiveDataSize, Reclaimer, Table, log_key},
     env::{Disk, MemoryDisk, ReadFault},
     planted::{Bug, CAN_PLANT_BUGS, plant},
     raft::{ApplyState, Group},
@@ -174,9 +174,9 @@ fn a_damaged_page_that_is_cached_is_found_and_written_anew() {
     assert_eq!(rows(&engine).unwrap(), 3000);
     flip(&disk, FILE, &key(701), 0);
     assert_eq!(engine.scrub_blocks(&disk, path, 0, u64::from(u32::MAX)).unwrap(), None);
-    assert!(engine.is_rewrite_due());
-    reclaim(&mut Reclaimer::new(u64::MAX, 0), &engine, &disk, LiveBytes::default(), 1);
-    assert!(!engine.is_rewrite_due());
+    assert!(engine.needs_repair_rewrite());
+    reclaim(&mut Reclaimer::new(u64::MAX, 0), &engine, &disk, LiveDataSize::default(), 1);
+    assert!(!engine.needs_repair_rewrite());
     drop(engine);
     assert_eq!(rows(&raised(&disk)).unwrap(), 3000);
 }
@@ -190,7 +190,7 @@ fn outlasts_a_lack_of_space() -> bool {
     flip(&disk, FILE, &key(701), 0);
     engine.scrub_blocks(&disk, path, 0, u64::from(u32::MAX)).unwrap();
     // The disk has a gigabyte.
-    reclaim(&mut Reclaimer::new(u64::MAX, 0), &engine, &disk, LiveBytes { rows: 0, logs: 1 << 30 }, 3);
+    reclaim(&mut Reclaimer::new(u64::MAX, 0), &engine, &disk, LiveDataSize { user_data_bytes: 0, raft_log_bytes: 1 << 30 }, 3);
     engine.space_needed_for_rewrite().is_some() && !engine.is_scrub_repair_pending()
 }
 

@@ -69,7 +69,7 @@ fn an_old_drain_takes_no_id() {
     Prophet::write_bootstrap(ClusterId(1), &founder, ClusterVersion(7), settings, &mut batch).unwrap();
     engine.commit(batch).unwrap();
     let row = ApplyState::read(&engine.view(), ShardId::METADATA).unwrap().unwrap();
-    let mut meta = MetaMachine::open(&row.machine, &engine.view()).unwrap();
+    let mut meta = MetaMachine::open(&row.machine_metadata, &engine.view()).unwrap();
     let mut batch = Batch::new(engine.view());
     // `Register` with a store that has no labels, then `SetStoreState` with `Draining`, then `TakeIds`.
     let store = (0u64, 7u64, 1u64, "raft:1", "client:1", 0u8, [0u64; 4], 0u8, None::<u64>);

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use matrixkv::{
-    engine::{Batch, Engine, EngineOptions, LiveBytes, Reclaimer, Table},
+    engine::{Batch, Engine, EngineOptions, LiveDataSize, Reclaimer, Table},
     env::{Disk, MemoryDisk},
     planted::Bug,
 };
@@ -46,13 +46,13 @@ pub(super) fn reclaim(
     reclaimer: &mut Reclaimer,
     engine: &Engine,
     disk: &MemoryDisk,
-    live: LiveBytes,
+    live: LiveDataSize,
     seconds: u32,
 ) -> (u64, u32) {
     let (mut slack, mut shrinkings) = (0, 0);
     for _ in 0..seconds {
         let due;
-        (slack, due) = engine.check_slack(reclaimer, disk, Path::new(FILE), Some(live)).unwrap();
+        (slack, due) = engine.check_reclaimable_space(reclaimer, disk, Path::new(FILE), Some(live)).unwrap();
         let Some(mut shrinking) = due else { continue };
         while !shrinking.is_done() {
             while engine.flush().unwrap() {}
@@ -74,10 +74,10 @@ fn the_space_of_a_log_returns_though_no_row_was_deleted() {
     let (disk, mut reclaimer) = (MemoryDisk::default(), Reclaimer::new(SLACK_MAX, 0));
     let engine = raised(&disk);
     change(&engine, Table::Log, 0..2000, Some(&[1; 10_000]));
-    let (full, kept) = (length(&disk, FILE), LiveBytes { rows: 0, logs: 2000 * 10_000 });
+    let (full, kept) = (length(&disk, FILE), LiveDataSize { user_data_bytes: 0, raft_log_bytes: 2000 * 10_000 });
     assert_eq!(reclaim(&mut reclaimer, &engine, &disk, kept, 6).1, 0, "all of the file is in use");
     change(&engine, Table::Log, 0..1990, None);
-    let (_, shrinkings) = reclaim(&mut reclaimer, &engine, &disk, LiveBytes { rows: 0, logs: 10 * 10_000 }, 20);
+    let (_, shrinkings) = reclaim(&mut reclaimer, &engine, &disk, LiveDataSize { user_data_bytes: 0, raft_log_bytes: 10 * 10_000 }, 20);
     assert!(length(&disk, FILE) < full / 8, "{} of {full} bytes are left", length(&disk, FILE));
     assert_eq!(shrinkings, 1, "a second one would gain nothing");
     assert_eq!(engine.view().scan(Table::Log, &[], &[]).unwrap().count(), 10);
@@ -98,7 +98,7 @@ fn a_rewrite_fills_no_second_cache_and_its_file_gets_the_whole_one() {
         change(&engine, Table::Log, 0..8000, Some(&[1; 3000]));
         change(&engine, Table::Log, 1000..8000, None);
         let before = length(&disk, FILE);
-        reclaim(&mut reclaimer, &engine, &disk, LiveBytes { rows: 0, logs: 1000 * 3000 }, 10);
+        reclaim(&mut reclaimer, &engine, &disk, LiveDataSize { user_data_bytes: 0, raft_log_bytes: 1000 * 3000 }, 10);
         assert!(length(&disk, FILE) < before / 2, "the file was not rewritten");
         if is_read {
             assert_eq!(engine.view().scan(Table::Log, &[], &[]).unwrap().count(), 1000);
@@ -114,7 +114,7 @@ fn free_extents_count_as_slack() {
     let engine = raised(&disk);
     change(&engine, Table::Data, 0..4000, Some(&[1; 4000]));
     change(&engine, Table::Data, 0..3600, None);
-    let (slack, _) = reclaim(&mut reclaimer, &engine, &disk, LiveBytes { rows: 400 * 4010, logs: 0 }, 10);
+    let (slack, _) = reclaim(&mut reclaimer, &engine, &disk, LiveDataSize { user_data_bytes: 400 * 4010, raft_log_bytes: 0 }, 10);
     assert!(slack > 3000 * 4000 && length(&disk, VALUES) > slack - length(&disk, FILE), "{slack} bytes");
 }
 
@@ -129,7 +129,7 @@ fn a_disk_that_a_flush_has_left_almost_full_is_freed() {
         change(&engine, Table::Log, 0..500, Some(&[1; 10_000]));
         let full = length(&disk, FILE);
         change(&engine, Table::Log, 0..500, None);
-        reclaim(&mut Reclaimer::new(SLACK_MAX, RESERVE_OF_FULL_DISK), &engine, &disk, LiveBytes::default(), 10);
+        reclaim(&mut Reclaimer::new(SLACK_MAX, RESERVE_OF_FULL_DISK), &engine, &disk, LiveDataSize::default(), 10);
         assert!(length(&disk, FILE) < full / 2, "{} of {full} bytes are left", length(&disk, FILE));
     });
 }
@@ -142,10 +142,10 @@ fn no_value_is_copied_into_the_last_space() {
         let engine = raised(&disk);
         change(&engine, Table::Data, 0..1000, Some(&[1; 4000]));
         let mut reclaimer = Reclaimer::new(SLACK_MAX, RESERVE_OF_FULL_DISK);
-        reclaim(&mut reclaimer, &engine, &disk, LiveBytes { rows: 1000 * 4010, logs: 0 }, 10);
+        reclaim(&mut reclaimer, &engine, &disk, LiveDataSize { user_data_bytes: 1000 * 4010, raft_log_bytes: 0 }, 10);
         (0..1000).step_by(5).for_each(|first| change(&engine, Table::Data, first..first + 1, None));
         let before = length(&disk, VALUES);
-        let (_, shrinkings) = reclaim(&mut reclaimer, &engine, &disk, LiveBytes { rows: 800 * 4010, logs: 0 }, 10);
+        let (_, shrinkings) = reclaim(&mut reclaimer, &engine, &disk, LiveDataSize { user_data_bytes: 800 * 4010, raft_log_bytes: 0 }, 10);
         assert!(shrinkings > 0);
         assert!(length(&disk, VALUES) <= before, "{} bytes after {before}", length(&disk, VALUES));
     });
@@ -171,7 +171,7 @@ fn removed_rows_are_flushed_when_the_engine_is_idle_or_scans_pass_them() {
         change(&engine, Table::Data, 0..2000, None);
         let scan = || drop(engine.view().scan(Table::Data, &[], &[]).unwrap().next());
         (0..if has_scans { 100 } else { 0 }).for_each(|_| scan());
-        let live = LiveBytes { rows: 2000 * 13, logs: 0 };
+        let live = LiveDataSize { user_data_bytes: 2000 * 13, raft_log_bytes: 0 };
         assert_eq!(reclaim(&mut reclaimer, &engine, &disk, live, 1).1, u32::from(has_scans));
         assert_eq!(reclaim(&mut reclaimer, &engine, &disk, live, 10).1, u32::from(!has_scans));
         (0..100).for_each(|_| scan());

@@ -10,19 +10,19 @@ use matrixkv::{
     wire::{Body, Request, Response},
 };
 
-const KNOWN: CallerStatus = CallerStatus { is_removed_or_lost: false, is_known: true };
+const KNOWN: CallerStatus = CallerStatus { is_removed_or_lost: false, is_known_to_cluster: true };
 const STEP: Duration = Duration::from_millis(100);
 
 fn version(incarnation: u64, batch: u64) -> DataDirVersion {
-    DataDirVersion { incarnation: Incarnation(incarnation), batch }
+    DataDirVersion { incarnation: Incarnation(incarnation), batch_count: batch }
 }
 
-fn caller(id: u64, DataDirVersion { incarnation, batch }: DataDirVersion) -> Caller {
-    Caller { node: NodeToken(id), store: StoreId(id), incarnation, durable_batches: batch }
+fn caller(id: u64, DataDirVersion { incarnation, batch_count: batch }: DataDirVersion) -> Caller {
+    Caller { node: NodeToken(id), store: StoreId(id), incarnation, durable_batch_count: batch }
 }
 
 fn folder(id: u64, versions: &[DataDirVersion]) -> LocalDataDir {
-    LocalDataDir { node: NodeToken(id), versions: versions.to_vec(), disown_incarnation: 0 }
+    LocalDataDir { node: NodeToken(id), version_history: versions.to_vec(), disown_incarnation: 0 }
 }
 
 /// A folder in its first run.
@@ -68,9 +68,9 @@ struct Node {
 impl Node {
     /// Node 1 or 2, which has `saved` a version of the other's folder.
     fn new(own: LocalDataDir, saved: Option<DataDirVersion>, standing: CallerStatus) -> Node {
-        let caller = caller(own.node.0, *own.versions.last().unwrap());
+        let caller = caller(own.node.0, *own.version_history.last().unwrap());
         let data_dirs = saved.into_iter().map(|version| (NodeToken(3 - own.node.0), version)).collect();
-        let saved = matrixkv::fencing::SavedVersions { data_dirs, refusal: None };
+        let saved = matrixkv::fencing::SavedVersions { data_dirs, fence_reason: None };
         Node { admission: Fencing::new(own, &saved, None), caller, standing, now: Instant::default() }
     }
 
@@ -108,7 +108,7 @@ fn a_restarted_node_is_admitted_and_an_old_copy_exits() {
         let mut witness = Node::new(restarted(1, 9), Some(version(1, 512)), KNOWN);
         let mut returning = Node::new(restarted(2, batches), Some(version(1, 0)), KNOWN);
         // A copy stays one after it has written more than its original.
-        returning.caller.durable_batches = 10_000;
+        returning.caller.durable_batch_count = 10_000;
         assert_eq!(greet(&mut returning, &mut witness), [refusal, None]);
         assert_eq!(witness.admission.to_saved().data_dirs[&NodeToken(2)], version(1, 512), "greetings move no memory");
         assert_eq!([witness.takes(returning.caller), returning.takes(witness.caller)], [refusal.is_none(); 2]);
@@ -117,7 +117,7 @@ fn a_restarted_node_is_admitted_and_an_old_copy_exits() {
 
 #[test]
 fn admission_needs_no_memory_and_no_address() {
-    let stranger = CallerStatus { is_known: false, ..KNOWN };
+    let stranger = CallerStatus { is_known_to_cluster: false, ..KNOWN };
     for saved in [None, Some(version(1, 512))] {
         let mut node = Node::new(restarted(1, 9), saved, stranger);
         let mut returning = Node::new(restarted(2, 600), None, stranger);

@@ -35,7 +35,7 @@ struct Folder {
 impl Folder {
     fn version(&self) -> DataDirVersion {
         let incarnation = self.versions.last().map_or(Incarnation::NONE, |last| last.incarnation);
-        DataDirVersion { incarnation, batch: self.promises.len() as u64 }
+        DataDirVersion { incarnation, batch_count: self.promises.len() as u64 }
     }
 }
 
@@ -91,9 +91,9 @@ impl World {
         }
         append_version(
             &mut disk.versions,
-            DataDirVersion { incarnation: last.incarnation.next(self.rng.id()), ..last },
+            DataDirVersion { incarnation: last.incarnation.next(self.rng.nonzero_id()), ..last },
         );
-        disk.promises.insert(self.rng.id());
+        disk.promises.insert(self.rng.nonzero_id());
         let admission = Fencing::new(folder(id, &disk.versions), &disk.saved, None);
         self.runs.insert(id, Run { admission, seen: disk.seen.clone() });
         self.broadcast(id, request(Request::GetDataDirVersion));
@@ -146,10 +146,10 @@ impl World {
             return Ok(false);
         }
         let standing =
-            CallerStatus { is_removed_or_lost: self.folders[&id].gone.contains(&from), is_known: from != STRANGER };
+            CallerStatus { is_removed_or_lost: self.folders[&id].gone.contains(&from), is_known_to_cluster: from != STRANGER };
         let knows_better = standing.is_removed_or_lost || self.misses(id, from, &self.promises_of(&envelope));
         let is_original = !self.folders[&id].is_copy;
-        let is_deceived = is_original && envelope.is_from_copy && standing.is_known && !knows_better;
+        let is_deceived = is_original && envelope.is_from_copy && standing.is_known_to_cluster && !knows_better;
         let run = self.runs.get_mut(&id).unwrap();
         let judgement = receive(&mut run.admission, self.now, &envelope.from, &standing, &envelope.body);
         let has_passed = judgement.disposition == Disposition::Deliver && envelope.body == alive();
@@ -188,7 +188,7 @@ impl World {
                     self.swap(at);
                 }
                 _ if self.runs.contains_key(&id) => {
-                    self.folders.get_mut(&id).unwrap().promises.insert(self.rng.id());
+                    self.folders.get_mut(&id).unwrap().promises.insert(self.rng.nonzero_id());
                     self.broadcast(id, alive());
                 }
                 _ => {}
@@ -260,7 +260,7 @@ fn old_copies(world: &mut World) -> Verdict {
 /// Copies of all folders run elsewhere, get a new store, and may give nodes up. Then they meet the originals.
 fn drill(world: &mut World) -> Verdict {
     world.settle()?;
-    let mut drill = World::new(world.rng.id());
+    let mut drill = World::new(world.rng.nonzero_id());
     drill.folders = world.folders.clone();
     drill.folders.insert(STRANGER, Folder::default());
     drill.folders.values_mut().for_each(|disk| disk.is_copy = true);

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use matrixkv::{
     planted::{CAN_PLANT_BUGS, plant},
     types::{Epoch, KeyRange, ShardId},
-    wire::{Activity, LeaderlessReplica, Recovery, SplitOrMergeCommand},
+    wire::{StoreActivityReport, LeaderlessReplica, ShardRecoveryCommand, SplitOrMergeCommand},
 };
 use matrixkv_story::bugs::{Finder, finders};
 
@@ -70,14 +70,14 @@ impl Cluster {
     /// The first store reports these idle shards, and 4,000 requests a second for these keys.
     fn activity(&mut self, idle: &[usize], keys: &[&str]) -> Vec<SplitOrMergeCommand> {
         let shard_of = |key: &str| self.shards.iter().find(|shard| shard.range.contains(key.as_bytes())).unwrap().id;
-        let activity = Activity {
+        let activity = StoreActivityReport {
             store: self.stores[0],
-            window: Duration::from_secs(2),
-            requests: 8000,
+            measurement_period: Duration::from_secs(2),
+            request_count: 8000,
             sampled_keys: keys.iter().map(|key| (shard_of(key), Bytes::from(key.to_string()))).collect(),
             idle_shards: idle.iter().map(|n| (self.shards[*n].id, self.shards[*n].epoch.version)).collect(),
         };
-        match self.prophet.ask(10, ProphetRequest::Activity(Box::new(activity))) {
+        match self.prophet.ask(10, ProphetRequest::ReportStoreActivity(Box::new(activity))) {
             ProphetReply::SplitsAndMerges(orders) => orders,
             other => panic!("{other:?}"),
         }
@@ -107,15 +107,15 @@ impl Cluster {
 
     fn is_removed(&mut self, shard: &Shard) -> bool {
         let ask = MembershipQuery { shard: shard.id, replica: shard.peers[2].replica, conf_ver: shard.epoch.conf_ver };
-        self.prophet.ask(30, ProphetRequest::Membership(vec![ask])) != ProphetReply::Removed(vec![])
+        self.prophet.ask(30, ProphetRequest::Membership(vec![ask])) != ProphetReply::RemovedReplicas(vec![])
     }
 
     /// The first two stores are given up, and the third one has these replicas. Gives its first orders.
-    fn recover(&mut self, replicas: &[&Shard]) -> Vec<Recovery> {
+    fn recover(&mut self, replicas: &[&Shard]) -> Vec<ShardRecoveryCommand> {
         let replica = |shard: &&Shard| LeaderlessReplica {
             replica: shard.peers[2].replica,
             shard: (*shard).clone(),
-            log_end: (6, 9),
+            last_log_term_and_index: (6, 9),
         };
         let (replicas, last): (Vec<_>, _) = (replicas.iter().map(replica).collect(), self.stores[2]);
         let mut orders = Vec::new();
@@ -139,8 +139,8 @@ fn idle_neighbours_are_merged_in_pairs_and_first_boundaries_stay() {
     assert_eq!(cluster.merged(&[2]), [""; 0], "it is among initial-split-keys");
     assert_eq!(cluster.merged(&[1, 2, 3]), ["g", "t"]);
     assert_eq!(cluster.merged(&[1, 2, 3]), [""; 0], "these are under way");
-    assert_eq!(cluster.prophet.ask(1, ProphetRequest::MayMerge("m".into())), ProphetReply::Accepted);
-    let inside = cluster.prophet.ask(1, ProphetRequest::MayMerge("n".into()));
+    assert_eq!(cluster.prophet.ask(1, ProphetRequest::CheckMergeAllowed("m".into())), ProphetReply::Accepted);
+    let inside = cluster.prophet.ask(1, ProphetRequest::CheckMergeAllowed("n".into()));
     assert_eq!(inside, ProphetReply::key_is_not_boundary(cluster.shards[2].id));
     cluster.set("merge-after", "0s");
     (0..5).for_each(|_| cluster.pass(2));
@@ -192,7 +192,7 @@ fn a_busy_shard_is_split_and_not_merged_while_the_load_lasts() {
         splits = cluster.activity(&[], &["u", "v", "w", "x"]);
         cluster.pass(2);
     }
-    assert_eq!(splits, [SplitOrMergeCommand { shard: cluster.shards[3].id, version: 2, split_key: Some("w".into()) }]);
+    assert_eq!(splits, [SplitOrMergeCommand { shard: cluster.shards[3].id, epoch_version: 2, split_key: Some("w".into()) }]);
     assert_eq!(cluster.merged(&[3]), [""; 0]);
     (0..11).for_each(|_| cluster.pass(2));
     assert_eq!(cluster.merged(&[3]), ["t"]);
@@ -244,14 +244,14 @@ fn a_replica_that_has_missed_a_merge_goes_on_beside_the_shard_that_was_merged() 
     recovered.iter_mut().filter(|target| target.id == before[2].id).for_each(|target| {
         (target.range, target.epoch.version) = (before[2].range.clone(), target.epoch.version + 1);
     });
-    let left_over = [LeaderlessReplica { replica: gone.peers[2].replica, shard: gone.clone(), log_end: (6, 9) }];
+    let left_over = [LeaderlessReplica { replica: gone.peers[2].replica, shard: gone.clone(), last_log_term_and_index: (6, 9) }];
     let mut orders = Vec::new();
     for _ in 0..12 {
         recovered.iter().for_each(|shard| drop(cluster.report(shard)));
         cluster.prophet.wait(10);
         orders = cluster.prophet.report(cluster.stores[2], 30, &left_over);
     }
-    let [Recovery { shard, replica, new_shards }] = &orders[..] else { panic!("{orders:?}") };
+    let [ShardRecoveryCommand { shard, replica, new_shards }] = &orders[..] else { panic!("{orders:?}") };
     assert_eq!((*shard, *replica, &new_shards[0].range), (gone.id, gone.peers[2].replica, &gone.range));
     assert!(new_shards[0].id > gone.id, "a dropped id does not come back");
 }
@@ -304,7 +304,7 @@ fn a_command_about_a_shard_that_has_not_reported_yet_may_be_repeated() {
 fn a_command_that_follows_an_unfinished_one_may_be_repeated() {
     let mut cluster = Cluster::new();
     let (shard, old) = (cluster.shards[0].id, cluster.stores[0]);
-    let register = ProphetRequest::Register(Box::new(StoreInfo { build: ClusterVersion::BUILD, ..store(0, 40, 1) }));
+    let register = ProphetRequest::Register(Box::new(StoreInfo { supported_cluster_version: ClusterVersion::BUILD, ..store(0, 40, 1) }));
     let ProphetReply::Registered { store: new, .. } = cluster.prophet.ask(40, register) else { panic!() };
     cluster.prophet.report(new, 40, &[]);
     let mut ask = |command| cluster.prophet.ask(1, ProphetRequest::Admin(command));

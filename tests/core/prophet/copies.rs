@@ -2,7 +2,7 @@
 
 use matrixkv::{
     types::{Epoch, KeyRange, ShardId},
-    wire::{LeaderlessReplica, OrphanedKeysServedElsewhere, Recovery},
+    wire::{LeaderlessReplica, OrphanedKeysServedElsewhere, ShardRecoveryCommand},
 };
 
 use super::*;
@@ -37,7 +37,7 @@ impl Cluster {
         let old = LeaderlessReplica {
             replica: ReplicaId(902),
             shard: shard(second.id, range("m", ""), 1, 2),
-            log_end: (7, 9),
+            last_log_term_and_index: (7, 9),
         };
         let left = match is_merged {
             true => shard(first.id, range("", "t"), 3, 0),
@@ -56,14 +56,14 @@ impl Cluster {
         n: usize,
         leaderless: &[LeaderlessReplica],
         remnants: &[LeaderlessReplica],
-    ) -> (Vec<Recovery>, Vec<OrphanedKeysServedElsewhere>) {
+    ) -> (Vec<ShardRecoveryCommand>, Vec<OrphanedKeysServedElsewhere>) {
         let node = 10 * (n as u64 + 1);
         let info = store(self.stores[n].0, node, 1);
         let missing_shards = vec![self.left.id, self.right.id];
-        let heartbeat = StoreHeartbeat { info, quarantined: vec![], leaderless: leaderless.to_vec(), missing_shards };
+        let heartbeat = StoreHeartbeat { info, quarantined: vec![], leaderless_replicas: leaderless.to_vec(), missing_shards };
         match self.prophet.ask(node, ProphetRequest::store_heartbeat(heartbeat, remnants.to_vec())) {
-            ProphetReply::StoreHeartbeat(orders) => (orders.recover, Vec::new()),
-            ProphetReply::StoreWithServedOrphans(orders, served) => (orders.recover, served),
+            ProphetReply::StoreHeartbeat(orders) => (orders.recoveries_to_run, Vec::new()),
+            ProphetReply::StoreHeartbeatWithServedOrphans(orders, served) => (orders.recoveries_to_run, served),
             other => panic!("{other:?}"),
         }
     }
@@ -87,7 +87,7 @@ impl Cluster {
         let old = [self.old.clone()];
         self.beat(2, &old, &[]);
         let ask = MembershipQuery { shard: self.old.shard.id, replica: self.old.replica, conf_ver: 2 };
-        self.prophet.ask(30, ProphetRequest::Membership(vec![ask])) != ProphetReply::Removed(vec![])
+        self.prophet.ask(30, ProphetRequest::Membership(vec![ask])) != ProphetReply::RemovedReplicas(vec![])
     }
 
     fn remnant(&self, range: KeyRange) -> LeaderlessReplica {

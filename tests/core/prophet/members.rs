@@ -58,7 +58,7 @@ impl Group {
         while let Some(send) = sent.pop_front() {
             let (address, input) = match send {
                 Send::Raft { address, from, message } => (address, Input::Raft { cluster: CLUSTER, from, message }),
-                Send::Announce { address, from, is_forwarded } => (address, Input::Announcement { from, is_forwarded }),
+                Send::AnnounceAddresses { address, from, is_forwarded } => (address, Input::Announcement { from, is_forwarded }),
                 Send::MemberRemovedNotice { address, id } => (address, Input::Removed(id)),
                 Send::MemberReplacedNotice { address, id } => (address, Input::MemberReplacedNotice(id)),
                 answer => {
@@ -110,7 +110,7 @@ impl Group {
     fn ask_to_join(&mut self, node: u64, name: &str) -> JoinReply {
         match self.ask(|ticket| Input::Join {
             ticket,
-            request: JoinRequest { member: member(node, name), build: ClusterVersion::BUILD },
+            request: JoinRequest { member: member(node, name), supported_cluster_version: ClusterVersion::BUILD },
         }) {
             Send::JoinReply { reply, .. } => reply,
             other => panic!("{other:?}"),
@@ -151,7 +151,7 @@ fn moved(mut member: Member, address: &str, join: &[&str]) -> (String, Member) {
     member.incarnation += 1;
     let addresses = Some([address, "url", "rpc"].map(String::from));
     let config =
-        ProphetConfig { addresses, join_addresses: join.iter().map(|join| (*join).to_owned()).collect(), ..config() };
+        ProphetConfig { own_addresses: addresses, join_addresses: join.iter().map(|join| (*join).to_owned()).collect(), ..config() };
     let view = member.engine.view();
     let rng = Rng::new(member.prophet.replica().0 << 8 | member.incarnation);
     member.prophet = Prophet::open(member.now, Incarnation(member.incarnation), config, rng, &view).unwrap();
@@ -162,7 +162,7 @@ fn moved(mut member: Member, address: &str, join: &[&str]) -> (String, Member) {
 fn joined(id: ReplicaId, now: Instant) -> Member {
     let engine = Engine::open(&MemoryDisk::default(), Path::new("/prophet/prophet.redb")).unwrap();
     let mut batch = Batch::new(engine.view());
-    Prophet::write_joined(id, &mut batch);
+    Prophet::write_new_member_state(id, &mut batch);
     engine.commit(batch).unwrap();
     let prophet = Prophet::open(now, Incarnation(1), config(), Rng::new(id.0), &engine.view()).unwrap();
     Member { engine, prophet, incarnation: 1, now, tickets: 0 }
@@ -294,7 +294,7 @@ pub(super) fn a_deposed_leader_refuses_no_store() {
     let ProphetReply::Registered { store: id, .. } = reply else { panic!("{reply:?}") };
 
     let heartbeat =
-        StoreHeartbeat { info: store(id.0, 10, 1), quarantined: vec![], leaderless: vec![], missing_shards: vec![] };
+        StoreHeartbeat { info: store(id.0, 10, 1), quarantined: vec![], leaderless_replicas: vec![], missing_shards: vec![] };
     let request = ProphetRequest::StoreHeartbeat(Box::new(heartbeat));
     paused.prophet.step(paused.now, Input::Request { ticket: Ticket(0), node: NodeToken(10), request });
     let sent = paused.turn().into();
@@ -420,7 +420,7 @@ fn a_new_member_of_an_old_cluster_ends_before_it_acknowledges_anything() {
     let mut log = matrixkv::raft::Group::<MetaMachine>::open(
         ShardId::METADATA,
         Incarnation(2),
-        config().group,
+        config().raft_group,
         Rng::new(1),
         0,
         &view,

@@ -42,8 +42,8 @@ struct Member {
 fn config() -> ProphetConfig {
     ProphetConfig {
         initial_split_keys: vec![b"m".to_vec()],
-        store_heartbeat: HEARTBEAT,
-        shard_heartbeat: Duration::from_secs(2),
+        store_heartbeat_interval: HEARTBEAT,
+        shard_heartbeat_interval: Duration::from_secs(2),
         trusts_peers: true,
         ..ProphetConfig::new(&Config::default())
     }
@@ -73,11 +73,11 @@ pub fn store(id: u64, node: u64, incarnation: u64) -> StoreInfo {
         name: format!("node{node}"),
         raft_address: format!("host{node}:1"),
         client_address: format!("host{node}:2"),
-        build: ClusterVersion::OLDEST,
+        supported_cluster_version: ClusterVersion::OLDEST,
         data_dir_version: ClusterVersion::OLDEST,
         labels: vec![],
-        capacity: 0,
-        available: 0,
+        disk_capacity_bytes: 0,
+        available_disk_bytes: 0,
         shard_count: 0,
         leader_count: 0,
         heartbeat_ms: HEARTBEAT.as_millis() as u64,
@@ -161,7 +161,7 @@ impl Member {
             ProphetRequest::StoreHeartbeat(Box::new(StoreHeartbeat {
                 info: store(id.0, node, incarnation),
                 quarantined: vec![],
-                leaderless: vec![],
+                leaderless_replicas: vec![],
                 missing_shards: vec![],
             })),
         ) {
@@ -173,7 +173,7 @@ impl Member {
 
     fn shard_heartbeat(&mut self, shard: &Shard, caught_up: &[ReplicaId]) -> Vec<OperatorCommand> {
         let route = ShardRoute { leader: shard.peers.first().copied(), shard: shard.clone(), term: 6 };
-        let heartbeat = ShardHeartbeat { route, caught_up: caught_up.to_vec(), down: vec![], size: 0 };
+        let heartbeat = ShardHeartbeat { route, caught_up_replicas: caught_up.to_vec(), down_replicas: vec![], size_bytes: 0 };
         let store = heartbeat.route.leader.unwrap().store;
         match self.ask(1, ProphetRequest::ShardHeartbeats { store, heartbeats: vec![heartbeat] }) {
             ProphetReply::Shards { orders, .. } => orders,
@@ -191,7 +191,7 @@ impl Member {
     }
 
     fn join(&mut self, member: MemberInfo) -> Option<JoinReply> {
-        let request = JoinRequest { member, build: ClusterVersion::BUILD };
+        let request = JoinRequest { member, supported_cluster_version: ClusterVersion::BUILD };
         self.prophet.step(self.now, Input::Join { ticket: Ticket(0), request });
         self.turn().into_iter().find_map(|send| match send {
             Send::JoinReply { reply, .. } => Some(reply),
@@ -339,7 +339,7 @@ fn a_silent_store_is_down_and_comes_back() {
     }
     assert_eq!((state(&mut prophet, first), state(&mut prophet, second)), (StoreState::Up, StoreState::Down));
     let ProphetReply::Operators { decisions, .. } = prophet.ask(10, ProphetRequest::Operators) else { panic!() };
-    let what = &decisions.first().expect("one was made").what;
+    let what = &decisions.first().expect("one was made").description;
     assert!(what.contains(&format!("({second}) is down: silent for")), "{what}");
     prophet.restart();
     assert_eq!(state(&mut prophet, second), StoreState::Down, "it is a replicated decision");
@@ -423,7 +423,7 @@ fn a_replica_is_reported_removed_only_if_a_newer_membership_lacks_it() {
     let mut ask = |shard, replica, conf_ver| {
         let asks = vec![MembershipQuery { shard, replica, conf_ver }];
         match prophet.ask(10, ProphetRequest::Membership(asks)) {
-            ProphetReply::Removed(removals) => removals.len(),
+            ProphetReply::RemovedReplicas(removals) => removals.len(),
             other => panic!("{other:?}"),
         }
     };
@@ -559,7 +559,7 @@ fn an_operator_ends_when_its_new_replica_is_silent() {
     // Its store is in use, and does not answer.
     let route = ShardRoute { leader: left.peers.first().copied(), shard: left.clone(), term: 6 };
     let silent =
-        |time| ShardHeartbeat { down: vec![(learner.replica, time)], route: route.clone(), caught_up: vec![], size: 0 };
+        |time| ShardHeartbeat { down_replicas: vec![(learner.replica, time)], route: route.clone(), caught_up_replicas: vec![], size_bytes: 0 };
     let away = settings().max_peer_down_time;
     for (time, ends) in [(away / 2, false), (away, true)] {
         prophet.ask(1, ProphetRequest::ShardHeartbeats { store: first, heartbeats: vec![silent(time)] });
@@ -632,7 +632,7 @@ fn a_replica_reported_as_quarantined_is_replaced_by_the_next_order() {
     let heartbeat = StoreHeartbeat {
         info: store(second.0, 20, 1),
         quarantined: vec![(left.id, bad)],
-        leaderless: vec![],
+        leaderless_replicas: vec![],
         missing_shards: vec![],
     };
     prophet.ask(20, ProphetRequest::StoreHeartbeat(Box::new(heartbeat)));
@@ -653,7 +653,7 @@ fn an_unreadable_replica_is_reported_removed_if_its_store_has_no_member() {
     let mut ask = |node| {
         let asks = vec![MembershipQuery { shard: left.id, replica: ReplicaId::NONE, conf_ver: 0 }];
         match prophet.ask(node, ProphetRequest::Membership(asks)) {
-            ProphetReply::Removed(removals) => removals,
+            ProphetReply::RemovedReplicas(removals) => removals,
             other => panic!("{other:?}"),
         }
     };
@@ -724,7 +724,7 @@ fn a_shorter_down_time_counts_once_a_store_reports_often_enough() {
         ProphetRequest::StoreHeartbeat(Box::new(StoreHeartbeat {
             info,
             quarantined: vec![],
-            leaderless: vec![],
+            leaderless_replicas: vec![],
             missing_shards: vec![],
         })),
     );

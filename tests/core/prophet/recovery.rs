@@ -4,7 +4,7 @@ use std::assert_matches;
 
 use matrixkv::{
     types::{Epoch, KeyRange, ShardId},
-    wire::{LeaderlessReplica, Recovery},
+    wire::{LeaderlessReplica, ShardRecoveryCommand},
 };
 
 use super::*;
@@ -12,7 +12,7 @@ use super::*;
 impl Member {
     /// A store's heartbeat with its replicas that know no leader; then a second one, which says that it has no others.
     /// Returns the recoveries that Prophet orders.
-    pub(super) fn report(&mut self, id: StoreId, node: u64, leaderless: &[LeaderlessReplica]) -> Vec<Recovery> {
+    pub(super) fn report(&mut self, id: StoreId, node: u64, leaderless: &[LeaderlessReplica]) -> Vec<ShardRecoveryCommand> {
         self.report_receiving(id, node, leaderless, None)
     }
 
@@ -23,12 +23,12 @@ impl Member {
         node: u64,
         leaderless: &[LeaderlessReplica],
         receiving: Option<ShardId>,
-    ) -> Vec<Recovery> {
+    ) -> Vec<ShardRecoveryCommand> {
         let mut send = |missing_shards| {
             let newest = ClusterVersion::BUILD;
-            let info = StoreInfo { build: newest, data_dir_version: newest, ..store(id.0, node, 1) };
+            let info = StoreInfo { supported_cluster_version: newest, data_dir_version: newest, ..store(id.0, node, 1) };
             let heartbeat =
-                StoreHeartbeat { info, quarantined: vec![], leaderless: leaderless.to_vec(), missing_shards };
+                StoreHeartbeat { info, quarantined: vec![], leaderless_replicas: leaderless.to_vec(), missing_shards };
             match self.ask(node, ProphetRequest::StoreHeartbeat(Box::new(heartbeat))) {
                 ProphetReply::StoreHeartbeat(orders) => orders,
                 other => panic!("{other:?}"),
@@ -36,11 +36,11 @@ impl Member {
         };
         let mut sought = send(vec![]).lost_quorum_shards;
         sought.retain(|shard| Some(*shard) != receiving && leaderless.iter().all(|replica| replica.shard.id != *shard));
-        send(sought).recover
+        send(sought).recoveries_to_run
     }
 
     pub(super) fn give_up(&mut self, store: StoreId) -> ProphetReply {
-        self.ask(1, ProphetRequest::Admin(AdminRequest::GiveUp(store)))
+        self.ask(1, ProphetRequest::Admin(AdminRequest::DeclareStoreLost(store)))
     }
 }
 
@@ -69,7 +69,7 @@ fn a_shard_goes_on_with_the_longest_log() {
     }
     assert!(prophet.heartbeat(stores[0], 10, 1).unwrap_err().contains("was given up"));
 
-    let replica = |n: usize, log_end| LeaderlessReplica { replica: peer(n).replica, shard: shard.clone(), log_end };
+    let replica = |n: usize, log_end| LeaderlessReplica { replica: peer(n).replica, shard: shard.clone(), last_log_term_and_index: log_end };
     for _ in 0..9 {
         prophet.wait(10);
         let ordered = prophet.report(stores[3], 40, &[replica(3, (7, 100))]);
@@ -84,7 +84,7 @@ fn a_shard_goes_on_with_the_longest_log() {
     }
     let (empty, ordered): (Vec<_>, Vec<_>) = ordered.into_iter().partition(|recovery| recovery.shard == alone.id);
     assert_eq!((empty[0].replica, &empty[0].new_shards[0].range), (ReplicaId::NONE, &alone.range), "no data are left");
-    let [Recovery { shard: source, replica, new_shards }] = &ordered[..] else { panic!("{ordered:?}") };
+    let [ShardRecoveryCommand { shard: source, replica, new_shards }] = &ordered[..] else { panic!("{ordered:?}") };
     assert_eq!((*source, *replica), (shard.id, peer(4).replica));
     let [recovered] = &new_shards[..] else { panic!("{new_shards:?}") };
     assert_eq!((&recovered.range, recovered.epoch.quorum_losses(), recovered.peers.len()), (&shard.range, 1, 1));
@@ -92,11 +92,11 @@ fn a_shard_goes_on_with_the_longest_log() {
 
     // Until the recovered shard is there, its data are in a replica that its membership lacks.
     let ask = MembershipQuery { shard: shard.id, replica: peer(4).replica, conf_ver: shard.epoch.conf_ver };
-    assert_eq!(prophet.ask(50, ProphetRequest::Membership(vec![ask])), ProphetReply::Removed(vec![]));
+    assert_eq!(prophet.ask(50, ProphetRequest::Membership(vec![ask])), ProphetReply::RemovedReplicas(vec![]));
     prophet.shard_heartbeat(recovered, &[]);
     assert!(prophet.report(stores[4], 50, &[]).iter().all(|recovery| recovery.shard != shard.id));
     let reply = prophet.ask(50, ProphetRequest::Membership(vec![ask]));
-    assert_matches!(reply, ProphetReply::Removed(removed) if removed.len() == 1);
+    assert_matches!(reply, ProphetReply::RemovedReplicas(removed) if removed.len() == 1);
 }
 
 /// The last replica's log lacks the split that made the second shard, so its rows are those of both.
@@ -115,7 +115,7 @@ fn both_halves_go_on_with_the_rows_of_a_replica_that_has_not_split() {
     (1..3).for_each(|n| assert!(prophet.report(stores[n], 10 * (n as u64 + 1), &[]).is_empty()));
 
     let unsplit = Shard { range: KeyRange::all(), epoch: Epoch { conf_ver: 5, version: 1 }, ..left.clone() };
-    let last = LeaderlessReplica { replica: left.peers[2].replica, shard: unsplit, log_end: (7, 100) };
+    let last = LeaderlessReplica { replica: left.peers[2].replica, shard: unsplit, last_log_term_and_index: (7, 100) };
     let mut ordered = Vec::new();
     for second in 0..20 {
         prophet.wait(10);
@@ -124,7 +124,7 @@ fn both_halves_go_on_with_the_rows_of_a_replica_that_has_not_split() {
         }
         ordered = prophet.report(stores[2], 30, std::slice::from_ref(&last));
     }
-    let [Recovery { shard, new_shards, .. }] = &ordered[..] else { panic!("{ordered:?}") };
+    let [ShardRecoveryCommand { shard, new_shards, .. }] = &ordered[..] else { panic!("{ordered:?}") };
     let ranges: Vec<_> = new_shards.iter().map(|shard| &shard.range).collect();
     assert_eq!((*shard, ranges), (left.id, vec![&left.range, &right.range]));
 }
@@ -149,7 +149,7 @@ fn a_shard_goes_on_without_the_keys_that_were_split_off() {
     let peers = vec![Peer { replica: ReplicaId(910), store: stores[3], role: PeerRole::Voter }];
     let middle = Shard { id: middle, range: ranges[1].clone(), epoch: Epoch { conf_ver: 9, version: 4 }, peers };
     prophet.shard_heartbeat(&unsplit, &[]);
-    let last = LeaderlessReplica { replica: unsplit.peers[2].replica, shard: unsplit.clone(), log_end: (7, 100) };
+    let last = LeaderlessReplica { replica: unsplit.peers[2].replica, shard: unsplit.clone(), last_log_term_and_index: (7, 100) };
     let mut ordered = Vec::new();
     for round in 0..20 {
         prophet.wait(10);
@@ -160,7 +160,7 @@ fn a_shard_goes_on_without_the_keys_that_were_split_off() {
         assert_eq!(prophet.report(stores[3], 40, &[]), []);
         ordered = prophet.report(stores[2], 30, std::slice::from_ref(&last));
     }
-    let [Recovery { new_shards, .. }] = &ordered[..] else { panic!("{ordered:?}") };
+    let [ShardRecoveryCommand { new_shards, .. }] = &ordered[..] else { panic!("{ordered:?}") };
     assert_eq!(new_shards.iter().map(|shard| &shard.range).collect::<Vec<_>>(), [&ranges[0], &ranges[2]]);
     assert!(new_shards[0].id == unsplit.id && new_shards[1].id > middle.id, "{new_shards:?}");
 }
@@ -177,8 +177,8 @@ fn a_half_goes_on_with_a_replica_that_the_other_half_does_not_choose() {
     let right = Shard { id: right, range: ranges[1].clone(), epoch, peers };
     (1..5).for_each(|n| assert_eq!(prophet.report(stores[n - 1], 10 * n as u64, &[]), []));
     [&left, &right].into_iter().for_each(|shard| drop(prophet.shard_heartbeat(shard, &[])));
-    let behind = LeaderlessReplica { replica: ReplicaId(902), shard: unsplit, log_end: (7, 100) };
-    let longest = LeaderlessReplica { replica: ReplicaId(903), shard: left, log_end: (7, 200) };
+    let behind = LeaderlessReplica { replica: ReplicaId(902), shard: unsplit, last_log_term_and_index: (7, 100) };
+    let longest = LeaderlessReplica { replica: ReplicaId(903), shard: left, last_log_term_and_index: (7, 200) };
     let mut ordered = Vec::new();
     for round in 0..20 {
         prophet.wait(10);
@@ -189,7 +189,7 @@ fn a_half_goes_on_with_a_replica_that_the_other_half_does_not_choose() {
         assert_eq!(other, [], "the left half would remove the replica that is behind");
         ordered = prophet.report(stores[2], 30, std::slice::from_ref(&behind));
     }
-    let [Recovery { replica, new_shards, .. }] = &ordered[..] else { panic!("{ordered:?}") };
+    let [ShardRecoveryCommand { replica, new_shards, .. }] = &ordered[..] else { panic!("{ordered:?}") };
     assert_eq!((*replica, new_shards.len(), new_shards[0].id), (behind.replica, 1, right.id));
 
     prophet.shard_heartbeat(&new_shards[0], &[]);
@@ -213,7 +213,7 @@ fn a_half_waits_while_the_other_one_may_need_the_same_replica() {
     let right = Shard { id: right, range: ranges[1].clone(), epoch, peers };
     (1..5).for_each(|n| assert_eq!(prophet.report(stores[n - 1], 10 * n as u64, &[]), []));
     [&left, &right].into_iter().for_each(|shard| drop(prophet.shard_heartbeat(shard, &[])));
-    let last = LeaderlessReplica { replica: ReplicaId(902), shard: unsplit, log_end: (7, 100) };
+    let last = LeaderlessReplica { replica: ReplicaId(902), shard: unsplit, last_log_term_and_index: (7, 100) };
     let mut ordered = Vec::new();
     for round in 0..40 {
         prophet.wait(10);
@@ -224,12 +224,12 @@ fn a_half_waits_while_the_other_one_may_need_the_same_replica() {
         ordered = prophet.report(stores[2], 30, std::slice::from_ref(&last));
         assert!(round >= 25 || ordered.is_empty(), "{ordered:?}");
     }
-    let [Recovery { new_shards, .. }] = &ordered[..] else { panic!("{ordered:?}") };
+    let [ShardRecoveryCommand { new_shards, .. }] = &ordered[..] else { panic!("{ordered:?}") };
     assert_eq!(new_shards.iter().map(|shard| shard.id).collect::<Vec<_>>(), [left.id, right.id]);
 }
 
 /// Two of the four stores are given up, and the third has `last`. Returns the orders that it gets in the end.
-fn order_for_last(prophet: &mut Member, stores: &[StoreId], last: &LeaderlessReplica) -> Vec<Recovery> {
+fn order_for_last(prophet: &mut Member, stores: &[StoreId], last: &LeaderlessReplica) -> Vec<ShardRecoveryCommand> {
     prophet.shard_heartbeat(&last.shard, &[]);
     for round in 0..20 {
         prophet.wait(10);
@@ -247,7 +247,7 @@ fn order_for_last(prophet: &mut Member, stores: &[StoreId], last: &LeaderlessRep
 fn an_order_with_the_keys_of_a_living_shard_is_planned_again() {
     let mut prophet = Member::found();
     let (stores, unsplit, middle) = four_stores(&mut prophet);
-    let last = LeaderlessReplica { replica: unsplit.peers[2].replica, shard: unsplit, log_end: (7, 100) };
+    let last = LeaderlessReplica { replica: unsplit.peers[2].replica, shard: unsplit, last_log_term_and_index: (7, 100) };
     let first = order_for_last(&mut prophet, &stores, &last).remove(0);
     assert_eq!(first.new_shards[0].range, KeyRange::all());
 
@@ -264,7 +264,7 @@ fn an_order_with_the_keys_of_a_living_shard_is_planned_again() {
     orders.dedup();
     let [.., pause, second] = &orders[..] else { panic!("the order stays: {orders:?}") };
     assert_eq!(*pause, [], "the first order must not be on its way any more");
-    let [Recovery { replica, new_shards, .. }] = &second[..] else { panic!("{second:?}") };
+    let [ShardRecoveryCommand { replica, new_shards, .. }] = &second[..] else { panic!("{second:?}") };
     assert_eq!(new_shards.iter().map(|shard| &shard.range).collect::<Vec<_>>(), [&ranges[0], &ranges[2]]);
     assert!(*replica == last.replica && first.new_shards[0].epoch.is_older_than(new_shards[0].epoch), "{second:?}");
 }
@@ -273,7 +273,7 @@ fn an_order_with_the_keys_of_a_living_shard_is_planned_again() {
 fn an_order_that_is_not_carried_out_is_reported_once() {
     let mut prophet = Member::found();
     let (stores, unsplit, _) = four_stores(&mut prophet);
-    let last = LeaderlessReplica { replica: unsplit.peers[2].replica, shard: unsplit, log_end: (7, 100) };
+    let last = LeaderlessReplica { replica: unsplit.peers[2].replica, shard: unsplit, last_log_term_and_index: (7, 100) };
     let recovered = order_for_last(&mut prophet, &stores, &last).remove(0).new_shards.remove(0);
     let is_named = |line: &String| line.contains("node30") && line.contains("has not carried out the recovery");
     let is_explained = |prophet: &mut Member| match prophet.ask(1, ProphetRequest::Explain(recovered.id)) {
@@ -282,7 +282,7 @@ fn an_order_that_is_not_carried_out_is_reported_once() {
     };
     assert!(is_explained(&mut prophet));
     let ProphetReply::Operators { decisions, .. } = prophet.ask(1, ProphetRequest::Operators) else { panic!() };
-    assert_eq!(decisions.iter().filter(|decision| is_named(&decision.what)).count(), 1, "{decisions:?}");
+    assert_eq!(decisions.iter().filter(|decision| is_named(&decision.description)).count(), 1, "{decisions:?}");
 
     prophet.shard_heartbeat(&recovered, &[]);
     assert!(!is_explained(&mut prophet));
@@ -301,8 +301,8 @@ fn a_store_in_whose_place_another_one_runs_is_given_up_at_once() {
     assert_matches!(prophet.give_up(stores[2]), ProphetReply::Refused(why) if why.contains("drain it if it lives"));
     prophet.wait(1);
     let newest = ClusterVersion::BUILD;
-    let info = StoreInfo { id: new, node: NodeToken(50), build: newest, data_dir_version: newest, ..store(0, 30, 1) };
-    let heartbeat = StoreHeartbeat { info, quarantined: vec![], leaderless: vec![], missing_shards: vec![] };
+    let info = StoreInfo { id: new, node: NodeToken(50), supported_cluster_version: newest, data_dir_version: newest, ..store(0, 30, 1) };
+    let heartbeat = StoreHeartbeat { info, quarantined: vec![], leaderless_replicas: vec![], missing_shards: vec![] };
     prophet.ask(50, ProphetRequest::StoreHeartbeat(Box::new(heartbeat)));
     assert_eq!(prophet.give_up(stores[2]), ProphetReply::Accepted);
 }

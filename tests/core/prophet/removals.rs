@@ -83,9 +83,9 @@ impl Cluster {
         let caught_up = live.iter().filter(|peer| !self.lagging.contains(&self.place(peer.store)));
         let heartbeat = ShardHeartbeat {
             route: ShardRoute { leader: Some(self.shard.peers[0]), shard: self.shard.clone(), term: 6 },
-            caught_up: caught_up.map(|peer| peer.replica).collect(),
-            down: dead.iter().map(|peer| (peer.replica, Duration::from_secs(2))).collect(),
-            size: 0,
+            caught_up_replicas: caught_up.map(|peer| peer.replica).collect(),
+            down_replicas: dead.iter().map(|peer| (peer.replica, Duration::from_secs(2))).collect(),
+            size_bytes: 0,
         };
         let request = ProphetRequest::ShardHeartbeats { store: self.stores[0], heartbeats: vec![heartbeat] };
         let ProphetReply::Shards { orders, .. } = self.prophet.ask(1, request) else { panic!() };
@@ -145,7 +145,7 @@ impl Cluster {
 
     fn hear_successor(&mut self, place: usize, folder: u64, id: StoreId) {
         let info = StoreInfo { node: NodeToken(folder), ..store(id.0, node(place), 1) };
-        let heartbeat = StoreHeartbeat { info, quarantined: vec![], leaderless: vec![], missing_shards: vec![] };
+        let heartbeat = StoreHeartbeat { info, quarantined: vec![], leaderless_replicas: vec![], missing_shards: vec![] };
         let reply = self.prophet.ask(folder, ProphetRequest::StoreHeartbeat(Box::new(heartbeat)));
         assert_matches!(reply, ProphetReply::StoreHeartbeat(_));
     }

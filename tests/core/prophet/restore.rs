@@ -4,7 +4,7 @@ use matrixkv::{
     planted::Bug,
     restore::{RestoreWait, RestoreWaitOutcome},
     types::{Epoch, KeyRange, ShardId},
-    wire::{LeaderlessReplica, Recovery, RestoreQueryReply, RestoreReport},
+    wire::{LeaderlessReplica, ShardRecoveryCommand, RestoreQueryReply, RestoreReport},
 };
 
 use super::*;
@@ -30,25 +30,25 @@ fn restored(shards: &[(u64, KeyRange, u64)]) -> (Member, Vec<Folder>) {
         let shard = Shard { id: ShardId(id), range, epoch: Epoch { conf_ver: 5, version }, peers: vec![peer] };
         let replicas = vec![shard.clone()];
         reports.push(RestoreReport { store: store(peer.store.0, node, 1), replicas, ..RestoreReport::default() });
-        let replica = LeaderlessReplica { replica: peer.replica, shard, log_end: (7, 100) };
+        let replica = LeaderlessReplica { replica: peer.replica, shard, last_log_term_and_index: (7, 100) };
         folders.push(Folder { store: peer.store, node, replica });
     }
     let mut own = reports.remove(0);
-    prophet.prophet.report_for_restore(member(1, "first"), &mut own);
+    prophet.prophet.add_to_restore_report(member(1, "first"), &mut own);
     let mut wait = RestoreWait::new("monday".into(), own, vec![Incarnation(1)]);
     let answers = reports.into_iter().map(|report| RestoreQueryReply::Waiting(Box::new(report)));
     let Some(RestoreWaitOutcome::Participate(plan)) = wait.step(answers.collect()) else {
         panic!("{}", wait.wait_reason())
     };
     prophet.prophet =
-        Prophet::open_idle(prophet.now, Incarnation(2), config(), Rng::new(1), &prophet.engine.view()).unwrap();
-    prophet.prophet.resume(NodeToken(1), Some(&plan));
+        Prophet::open_without_campaign(prophet.now, Incarnation(2), config(), Rng::new(1), &prophet.engine.view()).unwrap();
+    prophet.prophet.resume_idle_member(NodeToken(1), Some(&plan));
     prophet.turn();
     (prophet, folders)
 }
 
 /// The orders after many rounds of reports, in which no store carries one out.
-fn orders(prophet: &mut Member, folders: &[Folder]) -> Vec<Recovery> {
+fn orders(prophet: &mut Member, folders: &[Folder]) -> Vec<ShardRecoveryCommand> {
     let mut orders = Vec::new();
     for _ in 0..30 {
         prophet.wait(10);
@@ -71,8 +71,8 @@ fn restore_after_split_and_merge() {
     let (mut prophet, folders) = restored(&[(800, range("", "p"), 4), (801, range("m", ""), 2)]);
     let ordered = orders(&mut prophet, &folders);
     let [
-        Recovery { shard: ShardId(800), new_shards: left, .. },
-        Recovery { shard: ShardId(801), new_shards: right, .. },
+        ShardRecoveryCommand { shard: ShardId(800), new_shards: left, .. },
+        ShardRecoveryCommand { shard: ShardId(801), new_shards: right, .. },
     ] = &ordered[..]
     else {
         panic!("{ordered:?}")
@@ -90,7 +90,7 @@ fn restore_after_split_and_merge() {
     }
     prophet.shard_heartbeat(&first[0].new_shards[0], &[]);
     let ask = MembershipQuery { shard: ShardId(801), replica: folders[1].replica.replica, conf_ver: 5 };
-    assert_eq!(prophet.ask(2, ProphetRequest::Membership(vec![ask])), ProphetReply::Removed(vec![]));
+    assert_eq!(prophet.ask(2, ProphetRequest::Membership(vec![ask])), ProphetReply::RemovedReplicas(vec![]));
 }
 
 /// The disks are 90 % full, and have 100 bytes beyond their reserve.
@@ -109,15 +109,15 @@ fn restore_on_full_disks() {
             prophet.wait(10);
             for Folder { store: id, node, .. } in &folders {
                 let (build, capacity, available) = (ClusterVersion::BUILD, 1000, 100);
-                let info = StoreInfo { build, data_dir_version: build, capacity, available, ..store(id.0, *node, 1) };
+                let info = StoreInfo { supported_cluster_version: build, data_dir_version: build, disk_capacity_bytes: capacity, available_disk_bytes: available, ..store(id.0, *node, 1) };
                 let heartbeat =
-                    StoreHeartbeat { info, quarantined: vec![], leaderless: vec![], missing_shards: vec![] };
+                    StoreHeartbeat { info, quarantined: vec![], leaderless_replicas: vec![], missing_shards: vec![] };
                 prophet.ask(*node, ProphetRequest::store_heartbeat(heartbeat, Vec::new()));
             }
             for (shard, size) in shards.iter().zip([size, 500]) {
                 let route = ShardRoute { leader: Some(shard.peers[0]), shard: shard.clone(), term: 6 };
                 let caught_up = shard.peers.iter().map(|peer| peer.replica).collect();
-                let heartbeats = vec![ShardHeartbeat { route, caught_up, down: vec![], size }];
+                let heartbeats = vec![ShardHeartbeat { route, caught_up_replicas: caught_up, down_replicas: vec![], size_bytes: size }];
                 let reply = prophet.ask(1, ProphetRequest::ShardHeartbeats { store: shard.peers[0].store, heartbeats });
                 let ProphetReply::Shards { orders: new, .. } = reply else { panic!("{reply:?}") };
                 orders.extend(new);

@@ -52,7 +52,7 @@ fn default_settings() -> ProphetConfig {
 }
 
 fn with_secret() -> ProphetConfig {
-    ProphetConfig { first_admin: Some([7; 32]), ..config() }
+    ProphetConfig { first_admin_token_hash: Some([7; 32]), ..config() }
 }
 
 impl Member {
@@ -102,7 +102,7 @@ impl Member {
 
 fn register(node: u64) -> ProphetRequest {
     let version = ClusterVersion::BUILD;
-    ProphetRequest::Register(Box::new(StoreInfo { build: version, ..store(0, node, 1) }))
+    ProphetRequest::Register(Box::new(StoreInfo { supported_cluster_version: version, ..store(0, node, 1) }))
 }
 
 fn of_founder(ticket: Ticket, request: ProphetRequest) -> Input {
@@ -112,7 +112,7 @@ fn of_founder(ticket: Ticket, request: ProphetRequest) -> Input {
 const PUT_ROOT: fn(Ticket) -> Input = |ticket| of_founder(ticket, ProphetRequest::PutUser(user("root", Role::Admin)));
 const REGISTER: fn(Ticket) -> Input = |ticket| Input::Request { ticket, node: NodeToken(2), request: register(2) };
 const JOIN: fn(Ticket) -> Input =
-    |ticket| Input::Join { ticket, request: JoinRequest { member: member(2, "second"), build: ClusterVersion::BUILD } };
+    |ticket| Input::Join { ticket, request: JoinRequest { member: member(2, "second"), supported_cluster_version: ClusterVersion::BUILD } };
 
 fn names_remedies(why: &str) -> bool {
     why.contains("--secret") && why.contains("security.trusted-networks")

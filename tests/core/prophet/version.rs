@@ -21,8 +21,8 @@ impl Member {
         build: ClusterVersion,
         data_dir_version: ClusterVersion,
     ) -> Result<(ClusterVersion, ClusterVersion), String> {
-        let info = StoreInfo { build, data_dir_version, ..store(store_id.0, node, 1) };
-        let heartbeat = StoreHeartbeat { info, quarantined: vec![], leaderless: vec![], missing_shards: vec![] };
+        let info = StoreInfo { supported_cluster_version: build, data_dir_version, ..store(store_id.0, node, 1) };
+        let heartbeat = StoreHeartbeat { info, quarantined: vec![], leaderless_replicas: vec![], missing_shards: vec![] };
         let reply = self.ask(node, ProphetRequest::StoreHeartbeat(Box::new(heartbeat)));
         // The schedulers look at the version.
         self.wait(1);
@@ -34,7 +34,7 @@ impl Member {
     }
 
     fn register_with(&mut self, node: u64, build: ClusterVersion) -> ProphetReply {
-        self.ask(node, ProphetRequest::Register(Box::new(StoreInfo { build, ..store(0, node, 1) })))
+        self.ask(node, ProphetRequest::Register(Box::new(StoreInfo { supported_cluster_version: build, ..store(0, node, 1) })))
     }
 }
 
@@ -98,7 +98,7 @@ fn knowledge(prophet: &mut Member) -> ClusterKnowledge {
 fn an_old_cluster_gets_the_oldest_version_without_its_stores() {
     let mut prophet = Member::found_in(UNSTAMPED, settings());
     for node in [10, 20] {
-        let info = StoreInfo { build: UNSTAMPED, data_dir_version: UNSTAMPED, ..store(0, node, 1) };
+        let info = StoreInfo { supported_cluster_version: UNSTAMPED, data_dir_version: UNSTAMPED, ..store(0, node, 1) };
         let request = ProphetRequest::Register(Box::new(info));
         prophet.prophet.step(prophet.now, Input::Request { ticket: Ticket(0), node: NodeToken(node), request });
     }
@@ -113,11 +113,11 @@ fn an_old_cluster_gets_the_oldest_version_without_its_stores() {
     let migrated = knowledge(&mut prophet);
     assert_eq!(migrated.version, OLD);
     assert_eq!(
-        Vec::from_iter(migrated.stores.iter().map(|store| (store.build, store.data_dir_version))),
+        Vec::from_iter(migrated.stores.iter().map(|store| (store.supported_cluster_version, store.data_dir_version))),
         [(UNSTAMPED, OLD); 2]
     );
     assert_eq!(prophet.ask(10, put), ProphetReply::Accepted);
-    assert!(knowledge(&mut prophet).stamp() > migrated.stamp());
+    assert!(knowledge(&mut prophet).policy_version() > migrated.policy_version());
 
     let [first, away] = [(migrated.stores[0].id, 10), (migrated.stores[1].id, 20)];
     assert_eq!(prophet.report_version(first, NEW, OLD), Ok((OLD, OLD)), "the next version waits for all stores");

@@ -12,7 +12,7 @@ use matrixkv::{
         checker::{CheckResult, OperatorDraft, location, replicas},
         cluster::Cluster,
         operator::{Operator, OperatorKind},
-        scheduler::{self, StoreScan},
+        scheduler::{self, StoreScanProgress},
     },
     types::{
         ClusterVersion, Epoch, Incarnation, Instant, KeyRange, NodeToken, Peer, PeerRole, ReplicaId, Shard, ShardId,
@@ -44,11 +44,11 @@ fn info(id: u64) -> StoreInfo {
         name: format!("node{id}"),
         raft_address: format!("host{id}:1"),
         client_address: format!("host{id}:2"),
-        build: ClusterVersion::BUILD,
+        supported_cluster_version: ClusterVersion::BUILD,
         data_dir_version: ClusterVersion::FIRST,
         labels: vec![],
-        capacity: 100 * GB,
-        available: 100 * GB,
+        disk_capacity_bytes: 100 * GB,
+        available_disk_bytes: 100 * GB,
         shard_count: 0,
         leader_count: 0,
         heartbeat_ms: 10_000,
@@ -83,7 +83,7 @@ impl Made {
         self.stores.insert(info.id, info.clone());
         self.view.record_store_heartbeat(
             self.now,
-            StoreHeartbeat { info, quarantined, leaderless: vec![], missing_shards: vec![] },
+            StoreHeartbeat { info, quarantined, leaderless_replicas: vec![], missing_shards: vec![] },
         );
     }
 
@@ -104,7 +104,7 @@ impl Made {
         let shard = Shard { id: ShardId(id), range, epoch, peers };
         let caught_up = shard.peers.iter().map(|peer| peer.replica).collect();
         let leader = shard.peers.first().copied();
-        let heartbeat = ShardHeartbeat { route: ShardRoute { shard, leader, term: 6 }, caught_up, down: vec![], size };
+        let heartbeat = ShardHeartbeat { route: ShardRoute { shard, leader, term: 6 }, caught_up_replicas: caught_up, down_replicas: vec![], size_bytes: size };
         assert!(self.view.record_shard_heartbeat(heartbeat.clone()));
         heartbeat
     }
@@ -114,7 +114,7 @@ impl Made {
         heartbeat.route.shard.peers.push(Peer { replica: id, store: StoreId(store), role: PeerRole::Learner });
         heartbeat.route.shard.epoch.conf_ver += 1;
         if has_caught_up {
-            heartbeat.caught_up.push(id);
+            heartbeat.caught_up_replicas.push(id);
         }
         assert!(self.view.record_shard_heartbeat(heartbeat.clone()));
         heartbeat
@@ -124,7 +124,7 @@ impl Made {
         Cluster {
             settings: &self.settings,
             stores: &self.stores,
-            location_counts: &[],
+            location_counts_by_depth: &[],
             fewest_voters_during_restore: None,
             view: &self.view,
             now: self.now,
@@ -132,15 +132,15 @@ impl Made {
     }
 
     fn next_lead(&self) -> Option<(ShardId, OperatorDraft)> {
-        scheduler::leaders::schedule(&self.cluster(), &mut StoreScan::default())
+        scheduler::leaders::schedule(&self.cluster(), &mut StoreScanProgress::default())
     }
 
     fn next_place(&self) -> Option<(ShardId, OperatorDraft)> {
-        scheduler::shards::schedule(&self.cluster(), &mut StoreScan::default())
+        scheduler::shards::schedule(&self.cluster(), &mut StoreScanProgress::default())
     }
 
     fn check(&self, heartbeat: &ShardHeartbeat) -> CheckResult {
-        replicas::check(&self.cluster(), heartbeat)
+        replicas::check_replicas(&self.cluster(), heartbeat)
     }
 
     fn start(&mut self, shard: u64, kind: OperatorKind, steps: Vec<ShardStep>) {
@@ -164,11 +164,11 @@ impl Made {
         if let Some(store) = draft.add {
             peers.push(Peer { replica: replica(shard.0, store.0), store, role: PeerRole::Voter });
         }
-        peers.retain(|peer| Some(peer.replica) != draft.remove);
+        peers.retain(|peer| Some(peer.replica) != draft.replica_to_remove);
         let lead = draft.transfer_to.and_then(|lead| peers.iter().find(|peer| peer.replica == lead)).copied();
         let stays = heartbeat.route.leader.filter(|leader| peers.iter().any(|peer| peer.replica == leader.replica));
         heartbeat.route.leader = lead.or(stays).or(peers.first().copied());
-        heartbeat.caught_up = peers.iter().map(|peer| peer.replica).collect();
+        heartbeat.caught_up_replicas = peers.iter().map(|peer| peer.replica).collect();
         heartbeat.route.shard.epoch.conf_ver += 2;
         assert!(self.view.record_shard_heartbeat(heartbeat));
     }
@@ -193,7 +193,7 @@ fn a_missing_voter_is_added() {
     let mut made = Made::new(3);
     let heartbeat = made.shard(1, &[1, 2]);
     let draft = draft(made.check(&heartbeat));
-    assert_eq!((draft.kind, draft.add, draft.remove), (OperatorKind::Repair, Some(StoreId(3)), None));
+    assert_eq!((draft.kind, draft.add, draft.replica_to_remove), (OperatorKind::Repair, Some(StoreId(3)), None));
     let replicated = made.shard(2, &[1, 2, 3]);
     assert_eq!(made.check(&replicated), CheckResult::Healthy);
 }
@@ -202,11 +202,11 @@ fn a_missing_voter_is_added() {
 fn a_silent_replica_on_a_store_that_is_up_is_replaced() {
     let mut made = Made::new(4);
     let mut heartbeat = made.shard(1, &[1, 2, 3]);
-    heartbeat.down = vec![(replica(1, 2), Duration::from_secs(599))];
+    heartbeat.down_replicas = vec![(replica(1, 2), Duration::from_secs(599))];
     assert_eq!(made.check(&heartbeat), CheckResult::Healthy, "max-peer-down-time is not over");
-    heartbeat.down = vec![(replica(1, 2), Duration::from_secs(600))];
+    heartbeat.down_replicas = vec![(replica(1, 2), Duration::from_secs(600))];
     let draft = draft(made.check(&heartbeat));
-    assert_eq!((draft.add, draft.remove), (Some(StoreId(4)), Some(replica(1, 2))));
+    assert_eq!((draft.add, draft.replica_to_remove), (Some(StoreId(4)), Some(replica(1, 2))));
     made.set_state(4, StoreState::Draining);
     assert!(blocked(made.check(&heartbeat)).contains("no store takes a replica"), "add before remove");
 }
@@ -218,11 +218,11 @@ fn a_surplus_replica_is_removed_an_unhealthy_one_first() {
         made.shard(id, &[3]);
     }
     let mut heartbeat = made.shard(1, &[1, 2, 3, 4]);
-    assert_eq!(draft(made.check(&heartbeat)).remove, Some(replica(1, 3)), "its store carries most");
-    heartbeat.caught_up.retain(|other| *other != replica(1, 2));
-    assert_eq!(draft(made.check(&heartbeat)).remove, Some(replica(1, 2)), "it may have died a moment ago");
-    heartbeat.down = vec![(replica(1, 4), Duration::from_secs(601))];
-    assert_eq!(draft(made.check(&heartbeat)).remove, Some(replica(1, 4)));
+    assert_eq!(draft(made.check(&heartbeat)).replica_to_remove, Some(replica(1, 3)), "its store carries most");
+    heartbeat.caught_up_replicas.retain(|other| *other != replica(1, 2));
+    assert_eq!(draft(made.check(&heartbeat)).replica_to_remove, Some(replica(1, 2)), "it may have died a moment ago");
+    heartbeat.down_replicas = vec![(replica(1, 4), Duration::from_secs(601))];
+    assert_eq!(draft(made.check(&heartbeat)).replica_to_remove, Some(replica(1, 4)));
 }
 
 #[test]
@@ -235,7 +235,7 @@ fn a_leftover_learner_is_promoted_or_removed() {
     assert_eq!(draft(made.check(&ready)).promote, Some(replica(1, 3)));
     let heartbeat = made.shard(2, &[1, 2, 3]);
     let surplus = made.learner(heartbeat, 4, true);
-    assert_eq!(draft(made.check(&surplus)).remove, Some(replica(2, 4)));
+    assert_eq!(draft(made.check(&surplus)).replica_to_remove, Some(replica(2, 4)));
 }
 
 #[test]
@@ -244,7 +244,7 @@ fn the_replicas_of_a_down_store_are_replaced() {
     let heartbeat = made.shard(1, &[1, 2, 3]);
     made.set_state(3, StoreState::Down);
     let draft = draft(made.check(&heartbeat));
-    assert_eq!((draft.add, draft.remove), (Some(StoreId(4)), Some(replica(1, 3))));
+    assert_eq!((draft.add, draft.replica_to_remove), (Some(StoreId(4)), Some(replica(1, 3))));
 }
 
 #[test]
@@ -253,7 +253,7 @@ fn a_drained_store_is_emptied_and_gets_nothing() {
     let heartbeat = made.shard(1, &[1, 2, 3]);
     made.set_state(2, StoreState::Draining);
     let draft = draft(made.check(&heartbeat));
-    assert_eq!((draft.add, draft.remove), (Some(StoreId(4)), Some(replica(1, 2))));
+    assert_eq!((draft.add, draft.replica_to_remove), (Some(StoreId(4)), Some(replica(1, 2))));
     let heartbeat = made.shard(2, &[1, 3]);
     assert_eq!(self::draft(made.check(&heartbeat)).add, Some(StoreId(4)));
     made.set_state(4, StoreState::Down);
@@ -277,9 +277,9 @@ fn a_new_replica_is_placed_apart_by_the_first_label_first() {
 fn a_store_over_low_space_ratio_takes_nothing() {
     let mut made = Made::new(2);
     let heartbeat = made.shard(1, &[1, 2]);
-    made.hear(StoreInfo { available: 19 * GB, ..info(3) }, vec![]);
+    made.hear(StoreInfo { available_disk_bytes: 19 * GB, ..info(3) }, vec![]);
     assert!(blocked(made.check(&heartbeat)).contains("store-3 is full"));
-    made.hear(StoreInfo { available: 20 * GB, ..info(3) }, vec![]);
+    made.hear(StoreInfo { available_disk_bytes: 20 * GB, ..info(3) }, vec![]);
     assert_eq!(draft(made.check(&heartbeat)).add, Some(StoreId(3)));
 }
 
@@ -288,7 +288,7 @@ fn a_store_over_low_space_ratio_takes_nothing() {
 fn a_store_that_refuses_writes_leads_nothing_that_another_one_can() {
     let mut made = Made::new(3);
     (1..=4).for_each(|shard| drop(made.shard(shard, &[1, 2, 3])));
-    made.hear(StoreInfo { available: 0, ..info(1) }, vec![]);
+    made.hear(StoreInfo { available_disk_bytes: 0, ..info(1) }, vec![]);
     for _ in 0..4 {
         let (shard, draft) = made.next_lead().unwrap();
         assert!(draft.reason.contains("the disk of store-1 is full"), "{}", draft.reason);
@@ -301,7 +301,7 @@ fn a_store_that_refuses_writes_leads_nothing_that_another_one_can() {
     // Where all are full, reads and removals are served from where they are.
     let mut made = Made::new(3);
     (1..=4).for_each(|shard| drop(made.shard(shard, &[1, 2, 3])));
-    (1..=3).for_each(|store| made.hear(StoreInfo { available: 0, ..info(store) }, vec![]));
+    (1..=3).for_each(|store| made.hear(StoreInfo { available_disk_bytes: 0, ..info(store) }, vec![]));
     assert!(made.next_lead().is_none());
 }
 
@@ -311,7 +311,7 @@ fn a_store_over_high_space_ratio_is_the_last_choice() {
     let heartbeat = made.shard(1, &[1, 2]);
     made.shard(2, &[4]);
     assert_eq!(draft(made.check(&heartbeat)).add, Some(StoreId(3)), "it carries less");
-    made.hear(StoreInfo { available: 29 * GB, ..info(3) }, vec![]);
+    made.hear(StoreInfo { available_disk_bytes: 29 * GB, ..info(3) }, vec![]);
     assert_eq!(draft(made.check(&heartbeat)).add, Some(StoreId(4)), "it has more free space");
     made.set_state(4, StoreState::Draining);
     assert_eq!(draft(made.check(&heartbeat)).add, Some(StoreId(3)));
@@ -438,12 +438,12 @@ fn a_quarantined_replica_is_replaced_at_once() {
     let heartbeat = made.shard(1, &[1, 2, 3]);
     made.hear(info(2), vec![(ShardId(1), replica(1, 2)), (ShardId(9), replica(9, 2))]);
     let draft = draft(made.check(&heartbeat));
-    assert_eq!((draft.add, draft.remove), (Some(StoreId(4)), Some(replica(1, 2))));
+    assert_eq!((draft.add, draft.replica_to_remove), (Some(StoreId(4)), Some(replica(1, 2))));
     assert!(draft.reason.contains("quarantined"), "{}", draft.reason);
     made.hear(info(2), vec![(ShardId(1), ReplicaId(777)), (ShardId(9), replica(9, 2))]);
     assert_eq!(made.check(&heartbeat), CheckResult::Healthy, "another replica than that one");
     made.hear(info(2), vec![(ShardId(1), ReplicaId::NONE)]);
-    assert_eq!(self::draft(made.check(&heartbeat)).remove, Some(replica(1, 2)), "whichever is there");
+    assert_eq!(self::draft(made.check(&heartbeat)).replica_to_remove, Some(replica(1, 2)), "whichever is there");
 }
 
 #[test]
@@ -452,12 +452,12 @@ fn a_quarantined_replica_goes_first_where_no_other_store_is_left() {
     let mut heartbeat = made.shard(1, &[1, 2, 3]);
     made.hear(info(2), vec![(ShardId(1), replica(1, 2))]);
     let first = draft(made.check(&heartbeat));
-    assert_eq!((first.add, first.remove), (None, Some(replica(1, 2))));
+    assert_eq!((first.add, first.replica_to_remove), (None, Some(replica(1, 2))));
     // Not while the others are less than healthy.
-    heartbeat.down = vec![(replica(1, 3), Duration::from_secs(700))];
+    heartbeat.down_replicas = vec![(replica(1, 3), Duration::from_secs(700))];
     assert!(blocked(made.check(&heartbeat)).contains("no store takes a replica"));
-    heartbeat.down = vec![];
-    heartbeat.caught_up.retain(|id| *id != replica(1, 3));
+    heartbeat.down_replicas = vec![];
+    heartbeat.caught_up_replicas.retain(|id| *id != replica(1, 3));
     assert!(blocked(made.check(&heartbeat)).contains("no store takes a replica"));
     // Nor where another store is only at its limit of pending replicas for now.
     let heartbeat = made.shard(2, &[1, 2, 3]);
@@ -488,23 +488,23 @@ fn a_quarantined_learner_is_removed() {
     let heartbeat = made.shard(1, &[1, 2]);
     let heartbeat = made.learner(heartbeat, 3, true);
     made.hear(info(3), vec![(ShardId(1), replica(1, 3))]);
-    assert_eq!(draft(made.check(&heartbeat)).remove, Some(replica(1, 3)));
+    assert_eq!(draft(made.check(&heartbeat)).replica_to_remove, Some(replica(1, 3)));
 }
 
 #[test]
 fn a_replica_moves_to_where_its_shard_is_more_apart() {
     let mut made = Made::in_racks(&[("a", "1"), ("a", "2"), ("b", "1")]);
     let heartbeat = made.shard(1, &[1, 2, 3]);
-    assert_eq!(location::check(&made.cluster(), &heartbeat), CheckResult::Healthy, "there is no other store");
+    assert_eq!(location::check_replica_isolation(&made.cluster(), &heartbeat), CheckResult::Healthy, "there is no other store");
     let labels = vec![("zone".into(), "c".to_string())];
     made.hear(StoreInfo { labels, ..info(4) }, vec![]);
-    let draft = draft(location::check(&made.cluster(), &heartbeat));
+    let draft = draft(location::check_replica_isolation(&made.cluster(), &heartbeat));
     assert_eq!((draft.kind, draft.add), (OperatorKind::SpreadLocations, Some(StoreId(4))));
-    let remove = draft.remove.unwrap();
+    let remove = draft.replica_to_remove.unwrap();
     assert!([replica(1, 1), replica(1, 2)].contains(&remove), "one of those that share a zone");
     made.carry_out(ShardId(1), &draft);
     let heartbeat = made.view.shards[&ShardId(1)].clone();
-    assert_eq!(location::check(&made.cluster(), &heartbeat), CheckResult::Healthy, "and stays");
+    assert_eq!(location::check_replica_isolation(&made.cluster(), &heartbeat), CheckResult::Healthy, "and stays");
 }
 
 #[test]
@@ -512,19 +512,19 @@ fn nothing_moves_where_it_would_not_be_more_apart_or_the_shard_is_not_calm() {
     let racks = [("a", "1"), ("b", "1"), ("c", "1"), ("a", "2"), ("b", "1"), ("d", "1")];
     let mut made = Made::in_racks(&racks);
     let apart = made.shard(1, &[1, 2, 3]);
-    assert_eq!(location::check(&made.cluster(), &apart), CheckResult::Healthy, "another zone is no further");
+    assert_eq!(location::check_replica_isolation(&made.cluster(), &apart), CheckResult::Healthy, "another zone is no further");
     let crowded = made.shard(2, &[1, 4, 3]);
-    assert_matches!(location::check(&made.cluster(), &crowded), CheckResult::NeedsOperator(_));
-    let restless = ShardHeartbeat { down: vec![(replica(2, 3), Duration::from_secs(1))], ..crowded.clone() };
-    assert_eq!(location::check(&made.cluster(), &restless), CheckResult::Healthy, "a replica is silent");
+    assert_matches!(location::check_replica_isolation(&made.cluster(), &crowded), CheckResult::NeedsOperator(_));
+    let restless = ShardHeartbeat { down_replicas: vec![(replica(2, 3), Duration::from_secs(1))], ..crowded.clone() };
+    assert_eq!(location::check_replica_isolation(&made.cluster(), &restless), CheckResult::Healthy, "a replica is silent");
     made.hear(
         StoreInfo { labels: made.stores[&StoreId(3)].labels.clone(), ..info(3) },
         vec![(ShardId(2), replica(2, 3))],
     );
-    assert_eq!(location::check(&made.cluster(), &crowded), CheckResult::Healthy, "a replica is quarantined");
+    assert_eq!(location::check_replica_isolation(&made.cluster(), &crowded), CheckResult::Healthy, "a replica is quarantined");
     made.settings.location_labels.clear();
     made.hear(StoreInfo { labels: vec![], ..info(3) }, vec![]);
-    assert_eq!(location::check(&made.cluster(), &crowded), CheckResult::Healthy, "no location labels are set");
+    assert_eq!(location::check_replica_isolation(&made.cluster(), &crowded), CheckResult::Healthy, "no location labels are set");
 }
 
 /// With any labels of the stores, moves for the sake of location and of balance come to an end together.
@@ -551,7 +551,7 @@ fn location_and_balance_do_not_undo_each_other() {
 
 fn next_move(made: &Made) -> Option<(ShardId, OperatorDraft)> {
     let mut heartbeats = made.view.shards.values();
-    let found = heartbeats.find_map(|heartbeat| match location::check(&made.cluster(), heartbeat) {
+    let found = heartbeats.find_map(|heartbeat| match location::check_replica_isolation(&made.cluster(), heartbeat) {
         CheckResult::NeedsOperator(draft) => Some((heartbeat.route.shard.id, draft)),
         _ => None,
     });

@@ -41,7 +41,7 @@ fn relieve(cluster: &Cluster) -> Option<(ShardId, Option<ReplicaId>)> {
         if !is_full || cluster.view.operators.get(*shard).is_some() {
             continue;
         }
-        let fit = heartbeat.route.shard.voters().filter(|peer| heartbeat.caught_up.contains(&peer.replica));
+        let fit = heartbeat.route.shard.voters().filter(|peer| heartbeat.caught_up_replicas.contains(&peer.replica));
         let fit = fit.filter(|peer| cluster.accepts_writes(peer.store) && counts.contains_key(&peer.store));
         let few = |peer: &Peer| counts[&peer.store];
         let successor = fit.min_by(|a, b| few(a).total_cmp(&few(b)).then(a.store.cmp(&b.store)));
@@ -64,7 +64,7 @@ fn lead(cluster: &Cluster) -> Option<(ShardId, Option<ReplicaId>)> {
             for (shard, heartbeat) in &cluster.view.shards {
                 let is_led_there = heartbeat.route.leader.is_some_and(|leader| leader.store == giver);
                 let successor = heartbeat.route.shard.peer_on(*taker).map(|peer| peer.replica);
-                let is_fit = successor.is_some_and(|successor| heartbeat.caught_up.contains(&successor));
+                let is_fit = successor.is_some_and(|successor| heartbeat.caught_up_replicas.contains(&successor));
                 if is_led_there && is_fit && scheduler::balance_blocker(cluster, heartbeat).is_none() {
                     return Some((*shard, successor));
                 }
@@ -91,7 +91,7 @@ fn moves(cluster: &Cluster) -> Vec<Move> {
                     && scheduler::balance_blocker(cluster, heartbeat).is_none()
                     && cluster.placement_blocker(route, *taker).is_none()
                     && cluster.isolation_level(*taker, others()) >= cluster.isolation_level(*giver, others())
-                    && 2.0 * cluster.replica_weight(heartbeat.size) <= heavy - light;
+                    && 2.0 * cluster.replica_weight(heartbeat.size_bytes) <= heavy - light;
                 if may_move {
                     moves.push((*shard, *giver, *taker));
                 }
@@ -130,7 +130,7 @@ fn assert_move(cluster: &Cluster, found: Option<&(ShardId, OperatorDraft)>, seed
     let first = allowed.first().copied().filter(|first| !is_held_back(*first));
     allowed.retain(|one| !is_held_back(*one));
     let Some((shard, draft)) = found else { return assert_eq!(first, None, "seed {seed}") };
-    let giver = cluster.view.shards[shard].route.shard.peer(draft.remove.unwrap()).unwrap().store;
+    let giver = cluster.view.shards[shard].route.shard.peer(draft.replica_to_remove.unwrap()).unwrap().store;
     let found = (*shard, giver, draft.add.unwrap());
     assert!(allowed.contains(&found), "seed {seed}: {found:?}");
     if let Some(first) = first.filter(|first| *first != found) {
@@ -170,9 +170,9 @@ fn assert_indexes(made: &Made) {
     let up = || cluster.usable_stores().map(|store| cluster.location_of(store).collect::<Vec<_>>());
     let count = |labels: usize| up().map(|place| place[..labels].to_vec()).collect::<BTreeSet<_>>().len();
     let places: Vec<_> = (0..=cluster.settings.location_labels.len()).map(count).collect();
-    let counted = Cluster { location_counts: &places, ..cluster };
+    let counted = Cluster { location_counts_by_depth: &places, ..cluster };
     for heartbeat in view.shards.values().filter(|heartbeat| made.check(heartbeat) == CheckResult::Healthy) {
-        assert_eq!(location::check(&counted, heartbeat), location::check(&cluster, heartbeat));
+        assert_eq!(location::check_replica_isolation(&counted, heartbeat), location::check_replica_isolation(&cluster, heartbeat));
     }
 }
 
@@ -190,7 +190,7 @@ fn any(rng: &mut Rng) -> Made {
     }
     for id in (1..=STORES).filter(|_| rng.chance(0.1)) {
         let labels = made.stores[&StoreId(id)].labels.clone();
-        made.hear(StoreInfo { available: 0, labels, ..info(id) }, vec![]);
+        made.hear(StoreInfo { available_disk_bytes: 0, labels, ..info(id) }, vec![]);
     }
     if rng.chance(0.3) {
         made.set_state(1 + rng.below(STORES), StoreState::Draining);
@@ -210,7 +210,7 @@ pub fn steps(made: &Made, shard: ShardId, draft: &OperatorDraft) -> Vec<ShardSte
     let put = new.map(ShardStep::PutPeer);
     put.into_iter()
         .chain(peer(draft.transfer_to).map(ShardStep::TransferLeader))
-        .chain(peer(draft.remove).map(ShardStep::Remove))
+        .chain(peer(draft.replica_to_remove).map(ShardStep::Remove))
         .collect()
 }
 

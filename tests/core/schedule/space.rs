@@ -4,7 +4,7 @@ use super::*;
 
 impl Made {
     fn set_disk(&mut self, store: u64, capacity: u64, available: u64) {
-        self.hear(StoreInfo { capacity, available, ..self.stores[&StoreId(store)].clone() }, vec![]);
+        self.hear(StoreInfo { disk_capacity_bytes: capacity, available_disk_bytes: available, ..self.stores[&StoreId(store)].clone() }, vec![]);
     }
 
     fn pass(&mut self, seconds: u64) {
@@ -13,7 +13,7 @@ impl Made {
     }
 
     fn next_shed(&self) -> Option<(ShardId, OperatorDraft)> {
-        scheduler::space::schedule(&self.cluster(), &mut StoreScan::default())
+        scheduler::space::schedule(&self.cluster(), &mut StoreScanProgress::default())
     }
 
     /// Makes all moves for space and balance, and gives their number.
@@ -80,7 +80,7 @@ fn a_repair_waits_for_a_busy_store_in_its_zone_but_not_for_one_that_is_stuck_or_
     made.set_state(3, StoreState::Draining);
     for shard in 1..=3 {
         let learner = Peer { replica: replica(shard, 5), store: StoreId(5), role: PeerRole::Learner };
-        let behind = ShardHeartbeat { caught_up: vec![], ..made.view.shards[&ShardId(shard)].clone() };
+        let behind = ShardHeartbeat { caught_up_replicas: vec![], ..made.view.shards[&ShardId(shard)].clone() };
         assert!(made.view.record_shard_heartbeat(behind));
         made.start(shard, OperatorKind::Repair, vec![ShardStep::PutPeer(learner)]);
     }

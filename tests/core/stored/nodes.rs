@@ -15,7 +15,7 @@ use crate::garble::cases;
 
 const NOTES: [(HealthNote, &str); 12] = [
     (HealthNote::ProtectedMode, "public addresses"),
-    (HealthNote::VolatileData, "a lasting folder"),
+    (HealthNote::DataDirNotPersistent, "a lasting folder"),
     (HealthNote::NoWritesYet, "a replicated cluster"),
     (HealthNote::ShuttingDown, "a shutdown"),
     (HealthNote::NotRejoined, "its place in the cluster"),
@@ -23,7 +23,7 @@ const NOTES: [(HealthNote, &str); 12] = [
     (HealthNote::OtherClusters, "peers of its own cluster"),
     (HealthNote::RestorePending, "a decided restore"),
     (HealthNote::IgnoresOtherStores, "folders of its own history"),
-    (HealthNote::SuspectConfig, "a sound configuration"),
+    (HealthNote::LikelyMisconfiguration, "a sound configuration"),
     (HealthNote::Standalone, "other machines"),
     (HealthNote::ConsoleAddress, "its console"),
 ];
@@ -60,10 +60,10 @@ proptest! {
         let mut store = StoreInfo {
             id: StoreId(id), node: NodeToken(node), incarnation: Incarnation(incarnation),
             name: "name".into(), raft_address: "raft".into(), client_address: "client".into(),
-            build: ClusterVersion(16), data_dir_version: ClusterVersion(15), labels,
-            capacity, available, shard_count, leader_count, heartbeat_ms,
+            supported_cluster_version: ClusterVersion(16), data_dir_version: ClusterVersion(15), labels,
+            disk_capacity_bytes: capacity, available_disk_bytes: available, shard_count, leader_count, heartbeat_ms,
             state: StoreState::Draining, heartbeat_age_ms: Some(heard),
-            held_build: held.map(ClusterVersion), upgrade_target: finishes.map(ClusterVersion),
+            unreported_cluster_version: held.map(ClusterVersion), upgrade_target: finishes.map(ClusterVersion),
             etcd_retention: retention.map(Duration::from_millis), restore_first_id,
             ..StoreInfo::default()
         };
@@ -117,7 +117,7 @@ proptest! {
         let mut checkup = HealthReport { name: "a".into(), node, runs_prophet, unreachable, certificate_expires_in, ..HealthReport::default() };
         for (note, topic) in notes {
             let (own, theirs) = if note == HealthNote::ProtectedMode { ("", "protected mode") } else { ("why", "why") };
-            checkup.notes.push(note.entry(own));
+            checkup.notes.push(note.with_message(own));
             entries.push((topic.into(), theirs.into()));
         }
         assert_form(&checkup, &("a", node, runs_prophet, None::<u8>, entries, certificate_expires_in));
@@ -133,7 +133,7 @@ proptest! {
     #[test]
     fn the_memory_of_admission_has_the_released_bytes(node in 1_u64.., run in 1_u64.., batch in any::<u64>()) {
         let run = Incarnation(run);
-        let folders = BTreeMap::from([(NodeToken(node), DataDirVersion { incarnation: run, batch })]);
+        let folders = BTreeMap::from([(NodeToken(node), DataDirVersion { incarnation: run, batch_count: batch })]);
         for (refusal, entry) in [
             (None, None),
             (Some(SavedRefusal::StaleCopy(run)), Some((run.0, 0))),
@@ -141,7 +141,7 @@ proptest! {
             (Some(SavedRefusal::StoreRemoved(None)), Some((0, 0))),
         ] {
             let released = entry.map(|entry| (0, entry)).into_iter().chain([(node, (run.0, batch))]);
-            assert_form(&SavedVersions { data_dirs: folders.clone(), refusal }, &BTreeMap::from_iter(released));
+            assert_form(&SavedVersions { data_dirs: folders.clone(), fence_reason: refusal }, &BTreeMap::from_iter(released));
         }
     }
 }

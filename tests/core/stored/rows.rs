@@ -4,7 +4,7 @@ use matrixkv::{
     shard::KvMachine,
     stored::garbage::{self, GarbageOrigin},
     types::{Epoch, KeyRange, ReplicaId, Shard, ShardId},
-    wire::{ConditionResult, Edit, RecentWrite, Sequence, Write, WriteId, encode},
+    wire::{ConditionResult, Edit, RecentWrite, SessionSequence, Write, WriteId, encode},
 };
 use proptest::prelude::*;
 
@@ -37,7 +37,7 @@ proptest! {
     #[test]
     fn each_kind_of_id_has_the_released_bytes(name in ".{1,9}", number in any::<u64>(), keeps in any::<bool>()) {
         let anyone = Write::plain("key".into(), Edit::Remove).with_deduplication_id(name.as_bytes()).id.unwrap();
-        let (of_user, sequence) = (anyone.scoped_to_user(&name), Sequence::new(&name, b"session", number));
+        let (of_user, sequence) = (anyone.scoped_to_user(&name), SessionSequence::new(&name, b"session", number));
         let (hash, user, in_session) = (anyone.bytes(), of_user.user_hash(), WriteId::in_session(sequence, &name));
         assert_form(&anyone, &hash);
         assert_form(&anyone.with_stored_results(true), &([0xfe_u8; 16], hash, None::<u8>));
@@ -60,7 +60,7 @@ proptest! {
                 Ok(machine) => {
                     assert!(ends.contains(&end), "a row that ends after {end} bytes is taken");
                     assert_eq!(encode(&machine), row[..end]);
-                    assert_eq!((machine.revision(), machine.time()), (numbers[0], if end > ends[0] { numbers[1] } else { 0 }));
+                    assert_eq!((machine.revision(), machine.shard_time_millis()), (numbers[0], if end > ends[0] { numbers[1] } else { 0 }));
                     assert_eq!(machine.is_start_key_pinned(), end >= ends[3]);
                 }
                 Err(error) => assert!(!ends.contains(&end), "{error}"),
@@ -70,12 +70,12 @@ proptest! {
 
     #[test]
     fn garbage_has_the_released_keys(shard in any::<u64>(), replica in 0..u64::MAX - 1) {
-        let origins = [GarbageOrigin::Replica(ReplicaId(replica)), GarbageOrigin::UnfinishedSnapshot, GarbageOrigin::Spared];
+        let origins = [GarbageOrigin::Replica(ReplicaId(replica)), GarbageOrigin::UnfinishedSnapshot, GarbageOrigin::Unowned];
         assert!(origins.is_sorted(), "a sweep goes by the order of the keys");
         for (origin, id) in origins.into_iter().zip([replica, u64::MAX - 1, u64::MAX]) {
             let key = [shard.to_be_bytes(), id.to_be_bytes()].concat();
-            assert_eq!(garbage::key(ShardId(shard), origin), key);
-            assert_eq!(garbage::parse_key(&key), Some((ShardId(shard), origin)));
+            assert_eq!(garbage::encode_garbage_key(ShardId(shard), origin), key);
+            assert_eq!(garbage::parse_garbage_key(&key), Some((ShardId(shard), origin)));
         }
     }
 }

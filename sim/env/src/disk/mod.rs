@@ -519,7 +519,7 @@ impl Disk for SimDisk {
     fn space(&self, _folder: &Path) -> io::Result<Space> {
         let machine = self.admitted()?;
         let available = machine.capacity.saturating_sub(machine.used());
-        Ok(Space { capacity: machine.capacity + machine.foreign_bytes, available })
+        Ok(Space { capacity_bytes: machine.capacity + machine.foreign_bytes, available_bytes: available })
     }
 
     fn lock(&self, path: &Path) -> io::Result<Box<dyn Lock>> {

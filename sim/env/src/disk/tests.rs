@@ -94,7 +94,7 @@ fn an_error_comes_once_and_a_full_disk_refuses() {
     disk.set_capacity(3 * 4096);
     assert_eq!(file.write_at(0, &[0; 3 * 4096 + 1]).unwrap_err().kind(), io::ErrorKind::StorageFull);
     file.write_at(0, &[0; 600]).unwrap();
-    let free = || disk.mount().space(Path::new("/data")).unwrap().available;
+    let free = || disk.mount().space(Path::new("/data")).unwrap().available_bytes;
     assert_eq!(free(), 2 * 4096);
     // The new part of the file is a hole until it is written.
     file.set_len(100 * 4096).unwrap();

@@ -75,7 +75,7 @@ impl World {
                 queue_messages_max: 10,
                 queue_bytes_max: 1 << 20,
                 frame_bytes_max: 1 << 20,
-                events_max: 100,
+                queued_events_max: 100,
                 connections_max: 10,
             };
             let identity = SharedIdentity::new(identity);
@@ -216,7 +216,7 @@ fn a_connection_to_the_wrong_node_is_closed_and_its_name_resolved_again() {
             Channel::Client,
             "node1:81",
             identity(2).node,
-            PeerVerdict::Wrong { reason: "node2".into(), has_new_data_dir: false },
+            PeerVerdict::UnexpectedNode { reason: "node2".into(), has_new_data_dir: false },
         );
         assert_eq!(a.network.failures()[0].reason, "node2");
         a.expect(&["lost", "nothing"]).await;

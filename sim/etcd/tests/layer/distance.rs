@@ -97,13 +97,13 @@ fn a_compaction_costs_what_it_removes() {
     // Writes wait as soon as the applier pauses for a second.
     run_with(with_threshold(("etcd-tail-bytes", 4000)), async |cluster| {
         let client = cluster.client(0);
-        (1..=SHARDS).for_each(|revision| cluster.rows(|stored| stored.split(layout().log(revision))));
+        (1..=SHARDS).for_each(|revision| cluster.rows(|stored| stored.split(layout().log_row_key(revision))));
         while client.put("a", "", 0).await.unwrap() < SHARDS {}
         let compact = async || {
             applied(cluster).await;
             let (revision, began) = (cluster.head().revision, cluster.now());
             client.compact(revision).await.unwrap();
-            while has_row(cluster, &layout().log(revision - 1)) {
+            while has_row(cluster, &layout().log_row_key(revision - 1)) {
                 assert!(round_trips(cluster, client.put("a", "", 0)).await < 20, "a write waits");
             }
             cluster.now() - began

@@ -15,7 +15,7 @@ fn no_keep_alive_is_confirmed_after_a_takeover() {
         };
         let ((), renewed) = join(cluster.suspend(0, secs(15)), renew).await;
         assert_eq!(renewed, Ok(20));
-        assert!(until(cluster, "the lease ends", || !has_row(cluster, &layout().lease(7))).await > secs(19));
+        assert!(until(cluster, "the lease ends", || !has_row(cluster, &layout().lease_key(7))).await > secs(19));
     });
 }
 
@@ -44,7 +44,7 @@ fn a_move_keeps_the_time_that_a_lease_has_left_and_each_renewal() {
             let _ = timeout(millis(300), cluster.client(0).keep_alive(8)).await;
         }
         assert!((6..=10).contains(&cluster.client(1).time_to_live(7).await.unwrap()));
-        until(cluster, "the lease ends", || !has_row(cluster, &layout().lease(8))).await;
+        until(cluster, "the lease ends", || !has_row(cluster, &layout().lease_key(8))).await;
     });
 }
 
@@ -55,7 +55,7 @@ fn a_lease_ends_although_its_only_client_has_died_with_the_sequencer() {
         cluster.client(0).grant(7, 8).await.unwrap();
         cluster.kill(0);
         cluster.elect(1, &[]);
-        assert!(until(cluster, "the lease ends", || !has_row(cluster, &layout().lease(7))).await < secs(11));
+        assert!(until(cluster, "the lease ends", || !has_row(cluster, &layout().lease_key(7))).await < secs(11));
     });
 }
 
@@ -96,7 +96,7 @@ fn a_lease_ends_through_repeated_failovers_and_stalls() {
                     fail_over(cluster).await;
                 }
             }
-            until(cluster, "the lease ends", || !has_row(cluster, &layout().lease(7))).await;
+            until(cluster, "the lease ends", || !has_row(cluster, &layout().lease_key(7))).await;
             assert!(cluster.now() < secs(80), "{:?}", cluster.now());
         });
     }
@@ -110,7 +110,7 @@ fn failovers_in_quick_succession_end_each_abandoned_lease_and_no_other() {
             cluster.client(0).grant(7, ttl).await.unwrap();
             cluster.client(0).grant(8, ttl).await.unwrap();
             let mut served = Duration::ZERO;
-            while has_row(cluster, &layout().lease(7)) {
+            while has_row(cluster, &layout().lease_key(7)) {
                 // Up to half of a term is not stored. The first failover renews the lease, and the last ones add five seconds.
                 assert!(served < 2 * (secs(ttl as u64 + 5) + term), "a lease of {ttl} s has lasted for {served:?}");
                 sleep(term).await;
@@ -128,7 +128,7 @@ fn a_lease_does_not_end_while_its_holder_cannot_clear_the_checkpoint() {
         cluster.client(0).grant(7, 3).await.unwrap();
         fail_over(cluster).await;
         sleep(millis(500)).await;
-        refuse(cluster, |access| access.keys.contains(&layout().lease(7)));
+        refuse(cluster, |access| access.keys.contains(&layout().lease_key(7)));
         sleep(secs(10)).await;
         heal(cluster);
         sleep(secs(1)).await;
@@ -140,9 +140,9 @@ fn a_lease_does_not_end_while_its_holder_cannot_clear_the_checkpoint() {
 fn a_keep_alive_clears_the_checkpoint_before_it_is_confirmed_also_on_a_full_disk() {
     run(async |cluster| {
         cluster.client(0).grant(7, 60).await.unwrap();
-        let granted = cluster.rows(|stored| stored.get(&layout().lease(7)));
+        let granted = cluster.rows(|stored| stored.get(&layout().lease_key(7)));
         sleep(secs(40)).await;
-        assert_ne!(cluster.rows(|stored| stored.get(&layout().lease(7))), granted);
+        assert_ne!(cluster.rows(|stored| stored.get(&layout().lease_key(7))), granted);
         cluster.fill_disks(true);
         assert_eq!(cluster.client(1).keep_alive(7).await, Ok(60));
         cluster.fill_disks(false);
@@ -170,7 +170,7 @@ fn a_restore_and_a_recovery_ignore_checkpoints() {
             sleep(secs(40)).await;
             let snapshot = cluster.rows(|stored| stored.now());
             cluster.client(0).keep_alive(7).await.unwrap();
-            let take_back = |stored: &mut Rows| stored.take_back(&layout().head(), snapshot);
+            let take_back = |stored: &mut Rows| stored.take_back(&layout().head_row_key(), snapshot);
             if is_recovery {
                 cluster.recover(take_back)
             } else {
@@ -190,8 +190,8 @@ fn expiries_that_fill_each_round_take_turns_with_writes() {
         for id in 1..=60 {
             client.put(&format!("key/{id}"), &"v".repeat(50), id).await.unwrap();
         }
-        until(cluster, "the first lease ends", || (1..=60).any(|id| !has_row(cluster, &layout().lease(id)))).await;
+        until(cluster, "the first lease ends", || (1..=60).any(|id| !has_row(cluster, &layout().lease_key(id)))).await;
         client.put("other", "", 0).await.unwrap();
-        assert!((1..=60).filter(|id| has_row(cluster, &layout().lease(*id))).count() > 50);
+        assert!((1..=60).filter(|id| has_row(cluster, &layout().lease_key(*id))).count() > 50);
     });
 }

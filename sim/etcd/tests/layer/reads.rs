@@ -37,7 +37,7 @@ fn a_read_takes_the_mark_before_the_rows_and_the_head_after_them() {
 fn a_replica_that_lags_is_corrected_from_its_own_mark() {
     run(async |cluster| {
         // Reads of the head do not bring the replica with the rows up to date.
-        cluster.rows(|stored| stored.split(layout().log(0)));
+        cluster.rows(|stored| stored.split(layout().log_row_key(0)));
         let client = cluster.client(0);
         for number in 0..9 {
             client.put(&format!("key/{number}"), "", 0).await.unwrap();
@@ -78,7 +78,7 @@ fn a_new_generation_drops_the_cache_and_cancels_the_watchers() {
         // A tool has emptied the keyspace, and left its revision.
         let head = cluster.head();
         let head = Head { generation: 9, sequencer: 0, node: 0, commits: head.commits + 9, ..head };
-        let changes = [(layout().head(), Some(head.encode_to_vec().into())), (layout().current_value_key(b"a"), None)];
+        let changes = [(layout().head_row_key(), Some(head.encode_to_vec().into())), (layout().current_value_key(b"a"), None)];
         cluster.tamper(|stored| stored.write(changes));
         assert_eq!(client.get("a").await, Ok(None));
         assert!(stream.next::<WatchResponse>().await.unwrap().canceled);

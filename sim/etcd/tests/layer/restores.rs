@@ -6,7 +6,7 @@ const RAISE: i64 = rows::RESTORE_REVISION_BUMP;
 
 /// Gives the attachments, the current rows and the log with the head a shard each.
 fn split(cluster: &Cluster) {
-    for boundary in [layout().current_value_key(&[]), layout().log(0)] {
+    for boundary in [layout().current_value_key(&[]), layout().log_row_key(0)] {
         cluster.rows(|stored| stored.split(boundary));
     }
 }
@@ -31,14 +31,14 @@ fn the_log_is_replayed_into_an_old_shard_whatever_the_mark_says() {
 fn events_before_a_trimmed_gap_bring_no_deleted_key_back() {
     run(async |cluster| {
         split(cluster);
-        cluster.rows(|stored| stored.split(layout().log(3)));
+        cluster.rows(|stored| stored.split(layout().log_row_key(3)));
         let client = cluster.client(0);
         client.put("a", "", 0).await.unwrap();
         let early = cluster.rows(|stored| stored.now());
         client.delete("a").await.unwrap();
         client.compact(client.put("b", "", 0).await.unwrap()).await.unwrap();
-        until(cluster, "the deletion is trimmed", || !has_row(cluster, &layout().log(3))).await;
-        cluster.restore(|stored| stored.take_back(&layout().log(2), early));
+        until(cluster, "the deletion is trimmed", || !has_row(cluster, &layout().log_row_key(3))).await;
+        cluster.restore(|stored| stored.take_back(&layout().log_row_key(2), early));
         repaired(cluster).await;
         assert_eq!(client.get("a").await, Ok(None));
     });
@@ -51,7 +51,7 @@ fn a_key_gets_the_attachment_that_it_lacks_and_expires() {
         cluster.client(0).grant(7, 9).await.unwrap();
         cluster.client(0).put("a", "", 7).await.unwrap();
         applied(cluster).await;
-        cluster.restore(|stored| stored.take_back(&layout().attachment(7, b"a"), 0));
+        cluster.restore(|stored| stored.take_back(&layout().lease_attachment_key(7, b"a"), 0));
         repaired(cluster).await;
         until(cluster, "the key expires", || !has_row(cluster, &layout().current_value_key(b"a"))).await;
     });
@@ -65,7 +65,7 @@ fn the_revision_jumps_above_every_row_and_only_once() {
         let early = cluster.rows(|stored| stored.now());
         let last = cluster.client(0).put("a", "", 0).await.unwrap();
         applied(cluster).await;
-        cluster.restore(|stored| stored.take_back(&layout().head(), early));
+        cluster.restore(|stored| stored.take_back(&layout().head_row_key(), early));
         // The first repair fails after it has raised the head.
         let mut claims = 0;
         cluster.decide(move |access| {

@@ -36,7 +36,7 @@ pub fn layout() -> rows::RowKeys {
 }
 
 pub fn is_commit(access: &Access) -> bool {
-    access.is(Kind::Write, &layout().head())
+    access.is(Kind::Write, &layout().head_row_key())
 }
 
 pub fn is_applying(access: &Access) -> bool {

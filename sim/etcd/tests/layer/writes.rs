@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use matrixkv_base::wire::{Edit, Program, Step, Ttl};
-use matrixkv_etcd::fence_appliers;
+use matrixkv_etcd::fence_off_log_appliers;
 
 use crate::support::*;
 
@@ -46,7 +46,7 @@ fn a_late_part_of_a_failed_attempt_spares_the_committed_one() {
         let keys = || (0..9).map(|number| format!("key/{number}"));
         client.put("first", "", 0).await.unwrap();
         applied(cluster).await;
-        let parts = layout().staged_part_key(0, 0, 0).slice(..layout().head().len());
+        let parts = layout().staged_part_key(0, 0, 0).slice(..layout().head_row_key().len());
         cluster.once(Fate::Postpone(secs(2)), move |access| access.is(Kind::Write, &parts));
         // The routing tries a refused write again, so the first attempt must lose its caller.
         timeout(millis(25), transact(&client, &puts(keys(), "failed"))).await.unwrap_err();
@@ -110,8 +110,8 @@ fn a_late_write_of_an_applier_does_not_enter_a_restored_keyspace() {
         let write = |key, edit| Step::Write(key, edit, Ttl::Forever);
         cluster.tamper(|stored| {
             let copy = |lane: Bytes| write(lane.clone(), Edit::Put(stored.get(&lane).unwrap()));
-            for then in [vec![write(layout().applier(), Edit::Remove)], layout().fence_rows().map(copy).collect()] {
-                stored.run(&fence_appliers(Program { then, ..Program::default() }));
+            for then in [vec![write(layout().applier_id_key(), Edit::Remove)], layout().fence_rows().map(copy).collect()] {
+                stored.run(&fence_off_log_appliers(Program { then, ..Program::default() }));
             }
         });
         sleep(secs(3)).await;
@@ -148,6 +148,6 @@ fn a_compaction_cures_a_full_disk() {
         assert_eq!(client.put("d", "", 0).await, Err(Status::NO_SPACE));
         assert_eq!(client.delete("a").await, Ok(1));
         client.compact(cluster.head().revision).await.unwrap();
-        until(cluster, "the history is removed", || !has_row(cluster, &layout().log(4))).await;
+        until(cluster, "the history is removed", || !has_row(cluster, &layout().log_row_key(4))).await;
     });
 }

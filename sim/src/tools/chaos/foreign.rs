@@ -71,7 +71,7 @@ async fn nonsense(cluster: &ProcessCluster, store: &ForeignStore) -> String {
 
 /// Waits until the disk of `folder` is nearly full.
 async fn full_disk(cluster: &ProcessCluster, folder: &Path) -> String {
-    let available = || cluster.client_env(0).disk().space(folder).map_or(u64::MAX, |space| space.available);
+    let available = || cluster.client_env(0).disk().space(folder).map_or(u64::MAX, |space| space.available_bytes);
     let least = FREE_BYTES_MIN.min(available() / 2);
     while available() >= least {
         cluster.sleep(GLANCE).await;

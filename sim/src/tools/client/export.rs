@@ -5,7 +5,7 @@ use std::{ops::Range, time::Duration};
 
 use matrixkv::{
     client::{
-        api::export::{Next, Page, path},
+        api::export::{Next, Page, page_request_path},
         row_format::{escape, unescape},
     },
     types::KeyRange,
@@ -143,7 +143,7 @@ fn add(rows: &mut Rows, from: &[u8], page: &Page, end: &str) -> Result<(), Strin
 }
 
 async fn page(client: &mut Client<impl Cluster>, node: usize, from: &str, view: Option<&str>) -> Result<Page, String> {
-    match client.send(node, "GET", &path(from, view, PAGE_BYTES), None, &[]).await {
+    match client.send(node, "GET", &page_request_path(from, view, PAGE_BYTES), None, &[]).await {
         Some(Ok(answer)) if answer.status == 200 => serde_json::from_slice(&answer.body)
             .map_err(|error| wrong(client, node, "an export", format!("cannot be read: {error}"))),
         Some(Ok(answer)) => Err(format!("{} {}", answer.status, String::from_utf8_lossy(&answer.body))),

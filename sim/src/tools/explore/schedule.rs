@@ -19,7 +19,7 @@ use crate::{
 static OF_THE_ENGINE: LazyLock<BTreeSet<&str>> = LazyLock::new(|| {
     let probes = probe::all_probes()
         .into_iter()
-        .filter(|probe| matches!(probe.area, probe::Area::Engine | probe::Area::DiskSpace));
+        .filter(|probe| matches!(probe.area, probe::Subsystem::Engine | probe::Subsystem::DiskSpace));
     probes.map(|probe| probe.situation).collect()
 });
 

@@ -11,7 +11,7 @@ mod steering;
 
 use std::time::Duration;
 
-use matrixkv::{probe::Area, types::Rng};
+use matrixkv::{probe::Subsystem, types::Rng};
 
 pub use self::{gaps::Gaps, situations::SITUATIONS, steering::Steering};
 use crate::{
@@ -180,7 +180,7 @@ impl Situation {
         workload::families().into_iter().filter(|family| self.families.contains(&family.name))
     }
 
-    fn areas(&self) -> Vec<Area> {
+    fn areas(&self) -> Vec<Subsystem> {
         self.families().flat_map(|family| family.areas).copied().collect()
     }
 }

@@ -91,7 +91,7 @@ mod tests {
     #[test]
     fn a_hunt_turns_to_its_gaps_and_repeats_no_seed() {
         let mut all = Counters::default();
-        let is_reached = |probe: &probe::Probe| probe.area != probe::Area::Users;
+        let is_reached = |probe: &probe::Probe| probe.area != probe::Subsystem::Users;
         for probe in probe::all_probes().into_iter().filter(is_reached) {
             all.probe(probe.situation, 1);
         }

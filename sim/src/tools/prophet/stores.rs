@@ -49,11 +49,11 @@ pub fn info(id: StoreId, node: NodeToken) -> StoreInfo {
         name: format!("node{}", node.0),
         raft_address: format!("host{}:1", node.0),
         client_address: format!("host{}:2", node.0),
-        build: ClusterVersion::BUILD,
+        supported_cluster_version: ClusterVersion::BUILD,
         data_dir_version: ClusterVersion::FIRST,
         labels: vec![],
-        capacity: 1 << 40,
-        available: 1 << 39,
+        disk_capacity_bytes: 1 << 40,
+        available_disk_bytes: 1 << 39,
         shard_count: 0,
         leader_count: 0,
         heartbeat_ms: STORE_HEARTBEAT_TICKS * super::TICK.as_millis() as u64,
@@ -90,7 +90,7 @@ impl Stores {
         for (n, shard) in created.into_iter().enumerate() {
             let shard = Shard { peers: peers(&stores, n), epoch: Epoch { conf_ver: 5, ..shard.epoch }, ..shard };
             let (id, route) = (shard.id, ShardRoute { shard, leader: None, term: 5 });
-            all.shards.insert(id, ShardHeartbeat { route, caught_up: vec![], down: vec![], size: SHARD_BYTES });
+            all.shards.insert(id, ShardHeartbeat { route, caught_up_replicas: vec![], down_replicas: vec![], size_bytes: SHARD_BYTES });
             all.change(id, |_| {});
         }
         all.changed.clear();
@@ -149,7 +149,7 @@ impl Stores {
     /// Whether the first shard of a lost store gets a new replica.
     pub fn is_repair_begun(&self) -> bool {
         let heartbeats = self.unhealthy.iter().map(|shard| &self.shards[shard]);
-        heartbeats.filter(|heartbeat| !heartbeat.down.is_empty()).any(|heartbeat| heartbeat.route.shard.peers.len() > 3)
+        heartbeats.filter(|heartbeat| !heartbeat.down_replicas.is_empty()).any(|heartbeat| heartbeat.route.shard.peers.len() > 3)
     }
 
     /// A store is gone for good.
@@ -162,7 +162,7 @@ impl Stores {
 
     /// Changes a shard. It elects another leader if it has lost its own.
     fn change(&mut self, id: ShardId, change: impl FnOnce(&mut ShardRoute)) {
-        let ShardHeartbeat { route, caught_up, down, .. } = self.shards.get_mut(&id).expect("Prophet knows no others");
+        let ShardHeartbeat { route, caught_up_replicas: caught_up, down_replicas: down, .. } = self.shards.get_mut(&id).expect("Prophet knows no others");
         let before = route.leader;
         change(route);
         let (here, lost): (Vec<_>, Vec<_>) =
@@ -191,7 +191,7 @@ pub fn heartbeat(store: StoreId, node: NodeToken) -> ProphetRequest {
     ProphetRequest::StoreHeartbeat(Box::new(StoreHeartbeat {
         info: info(store, node),
         quarantined: vec![],
-        leaderless: vec![],
+        leaderless_replicas: vec![],
         missing_shards: vec![],
     }))
 }

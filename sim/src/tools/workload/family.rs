@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use matrixkv::{probe::Area, types::Rng};
+use matrixkv::{probe::Subsystem, types::Rng};
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::phases::Phases;
@@ -60,5 +60,5 @@ pub struct Family {
     /// The kinds of faults that each of its seeds has.
     pub faults: &'static [&'static str],
     /// The areas whose probes it exists to reach. `at-probe` waits for those.
-    pub areas: &'static [Area],
+    pub areas: &'static [Subsystem],
 }

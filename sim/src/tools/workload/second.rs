@@ -6,7 +6,7 @@
 use std::{sync::OnceLock, time::Duration};
 
 use futures_util::future::LocalBoxFuture;
-use matrixkv::{probe::Area, types::Rng};
+use matrixkv::{probe::Subsystem, types::Rng};
 
 use crate::{
     check::{Invariant, settings},
@@ -120,7 +120,7 @@ pub async fn exercise(world: &World, kinds: &[&str], rng: &mut Rng) -> Option<()
     let (now, knobs) = (world.now(), world.knobs());
     let mut plan = Plan { heal_at: now + LENGTH * 9 / 10, ..Plan::empty(now + LENGTH) };
     for nth in 1..=4 {
-        plan = plan.with(now + LENGTH * nth / 6, draw_fault(kinds, &[Area::Raft, Area::Commits], knobs, rng));
+        plan = plan.with(now + LENGTH * nth / 6, draw_fault(kinds, &[Subsystem::Raft, Subsystem::Commits], knobs, rng));
     }
     // The sites belong to the whole run, so they would strike the original of a copy too.
     if kinds == ORDINARY && rng.chance(0.5) {
@@ -133,7 +133,7 @@ pub async fn exercise(world: &World, kinds: &[&str], rng: &mut Rng) -> Option<()
 }
 
 /// Injects up to `most` faults of these `kinds`, one after the other, and heals them. `at-probe` waits in the `areas`.
-pub async fn harm(world: &World, kinds: &[&str], areas: &[Area], most: u64, mut rng: Rng) {
+pub async fn harm(world: &World, kinds: &[&str], areas: &[Subsystem], most: u64, mut rng: Rng) {
     let mut plan = Plan::empty(Duration::ZERO);
     for _ in 0..rng.between(0, most) {
         let (at, fault) = (
@@ -148,7 +148,7 @@ pub async fn harm(world: &World, kinds: &[&str], areas: &[Area], most: u64, mut 
 }
 
 /// The shortest of some draws.
-fn draw_fault(kinds: &[&str], areas: &[Area], knobs: &Knobs, rng: &mut Rng) -> Fault {
+fn draw_fault(kinds: &[&str], areas: &[Subsystem], knobs: &Knobs, rng: &mut Rng) -> Fault {
     let kinds = Vec::from_iter(kinds.iter().map(|name| Kind::named(name)).filter(|kind| kind.is_possible(knobs)));
     let kind = pick(rng, &kinds);
     let mut fault = (0..3).map(|_| kind.draw(knobs, rng)).min_by_key(Fault::lasts).expect("one is drawn");

@@ -253,7 +253,7 @@ mod tests {
             let change = RowChange {
                 key: key.into(),
                 epoch: Epoch::FIRST,
-                time: 0,
+                shard_time_millis: 0,
                 cause: ChangeCause::Write { id: None, is_done: true },
                 before: state(Some(0)),
                 after: state(value.map(|_| index)),

@@ -16,7 +16,7 @@ use matrixkv::{
     types::Order,
     wire::{
         Change, DataReply, Edit, ExportedPage, FoundValue, Op, OpResult, RangeOp, RangeReply, ReadDetail, Step,
-        StepResult, Ttl, TxnId, TxnOp, TxnReply, When, Write, WriteDetail, Written,
+        StepResult, Ttl, TxnId, TxnOp, TxnReply, When, Write, WriteReplyDetail, Written,
     },
 };
 
@@ -52,7 +52,7 @@ struct Call<'a> {
 /// The version of its key that an answer shows.
 pub(super) fn version(answer: &OpResult) -> Option<u64> {
     match answer {
-        OpResult::Found(Some(found), ReadDetail::Version | ReadDetail::Ttl) => Some(found.version),
+        OpResult::Found(Some(found), ReadDetail::Version | ReadDetail::VersionAndTtl) => Some(found.version),
         OpResult::Written(written) => written.condition_result.version,
         _ => None,
     }
@@ -167,7 +167,7 @@ impl Call<'_> {
 
     /// The content before a write, if the answer has it.
     fn old(&self) -> Option<Content> {
-        self.write().filter(|write| write.detail == WriteDetail::OldValue)?;
+        self.write().filter(|write| write.detail == WriteReplyDetail::OldValue)?;
         Some(self.written()?.old_value.as_deref().map(text))
     }
 }
@@ -329,9 +329,9 @@ impl History {
                 self.read_rows(call, &rows, next.as_deref().unwrap_or(&range.end));
             }
             (Op::Txn(op), OpResult::Txn(answer)) => self.read_in_transaction(call, op, answer),
-            (Op::Export { view, .. }, OpResult::Exported(ExportedPage { rows, end, next, .. })) => {
+            (Op::Export { view, .. }, OpResult::Exported(ExportedPage { rows, end, next_page_cursor: next, .. })) => {
                 let holds_view = |other: &&Call| match other.answer {
-                    Some((_, OpResult::Exported(ExportedPage { next: Some((_, held)), .. }))) => Some(*held) == *view,
+                    Some((_, OpResult::Exported(ExportedPage { next_page_cursor: Some((_, held)), .. }))) => Some(*held) == *view,
                     _ => false,
                 };
                 let first_page = calls.iter().find(holds_view).unwrap_or(call);
@@ -376,7 +376,7 @@ impl History {
                 }
             }
             (_, TxnReply::Observed(seen)) => {
-                op.keys().zip(seen).filter(|(_, seen)| !seen.is_in_doubt).for_each(|(key, seen)| add(key, &seen.found));
+                op.keys().zip(seen).filter(|(_, seen)| !seen.may_be_stale).for_each(|(key, seen)| add(key, &seen.found));
             }
             _ => {}
         }
@@ -409,7 +409,7 @@ impl History {
 
     /// The TTL that is left fits a write of that value.
     fn judge_ttl(&mut self, call: &Call, calls: &[Call]) {
-        let Some((at, OpResult::Found(Some(FoundValue { millis_left, value, .. }), ReadDetail::Ttl))) = call.answer
+        let Some((at, OpResult::Found(Some(FoundValue { millis_left, value, .. }), ReadDetail::VersionAndTtl))) = call.answer
         else {
             return;
         };

@@ -32,7 +32,7 @@ thread_local! {
 impl Cluster {
     /// Calls the store `id`, and judges the claims that it makes meanwhile.
     pub(super) fn call<T>(&mut self, id: u64, call: impl FnOnce(&mut Node) -> T) -> T {
-        read_trace::set_listener(|claim| CLAIMS.with_borrow_mut(|claims| claims.push(claim)));
+        read_trace::set_trace_listener(|claim| CLAIMS.with_borrow_mut(|claims| claims.push(claim)));
         CLAIMS.take();
         let result = call(self.node(id));
         for claim in CLAIMS.take() {
@@ -72,7 +72,7 @@ impl Cluster {
             let view = node.disk.view();
             match logs.read(*id as usize, &view).and_then(|()| inspect(&view)) {
                 Ok(found) => {
-                    found.faults.iter().for_each(|why| self.violation(Invariant::Ranges, format!("store {id}: {why}")));
+                    found.inconsistencies.iter().for_each(|why| self.violation(Invariant::Ranges, format!("store {id}: {why}")));
                 }
                 Err(error) => self.violation(Invariant::Applied, format!("store {id} cannot be read: {error}")),
             }

@@ -171,7 +171,7 @@ impl Cluster {
             "wind-down" => self.input(words.number(1), Input::RetryLeaderTransfers),
             "free" => self.set_free_bytes(words.number(1), words.number(2)),
             "slack" => self.node(words.number(1)).store.set_reusable_bytes(words.number(2)),
-            "flush" => self.node(words.number(1)).store.set_flush_bytes(words.number(2)),
+            "flush" => self.node(words.number(1)).store.set_next_flush_bytes(words.number(2)),
             "rot" => self.rot(words.number(1), words.word(2)),
             "fate" => self.tell_fate(words.number(1), words.word(2), words.word(3)),
             "damage" => self.damage(words.number(1), words.word(2)),

@@ -8,7 +8,7 @@ use matrixkv::{
     store::OverdueTxnKeys,
     types::StoreId,
     wire::{
-        Change, DataReply, Effect, KeyUse, LockOwner, LockRequest, ObservedKey, Op, OpResult, Settlements, Ttl, TxnId,
+        Change, DataReply, CommittedKeyChange, KeyUse, LockOwner, LockRequest, ObservedKey, Op, OpResult, KeysToUnlock, Ttl, TxnId,
         TxnOp, TxnReply,
     },
 };
@@ -29,7 +29,7 @@ struct Coordinator {
     /// The new value of each key; empty for a deletion.
     values: BTreeMap<Bytes, Bytes>,
     /// The effects on the keys that the transaction has locked.
-    effects: Settlements,
+    effects: KeysToUnlock,
     /// The first request is sent until a copy of it is done.
     requests: VecDeque<TxnOp>,
     /// The copies of the first request.
@@ -85,19 +85,19 @@ impl Coordinator {
             true => seen.found.as_ref().map(|_| Change::Remove),
             false => Some(Change::Put(value.clone(), Ttl::Forever)),
         };
-        let effect = change.map(|change| Effect::of(seen.revision, change));
+        let effect = change.map(|change| CommittedKeyChange::from_change(seen.revision, change));
         self.effects.push((key.clone(), effect));
         if self.requests.is_empty() {
             self.requests.push_back(TxnOp::Decide(self.owner.clone(), self.effects.clone()));
         }
     }
 
-    fn released(&self) -> Settlements {
+    fn released(&self) -> KeysToUnlock {
         self.values.keys().map(|key| (key.clone(), None)).collect()
     }
 
     /// The primary lock goes last, since it is the only record of the commit.
-    fn settle(&mut self, keys: Settlements, has_primary: bool) {
+    fn settle(&mut self, keys: KeysToUnlock, has_primary: bool) {
         let LockOwner { id, primary } = self.owner.clone();
         self.requests = keys.into_iter().map(|key| TxnOp::Settle(id, vec![key])).collect();
         self.requests.extend(has_primary.then(|| TxnOp::RemovePrimaryLocks(vec![(primary, id)])));

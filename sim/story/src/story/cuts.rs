@@ -41,7 +41,7 @@ impl Cuts {
         match (step, reply, self.pauses.get(&(store, cut))) {
             (_, ConsistentSnapshotReply::Paused, _) => drop(self.pauses.insert((store, cut), (now, None))),
             (
-                ConsistentSnapshotStep::Page { range, .. },
+                ConsistentSnapshotStep::ReadPage { range, .. },
                 ConsistentSnapshotReply::Page(page) | ConsistentSnapshotReply::PageWithTimestamp(page, _),
                 Some((paused, Some(resumed))),
             ) => {
@@ -67,7 +67,7 @@ fn scans(mut start: Vec<u8>, page: &ConsistentSnapshotPage) -> Vec<(Op, OpResult
     let mut finish = |range: KeyRange, rows| {
         scans.push((Op::scan(range, u32::MAX, u32::MAX), OpResult::Rows { rows, next: None }));
     };
-    for ConsistentSnapshotRow { key, content, writer } in &page.rows {
+    for ConsistentSnapshotRow { key, value_and_ttl_millis: content, write_lock: writer } in &page.rows {
         if writer.is_some() {
             let start = std::mem::replace(&mut start, KeyRange::of_key(key).end);
             finish(KeyRange { start, end: key.to_vec() }, std::mem::take(&mut rows));
@@ -75,7 +75,7 @@ fn scans(mut start: Vec<u8>, page: &ConsistentSnapshotPage) -> Vec<(Op, OpResult
             rows.extend(content.as_ref().map(|(value, _): &(Bytes, _)| (key.clone(), value.clone())));
         }
     }
-    finish(KeyRange { start, end: page.next.as_ref().unwrap_or(&page.end).to_vec() }, rows);
+    finish(KeyRange { start, end: page.next_page_cursor.as_ref().unwrap_or(&page.end).to_vec() }, rows);
     scans
 }
 
@@ -92,11 +92,11 @@ impl Cluster {
             time @ ("hurry" | "lapse") => {
                 return self.input(store, Input::WritePauseTimer { snapshot, has_expired: time == "lapse" });
             }
-            "pause" => ConsistentSnapshotStep::Pause(SELDOM, words.get(4) != Some("scan")),
+            "pause" => ConsistentSnapshotStep::PauseWrites(SELDOM, words.get(4) != Some("scan")),
             "resume" => ConsistentSnapshotStep::ResumeWrites,
             "page" => {
                 let range = KeyRange { start: words.word(4).into(), end: Vec::new() };
-                ConsistentSnapshotStep::Page { range, rows_max: u32::MAX, bytes_max: u32::MAX }
+                ConsistentSnapshotStep::ReadPage { range, rows_max: u32::MAX, bytes_max: u32::MAX }
             }
             "end" => ConsistentSnapshotStep::Release,
             other => panic!("no such step of a cut: {other}"),

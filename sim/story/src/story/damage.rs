@@ -31,7 +31,7 @@ impl Cluster {
             }
             "machine" => {
                 // The first byte of a number that has more.
-                let row = ApplyState { machine: [&row.machine[..], &[0x80]].concat().into(), ..row };
+                let row = ApplyState { machine_metadata: [&row.machine_metadata[..], &[0x80]].concat().into(), ..row };
                 batch.put(Table::Group, group_key(SHARD), encode(&row).into());
             }
             "value" => {
@@ -70,7 +70,7 @@ impl Cluster {
         self.input(
             id,
             Input::CorruptValues(
-                [(key.to_owned().into(), CorruptionStatus { repair_state, can_overwrite: true })].into(),
+                [(key.to_owned().into(), CorruptionStatus { repair_state, can_overwrite_value: true })].into(),
             ),
         );
     }

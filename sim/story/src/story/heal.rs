@@ -34,7 +34,7 @@ impl Cluster {
         observer.ask_for_leaks(&self.stores().iter().map(|id| *id as usize).collect::<Vec<_>>());
         // Stores that are turned by hand make no calls.
         self.stores().iter().for_each(|id| {
-            self.observe(*id, &TraceEvent::PendingWork { component: NodeComponent::Calls, counts: vec![] })
+            self.observe(*id, &TraceEvent::PendingWork { component: NodeComponent::Rpcs, counts: vec![] })
         });
         self.demand(|cluster| cluster.unfinished(&observer));
         let written = self.requests.all.iter().filter(|request| !request.op.is_read());
@@ -55,7 +55,7 @@ impl Cluster {
         self.now += FORGETTING_MILLIS * 1_000_000;
         self.run(1, &[]);
         for key in keys {
-            self.serve(&Op::Read(Read { key: key.clone(), detail: ReadDetail::Version }));
+            self.serve(&Op::Read(Read { key: key.clone(), requested_fields: ReadDetail::Version }));
         }
     }
 
@@ -105,15 +105,15 @@ impl Cluster {
 
     /// Reads `key` through each store. If it has a TTL, it is gone soon after that.
     fn read_everywhere(&mut self, key: &Bytes) {
-        let read = |detail| Op::Read(Read { key: key.clone(), detail });
-        let fetch = read(ReadDetail::Ttl);
+        let read = |detail| Op::Read(Read { key: key.clone(), requested_fields: detail });
+        let fetch = read(ReadDetail::VersionAndTtl);
         let found = self.serve(&fetch);
         self.stores().into_iter().for_each(|id| self.ask(id, read(ReadDetail::Version)));
         self.deliver(WAVES_MAX, &[]);
         let Some(OpResult::Found(Some(FoundValue { millis_left: Some(millis), .. }), _)) = found else { return };
         self.now += millis * 1_000_000;
         let end = self.now + GRACE_MILLIS * 1_000_000;
-        while !self.is_violated() && self.serve(&fetch) != Some(OpResult::Found(None, ReadDetail::Ttl)) {
+        while !self.is_violated() && self.serve(&fetch) != Some(OpResult::Found(None, ReadDetail::VersionAndTtl)) {
             if self.now > end {
                 let why = format!("key {} is still there {GRACE_MILLIS} ms after its lifetime", key.escape_ascii());
                 return self.violation(Invariant::Converged, why);

@@ -56,7 +56,7 @@ impl Kind {
                 Kind::Confirm
             }
             Input::LeadershipConfirmations { .. } => Kind::ConfirmAck,
-            Input::ShardOrders(_) => Kind::Order,
+            Input::OperatorCommands(_) => Kind::Order,
             Input::SplitIds { .. } => Kind::SplitIds,
             _ => Kind::Other,
         }
@@ -140,7 +140,7 @@ impl Message {
             Input::LeadershipConfirmations { store, confirmations } => {
                 Input::LeadershipConfirmations { store: *store, confirmations: confirmations.clone() }
             }
-            Input::ShardOrders(orders) => Input::ShardOrders(orders.clone()),
+            Input::OperatorCommands(orders) => Input::OperatorCommands(orders.clone()),
             _ => return None,
         };
         Some(Message { input, ..*self })
@@ -235,7 +235,7 @@ impl Network {
     pub fn loses(&mut self, input: &Input) -> Option<&'static str> {
         match input {
             Input::Chunk(chunk) => self.lost_chunk.take_if(|lost| *lost == chunk.number).map(|_| "chunk"),
-            Input::ChunkAck(SnapshotAck { state: SnapshotState::Staged(number), .. }) => {
+            Input::ChunkAck(SnapshotAck { state: SnapshotState::ChunksStaged(number), .. }) => {
                 self.deaf_from.filter(|from| number >= from).map(|_| "acknowledgement")
             }
             _ => None,

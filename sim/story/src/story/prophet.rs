@@ -6,7 +6,7 @@ use matrixkv::{
     store::{Input, Send, stored_orphaned_ranges},
     types::{ClusterVersion, Epoch, KeyRange, Peer, PeerRole, ReplicaId, Shard, ShardId, ShardRoute, StoreId},
     wire::{
-        LeaderlessReplica, MembershipQuery, OperatorCommand, OrphanedKeysServedElsewhere, Recovery, RemovalNotice,
+        LeaderlessReplica, MembershipQuery, OperatorCommand, OrphanedKeysServedElsewhere, ShardRecoveryCommand, RemovalNotice,
         ShardStep, StoreHeartbeatResponse,
     },
 };
@@ -29,7 +29,7 @@ pub(super) struct Prophet {
     shards: BTreeMap<ShardId, Shard>,
     ids_given: u64,
     /// The orders of `recover-all`.
-    recoveries: Vec<Recovery>,
+    recoveries: Vec<ShardRecoveryCommand>,
     /// Whether `seek` was given.
     is_seeking: bool,
 }
@@ -71,7 +71,7 @@ impl Cluster {
             stores: vec![],
             members: vec![],
             shards_to_create: vec![],
-            recover: vec![],
+            recoveries_to_run: vec![],
             lost_quorum_shards: vec![],
             version: ClusterVersion::BUILD,
             target_data_dir_version: ClusterVersion::BUILD,
@@ -110,8 +110,8 @@ impl Cluster {
             let replica = ReplicaId(100 + shard.0);
             Shard { id: shard, range, epoch, peers: vec![Peer { replica, ..peer(id, PeerRole::Voter) }] }
         });
-        let recovery = Recovery { shard: SHARD, replica: ReplicaId(id * 10), new_shards: into.collect() };
-        let orders = StoreHeartbeatResponse { recover: vec![recovery], ..self.orders() };
+        let recovery = ShardRecoveryCommand { shard: SHARD, replica: ReplicaId(id * 10), new_shards: into.collect() };
+        let orders = StoreHeartbeatResponse { recoveries_to_run: vec![recovery], ..self.orders() };
         self.input(id, Input::StoreHeartbeatResponse(orders));
     }
 
@@ -125,10 +125,10 @@ impl Cluster {
                 peers,
                 range: shard.range,
             };
-            let recovery = Recovery { shard: shard.id, replica, new_shards: vec![into] };
+            let recovery = ShardRecoveryCommand { shard: shard.id, replica, new_shards: vec![into] };
             self.input(
                 id,
-                Input::StoreHeartbeatResponse(StoreHeartbeatResponse { recover: vec![recovery], ..self.orders() }),
+                Input::StoreHeartbeatResponse(StoreHeartbeatResponse { recoveries_to_run: vec![recovery], ..self.orders() }),
             );
         }
     }
@@ -148,10 +148,10 @@ impl Cluster {
                 let replica = shard.peer_on(StoreId(id)).expect("the store is a member").replica;
                 let peers = vec![Peer { replica: ReplicaId(self.prophet.new_id()), ..peer(id, PeerRole::Voter) }];
                 let into = Shard { epoch: shard.epoch.after_quorum_loss(), peers, ..shard };
-                self.prophet.recoveries.push(Recovery { shard: into.id, replica, new_shards: vec![into] });
+                self.prophet.recoveries.push(ShardRecoveryCommand { shard: into.id, replica, new_shards: vec![into] });
             }
         }
-        let orders = StoreHeartbeatResponse { recover: self.prophet.recoveries.clone(), ..self.orders() };
+        let orders = StoreHeartbeatResponse { recoveries_to_run: self.prophet.recoveries.clone(), ..self.orders() };
         self.input(id, Input::StoreHeartbeatResponse(orders));
     }
 
@@ -168,8 +168,8 @@ impl Cluster {
     pub(super) fn recover_empty(&mut self, id: u64) {
         let peers = vec![Peer { replica: ReplicaId(100 + SHARD.0), ..peer(id, PeerRole::Voter) }];
         let shard = Shard { id: SHARD, range: KeyRange::all(), epoch: Epoch::FIRST.after_quorum_loss(), peers };
-        let recovery = Recovery { shard: SHARD, replica: ReplicaId::NONE, new_shards: vec![shard] };
-        let orders = StoreHeartbeatResponse { recover: vec![recovery], ..self.orders() };
+        let recovery = ShardRecoveryCommand { shard: SHARD, replica: ReplicaId::NONE, new_shards: vec![shard] };
+        let orders = StoreHeartbeatResponse { recoveries_to_run: vec![recovery], ..self.orders() };
         self.input(id, Input::StoreHeartbeatResponse(orders));
     }
 
@@ -187,7 +187,7 @@ impl Cluster {
         };
         let shard = self.store(id).status().routes.remove(0).shard;
         let conf_ver = conf_ver.unwrap_or(shard.epoch.conf_ver);
-        self.input(id, Input::ShardOrders(vec![OperatorCommand { shard: shard.id, conf_ver, step }]));
+        self.input(id, Input::OperatorCommands(vec![OperatorCommand { shard: shard.id, conf_ver, step }]));
     }
 
     /// Prophet sends store `id` an order for the shard of `key`, about the replica on store `on`. It decides on the
@@ -207,7 +207,7 @@ impl Cluster {
             (other, _) => panic!("no such change: {other}"),
         };
         let order = OperatorCommand { shard: shard.id, conf_ver: shard.epoch.conf_ver, step };
-        self.network.send(PROPHET, id, Input::ShardOrders(vec![order]));
+        self.network.send(PROPHET, id, Input::OperatorCommands(vec![order]));
     }
 
     /// Without checks Prophet answers only the question for the ids of a split, and always with the same ones.
@@ -217,7 +217,7 @@ impl Cluster {
                 let ids = Some(self.split_ids(replicas.into()));
                 self.network.send(PROPHET, id, Input::SplitIds { shard, ids });
             }
-            Send::Absorb { shard, right, is_status_check, start } => {
+            Send::AbsorbRequest { shard, right, is_status_check, start } => {
                 if let Some(route) = self.route(id, &start).filter(|route| route.shard.id == shard) {
                     self.prophet.learn(route.shard);
                 }
@@ -235,7 +235,7 @@ impl Cluster {
                 });
             }
             Send::StoreHeartbeat(heartbeat) if self.prophet.is_seeking => {
-                for LeaderlessReplica { replica, log_end: (_, index), .. } in &heartbeat.leaderless {
+                for LeaderlessReplica { replica, last_log_term_and_index: (_, index), .. } in &heartbeat.leaderless_replicas {
                     self.write_line(|| format!("  {id} tells Prophet: {replica} has data up to {index}"));
                 }
             }

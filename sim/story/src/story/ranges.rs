@@ -5,7 +5,7 @@ use bytes::Bytes;
 use matrixkv::{
     store::{Input, Ticket},
     types::{KeyRange, ShardId},
-    wire::{DataReply, FrozenShard, OpResult, Poll, RangeOp, RangeReply, Span, SplitOrMergeCommand},
+    wire::{DataReply, FrozenShard, OpResult, WatchPoll, RangeOp, RangeReply, RevisionSpan, SplitOrMergeCommand},
 };
 
 use super::{Cluster, commands::Words, settings::SELDOM};
@@ -50,7 +50,7 @@ impl Cluster {
                 let nth = words.optional(3).map_or(count, |nth| nth as usize);
                 let offer = self.requests.offers.get_mut(nth.wrapping_sub(1)).expect("the frozen shard is missing");
                 offer.tickets.push(ticket);
-                RangeOp::Absorb { via: key(), right: offer.right.clone(), confirm_only: offer.only_asks }
+                RangeOp::AbsorbRightNeighbour { via: key(), right: offer.right.clone(), confirm_only: offer.only_asks }
             }
             "carry" => {
                 let (from, to) = (words.number(1), words.last_number(2));
@@ -63,14 +63,14 @@ impl Cluster {
             }
             "idle" => {
                 let shard = self.route(words.number(1), &key()).expect("the shard is missing").shard;
-                let order = SplitOrMergeCommand { shard: shard.id, version: shard.epoch.version, split_key: None };
-                self.input(words.number(1), Input::BoundaryOrders(vec![order]));
+                let order = SplitOrMergeCommand { shard: shard.id, epoch_version: shard.epoch.version, split_key: None };
+                self.input(words.number(1), Input::SplitAndMergeCommands(vec![order]));
                 return true;
             }
             "poll" => {
-                let spans = vec![Span { range: range(words, 2), revision: words.number(4) }];
+                let spans = vec![RevisionSpan { range: range(words, 2), revision: words.number(4) }];
                 let wait = words.after("wait").map(|_| SELDOM).unwrap_or_default();
-                let poll = Poll { spans, wait, bytes_max: u32::MAX, allows_followers: words.after("any").is_some() };
+                let poll = WatchPoll { spans, wait_timeout: wait, response_bytes_max: u32::MAX, allows_followers: words.after("any").is_some() };
                 self.requests.polls += 1;
                 self.input(words.number(1), Input::Poll(Ticket(self.requests.polls), Box::new(poll)));
                 return true;
@@ -89,7 +89,7 @@ impl Cluster {
         let offer = &mut self.requests.offers[place];
         offer.tickets.push(ticket);
         offer.is_carried = true;
-        let op = RangeOp::Absorb { via, right: offer.right.clone(), confirm_only: offer.only_asks };
+        let op = RangeOp::AbsorbRightNeighbour { via, right: offer.right.clone(), confirm_only: offer.only_asks };
         self.ask(store, op.into());
     }
 

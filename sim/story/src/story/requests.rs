@@ -6,7 +6,7 @@ use matrixkv::{
     types::{Epoch, Incarnation, KeyRange, Order, ShardRoute, StoreId},
     wire::{
         DataReply, DataRequest, Edit, Op, OpResult, PinnedViewId, Read, ReadDetail, Refusal, RefusalCause, ScanDetail,
-        Sequence, Ttl, When, Write, WriteDetail,
+        SessionSequence, Ttl, When, Write, WriteReplyDetail,
     },
 };
 
@@ -127,28 +127,28 @@ impl Cluster {
         let put = || Edit::Put(bytes(words.word(3)));
         Some(match words.word(0) {
             "get" => Op::get(key),
-            "read" => Op::Read(Read { key, detail: ReadDetail::Version }),
-            "fetch" => Op::Read(Read { key, detail: ReadDetail::Ttl }),
+            "read" => Op::Read(Read { key, requested_fields: ReadDetail::Version }),
+            "fetch" => Op::Read(Read { key, requested_fields: ReadDetail::VersionAndTtl }),
             "set" => set(words.word(2), words.word(3)),
             "fill" => set(words.word(2), &"v".repeat(words.number(3) as usize)),
             "delete" => Op::delete(key),
-            "write" => Op::Write(write(put(), Ttl::Forever, WriteDetail::Version)),
-            "remove" => Op::Write(write(Edit::Remove, Ttl::Forever, WriteDetail::Version)),
+            "write" => Op::Write(write(put(), Ttl::Forever, WriteReplyDetail::Version)),
+            "remove" => Op::Write(write(Edit::Remove, Ttl::Forever, WriteReplyDetail::Version)),
             "once" => {
                 let edit = if words.word(3) == "remove" { Edit::Remove } else { put() };
-                let write = write(edit, ttl.unwrap_or(Ttl::Forever), WriteDetail::Version);
+                let write = write(edit, ttl.unwrap_or(Ttl::Forever), WriteReplyDetail::Version);
                 let id = words.word(5);
                 Op::Write(
                     match id.split_once(':').and_then(|(session, number)| Some((session, number.parse().ok()?))) {
                         Some((session, number)) => {
                             let (user, session) = session.split_once('@').unwrap_or(("", session));
-                            write.in_session(Sequence::new(user, session.as_bytes(), number))
+                            write.in_session(SessionSequence::new(user, session.as_bytes(), number))
                         }
                         None => write.with_deduplication_id(id.as_bytes()),
                     },
                 )
             }
-            "edit" => Op::Write(write(edit(words), ttl.unwrap_or(Ttl::Keep), WriteDetail::OldValue)),
+            "edit" => Op::Write(write(edit(words), ttl.unwrap_or(Ttl::Keep), WriteReplyDetail::OldValue)),
             "scan" => {
                 let end = words.after("to").map_or(Vec::new(), |place| words.word(place).into());
                 let range = KeyRange { start: key.to_vec(), end };
@@ -245,7 +245,7 @@ impl Cluster {
 
     pub(super) fn take_answer(&mut self, Ticket(ticket): Ticket, reply: DataReply) {
         match &reply {
-            DataReply::Done(OpResult::Exported(page)) => self.requests.next_pages.extend(page.next.clone()),
+            DataReply::Done(OpResult::Exported(page)) => self.requests.next_pages.extend(page.next_page_cursor.clone()),
             DataReply::Refused(Refusal { cause: RefusalCause::Panicked, text: why, .. }) => {
                 self.violation(Invariant::Panic, why.clone())
             }

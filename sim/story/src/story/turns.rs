@@ -211,7 +211,7 @@ impl Cluster {
     }
 
     fn dispatch(&mut self, id: u64, mut send: Send) {
-        if let Send::ConsistentSnapshot { ticket, reply } = &mut send {
+        if let Send::ConsistentSnapshotResponse { ticket, reply } = &mut send {
             // The output names the cut.
             ticket.0 = self.requests.cuts.take_reply(*ticket, reply, self.now).0;
         }
@@ -231,7 +231,7 @@ impl Cluster {
             Send::Alive { to, without, wall_clock } if self.checks.is_some() => {
                 (to, Input::StoreAlive { store: StoreId(id), without, wall_clock })
             }
-            Send::DiskFullness { to, fullness } => (to, Input::Fullness(StoreId(id), fullness)),
+            Send::DiskFullness { to, fullness } => (to, Input::PeerDiskFullness(StoreId(id), fullness)),
             Send::LeadershipConfirmations { to, confirmations } => {
                 (to, Input::LeadershipConfirmations { store: StoreId(id), confirmations })
             }

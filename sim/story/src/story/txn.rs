@@ -6,7 +6,7 @@ use bytes::Bytes;
 use matrixkv::{
     types::{Incarnation, StoreId},
     wire::{
-        Change, DataReply, Edit, Effect, KeyUse, LockOwner, LockRequest, Op, OpResult, Program, Settlements, Step, Ttl,
+        Change, DataReply, Edit, CommittedKeyChange, KeyUse, LockOwner, LockRequest, Op, OpResult, Program, KeysToUnlock, Step, Ttl,
         TxnId, TxnOp, TxnReply,
     },
 };
@@ -70,13 +70,13 @@ fn key_use(word: &str, primary: &str) -> (Bytes, KeyUse) {
 }
 
 /// `KEY=VALUE` writes, `KEY=` removes, and `KEY` is only released.
-fn settlements<'a>(owner: &LockOwner, words: impl Iterator<Item = &'a str>, earlier: &[Request]) -> Settlements {
+fn settlements<'a>(owner: &LockOwner, words: impl Iterator<Item = &'a str>, earlier: &[Request]) -> KeysToUnlock {
     let settlement = |word: &str| {
         let Some((key, value)) = word.split_once('=') else { return (bytes(word), None) };
         let version = earlier.iter().find_map(|request| reserved(request, owner, key));
         let version = version.unwrap_or_else(|| panic!("the answer to a hold of {key} is missing"));
         let change = if value.is_empty() { Change::Remove } else { Change::Put(bytes(value), Ttl::Forever) };
-        (bytes(key), Some(Effect::of(version, change)))
+        (bytes(key), Some(CommittedKeyChange::from_change(version, change)))
     };
     words.map(settlement).collect()
 }

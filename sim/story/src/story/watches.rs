@@ -7,7 +7,7 @@ use bytes::Bytes;
 use matrixkv::{
     store::{Input, Ticket},
     types::KeyRange,
-    wire::{ChangeEvent, ChangeKind, DataReply, OpResult, Poll, PollOutcome, RangeOp, RangeReply, Span, SpanUpdate},
+    wire::{ChangeEvent, ChangeKind, DataReply, OpResult, WatchPoll, PollOutcome, RangeOp, RangeReply, RevisionSpan, SpanUpdate},
 };
 
 use super::{Cluster, commands::Words};
@@ -105,7 +105,7 @@ impl Cluster {
         };
         self.requests.polls += 1;
         watch.tickets.push(self.requests.polls);
-        let poll = Poll { spans: vec![Span { range, revision }], wait, bytes_max: u32::MAX, allows_followers };
+        let poll = WatchPoll { spans: vec![RevisionSpan { range, revision }], wait_timeout: wait, response_bytes_max: u32::MAX, allows_followers };
         self.input(store, Input::Poll(Ticket(self.requests.polls), Box::new(poll)));
     }
 

@@ -8,7 +8,7 @@ use matrixkv::{
     wire::{
         ChangeEvent, ChangeKind, ConditionResult, Confirmation, ConsistentSnapshotReply, ConsistentSnapshotRow,
         DataReply, ExportedPage, FoundValue, ObservedKey, OpResult, PollOutcome, ProgramResult, RaftMessage,
-        RangeReply, ReadDetail, Refusal, RefusalCause, SpanUpdate, StepResult, TxnReply, WriteDetail, Written,
+        RangeReply, ReadDetail, Refusal, RefusalCause, SpanUpdate, StepResult, TxnReply, WriteReplyDetail, Written,
     },
 };
 use protobuf::Message as _;
@@ -34,18 +34,18 @@ pub(super) fn write_send(id: u64, send: &Send, out: &mut String) {
         }
         Send::RequestSplitIds { shard, .. } => writeln!(out, "  {id} asks for ids to split {shard}").unwrap(),
         Send::ShardHeartbeats(heartbeats) => {
-            for (replica, silent) in heartbeats.iter().flat_map(|heartbeat| &heartbeat.down) {
+            for (replica, silent) in heartbeats.iter().flat_map(|heartbeat| &heartbeat.down_replicas) {
                 writeln!(out, "  {id} tells Prophet: {replica} has been silent for {silent:?}").unwrap();
             }
         }
         Send::StoreHeartbeat(_) | Send::CheckMembership(_) | Send::Status(_) => {}
         Send::Alive { .. } | Send::DiskFullness { .. } => {}
         Send::OverdueLocks(overdue) => writeln!(out, "  {id} reports holds of {}", overdue.owner.id).unwrap(),
-        Send::ConsistentSnapshot { ticket, reply } => writeln!(out, "  {id}: cut {} {}", ticket.0, cut(reply)).unwrap(),
-        Send::Absorb { shard, is_status_check: true, .. } => {
+        Send::ConsistentSnapshotResponse { ticket, reply } => writeln!(out, "  {id}: cut {} {}", ticket.0, cut(reply)).unwrap(),
+        Send::AbsorbRequest { shard, is_status_check: true, .. } => {
             writeln!(out, "  {id} asks whether {shard} may go").unwrap()
         }
-        Send::Absorb { shard, right, .. } => {
+        Send::AbsorbRequest { shard, right, .. } => {
             writeln!(out, "  {id} offers {shard} with {} rows", right.rows.len()).unwrap()
         }
         Send::PollResponse { ticket, polled } => {
@@ -117,7 +117,7 @@ fn answer(reply: &DataReply) -> String {
         DataReply::Done(OpResult::Rows { rows, next: Some(_) }) => format!("read {} rows, and has more", rows.len()),
         DataReply::Done(OpResult::Rows { rows, .. }) => format!("read {} rows", rows.len()),
         DataReply::Done(OpResult::Counted { keys, .. }) => format!("counted {keys} keys"),
-        DataReply::Done(OpResult::Exported(ExportedPage { rows, next, .. })) => {
+        DataReply::Done(OpResult::Exported(ExportedPage { rows, next_page_cursor: next, .. })) => {
             let rows = rows.iter().map(|(key, value)| format!("{}={} ", key.escape_ascii(), value.escape_ascii()));
             format!(
                 "exported {}{}",
@@ -152,7 +152,7 @@ fn transacted(answer: &TxnReply) -> String {
             show::list(results.iter().flatten().map(result))
         }
         TxnReply::Observed(seen) => {
-            let one = |ObservedKey { found, revision, last_removal_revision: last_removal, is_in_doubt, .. }: &ObservedKey| {
+            let one = |ObservedKey { found, revision, last_removal_revision: last_removal, may_be_stale: is_in_doubt, .. }: &ObservedKey| {
                 let removed =
                     if found.is_none() { format!(" (not removed after {last_removal})") } else { String::new() };
                 format!(
@@ -170,12 +170,12 @@ fn transacted(answer: &TxnReply) -> String {
 
 fn cut(reply: &ConsistentSnapshotReply) -> String {
     match reply {
-        ConsistentSnapshotReply::ShardViews(ranges) if ranges.is_empty() => "has no pieces".into(),
-        ConsistentSnapshotReply::ShardViews(ranges) => {
+        ConsistentSnapshotReply::ShardViewRanges(ranges) if ranges.is_empty() => "has no pieces".into(),
+        ConsistentSnapshotReply::ShardViewRanges(ranges) => {
             format!("has the pieces {}", show::list(ranges.iter().map(show::range)))
         }
         ConsistentSnapshotReply::Page(page) | ConsistentSnapshotReply::PageWithTimestamp(page, _) => {
-            let row = |ConsistentSnapshotRow { key, content, writer }: &ConsistentSnapshotRow| {
+            let row = |ConsistentSnapshotRow { key, value_and_ttl_millis: content, write_lock: writer }: &ConsistentSnapshotRow| {
                 let value = content.as_ref().map_or("nothing".into(), |(value, _)| show::bytes(value));
                 format!("{}={value}{}", key.escape_ascii(), if writer.is_some() { " (held)" } else { "" })
             };
@@ -190,7 +190,7 @@ fn found(FoundValue { value, version, millis_left }: &FoundValue, detail: ReadDe
     match detail {
         ReadDetail::Value => format!("read {value}"),
         ReadDetail::Version => format!("read {value} of version {version}"),
-        ReadDetail::Ttl => {
+        ReadDetail::VersionAndTtl => {
             let left = millis_left.map_or("for ever".into(), |millis| format!("for {millis} ms"));
             format!("read {value} of version {version}, which stays {left}")
         }
@@ -202,16 +202,16 @@ fn written(
         condition_result: ConditionResult { is_applied: is_done, version },
         numeric_result: number,
         old_value: old,
-        detail,
+        detail_level: detail,
     }: &Written,
 ) -> String {
     match detail {
-        WriteDetail::AppliedOnly => "is written".into(),
-        WriteDetail::Version => {
+        WriteReplyDetail::AppliedOnly => "is written".into(),
+        WriteReplyDetail::Version => {
             let now = version.map_or("is missing".into(), |version| format!("has version {version}"));
             format!("{}; the key {now}", if *is_done { "is done" } else { "changes nothing" })
         }
-        WriteDetail::NumericResult | WriteDetail::OldValue => {
+        WriteReplyDetail::NumericResult | WriteReplyDetail::OldValue => {
             let old = old.as_ref().map_or("nothing".into(), |old| old.escape_ascii().to_string());
             let version = version.unwrap_or_default();
             format!("wrote version {version} in place of {old}, with the number {number}")

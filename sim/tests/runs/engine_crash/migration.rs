@@ -9,7 +9,7 @@ use matrixkv::{
     config::Config,
     engine::{Engine, EngineError, Table},
     env::Disk,
-    migrate::format6::{DataFile, FileKind, migrate},
+    migrate::format6::{MigrationSourceFile, FileKind, migrate},
 };
 use matrixkv_sim::env::{SimDisk, Trace};
 
@@ -48,7 +48,7 @@ fn disk_with(files: &Files, seed: u64) -> SimDisk {
 
 fn migrate_folder(disk: &SimDisk) -> Result<(), EngineError> {
     let parts = [("prophet.redb", FileKind::Prophet(Config::default().cluster)), ("store.redb", FileKind::Store)];
-    let parts = parts.map(|(name, content)| DataFile { name, content, segment_bytes: SEGMENT_BYTES });
+    let parts = parts.map(|(name, content)| MigrationSourceFile { name, content, segment_bytes: SEGMENT_BYTES });
     migrate(&disk.mount(), Path::new(FOLDER), &parts)
 }
 

@@ -12,7 +12,7 @@ use generated::{cell, keep_current};
 
 #[test]
 fn openapi_json_is_up_to_date() {
-    keep_current("src/client/api/openapi.json", &format!("{:#}\n", routes::describe()));
+    keep_current("src/client/api/openapi.json", &format!("{:#}\n", routes::openapi_document()));
 }
 
 #[test]
@@ -25,5 +25,5 @@ fn the_manual_explains_each_error_code() {
 
 #[test]
 fn admin_api_page_is_up_to_date() {
-    keep_current("tests/snapshots/admin-api.md", &page::page(&routes::describe()));
+    keep_current("tests/snapshots/admin-api.md", &page::page(&routes::openapi_document()));
 }

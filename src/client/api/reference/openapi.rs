@@ -31,7 +31,7 @@ pub(super) struct OpenApiBuilder {
 
 /// A builder for one operation: an HTTP method on a path.
 pub(super) struct Route<'a> {
-    requests: &'a mut SchemaGenerator,
+    request_schemas: &'a mut SchemaGenerator,
     responses: &'a mut SchemaGenerator,
     operation: &'a mut Value,
 }
@@ -52,7 +52,7 @@ impl OpenApiBuilder {
     }
 
     /// Starts a group (an OpenAPI tag), to which all subsequently added routes belong.
-    pub fn group(&mut self, name: &str, text: &str) {
+    pub fn begin_route_group(&mut self, name: &str, text: &str) {
         self.tags.push(json!({ "name": name, "description": text }));
     }
 
@@ -62,7 +62,7 @@ impl OpenApiBuilder {
         let operation = &mut self.paths[path][method.to_lowercase()];
         let tag = &self.tags.last().unwrap()["name"];
         *operation = json!({ "operationId": id, "summary": summary, "tags": [tag], "security": [] });
-        Route { requests: &mut self.requests, responses: &mut self.response_schemas, operation }
+        Route { request_schemas: &mut self.requests, responses: &mut self.response_schemas, operation }
     }
 
     pub fn finish(mut self, text: &str) -> Value {
@@ -140,11 +140,11 @@ impl Route<'_> {
     /// cluster can return.
     pub fn requires_role(self, role: Role) -> Self {
         self.operation["security"] = json!([{ "token": [role] }, { "password": [role] }]);
-        self.fails(&[400, 401, 403, 503])
+        self.with_error_statuses(&[400, 401, 403, 503])
     }
 
     /// Declares that the route may return the [`ERRORS`] with these statuses.
-    pub fn fails(self, statuses: &[u16]) -> Self {
+    pub fn with_error_statuses(self, statuses: &[u16]) -> Self {
         for status in statuses {
             let (_, name, _) = ERRORS.iter().find(|error| error.0 == *status).unwrap();
             let response = json!({ "$ref": format!("#/components/responses/{name}") });
@@ -166,12 +166,12 @@ impl Route<'_> {
     }
 
     /// Adds an optional parameter. `location` is `query` or `header`.
-    pub fn optional(self, location: &str, name: &str, schema: Value, text: &str) -> Self {
+    pub fn optional_parameter(self, location: &str, name: &str, schema: Value, text: &str) -> Self {
         self.parameter(json!({ "in": location, "name": name, "schema": schema, "description": text }))
     }
 
     /// Adds a required parameter. `location` is `query` or `path`.
-    pub fn required(self, location: &str, name: &str, schema: Value, example: impl Into<Value>, text: &str) -> Self {
+    pub fn required_parameter(self, location: &str, name: &str, schema: Value, example: impl Into<Value>, text: &str) -> Self {
         let example = example.into();
         self.parameter(json!({
             "in": location, "name": name, "schema": schema, "description": text, "required": true, "example": example
@@ -189,9 +189,9 @@ impl Route<'_> {
     /// Declares a JSON request body, with an `example`.
     pub fn takes<T: JsonSchema + serde::Serialize>(self, example: T) -> Self {
         let content =
-            json!({ "application/json": { "schema": self.requests.subschema_for::<T>(), "example": example } });
+            json!({ "application/json": { "schema": self.request_schemas.subschema_for::<T>(), "example": example } });
         self.operation["requestBody"] = json!({ "required": true, "content": content });
-        self.fails(&[408, 413])
+        self.with_error_statuses(&[408, 413])
     }
 
     /// Declares a binary request body, with an `example`.
@@ -199,14 +199,14 @@ impl Route<'_> {
         let schema = json!({ "type": "string", "format": "binary" });
         let content = json!({ "application/octet-stream": { "schema": schema, "example": example } });
         self.operation["requestBody"] = json!({ "description": text, "content": content });
-        self.fails(&[408, 413])
+        self.with_error_statuses(&[408, 413])
     }
 
     /// Declares a request body with one JSON object per line, with an `example`.
-    pub fn takes_lines(self, example: &str, text: &str) -> Self {
+    pub fn takes_json_lines(self, example: &str, text: &str) -> Self {
         let content = json!({ crate::api::batch::MEDIA_TYPE: { "schema": { "type": "string" }, "example": example } });
         self.operation["requestBody"] = json!({ "required": true, "description": text, "content": content });
-        self.fails(&[408, 413])
+        self.with_error_statuses(&[408, 413])
     }
 
     /// Declares a JSON response of type `T`.
@@ -241,7 +241,7 @@ impl Route<'_> {
     }
 
     /// Declares an optional header on the response with this status.
-    pub fn header(self, status: u16, name: &str, text: &str) -> Self {
+    pub fn response_header(self, status: u16, name: &str, text: &str) -> Self {
         let header = json!({ "description": text, "schema": { "type": "string" } });
         self.operation["responses"][status.to_string()]["headers"][name] = header;
         self

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::{cell, routes::KEYS_GROUP};
 
-const HEAD: &str = "\
+const PAGE_PREAMBLE: &str = "\
 <!-- Generated from src/client/api by `BLESS=1 cargo test --lib reference`. -->
 
 # Admin API
@@ -23,16 +23,16 @@ struct Page<'a> {
     schemas: &'a Value,
     text: String,
     /// The schemas that the page links to. Each is rendered below the first route that uses it.
-    linked: BTreeSet<&'a str>,
+    linked_schemas: BTreeSet<&'a str>,
     /// The linked schemas that have not been rendered yet.
     unrendered_schemas: Vec<&'a str>,
 }
 
 pub(super) fn page(api: &Value) -> String {
     let schemas = &api["components"]["schemas"];
-    let mut page = Page { schemas, text: HEAD.into(), linked: BTreeSet::new(), unrendered_schemas: Vec::new() };
-    for tag in list(&api["tags"]).iter().filter(|tag| tag["name"] != KEYS_GROUP) {
-        page.text += &format!("\n## {}\n\n{}\n", text(&tag["name"]), text(&tag["description"]));
+    let mut page = Page { schemas, text: PAGE_PREAMBLE.into(), linked_schemas: BTreeSet::new(), unrendered_schemas: Vec::new() };
+    for tag in array_items(&api["tags"]).iter().filter(|tag| tag["name"] != KEYS_GROUP) {
+        page.text += &format!("\n## {}\n\n{}\n", expect_str(&tag["name"]), expect_str(&tag["description"]));
         for (path, methods) in entries(&api["paths"]) {
             for (method, operation) in entries(methods).filter(|(_, operation)| operation["tags"][0] == tag["name"]) {
                 page.route(&format!("{} {path}", method.to_uppercase()), operation);
@@ -49,22 +49,22 @@ impl<'a> Page<'a> {
         let sentences = [operation["summary"].as_str(), operation["description"].as_str(), Some(&role)];
         self.text += &format!("\n### `{route}`\n\n{}\n", sentences.into_iter().flatten().collect::<Vec<_>>().join(" "));
         let parameter = |one: &'a Value| {
-            let name = name(text(&one["name"]), one["required"] == true);
-            [name, self.type_name(&one["schema"]), text(&one["description"]).into()]
+            let name = format_field_name(expect_str(&one["name"]), one["required"] == true);
+            [name, self.type_name(&one["schema"]), expect_str(&one["description"]).into()]
         };
-        let parameters = list(&operation["parameters"]).iter().map(parameter).collect();
+        let parameters = array_items(&operation["parameters"]).iter().map(parameter).collect();
         self.table(["parameter", "type", "meaning"], parameters);
         self.request_body(&operation["requestBody"]);
         // Skip the errors that all routes share, which appear as references.
         let own = entries(&operation["responses"]).filter(|(_, response)| response["$ref"].is_null());
         let response_row = |(status, response): (&String, &'a Value)| {
-            [status.clone(), self.body(&response["content"]), text(&response["description"]).into()]
+            [status.clone(), self.describe_body_type(&response["content"]), expect_str(&response["description"]).into()]
         };
         let response_rows = own.map(response_row).collect();
         self.table(["status", "body", "meaning"], response_rows);
         while !self.unrendered_schemas.is_empty() {
             let name = self.unrendered_schemas.remove(0);
-            self.schema(name);
+            self.render_schema(name);
         }
     }
 
@@ -73,11 +73,11 @@ impl<'a> Page<'a> {
             let kind = self.type_name(&json["schema"]);
             self.text += &format!("\nBody: {kind}, such as `{}`.\n", json["example"]);
         } else if !body.is_null() {
-            self.text += &format!("\nBody: {}\n", text(&body["description"]));
+            self.text += &format!("\nBody: {}\n", expect_str(&body["description"]));
         }
     }
 
-    fn body(&mut self, content: &'a Value) -> String {
+    fn describe_body_type(&mut self, content: &'a Value) -> String {
         match entries(content).next() {
             None => "none".into(),
             Some((media_type, media)) if media["schema"]["type"].is_string() => format!("`{media_type}`"),
@@ -85,27 +85,27 @@ impl<'a> Page<'a> {
         }
     }
 
-    fn schema(&mut self, name: &str) {
+    fn render_schema(&mut self, name: &str) {
         let schema = &self.schemas[name];
-        self.text += &format!("\n#### {name}\n\n{}\n", text(&schema["description"]));
+        self.text += &format!("\n#### {name}\n\n{}\n", expect_str(&schema["description"]));
         self.fields(schema);
-        let words = list(&schema["enum"]).iter().zip(list(&schema["x-enum-descriptions"]));
-        let rows = words.map(|(word, meaning)| [format!("`{word}`"), text(meaning).into()]).collect();
+        let words = array_items(&schema["enum"]).iter().zip(array_items(&schema["x-enum-descriptions"]));
+        let rows = words.map(|(word, meaning)| [format!("`{word}`"), expect_str(meaning).into()]).collect();
         self.table(["value", "meaning"], rows);
-        for command in list(&schema["oneOf"]) {
+        for command in array_items(&schema["oneOf"]) {
             let tag = &command["properties"]["command"]["const"];
-            self.text += &format!("\n`\"command\":{tag}`: {}\n", text(&command["description"]));
+            self.text += &format!("\n`\"command\":{tag}`: {}\n", expect_str(&command["description"]));
             self.fields(command);
         }
     }
 
     fn fields(&mut self, object: &'a Value) {
         // Sort by position in `required`, the only list that preserves the declaration order of the fields.
-        let position = |field: &str| list(&object["required"]).iter().position(|other| other == field);
+        let position = |field: &str| array_items(&object["required"]).iter().position(|other| other == field);
         let mut fields: Vec<_> = entries(&object["properties"]).filter(|(_, field)| field["const"].is_null()).collect();
         fields.sort_by_key(|(field, _)| position(field).unwrap_or(usize::MAX));
         let row = |(field, schema): (&String, &'a Value)| {
-            [name(field, position(field).is_some()), self.type_name(schema), text(&schema["description"]).into()]
+            [format_field_name(field, position(field).is_some()), self.type_name(schema), expect_str(&schema["description"]).into()]
         };
         let rows = fields.into_iter().map(row).collect();
         self.table(["field", "type", "meaning"], rows);
@@ -114,15 +114,15 @@ impl<'a> Page<'a> {
     /// Describes the type of `schema` in words, with a link if it is a named schema.
     fn type_name(&mut self, schema: &'a Value) -> String {
         if let Some(name) = schema["$ref"].as_str().and_then(|path| path.rsplit('/').next()) {
-            if self.linked.insert(name) {
+            if self.linked_schemas.insert(name) {
                 self.unrendered_schemas.push(name);
             }
             return format!("[{name}](#{})", name.to_lowercase());
         }
         let kinds: Vec<_> = match (&schema["anyOf"], &schema["type"]) {
             (Value::Array(all), _) => all.iter().map(|one| self.type_name(one)).collect(),
-            (_, Value::Array(all)) => all.iter().map(|one| self.builtin_type_name(text(one), schema)).collect(),
-            (_, one) => vec![self.builtin_type_name(text(one), schema)],
+            (_, Value::Array(all)) => all.iter().map(|one| self.builtin_type_name(expect_str(one), schema)).collect(),
+            (_, one) => vec![self.builtin_type_name(expect_str(one), schema)],
         };
         kinds.join(", or ")
     }
@@ -149,16 +149,16 @@ impl<'a> Page<'a> {
     }
 }
 
-fn name(name: &str, is_required: bool) -> String {
+fn format_field_name(name: &str, is_required: bool) -> String {
     format!("`{name}`{}", if is_required { "" } else { " (optional)" })
 }
 
 /// Returns `value` as a string. Panics if it is missing, so that no field goes undocumented.
-fn text(value: &Value) -> &str {
+fn expect_str(value: &Value) -> &str {
     value.as_str().expect("every item in the OpenAPI document has a description")
 }
 
-fn list(value: &Value) -> &[Value] {
+fn array_items(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
 }
 

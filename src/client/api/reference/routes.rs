@@ -30,23 +30,23 @@ use crate::api::{
 /// The name of the route group that `docs/api.md` documents, and that the admin API page therefore omits.
 pub(super) const KEYS_GROUP: &str = "Keys";
 
-const BYTES: &str = "application/octet-stream";
+const BINARY_MEDIA_TYPE: &str = "application/octet-stream";
 
-pub(super) fn describe() -> Value {
+pub(super) fn openapi_document() -> Value {
     let mut api = OpenApiBuilder::new();
-    api.group(KEYS_GROUP, "Reads and writes of keys. They are linearizable.");
-    text_keys(&mut api);
-    binary_keys(&mut api);
-    batches(&mut api);
-    transactions(&mut api);
-    consistent_snapshots(&mut api);
-    ranges(&mut api);
-    cluster(&mut api);
+    api.begin_route_group(KEYS_GROUP, "Reads and writes of keys. They are linearizable.");
+    add_text_key_routes(&mut api);
+    add_binary_key_routes(&mut api);
+    add_batch_routes(&mut api);
+    add_transaction_routes(&mut api);
+    add_consistent_snapshot_routes(&mut api);
+    add_range_routes(&mut api);
+    add_cluster_state_routes(&mut api);
     add_admin_command_routes(&mut api);
-    settings_and_users(&mut api);
-    backups(&mut api);
-    node(&mut api);
-    console(&mut api);
+    add_settings_and_user_routes(&mut api);
+    add_backup_routes(&mut api);
+    add_node_routes(&mut api);
+    add_console_routes(&mut api);
     api.finish(
         "A distributed, strongly consistent key-value store. Any node takes any request. Tokens are needed once the \
          cluster has a user, and each route names the role that it needs. HEAD works wherever GET does. Beside the \
@@ -55,7 +55,7 @@ pub(super) fn describe() -> Value {
     )
 }
 
-fn text() -> Value {
+fn string_schema() -> Value {
     json!({ "type": "string" })
 }
 
@@ -66,68 +66,68 @@ fn key_schema() -> Value {
 /// Returns the schema of a boolean parameter. It declares no default, because generated clients would then always send
 /// `false`. The server rejects `consistent=false` together with a snapshot id, and `list=false` together with the token
 /// of a watch that began with `list=true`.
-fn flag() -> Value {
+fn boolean_schema() -> Value {
     json!({ "type": "boolean" })
 }
 
-fn count(maximum: u64, default: u64) -> Value {
+fn count_schema(maximum: u64, default: u64) -> Value {
     json!({ "type": "integer", "minimum": 1, "maximum": maximum, "default": default })
 }
 
 /// Parameters and responses that the single-key routes share.
 impl Route<'_> {
     fn key_in_path(self) -> Self {
-        self.required("path", "key", key_schema(), "greeting", "The key, percent-encoded. It may have any bytes.")
-            .optional(
+        self.required_parameter("path", "key", key_schema(), "greeting", "The key, percent-encoded. It may have any bytes.")
+            .optional_parameter(
                 "header",
                 "Want-Route-Hint",
-                text(),
+                string_schema(),
                 "With any value, the answer has `Route-Hint`, which names the node that leads the key.",
             )
     }
 
     fn with_precondition_headers(self) -> Self {
         self.requires_role(Role::Client)
-            .optional("header", "If-Match", text(), "The key must have one of these `ETag`s; with `*`, be there.")
-            .optional("header", "If-None-Match", text(), "The key must have none of these; with `*`, be missing.")
+            .optional_parameter("header", "If-Match", string_schema(), "The key must have one of these `ETag`s; with `*`, be there.")
+            .optional_parameter("header", "If-None-Match", string_schema(), "The key must have none of these; with `*`, be missing.")
     }
 
     fn conditional_read_responses(self) -> Self {
         self.with_precondition_headers()
             .responds_empty(304, "`If-None-Match` does not hold.")
-            .header(304, "ETag", "The version of the value.")
+            .response_header(304, "ETag", "The version of the value.")
             .responses::<Read>(412, "`If-Match` does not hold.")
-            .header(412, "ETag", "The version of the value, if the key is there.")
+            .response_header(412, "ETag", "The version of the value, if the key is there.")
     }
 
     fn idempotency_headers(self, text: &str) -> Self {
-        self.optional("header", "Idempotency-Key", json!({ "type": "string", "minLength": 1, "maxLength": 255 }), text)
-            .optional(
+        self.optional_parameter("header", "Idempotency-Key", json!({ "type": "string", "minLength": 1, "maxLength": 255 }), text)
+            .optional_parameter(
                 "header",
                 "Client-Session",
                 json!({ "type": "string", "pattern": "^[!-~]{1,255} [1-9][0-9]{0,15}$" }),
                 "A random name, a space, and a number that grows with each write. It replaces `Idempotency-Key`.",
             )
-            .fails(&[409, 422])
+            .with_error_statuses(&[409, 422])
     }
 
-    fn writes(self) -> Self {
+    fn with_write_semantics(self) -> Self {
         self.with_precondition_headers()
             .idempotency_headers(
                 "A random name of this write. A copy within ten minutes gets the first answer, and changes nothing.",
             )
             .responses::<Written>(200, "The write is done.")
-            .fails(&[408, 412, 413, 504])
+            .with_error_statuses(&[408, 412, 413, 504])
     }
 
     fn writes_value(self) -> Self {
-        self.writes()
-            .optional("query", "ttl", text(), "The key is removed after this time, such as `30s` or `1h30m`.")
-            .header(200, "ETag", "The new version. `/set` has it only with a condition, `ttl` or `Idempotency-Key`.")
+        self.with_write_semantics()
+            .optional_parameter("query", "ttl", string_schema(), "The key is removed after this time, such as `30s` or `1h30m`.")
+            .response_header(200, "ETag", "The new version. `/set` has it only with a condition, `ttl` or `Idempotency-Key`.")
     }
 
-    fn reads_value(self) -> Self {
-        self.header(200, "ETag", "The version of the value.").header(
+    fn with_value_response_headers(self) -> Self {
+        self.response_header(200, "ETag", "The version of the value.").response_header(
             200,
             "ttl",
             "The rest of the key's TTL, such as `1500ms`, if it has one.",
@@ -135,7 +135,7 @@ impl Route<'_> {
     }
 
     fn with_etcd_rows_header(self) -> Self {
-        self.optional(
+        self.optional_parameter(
             "header",
             "Etcd-Rows",
             json!({ "type": "string", "enum": ["true"] }),
@@ -144,62 +144,62 @@ impl Route<'_> {
     }
 
     fn into_admin_command(self, done: &str) -> Self {
-        self.requires_role(Role::Admin).responses::<Outcome>(200, done).fails(&[504])
+        self.requires_role(Role::Admin).responses::<Outcome>(200, done).with_error_statuses(&[504])
     }
 }
 
-fn text_keys(api: &mut OpenApiBuilder) {
+fn add_text_key_routes(api: &mut OpenApiBuilder) {
     api.route("POST /set", "set", "Writes a key.").takes(Pair { key: "greeting", value: "hello" }).writes_value();
-    api.route("POST /delete", "delete", "Removes a key.").takes(Key { key: "farewell" }).writes();
+    api.route("POST /delete", "delete", "Removes a key.").takes(Key { key: "farewell" }).with_write_semantics();
     api.route("GET /get", "get", "Reads a key.")
-        .required("query", "key", key_schema(), "greeting", "The key.")
+        .required_parameter("query", "key", key_schema(), "greeting", "The key.")
         .conditional_read_responses()
         .fails_with::<Read>(&[400, 403, 503])
         .responses::<Read>(200, "The value, or `found` is false.")
-        .header(200, "ETag", "The version of the value, if the key is there.");
+        .response_header(200, "ETag", "The version of the value, if the key is there.");
     api.route("GET /scan", "scan", "Reads keys in their order.")
         .details("The rows of a response show one moment, and in a cut those of all pages. A page has about 1 MB at most.")
         .requires_role(Role::Client)
-        .optional("query", "prefix", text(), "The beginning of the keys. It excludes `end`, except with `reverse`.")
-        .optional("query", "prefix-base64", text(), "The beginning of the keys, in base64.")
-        .optional("query", "start", text(), "The first key.")
-        .optional("query", "start-base64", text(), "The first key, in base64.")
-        .optional("query", "end", text(), "The first key beyond the range; empty for the end of all keys.")
-        .optional("query", "end-base64", text(), "The first key beyond the range, in base64.")
-        .optional("query", "reverse", flag(), "Reads from the last key backwards. It excludes `count-only`.")
-        .optional(
+        .optional_parameter("query", "prefix", string_schema(), "The beginning of the keys. It excludes `end`, except with `reverse`.")
+        .optional_parameter("query", "prefix-base64", string_schema(), "The beginning of the keys, in base64.")
+        .optional_parameter("query", "start", string_schema(), "The first key.")
+        .optional_parameter("query", "start-base64", string_schema(), "The first key, in base64.")
+        .optional_parameter("query", "end", string_schema(), "The first key beyond the range; empty for the end of all keys.")
+        .optional_parameter("query", "end-base64", string_schema(), "The first key beyond the range, in base64.")
+        .optional_parameter("query", "reverse", boolean_schema(), "Reads from the last key backwards. It excludes `count-only`.")
+        .optional_parameter(
             "query",
             "limit",
-            count(10_000, 100),
+            count_schema(10_000, 100),
             "The most rows in the page. `count-only` takes up to 1,000,000, its default.",
         )
-        .optional("query", "keys-only", flag(), "Leaves the values out, so that no store reads them.")
-        .optional("query", "count-only", flag(), "Gives only `count`, the number of keys before `next`.")
-        .optional("query", "consistent", flag(), "`true` takes a cut for all pages. `false` needs none, and may show a part of a transaction, as a count does.")
-        .optional("query", "cut", text(), "Shows the moment of this cut: of `POST /cuts`, or of the page before.")
-        .optional("header", "Want-Ttls", text(), "For `ctl scan`: with any value, the rows have `ttl` and `stamp`.")
+        .optional_parameter("query", "keys-only", boolean_schema(), "Leaves the values out, so that no store reads them.")
+        .optional_parameter("query", "count-only", boolean_schema(), "Gives only `count`, the number of keys before `next`.")
+        .optional_parameter("query", "consistent", boolean_schema(), "`true` takes a cut for all pages. `false` needs none, and may show a part of a transaction, as a count does.")
+        .optional_parameter("query", "cut", string_schema(), "Shows the moment of this cut: of `POST /cuts`, or of the page before.")
+        .optional_parameter("header", "Want-Ttls", string_schema(), "For `ctl scan`: with any value, the rows have `ttl` and `stamp`.")
         .with_etcd_rows_header()
         .responses::<Scanned>(200, "A page.");
 }
 
-fn binary_keys(api: &mut OpenApiBuilder) {
+fn add_binary_key_routes(api: &mut OpenApiBuilder) {
     api.route("GET /kv/{key}", "getBytes", "Reads a value of any bytes.")
         .key_in_path()
         .conditional_read_responses()
-        .optional("header", "Range", text(), "One range of bytes, such as `bytes=0-99`.")
-        .optional("header", "If-Range", text(), "`Range` counts only if the value has this `ETag`.")
-        .responds_raw(200, BYTES, "The value.")
-        .reads_value()
-        .responds_raw(206, BYTES, "The part of the value that `Range` names.")
-        .header(206, "ETag", "The version of the value.")
-        .header(206, "Content-Range", "The bytes that are sent, and the length of the value.")
+        .optional_parameter("header", "Range", string_schema(), "One range of bytes, such as `bytes=0-99`.")
+        .optional_parameter("header", "If-Range", string_schema(), "`Range` counts only if the value has this `ETag`.")
+        .responds_raw(200, BINARY_MEDIA_TYPE, "The value.")
+        .with_value_response_headers()
+        .responds_raw(206, BINARY_MEDIA_TYPE, "The part of the value that `Range` names.")
+        .response_header(206, "ETag", "The version of the value.")
+        .response_header(206, "Content-Range", "The bytes that are sent, and the length of the value.")
         .responses::<Read>(404, "The key is missing.")
         .responses::<Written>(416, "The range begins behind the end of the value.");
     api.route("HEAD /kv/{key}", "head", "Reads the version, the length and the TTL of a value.")
         .key_in_path()
         .with_precondition_headers()
         .responds_empty(200, "The key is there.")
-        .reads_value()
+        .with_value_response_headers()
         .responds_empty(304, "`If-None-Match` does not hold.")
         .responds_empty(400, "The request is wrong.")
         .responds_empty(401, "The request needs the token of a user.")
@@ -215,26 +215,26 @@ fn binary_keys(api: &mut OpenApiBuilder) {
         .key_in_path()
         .takes_bytes("hello", "The value.")
         .writes_value();
-    api.route("DELETE /kv/{key}", "deleteBytes", "Removes a key of any bytes.").key_in_path().writes();
+    api.route("DELETE /kv/{key}", "deleteBytes", "Removes a key of any bytes.").key_in_path().with_write_semantics();
     api.route("POST /import", "import", "Writes a key that is too long for a URL.")
-        .required("query", "key-bytes", json!({ "type": "integer", "minimum": 1 }), 8, "The length of the key.")
+        .required_parameter("query", "key-bytes", json!({ "type": "integer", "minimum": 1 }), 8, "The length of the key.")
         .takes_bytes("greetinghello", "The key, and then the value.")
         .writes_value();
 }
 
-fn batches(api: &mut OpenApiBuilder) {
+fn add_batch_routes(api: &mut OpenApiBuilder) {
     let example = concat!(r#"{"op":"set","key":"a","value":"1"}"#, "\n", r#"{"op":"get","key":"b"}"#, "\n");
     api.route("POST /batch", "batch", "Runs up to 1,000 independent gets, sets and deletions.")
         .details("The parts are not atomic, and have no order. docs/reference/batches.md describes their fields.")
         .requires_role(Role::Client)
-        .optional("header", "Want-Route-Hint", text(), "With any value, lines name the nodes that lead their keys.")
-        .takes_lines(example, "A part in each line.")
+        .optional_parameter("header", "Want-Route-Hint", string_schema(), "With any value, lines name the nodes that lead their keys.")
+        .takes_json_lines(example, "A part in each line.")
         .responds_raw(200, MEDIA_TYPE, "A line with the status of each part, in the order in which they end.")
         .responses::<Written>(404, "The node runs a build without this route.")
-        .fails(&[504]);
+        .with_error_statuses(&[504]);
 }
 
-fn transactions(api: &mut OpenApiBuilder) {
+fn add_transaction_routes(api: &mut OpenApiBuilder) {
     let example = r#"{
         "if": [{ "key": "greeting", "exists": true }],
         "then": [{ "op": "get", "key": "greeting" }, { "op": "add", "key": "visits", "by": 1 }]
@@ -248,10 +248,10 @@ fn transactions(api: &mut OpenApiBuilder) {
         .with_etcd_rows_header()
         .takes(Transaction::parse(example.as_bytes()).unwrap())
         .responses::<Transacted>(200, "The steps of one branch are done.")
-        .fails(&[504]);
+        .with_error_statuses(&[504]);
 }
 
-fn consistent_snapshots(api: &mut OpenApiBuilder) {
+fn add_consistent_snapshot_routes(api: &mut OpenApiBuilder) {
     api.route("POST /cuts", "beginCut", "Begins a cut: one moment across all shards, for `/scan` and `/export`.")
         .details("Any node serves its pages. It ends ten seconds after the last one.")
         .requires_role(Role::Client)
@@ -259,15 +259,15 @@ fn consistent_snapshots(api: &mut OpenApiBuilder) {
         .responses::<Written>(404, "Some nodes run a build without this route.");
     api.route("DELETE /cuts", "endCut", "Ends a cut, so that the stores free its memory.")
         .requires_role(Role::Client)
-        .required("query", "cut", text(), "5f0c2a7e91d3b846", "The cut.")
+        .required_parameter("query", "cut", string_schema(), "5f0c2a7e91d3b846", "The cut.")
         .responses::<Outcome>(200, "The cut is over.");
 }
 
-fn ranges(api: &mut OpenApiBuilder) {
+fn add_range_routes(api: &mut OpenApiBuilder) {
     fn describe_watch_route(route: Route<'_>) -> Route<'_> {
         route
             .requires_role(Role::Client)
-            .optional("header", "Last-Event-ID", text(), "A token. It wins over the parameter `token`.")
+            .optional_parameter("header", "Last-Event-ID", string_schema(), "A token. It wins over the parameter `token`.")
             .responds_raw(
                 200,
                 "text/event-stream",
@@ -284,13 +284,13 @@ fn ranges(api: &mut OpenApiBuilder) {
         ("start", "The first key"),
         ("end", "The first key beyond the range"),
     ] {
-        route = route.optional("query", name, text(), &format!("{meaning}."));
-        route = route.optional("query", &format!("{name}-base64"), text(), &format!("{meaning}, in base64."));
+        route = route.optional_parameter("query", name, string_schema(), &format!("{meaning}."));
+        route = route.optional_parameter("query", &format!("{name}-base64"), string_schema(), &format!("{meaning}, in base64."));
     }
-    describe_watch_route(route).optional("query", "list", flag(), "Sends the present keys first.").optional(
+    describe_watch_route(route).optional_parameter("query", "list", boolean_schema(), "Sends the present keys first.").optional_parameter(
         "query",
         "token",
-        text(),
+        string_schema(),
         "The `id` of the last event that has arrived. The watch goes on behind it.",
     );
     let route = api.route("POST /watch", "watchFrom", "Sends these changes for a token that is too long for a URL.");
@@ -303,23 +303,23 @@ fn ranges(api: &mut OpenApiBuilder) {
         .takes(DeleteRange { prefix: Some("jobs/".into()), ..DeleteRange::default() })
         .responses::<Outcome>(200, "The keys are removed.")
         .responses::<Written>(404, "Some nodes run a build without this route.")
-        .fails(&[504]);
+        .with_error_statuses(&[504]);
 }
 
-fn cluster(api: &mut OpenApiBuilder) {
-    api.group(
+fn add_cluster_state_routes(api: &mut OpenApiBuilder) {
+    api.begin_route_group(
         "The state of the cluster",
         "While Prophet does not answer, `/shards`, `/stores` and `/prophet` show what the node heard last. `/shards` \
          also asks the stores, and shows no leader for a shard that cannot serve.",
     );
     api.route("GET /status", "status", "Says whether the cluster is healthy, and what to do if it is not.")
         .requires_role(Role::Viewer)
-        .optional("query", "can-stop", text(), "The name of a node. The answer then says whether it may stop now.")
+        .optional_parameter("query", "can-stop", string_schema(), "The name of a node. The answer then says whether it may stop now.")
         .responses::<Status>(200, "The diagnosis, also of a cluster that is not healthy.")
         .responses::<Written>(404, "The cluster has no such node.");
     api.route("GET /shards", "shards", "Lists the shards with their replicas and leaders.")
         .requires_role(Role::Viewer)
-        .optional("query", "local", json!({ "type": "boolean", "default": false }), "Only the shards of this node.")
+        .optional_parameter("query", "local", json!({ "type": "boolean", "default": false }), "Only the shards of this node.")
         .responses::<Shards>(200, "The shards.");
     api.route("GET /stores", "stores", "Lists the stores.")
         .requires_role(Role::Viewer)
@@ -336,7 +336,7 @@ fn cluster(api: &mut OpenApiBuilder) {
     api.route("GET /explain", "explain", "Says why the replicas of a shard are where they are.")
         .details("A shard that does not exist gets 400, and one that has not reported to Prophet yet gets 503.")
         .requires_role(Role::Viewer)
-        .required(
+        .required_parameter(
             "query",
             "shard",
             json!({ "type": "integer", "format": "int64", "minimum": 0 }),
@@ -347,36 +347,36 @@ fn cluster(api: &mut OpenApiBuilder) {
 }
 
 fn add_admin_command_routes(api: &mut OpenApiBuilder) {
-    api.group("Commands", "`matrixkv ctl` sends these requests, and then waits until the cluster shows their effect.");
+    api.begin_route_group("Commands", "`matrixkv ctl` sends these requests, and then waits until the cluster shows their effect.");
     api.route("POST /split", "split", "Splits a shard, so that the key is the first one of a new shard.")
         .requires_role(Role::Admin)
         .takes(Key { key: "m" })
         .responses::<Written>(200, "A shard begins at the key.")
-        .fails(&[504]);
+        .with_error_statuses(&[504]);
     api.route("POST /presplit", "presplit", "Splits a shard ahead of a load. Prophet may merge the parts again.")
         .details("A key at which a shard begins already gets 400.")
         .requires_role(Role::Admin)
         .takes(Border { key: Some("p".into()), key_base64: None })
         .responses::<Written>(200, "A shard begins at the key.")
         .responses::<Written>(404, "Some nodes run a build without this route.")
-        .fails(&[504]);
+        .with_error_statuses(&[504]);
     api.route("POST /merge", "merge", "Merges the shard that begins at the key into the one before it.")
         .details("A key at which no shard begins, and a shard that is too large to be merged, get 400.")
         .requires_role(Role::Admin)
         .takes(Border { key: Some("m".into()), key_base64: None })
         .responses::<Written>(200, "No shard begins at the key.")
         .responses::<Written>(404, "Some nodes run a build without this route.")
-        .fails(&[504]);
+        .with_error_statuses(&[504]);
     api.route("POST /operators", "operate", "Moves a leader or a replica, or changes the state of a store or member.")
         .takes(Admin::Undrain { store: 1 })
         .into_admin_command("The command is decided, and its work begins.");
     api.route("GET /recovery", "previewRecovery", "Shows the result of giving up stores, and changes nothing.")
         .details("The node asks all nodes that are left, so it needs no leader of Prophet.")
         .requires_role(Role::Viewer)
-        .optional(
+        .optional_parameter(
             "query",
             "lost",
-            json!({ "type": "array", "items": text() }),
+            json!({ "type": "array", "items": string_schema() }),
             "The name of a lost node, or the number of its store. Repeat the parameter for each one.",
         )
         .responses::<Recovery>(200, "The result that a recovery would have.")
@@ -423,8 +423,8 @@ fn add_admin_command_routes(api: &mut OpenApiBuilder) {
         .responses::<Restored>(200, "The restore afterwards.");
 }
 
-fn settings_and_users(api: &mut OpenApiBuilder) {
-    api.group("Settings and users", "Prophet keeps them for the whole cluster.");
+fn add_settings_and_user_routes(api: &mut OpenApiBuilder) {
+    api.begin_route_group("Settings and users", "Prophet keeps them for the whole cluster.");
     api.route("GET /config", "settings", "Lists the settings of the cluster.")
         .requires_role(Role::Viewer)
         .responses::<Settings>(200, "The settings.");
@@ -449,24 +449,24 @@ fn settings_and_users(api: &mut OpenApiBuilder) {
         .requires_role(Role::Admin)
         .takes(put)
         .responses::<UserChanged>(200, "The change is decided.")
-        .fails(&[504]);
+        .with_error_statuses(&[504]);
 }
 
-fn backups(api: &mut OpenApiBuilder) {
-    fn export(route: Route<'_>) -> Route<'_> {
+fn add_backup_routes(api: &mut OpenApiBuilder) {
+    fn add_export_route(route: Route<'_>) -> Route<'_> {
         route
             .requires_role(Role::Admin)
-            .optional("query", "view", text(), "The `view` in `next` of the page before; none for the first page.")
-            .optional("query", "cut", text(), "A cut of `POST /cuts`. The pages of all shards then show its moment.")
-            .optional("query", "bytes", count(1 << 20, 1 << 20), "About so many bytes of keys and values in the page.")
+            .optional_parameter("query", "view", string_schema(), "The `view` in `next` of the page before; none for the first page.")
+            .optional_parameter("query", "cut", string_schema(), "A cut of `POST /cuts`. The pages of all shards then show its moment.")
+            .optional_parameter("query", "bytes", count_schema(1 << 20, 1 << 20), "About so many bytes of keys and values in the page.")
             .with_etcd_rows_header()
             .responses::<Page>(200, "A page.")
     }
-    api.group("Backups", "`matrixkv ctl backup` uses these routes. The right to back up opens them too.");
+    api.begin_route_group("Backups", "`matrixkv ctl backup` uses these routes. The right to back up opens them too.");
     let route = api.route("GET /export", "export", "Reads the rows of one shard as of one moment, page by page.");
-    export(route.optional("query", "from", text(), "The first key, escaped as in the answers. It chooses the shard."));
+    add_export_route(route.optional_parameter("query", "from", string_schema(), "The first key, escaped as in the answers. It chooses the shard."));
     let route = api.route("POST /export", "exportFrom", "Reads such a page from a key that is too long for a URL.");
-    export(route.takes_bytes("greeting", "The first key, without escapes."));
+    add_export_route(route.takes_bytes("greeting", "The first key, without escapes."));
     api.route("GET /export/metadata", "exportMetadata", "Reads the settings, and the users with their tokens' hashes.")
         .requires_role(Role::Admin)
         .responses::<ExportedMetadata>(200, "The users and settings.");
@@ -513,12 +513,12 @@ fn backups(api: &mut OpenApiBuilder) {
         .responses::<Written>(404, "Some nodes run a build without this route.");
 }
 
-fn node(api: &mut OpenApiBuilder) {
-    api.group("One node", "These routes concern the node that is asked.");
+fn add_node_routes(api: &mut OpenApiBuilder) {
+    api.begin_route_group("One node", "These routes concern the node that is asked.");
     api.route("GET /health", "health", "Says that the process is alive.").responses::<Alive>(200, "It is alive.");
     api.route("GET /ready", "ready", "Says whether the node can serve requests.")
-        .optional("query", "verbose", json!({ "type": "string", "maxLength": 0 }), "Lists the checks. It has no value.")
-        .optional(
+        .optional_parameter("query", "verbose", json!({ "type": "string", "maxLength": 0 }), "Lists the checks. It has no value.")
+        .optional_parameter(
             "query",
             "strict",
             json!({ "type": "boolean" }),
@@ -526,7 +526,7 @@ fn node(api: &mut OpenApiBuilder) {
         )
         .responses::<Ready>(200, "The node is ready.")
         .responses::<Ready>(503, "The node is not ready.")
-        .fails(&[400]);
+        .with_error_statuses(&[400]);
     api.route("GET /version", "version", "Names the build.").responses::<Version>(200, "The versions.");
     api.route("GET /metrics", "metrics", "Gives the metrics of the node to Prometheus.")
         .requires_role(Role::Viewer)
@@ -538,14 +538,14 @@ fn node(api: &mut OpenApiBuilder) {
     );
 }
 
-fn console(api: &mut OpenApiBuilder) {
-    api.group("The console", "The console is a page that shows the cluster live.");
+fn add_console_routes(api: &mut OpenApiBuilder) {
+    api.begin_route_group("The console", "The console is a page that shows the cluster live.");
     api.route("GET /", "root", "Leads to the console.")
         .responds_empty(307, "The console is at `/ui/`.")
-        .header(307, "Location", "`/ui/`");
+        .response_header(307, "Location", "`/ui/`");
     api.route("GET /ui", "consoleWithoutSlash", "Leads to the console.")
         .responds_empty(308, "The console is at `/ui/`.")
-        .header(308, "Location", "`/ui/`");
+        .response_header(308, "Location", "`/ui/`");
     api.route("GET /ui/", "console", "Gives the page.").requires_role(Role::Viewer).responds_raw(
         200,
         "text/html",

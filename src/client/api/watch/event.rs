@@ -179,21 +179,21 @@ impl Event {
     fn from_parts(name: &str, data: Data<'_>) -> Option<Event> {
         Some(match name {
             "put" => Event::Put {
-                key: exact_bytes(data.key, data.key_base64)?,
-                value: exact_bytes(data.value, data.value_base64)?,
+                key: decode_text_or_base64(data.key, data.key_base64)?,
+                value: decode_text_or_base64(data.value, data.value_base64)?,
                 version: data.version?.parse().ok()?,
                 ttl_ms: data.ttl_ms,
                 listed: data.listed == Some(true),
             },
-            "delete" => Event::Delete { key: exact_bytes(data.key, data.key_base64)? },
-            "expire" => Event::Expire { key: exact_bytes(data.key, data.key_base64)? },
+            "delete" => Event::Delete { key: decode_text_or_base64(data.key, data.key_base64)? },
+            "expire" => Event::Expire { key: decode_text_or_base64(data.key, data.key_base64)? },
             "delete-range" => Event::DeleteRange {
-                start: exact_bytes(data.start, data.start_base64)?,
-                end: exact_bytes(data.end, data.end_base64)?,
+                start: decode_text_or_base64(data.start, data.start_base64)?,
+                end: decode_text_or_base64(data.end, data.end_base64)?,
             },
             "read-again" => Event::ReadAgain {
-                start: exact_bytes(data.start, data.start_base64)?,
-                end: exact_bytes(data.end, data.end_base64)?,
+                start: decode_text_or_base64(data.start, data.start_base64)?,
+                end: decode_text_or_base64(data.end, data.end_base64)?,
             },
             "listed" => Event::Listed,
             "position" => Event::Position,
@@ -212,7 +212,7 @@ fn text_and_base64(bytes: &[u8]) -> (Option<Cow<'_, str>>, Option<String>) {
 }
 
 /// Recovers the exact bytes of a field, preferring its base64 form.
-fn exact_bytes(text: Option<Cow<'_, str>>, base64: Option<String>) -> Option<Bytes> {
+fn decode_text_or_base64(text: Option<Cow<'_, str>>, base64: Option<String>) -> Option<Bytes> {
     match base64 {
         Some(base64) => BASE64_STANDARD.decode(base64).ok().map(Bytes::from),
         None => Some(text?.into_owned().into()),
@@ -227,7 +227,7 @@ pub struct Message {
     /// The token that resumes the watch after this event: the `token` line if there is one, and otherwise `id`.
     pub id: Option<String>,
     /// The change to the previous resume token. It is sent instead of the new token if that would be too long.
-    pub step: Option<String>,
+    pub token_delta: Option<String>,
 }
 
 /// An incremental parser for the response body of a watch, which may arrive in arbitrary chunks.
@@ -276,7 +276,7 @@ fn parse(lines: &str) -> Result<Message, ResponseError> {
     Ok(Message {
         event,
         id: field("token").or_else(|| field("id")).map(Into::into),
-        step: field("step").map(Into::into),
+        token_delta: field("step").map(Into::into),
     })
 }
 
@@ -316,7 +316,7 @@ mod tests {
                     parser.push(piece);
                     messages.extend(std::iter::from_fn(|| parser.next_message().unwrap()));
                 }
-                prop_assert_eq!(messages, events.map(|event| Message { event, id: Some("x".into()), step: None }));
+                prop_assert_eq!(messages, events.map(|event| Message { event, id: Some("x".into()), token_delta: None }));
             }
         }
 }

@@ -16,7 +16,7 @@ pub struct RangeMap<V> {
 impl<V: Copy + Default + PartialEq> RangeMap<V> {
     /// Returns the value of `key`.
     pub fn get(&self, key: &[u8]) -> V {
-        self.last_up_to(Included(key))
+        self.last_value_up_to(Included(key))
     }
 
     /// Assigns `value` to all keys in `[start, end)`. The range must not be empty.
@@ -27,7 +27,7 @@ impl<V: Copy + Default + PartialEq> RangeMap<V> {
         for key in inner {
             self.boundaries.remove(&key);
         }
-        self.set_boundary(start, self.last_up_to(Excluded(start)), value);
+        self.set_boundary(start, self.last_value_up_to(Excluded(start)), value);
         if let Some(value_after) = value_after {
             self.set_boundary(end, value, value_after);
         }
@@ -53,7 +53,7 @@ impl<V: Copy + Default + PartialEq> RangeMap<V> {
         self.boundaries.range::<[u8], _>((Excluded(start), if end.is_empty() { Unbounded } else { Excluded(end) }))
     }
 
-    fn last_up_to(&self, bound: std::ops::Bound<&[u8]>) -> V {
+    fn last_value_up_to(&self, bound: std::ops::Bound<&[u8]>) -> V {
         self.boundaries.range::<[u8], _>((Unbounded, bound)).next_back().map(|(_, value)| *value).unwrap_or_default()
     }
 

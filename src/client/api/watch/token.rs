@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use super::{Message, RangeMap};
 
 /// The format version, which is the first byte of every encoded resume token and token difference.
-const FORMAT: u8 = 1;
+const TOKEN_FORMAT_VERSION: u8 = 1;
 
 /// The maximum number of spans (key ranges with their own revision) in a resume token that is sent in full with each
 /// event.
@@ -69,7 +69,7 @@ struct EncodedToken<'a> {
 /// The difference between two consecutive resume tokens: the start, end and new revision of each key range that has
 /// advanced.
 #[derive(Serialize, Deserialize)]
-struct TokenStep {
+struct TokenDelta {
     is_listing: bool,
     spans: Vec<(Vec<u8>, Vec<u8>, Option<u64>)>,
 }
@@ -80,7 +80,7 @@ impl Token {
 
     /// Decodes a token from the `id` of an event.
     pub fn decode(text: &str) -> Result<Token, BadToken> {
-        let bytes = unseal(FORMAT, text)?;
+        let bytes = decode_with_checksum(TOKEN_FORMAT_VERSION, text)?;
         let EncodedToken { cluster, lists: has_initial_list, is_listing, start, spans: parts } =
             match postcard::take_from_bytes(&bytes) {
                 Ok((encoded, [])) => encoded,
@@ -107,11 +107,11 @@ impl Token {
     pub fn encode(&self) -> String {
         let Token { cluster, has_initial_list, is_listing, .. } = *self;
         let spans = self.spans.within(&self.start, &self.end).map(|(_, end, revision)| (end, revision)).collect();
-        seal(FORMAT, &EncodedToken { cluster, lists: has_initial_list, is_listing, start: &self.start, spans })
+        encode_with_checksum(TOKEN_FORMAT_VERSION, &EncodedToken { cluster, lists: has_initial_list, is_listing, start: &self.start, spans })
     }
 
     /// Returns whether the token is small enough to be sent in full as the `id` of each event.
-    pub fn is_short(&self) -> bool {
+    pub fn fits_in_event_id(&self) -> bool {
         let inner = || self.spans.within(&self.start, &self.end).skip(1);
         inner().nth(SHORT_TOKEN_SPANS_MAX.get() - 1).is_none()
             && inner().map(|(start, ..)| start.len()).sum::<usize>() <= SHORT_TOKEN_BYTES_MAX.get()
@@ -119,14 +119,14 @@ impl Token {
 
     /// Encodes the difference between this token and the previous one, which differs only within the `changed` ranges.
     /// The result is sent as an event's `step` line.
-    pub fn step<'a>(&'a self, changed: impl Iterator<Item = (&'a [u8], &'a [u8])>) -> String {
+    pub fn encode_delta<'a>(&'a self, changed: impl Iterator<Item = (&'a [u8], &'a [u8])>) -> String {
         let spans = changed.flat_map(|(start, end)| self.spans.within(start, end));
         let spans = spans.map(|(start, end, revision)| (start.to_vec(), end.to_vec(), revision)).collect();
-        seal(FORMAT, &TokenStep { is_listing: self.is_listing, spans })
+        encode_with_checksum(TOKEN_FORMAT_VERSION, &TokenDelta { is_listing: self.is_listing, spans })
     }
 
-    fn apply_step(&mut self, text: &str) -> Result<(), BadToken> {
-        let TokenStep { is_listing, spans } = decode_owned(text)?;
+    fn apply_delta(&mut self, text: &str) -> Result<(), BadToken> {
+        let TokenDelta { is_listing, spans } = decode_owned(text)?;
         if spans.iter().any(|(start, end, _)| !end.is_empty() && end <= start) {
             return Err(BadToken::Corrupt);
         }
@@ -150,9 +150,9 @@ impl Position {
 
     /// Advances past `message`. All messages of a stream must be applied, in order.
     pub fn apply(&mut self, message: &Message) -> Result<(), BadToken> {
-        match (&message.id, &message.step) {
+        match (&message.id, &message.token_delta) {
             (Some(id), _) => *self = Position::from_token(id)?,
-            (None, Some(step)) => self.0.as_mut().ok_or(BadToken::Corrupt)?.apply_step(step)?,
+            (None, Some(step)) => self.0.as_mut().ok_or(BadToken::Corrupt)?.apply_delta(step)?,
             (None, None) => {}
         }
         Ok(())
@@ -164,13 +164,13 @@ impl Position {
     }
 
     /// Returns the decoded token of this position, or `None` before the first message.
-    pub fn content(&self) -> Option<&Token> {
+    pub fn decoded_token(&self) -> Option<&Token> {
         self.0.as_ref()
     }
 }
 
 /// Encodes the `format` byte, the serialized `content` and a CRC-32 as URL-safe base64.
-pub fn seal(format: u8, content: &impl Serialize) -> String {
+pub fn encode_with_checksum(format: u8, content: &impl Serialize) -> String {
     let mut bytes = Vec::with_capacity(96);
     bytes.push(format);
     postcard::to_extend(content, &mut bytes).expect("writing to a Vec cannot fail");
@@ -179,7 +179,7 @@ pub fn seal(format: u8, content: &impl Serialize) -> String {
 }
 
 /// Decodes a text from [`seal`], verifies its checksum and format, and returns the serialized content.
-pub fn unseal(format: u8, text: &str) -> Result<Vec<u8>, BadToken> {
+pub fn decode_with_checksum(format: u8, text: &str) -> Result<Vec<u8>, BadToken> {
     let bytes = BASE64_URL_SAFE_NO_PAD.decode(text).map_err(|_| BadToken::Corrupt)?;
     let (sealed, _) = (bytes.split_last_chunk())
         .filter(|(sealed, sum)| crc32fast::hash(sealed) == u32::from_le_bytes(**sum))
@@ -192,7 +192,7 @@ pub fn unseal(format: u8, text: &str) -> Result<Vec<u8>, BadToken> {
 }
 
 fn decode_owned<T: DeserializeOwned>(text: &str) -> Result<T, BadToken> {
-    postcard::from_bytes(&unseal(FORMAT, text)?).map_err(|_| BadToken::Corrupt)
+    postcard::from_bytes(&decode_with_checksum(TOKEN_FORMAT_VERSION, text)?).map_err(|_| BadToken::Corrupt)
 }
 
 /// Deserializes the key ranges of a resume token, and caps their count while doing so: a range that is encoded in 2
@@ -250,8 +250,8 @@ mod tests {
             let mut position = Position::from_token(&token.encode()).unwrap();
             for ((start, end), revision) in sets {
                 token.spans.set(&start, &end, revision);
-                let step = Some(token.step([(&start[..], &end[..])].into_iter()));
-                position.apply(&Message { event: Event::Position, id: None, step }).unwrap();
+                let step = Some(token.encode_delta([(&start[..], &end[..])].into_iter()));
+                position.apply(&Message { event: Event::Position, id: None, token_delta: step }).unwrap();
                 prop_assert_eq!(position.token(), Some(token.encode()));
                 prop_assert_eq!(&Token::decode(&token.encode()).unwrap(), &token);
             }
@@ -259,7 +259,7 @@ mod tests {
 
         #[test]
         fn decoding_never_panics_on_a_valid_checksum(content in vec(0..4_u8, 0..16)) {
-            let mut bytes = [&[FORMAT][..], &content].concat();
+            let mut bytes = [&[TOKEN_FORMAT_VERSION][..], &content].concat();
             bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
             if let Ok(token) = Token::decode(&BASE64_URL_SAFE_NO_PAD.encode(bytes)) {
                 prop_assert_eq!(Token::decode(&token.encode()), Ok(token));
@@ -283,7 +283,7 @@ mod tests {
     fn the_spans_of_a_token_are_limited() {
         let mut token = token_before_listing();
         for number in 1..=Token::SPANS_MAX as u32 {
-            assert_eq!(token.is_short(), number <= 16);
+            assert_eq!(token.fits_in_event_id(), number <= 16);
             token.spans.set(&number.to_be_bytes(), b"", Some(number.into()));
         }
         assert_eq!(Token::decode(&token.encode()), Err(BadToken::TooLong));

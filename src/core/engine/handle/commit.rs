@@ -39,7 +39,7 @@ impl Engine {
     pub fn commit(&self, batch: Batch) -> Result<(), EngineError> {
         self.with_wal_file(|wal| {
             if self.write(wal, batch)? {
-                self.set_durable(wal.last_position().number);
+                self.set_last_durable_batch(wal.last_position().last_batch_number);
             }
             Ok(())
         })
@@ -58,11 +58,11 @@ impl Engine {
         let references = self.memtable().resolve_wal_reference_hints(hints, &changes);
         file.append(&changes, &references);
         self.memtable().add(changes);
-        Ok(file.last_position().number.0)
+        Ok(file.last_position().last_batch_number.0)
     }
 
     /// Returns whether any staged batches have not yet been written to the WAL file.
-    pub fn has_staged(&self) -> bool {
+    pub fn has_unwritten_batches(&self) -> bool {
         self.wal().idle_file().is_some_and(|wal| wal.has_unwritten())
     }
 
@@ -73,9 +73,9 @@ impl Engine {
         self.check_disk_health()?;
         let unwritten = self.wal().idle_file().expect("the WAL is idle unless a commit has failed").take_unwritten();
         planted!(SkipSync, let must_sync = false);
-        unwritten.write(must_sync).map_err(EngineError::disk).inspect_err(|error| self.record_fatal_error(error))?;
+        unwritten.write(must_sync).map_err(EngineError::from_redb).inspect_err(|error| self.record_fatal_error(error))?;
         if must_sync {
-            self.set_durable(unwritten.last_batch);
+            self.set_last_durable_batch(unwritten.last_batch);
         }
         self.wal().idle_file().expect("no commit can start while the WAL write lock is held").recycle_buffer(unwritten);
         Ok(())
@@ -94,16 +94,16 @@ impl Engine {
         let bytes = record::encoded_len(batch.changes());
         let memtable = self.memtable();
         wal.has_space(bytes)
-            && memtable.bytes() + bytes <= wal.segment_limit()
-            && memtable.weighted_rows() + memtable.weighted_rows_of(batch.changes()) <= self.0.options.segment_rows
+            && memtable.bytes() + bytes <= wal.usable_segment_bytes()
+            && memtable.weighted_row_count() + memtable.weighted_row_count_of(batch.changes()) <= self.0.options.segment_rows
     }
 
     /// Closes the active WAL segment before it is full, so that the next flush writes all rows in the memtable. Blocks
     /// like [`Self::commit`]. After an error, all commits fail.
     pub fn close_segment(&self) -> Result<(), EngineError> {
         self.with_wal_file(|wal| {
-            if !self.must_flush() && self.memtable().weighted_rows() > 0 {
-                wal.switch_segment().map_err(EngineError::disk)?;
+            if !self.must_flush() && self.memtable().weighted_row_count() > 0 {
+                wal.switch_segment().map_err(EngineError::from_redb)?;
                 self.memtable().freeze(wal.last_position());
             }
             Ok(())
@@ -129,30 +129,30 @@ impl Engine {
         let fits = self.fits_in_segment(wal, &batch);
         let (changes, hints) = batch.into_changes();
         planted!(ReuseSegment if !fits && self.must_flush(), let fits = {
-            let rows = self.memtable().weighted_rows_of(&changes);
-            let fits = record::encoded_len(&changes) <= wal.segment_limit() && rows <= self.0.options.segment_rows;
+            let rows = self.memtable().weighted_row_count_of(&changes);
+            let fits = record::encoded_len(&changes) <= wal.usable_segment_bytes() && rows <= self.0.options.segment_rows;
             if fits {
-                wal.switch_segment().map_err(EngineError::disk)?;
+                wal.switch_segment().map_err(EngineError::from_redb)?;
             }
             fits
         });
         if !fits {
             let is_other_free = !self.must_flush();
-            let is_too_long = record::encoded_len(&changes) > wal.segment_limit();
-            if !is_other_free || is_too_long || self.memtable().weighted_rows_of(&changes) > self.0.options.segment_rows
+            let is_too_long = record::encoded_len(&changes) > wal.usable_segment_bytes();
+            if !is_other_free || is_too_long || self.memtable().weighted_row_count_of(&changes) > self.0.options.segment_rows
             {
                 probe!(Engine, !is_other_free, "a commit overtakes a flush, since both segments are full");
                 probe!(Engine, is_too_long, "a batch is longer than a segment of the journal");
                 self.checkpoint(wal, [&changes], CheckpointReason::Commit)?;
-                self.0.forced_checkpoints.fetch_add(1, Ordering::Relaxed);
+                self.0.wal_bypass_count.fetch_add(1, Ordering::Relaxed);
                 return Ok(true);
             }
-            wal.switch_segment().map_err(EngineError::disk)?;
+            wal.switch_segment().map_err(EngineError::from_redb)?;
             self.memtable().freeze(wal.last_position());
         }
         let references = self.memtable().resolve_wal_reference_hints(hints, &changes);
         wal.append(&changes, &references);
-        wal.write(must_sync).map_err(EngineError::disk)?;
+        wal.write(must_sync).map_err(EngineError::from_redb)?;
         probe!(Engine, self.must_flush(), "a batch is committed beside a flush");
         self.memtable().add(changes);
         Ok(must_sync)
@@ -165,13 +165,13 @@ impl Engine {
         later: impl IntoIterator<Item = &'a Layer>,
         reason: CheckpointReason,
     ) -> Result<(), EngineError> {
-        let mut tree = self.tree();
+        let mut tree = self.lock_tree();
         let layers = self.memtable().layers();
         let position = wal.checkpoint_position();
         let layers = layers.iter().map(|layer| &**layer).chain(later.into_iter().map(|layer| -> &Layer { layer }));
         // Record the error before unlocking the tree. Otherwise a flush could continue on a tree in a failed state.
         tree.checkpoint(layers, position, reason).inspect_err(|error| self.record_fatal_error(error))?;
-        wal.reset(position).map_err(EngineError::disk).inspect_err(|error| self.record_fatal_error(error))?;
+        wal.reset(position).map_err(EngineError::from_redb).inspect_err(|error| self.record_fatal_error(error))?;
         *self.memtable() = Memtable::new(tree.tables().clone());
         tree.free_unreferenced_space().inspect_err(|error| self.record_fatal_error(error))
     }

@@ -12,9 +12,9 @@ use bytes::Bytes;
 use super::Engine;
 use crate::{
     engine::{
-        BlockCheck, CorruptValue, EngineError, FlushLag, LiveBytes, Reclaimer, ShrinkJob, Table,
+        BlockCheckResult, CorruptValue, EngineError, FlushLag, LiveDataSize, Reclaimer, ShrinkJob, Table,
         memtable::layers,
-        reclaim::{EngineParts, usage::space_needed_for_flush},
+        reclaim::{ReclaimerInputs, usage::space_needed_for_flush},
         repair::{self, RepairView, scrub::ScrubRepair},
         tree::{FlushProgress, Tree},
     },
@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// A flush is paced to finish by the time this fraction of the active WAL segment is full.
-const FLUSH_DONE_AT_FILL: f64 = 0.7;
+const FLUSH_TARGET_WAL_FILL: f64 = 0.7;
 /// The fill levels of the active WAL segment above which a flush is late, at the start and at the end of the flush.
 /// Local leaders then delay new writes. The remaining space is for raft entries that are already in flight, and for
 /// those from leaders on other nodes.
@@ -30,14 +30,14 @@ const LATE_FLUSH_WAL_FILL_LEVELS: (f64, f64) = (0.35, 0.85);
 /// A flush is overdue if the active WAL segment is fuller than a limit. This pair holds that limit at the start and at
 /// the end of the flush. It is needed in addition to [`LATE_FLUSH_WAL_FILL_LEVELS`], because a late flush slows down only local
 /// leaders, not those on other nodes.
-const FLUSH_OVERDUE_AT_FILL: (f64, f64) = (0.55, 0.85);
+const OVERDUE_FLUSH_WAL_FILL_LEVELS: (f64, f64) = (0.55, 0.85);
 
 /// Flushes and format upgrades.
 impl Engine {
     /// Runs `work` with the tree locked. An error is recorded before the lock is released, so no other work continues
     /// after it.
     fn with_tree<T>(&self, work: impl FnOnce(&mut Tree) -> Result<T, EngineError>) -> Result<T, EngineError> {
-        let mut tree = self.tree();
+        let mut tree = self.lock_tree();
         self.check_disk_health()?;
         work(&mut tree).inspect_err(|error| self.record_fatal_error(error))
     }
@@ -50,7 +50,7 @@ impl Engine {
     /// Performs one step of flushing a full WAL segment. Returns whether more work remains.
     pub fn flush(&self) -> Result<bool, EngineError> {
         self.with_tree(|tree| {
-            let frozen = self.memtable().frozen();
+            let frozen = self.memtable().frozen_layers();
             if let Some((layers, position)) = frozen.filter(|_| !tree.is_flushing()) {
                 // The WAL segment may hold more rows than usual, because its row limit was raised while the disk had
                 // more free space. Cap the rows that go to the B-tree, since each may need a new page.
@@ -69,7 +69,7 @@ impl Engine {
 
     /// Performs the next step of the flush in progress, if there is one. Returns whether more steps remain.
     fn flush_step(&self, tree: &mut Tree) -> Result<bool, EngineError> {
-        let Some(FlushProgress { has_batches, fraction_done }) = tree.flush_step()? else { return Ok(false) };
+        let Some(FlushProgress { writes_wal_batches: has_batches, fraction_done }) = tree.flush_step()? else { return Ok(false) };
         let Some(fraction_done) = fraction_done else {
             self.memtable().install_flushed(tree.tables().clone(), has_batches);
             return tree.free_unreferenced_space().map(|()| false);
@@ -83,21 +83,21 @@ impl Engine {
     /// Returns whether the flush in progress may pause, because it is ahead of the rate at which the active WAL segment
     /// fills.
     pub fn is_flush_ahead_of_writes(&self) -> bool {
-        let used = self.segment_fill();
-        self.tree().flush_progress().is_some_and(|done| FLUSH_DONE_AT_FILL * done > used)
+        let used = self.wal_segment_fill_ratio();
+        self.lock_tree().flush_progress().is_some_and(|done| FLUSH_TARGET_WAL_FILL * done > used)
     }
 
     /// Returns whether a flush is still pending although its pacing called for it to be finished. Never blocks.
     pub fn is_flush_behind(&self) -> bool {
-        self.must_flush() && self.segment_fill() > FLUSH_DONE_AT_FILL
+        self.must_flush() && self.wal_segment_fill_ratio() > FLUSH_TARGET_WAL_FILL
     }
 
     /// Returns how far the flush lags behind the commits. Never blocks.
     pub fn flush_lag(&self) -> FlushLag {
         let Some(done) = self.memtable().flush_progress() else { return FlushLag::None };
-        let used = self.segment_fill();
+        let used = self.wal_segment_fill_ratio();
         let is_past = |(first, last): (f64, f64)| used > first + (last - first) * done;
-        match (is_past(LATE_FLUSH_WAL_FILL_LEVELS), is_past(FLUSH_OVERDUE_AT_FILL)) {
+        match (is_past(LATE_FLUSH_WAL_FILL_LEVELS), is_past(OVERDUE_FLUSH_WAL_FILL_LEVELS)) {
             (_, true) => FlushLag::Overdue,
             (true, false) => FlushLag::Late,
             (false, false) => FlushLag::None,
@@ -105,12 +105,12 @@ impl Engine {
     }
 
     /// Returns how full the active WAL segment is, from 0 to 1.
-    fn segment_fill(&self) -> f64 {
+    fn wal_segment_fill_ratio(&self) -> f64 {
         let by_bytes = self.wal().idle_file().map_or(1.0, |wal| wal.segment_fill());
         let memtable = self.memtable();
         let sizes = &self.0.options;
         let in_memory = memtable.bytes() as f64 / sizes.segment_bytes as f64;
-        by_bytes.max(in_memory).max(memtable.weighted_rows() as f64 / sizes.segment_rows as f64)
+        by_bytes.max(in_memory).max(memtable.weighted_row_count() as f64 / sizes.segment_rows as f64)
     }
 
     /// Upgrades this engine's file, located at `path`, to the current format, which adds a value log, a table of row
@@ -122,7 +122,7 @@ impl Engine {
                 tree.add_value_log(disk, path)?;
                 self.publish_tree_to_views(tree);
             }
-            while !tree.tables().has_full_layout {
+            while !tree.tables().has_latest_format {
                 while self.flush_step(tree)? {}
                 tree.upgrade_format()?;
                 self.publish_tree_to_views(tree);
@@ -134,7 +134,7 @@ impl Engine {
     /// Returns whether the index of rows with locks and TTLs still lacks rows that were written before
     /// [`Self::upgrade_format`]. Never blocks.
     pub fn is_index_incomplete(&self) -> bool {
-        self.memtable().tables().index.as_ref().is_some_and(|index| !index.is_complete())
+        self.memtable().flushed_tables().index.as_ref().is_some_and(|index| !index.is_fully_built())
     }
 
     /// Adds the next portion of older rows to the index of rows with locks and TTLs, see [`Self::is_index_incomplete`]. Does
@@ -152,7 +152,7 @@ impl Engine {
     /// Checks the in-memory bookkeeping against the files (value log extents and their live bytes, deferred rows, and
     /// the index of rows with locks and TTLs), and panics on a mismatch. Intended for tests. Does nothing while a flush
     /// is in progress.
-    pub fn audit(&self) -> Result<(), EngineError> {
+    pub fn assert_bookkeeping_matches_files(&self) -> Result<(), EngineError> {
         self.with_tree(|tree| tree.audit())
     }
 }
@@ -162,26 +162,26 @@ impl Engine {
     /// Returns the slack (reclaimable bytes) of this engine's file, located at `path`, and the shrink job that is due,
     /// if any. `live` is the size of the live data. If it is `None`, redb's used pages are counted instead, which reads
     /// them all and so suits only a small file. Call this about once a second.
-    pub fn check_slack(
+    pub fn check_reclaimable_space(
         &self,
         reclaimer: &mut Reclaimer,
         disk: &dyn Disk,
         path: &Path,
-        live: Option<LiveBytes>,
+        live: Option<LiveDataSize>,
     ) -> Result<(u64, Option<ShrinkJob>), EngineError> {
         let count_deletions = &|| {
             let (tables, layers) = self.memtable().tables_and_layers();
-            let deferred = tables.deferred.rows().filter(|row| row.value.is_none());
+            let deferred = tables.deferred_rows.rows().filter(|row| row.value.is_none());
             (deferred.count() + layers::count_deletions(&layers, Table::Data)) as u64
         };
-        let mut tree = self.tree();
+        let mut tree = self.lock_tree();
         let backlog = self.memtable().backlog();
         let scrub_repairs = &self.0.scrub_repairs;
         let health = &*self.0.health;
-        let parts = EngineParts { tree: &mut tree, flush_backlog: backlog, count_deletions, scrub_repairs, health };
+        let parts = ReclaimerInputs { tree: &mut tree, flush_backlog: backlog, count_unflushed_deletions: count_deletions, scrub_repairs, health };
         let found =
-            reclaimer.check_slack(parts, disk, path, live).inspect_err(|error| self.record_fatal_error(error))?;
-        self.memtable().set_growth_factor(reclaimer.growth_factor());
+            reclaimer.check_reclaimable_space(parts, disk, path, live).inspect_err(|error| self.record_fatal_error(error))?;
+        self.memtable().set_flush_key_limit_factor(reclaimer.flush_key_limit_factor());
         Ok(found)
     }
 
@@ -192,9 +192,9 @@ impl Engine {
         if self.must_flush() {
             return Ok(job);
         }
-        if job.needs_segment_closed() {
+        if job.needs_wal_segment_closed() {
             self.close_segment()?;
-            job.on_segment_closed();
+            job.on_wal_segment_closed();
             return Ok(job);
         }
         self.with_tree(|tree| {
@@ -223,12 +223,12 @@ impl Engine {
 
     /// Returns the disk space in bytes of the pages that redb has allocated. Reads all pages.
     pub fn bytes_used(&self) -> Result<u64, EngineError> {
-        self.tree().bytes_used()
+        self.lock_tree().bytes_used()
     }
 
     /// Returns the bytes of the value log that are in use, including garbage.
     pub fn value_log_bytes(&self) -> u64 {
-        self.tree().extents().total_and_live_bytes().0
+        self.lock_tree().extents().total_and_live_bytes().0
     }
 
     /// Returns the free disk space in bytes that a flush of the pending rows may need, given the disk `reserve`. Never
@@ -248,18 +248,18 @@ impl Engine {
         path: &Path,
         offset: u64,
         bytes: u64,
-    ) -> Result<BlockCheck, EngineError> {
-        let mut tree = self.tree();
+    ) -> Result<BlockCheckResult, EngineError> {
+        let mut tree = self.lock_tree();
         self.check_disk_health()?;
-        match BlockCheck::read(disk, path, offset, bytes).map_err(EngineError::disk)? {
+        match BlockCheckResult::read(disk, path, offset, bytes).map_err(EngineError::from_redb)? {
             // A flush writes blocks long before their checksums, so the mismatch may be spurious. Finish the flush and
             // retry.
-            BlockCheck { fault: Some(_), .. } if tree.is_flushing() => {
+            BlockCheckResult { first_read_error: Some(_), .. } if tree.is_flushing() => {
                 while self.flush_step(&mut tree).inspect_err(|error| self.record_fatal_error(error))? {}
-                Ok(BlockCheck { next_offset: Some(offset), fault: None })
+                Ok(BlockCheckResult { next_offset: Some(offset), first_read_error: None })
             }
-            BlockCheck { fault: Some(error), .. } if ReadFault::from_error(&error).is_none() => {
-                Err(EngineError::disk(error))
+            BlockCheckResult { first_read_error: Some(error), .. } if ReadFault::from_error(&error).is_none() => {
+                Err(EngineError::from_redb(error))
             }
             blocks => Ok(blocks),
         }
@@ -278,19 +278,19 @@ impl Engine {
     }
 
     /// Returns whether a scrub has found a corrupt block, and the file has yet to be rewritten to repair it.
-    pub fn is_rewrite_due(&self) -> bool {
-        self.0.scrub_repairs.pending() == ScrubRepair::Rewrite
+    pub fn needs_repair_rewrite(&self) -> bool {
+        self.0.scrub_repairs.pending_repair() == ScrubRepair::RewriteFile
     }
 
     /// Returns whether a flush or rewrite requested by a scrub is still pending, and is not waiting for disk space.
     pub fn is_scrub_repair_pending(&self) -> bool {
-        self.0.scrub_repairs.pending() != ScrubRepair::None && self.0.scrub_repairs.space_needed() == 0
+        self.0.scrub_repairs.pending_repair() != ScrubRepair::None && self.0.scrub_repairs.required_free_bytes() == 0
     }
 
     /// Returns the free disk space in bytes that is needed to repair a corrupt block, or `None` if no repair is waiting
     /// for space.
     pub fn space_needed_for_rewrite(&self) -> Option<u64> {
-        Some(self.0.scrub_repairs.space_needed()).filter(|bytes| *bytes > 0 && self.is_rewrite_due())
+        Some(self.0.scrub_repairs.required_free_bytes()).filter(|bytes| *bytes > 0 && self.needs_repair_rewrite())
     }
 
     fn repair_view(&self) -> RepairView<'_> {
@@ -314,7 +314,7 @@ impl Engine {
     }
 
     /// Returns whether the corrupt value is still the current value of its key. If not, only older views need it.
-    pub fn is_current(&self, corrupt: &CorruptValue) -> Result<bool, EngineError> {
+    pub fn is_current_value(&self, corrupt: &CorruptValue) -> Result<bool, EngineError> {
         self.repair_view().is_current(corrupt)
     }
 
@@ -338,7 +338,7 @@ impl Engine {
     /// Durably rewrites the value log record of a corrupt value, and returns whether the repair succeeded. Without a
     /// `copy`, it succeeds only if the corruption is confined to the record's header and key.
     pub fn repair(&self, corrupt: &CorruptValue, copy: Option<Bytes>) -> Result<bool, EngineError> {
-        let tree = self.tree();
+        let tree = self.lock_tree();
         self.check_disk_health()?;
         repair::repair_value(&tree, &self.0.health, corrupt, copy)
     }

@@ -40,7 +40,7 @@ use super::{
     wal::{
         WalState,
         file::{RecoveredSegment, WalFile, WalPosition},
-        record::{self, start_marker},
+        record::{self, startup_marker_batch},
     },
 };
 use crate::{
@@ -52,7 +52,7 @@ use crate::{
 /// Startup resumes an interrupted flush in the background only if the active WAL segment is less full than this
 /// fraction. Otherwise the segment would fill up first, and commits would block on that flush while the node's watchdog
 /// is timing them.
-const RESUME_FLUSH_FILL_MAX: f64 = 0.75;
+const BACKGROUND_FLUSH_WAL_FILL_MAX: f64 = 0.75;
 
 /// A handle to an open storage engine: a data file of ordered tables, and its WAL. Cheap to clone.
 #[derive(Clone)]
@@ -76,9 +76,9 @@ struct Inner {
     /// The number of the last batch that existed when the engine was opened.
     last_batch_at_open: BatchNumber,
     /// The number of the last batch that is durable.
-    durable_batch: Arc<AtomicU64>,
+    last_durable_batch: Arc<AtomicU64>,
     /// The number of commits that bypassed the WAL and were written as checkpoints.
-    forced_checkpoints: AtomicU64,
+    wal_bypass_count: AtomicU64,
     /// The lock on the data directory. It must be the last field, because redb still writes when it is dropped.
     data_dir_lock: Option<SharedLock>,
 }
@@ -113,8 +113,8 @@ impl Engine {
         health: Arc<DiskHealth>,
     ) -> Result<Engine, EngineError> {
         prepare_files(disk, path, sizes.segment_bytes)?;
-        let file = disk.open(path).map_err(EngineError::disk)?;
-        if backend::has_older_layout(&*file).map_err(EngineError::disk)? {
+        let file = disk.open(path).map_err(EngineError::from_redb)?;
+        if backend::has_older_layout(&*file).map_err(EngineError::from_redb)? {
             return Err(EngineError::UnsupportedFormat {
                 path: path.to_owned(),
                 found: old_layout::format_of(file, path)?,
@@ -123,15 +123,15 @@ impl Engine {
         // Add the path to the message: disk errors include it, but redb's errors do not.
         let database = open_database(file, sizes.file_cache_bytes(), health.clone())
             .map_err(|error| error.map_message(|message| format!("{} cannot be opened: {message}", path.display())))?;
-        let read = database.begin_read().map_err(EngineError::disk)?;
+        let read = database.begin_read().map_err(EngineError::from_redb)?;
         let format = read_format(&read)?;
         if !(REDB_ONLY_FORMAT_VERSION..=FORMAT_VERSION).contains(&format) {
             return Err(EngineError::UnsupportedFormat { path: path.to_owned(), found: format });
         }
         let (mut wal, batches) = WalFile::open(disk, &wal_path(path), read_wal_position(&read)?)?;
         drop(read);
-        wal.limit_segments(sizes.segment_bytes);
-        let sizes = EngineOptions { segment_bytes: wal.segment_limit(), ..*sizes };
+        wal.limit_segment_size(sizes.segment_bytes);
+        let sizes = EngineOptions { segment_bytes: wal.usable_segment_bytes(), ..*sizes };
         let mut tree = Tree::open_plain(database, sizes, health.clone())?;
         if format > REDB_ONLY_FORMAT_VERSION {
             tree.open_value_log(disk, path)?;
@@ -144,13 +144,13 @@ impl Engine {
             health,
             scrub_repairs: ScrubRepairs::default(),
             options: sizes,
-            last_batch_at_open: wal.last_position().number,
-            durable_batch: Arc::default(),
-            forced_checkpoints: AtomicU64::new(0),
+            last_batch_at_open: wal.last_position().last_batch_number,
+            last_durable_batch: Arc::default(),
+            wal_bypass_count: AtomicU64::new(0),
             data_dir_lock: None,
         }));
         engine.recover(&mut wal, batches)?;
-        engine.set_durable(wal.last_position().number);
+        engine.set_last_durable_batch(wal.last_position().last_batch_number);
         engine.wal().end_commit(Some(wal));
         Ok(engine)
     }
@@ -158,7 +158,7 @@ impl Engine {
     /// Replays the batches `recovered` from the WAL, and makes them durable.
     fn recover(&self, wal: &mut WalFile, recovered: Vec<RecoveredSegment>) -> Result<(), EngineError> {
         let sizes = &self.0.options;
-        if !may_resume(wal, &recovered, sizes, self.has_value_log()) {
+        if !can_keep_recovered_batches(wal, &recovered, sizes, self.has_value_log()) {
             let tree_rows_max = if sizes.checkpoint_on_open { sizes.segment_rows } else { usize::MAX };
             self.checkpoint(
                 wal,
@@ -169,7 +169,7 @@ impl Engine {
             // Incrementing the start count is one more redb commit, which frees them.
             return if sizes.checkpoint_on_open { self.increment_start_count().map(drop) } else { Ok(()) };
         }
-        wal.resume(&recovered, &start_marker(self.increment_start_count()?)).map_err(EngineError::disk)?;
+        wal.resume(&recovered, &startup_marker_batch(self.increment_start_count()?)).map_err(EngineError::from_redb)?;
         let mut memtable = self.memtable();
         let mut segments = recovered.into_iter().peekable();
         while let Some(RecoveredSegment { rows, wal_position, .. }) = segments.next() {
@@ -184,7 +184,7 @@ impl Engine {
     }
 
     fn increment_start_count(&self) -> Result<u64, EngineError> {
-        let mut tree = self.tree();
+        let mut tree = self.lock_tree();
         let start = tree.increment_start_count()?;
         self.publish_tree_to_views(&tree);
         Ok(start)
@@ -192,7 +192,7 @@ impl Engine {
 
     /// Makes a newly opened engine hold `lock` until its files are closed. This is needed because a commit or flush on
     /// another thread may outlive the node that started it.
-    pub fn with_lock(mut self, lock: SharedLock) -> Engine {
+    pub fn with_data_dir_lock(mut self, lock: SharedLock) -> Engine {
         Arc::get_mut(&mut self.0).expect("a newly opened engine has no clones").data_dir_lock = Some(lock);
         self
     }
@@ -204,28 +204,28 @@ impl Engine {
 
     /// Returns a shared counter that holds the number of the last durable batch. It advances with each sync.
     pub fn durable_batch_counter(&self) -> Arc<AtomicU64> {
-        self.0.durable_batch.clone()
+        self.0.last_durable_batch.clone()
     }
 
     /// Returns the number of the last durable batch.
-    pub fn last_durable(&self) -> u64 {
-        self.0.durable_batch.load(Ordering::Acquire)
+    pub fn last_durable_batch(&self) -> u64 {
+        self.0.last_durable_batch.load(Ordering::Acquire)
     }
 
-    fn set_durable(&self, batch: BatchNumber) {
-        let before = self.0.durable_batch.swap(batch.0, Ordering::Release);
+    fn set_last_durable_batch(&self, batch: BatchNumber) {
+        let before = self.0.last_durable_batch.swap(batch.0, Ordering::Release);
         assert!(before <= batch.0, "last durable batch regressed from {before} to {batch:?}");
     }
 
     /// Returns the size of a WAL segment in bytes.
-    pub fn segment_bytes(&self) -> usize {
+    pub fn wal_segment_bytes(&self) -> usize {
         self.0.options.segment_bytes
     }
 
     /// Returns how many commits since the engine was opened did not fit in the WAL, and so wrote the whole memtable to
     /// redb synchronously.
-    pub fn forced_checkpoints(&self) -> u64 {
-        self.0.forced_checkpoints.load(Ordering::Relaxed)
+    pub fn wal_bypass_count(&self) -> u64 {
+        self.0.wal_bypass_count.load(Ordering::Relaxed)
     }
 
     /// Returns a view of the latest committed state.
@@ -236,12 +236,12 @@ impl Engine {
     /// Returns whether the file keeps its long values in a value log. Prophet's file does not, nor does a new file
     /// before [`Self::upgrade_format`].
     pub fn has_value_log(&self) -> bool {
-        self.memtable().tables().value_log.is_some()
+        self.memtable().flushed_tables().value_log.is_some()
     }
 
     /// Fails with the first disk error, if there was one. After such an error, all commits fail.
     pub fn check_disk_health(&self) -> Result<(), EngineError> {
-        self.0.health.check()
+        self.0.health.ensure_no_disk_error()
     }
 
     /// Records a fatal error. All later commits and flushes fail.
@@ -249,7 +249,7 @@ impl Engine {
         self.0.health.record_error(error.clone());
     }
 
-    fn tree(&self) -> MutexGuard<'_, Tree> {
+    fn lock_tree(&self) -> MutexGuard<'_, Tree> {
         lock(&self.0.tree)
     }
 
@@ -269,10 +269,10 @@ impl Engine {
 
 /// Creates the files of an engine at `path`, or cleans up after its previous run.
 fn prepare_files(disk: &dyn Disk, path: &Path, segment_bytes: usize) -> Result<(), EngineError> {
-    let names = disk.list(parent_dir(path)).map_err(EngineError::disk)?;
+    let names = disk.list(parent_dir(path)).map_err(EngineError::from_redb)?;
     let exists = |path: &Path| path.file_name().is_some_and(|name| names.iter().any(|other| *name == **other));
     if !exists(path) {
-        if exists(&wal_path(path)) && WalFile::was_used(disk, &wal_path(path))? {
+        if exists(&wal_path(path)) && WalFile::has_ever_committed(disk, &wal_path(path))? {
             let reason = "it is missing; the journal beside it has the latest commits";
             return Err(EngineError::Disk(format!("{}: {reason}", path.display())));
         }
@@ -282,32 +282,32 @@ fn prepare_files(disk: &dyn Disk, path: &Path, segment_bytes: usize) -> Result<(
     }
     if exists(&temp_path(path)) {
         // Remove the incomplete copy that a power failure or a kill left behind.
-        disk.remove(&temp_path(path)).map_err(EngineError::disk)?;
+        disk.remove(&temp_path(path)).map_err(EngineError::from_redb)?;
     }
     // A rewrite may have been interrupted between its rename and the directory sync. Without this sync, a power failure
     // could bring back the old data file next to the newer WAL.
-    disk.sync_dir(parent_dir(path)).map_err(EngineError::disk)
+    disk.sync_dir(parent_dir(path)).map_err(EngineError::from_redb)
 }
 
 /// Returns whether the recovered batches may stay in the WAL and be flushed later. If not, a checkpoint writes them to
 /// redb immediately.
-fn may_resume(wal: &WalFile, recovered: &[RecoveredSegment], sizes: &EngineOptions, has_value_log: bool) -> bool {
+fn can_keep_recovered_batches(wal: &WalFile, recovered: &[RecoveredSegment], sizes: &EngineOptions, has_value_log: bool) -> bool {
     let keys_per_row = layers::keys_per_weighted_row(has_value_log);
     let row_fill = |recovered: &RecoveredSegment| {
-        layers::weighted_rows(&recovered.rows, keys_per_row) as f64 / sizes.segment_rows as f64
+        layers::weighted_row_count(&recovered.rows, keys_per_row) as f64 / sizes.segment_rows as f64
     };
     // Check that the recovered batches still fit into a WAL segment, whose limits may have been lowered since they were
     // written.
     let fits = |recovered: &RecoveredSegment| {
-        row_fill(recovered) <= 1.0 && record::encoded_len(&recovered.rows) <= wal.segment_limit()
+        row_fill(recovered) <= 1.0 && record::encoded_len(&recovered.rows) <= wal.usable_segment_bytes()
     };
     let has_time = match recovered {
         [] => return false,
         [_] => true,
-        [.., last] => row_fill(last).max(wal.segment_fill()) < RESUME_FLUSH_FILL_MAX,
+        [.., last] => row_fill(last).max(wal.segment_fill()) < BACKGROUND_FLUSH_WAL_FILL_MAX,
     };
     has_time
         && !sizes.checkpoint_on_open
         && recovered.iter().all(fits)
-        && wal.has_space(record::encoded_len(&start_marker(0)))
+        && wal.has_space(record::encoded_len(&startup_marker_batch(0)))
 }

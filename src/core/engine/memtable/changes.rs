@@ -13,26 +13,26 @@ use indexmap::{IndexMap, map::Entry};
 use crate::engine::key::Key;
 
 /// The initial capacity in rows. Most batches change fewer.
-const INITIAL_CAPACITY: usize = 28;
+const INITIAL_ROW_CAPACITY: usize = 28;
 
 /// The last change to each row of one table. A change of `None` is a deletion.
 #[derive(Debug)]
-pub struct Changes {
+pub struct TableChanges {
     rows: IndexMap<Key, Option<Bytes>, RandomState>,
     /// All keys in sorted order. Built by the first scan, and kept up to date from then on.
     sorted_keys: OnceLock<BTreeSet<Key>>,
 }
 
-impl Default for Changes {
-    fn default() -> Changes {
-        Changes {
-            rows: IndexMap::with_capacity_and_hasher(INITIAL_CAPACITY, RandomState::default()),
+impl Default for TableChanges {
+    fn default() -> TableChanges {
+        TableChanges {
+            rows: IndexMap::with_capacity_and_hasher(INITIAL_ROW_CAPACITY, RandomState::default()),
             sorted_keys: OnceLock::new(),
         }
     }
 }
 
-impl Changes {
+impl TableChanges {
     pub fn len(&self) -> usize {
         self.rows.len()
     }
@@ -63,7 +63,7 @@ impl Changes {
 
     /// Undoes a change to the row at `index` by restoring the `earlier` change. If there was no earlier change, removes
     /// the row, and moves the last row to `index`.
-    pub fn restore(&mut self, index: usize, earlier: Option<Option<Bytes>>) {
+    pub fn undo_change(&mut self, index: usize, earlier: Option<Option<Bytes>>) {
         if let Some(earlier) = earlier {
             self.rows[index] = earlier;
         } else if let Some(((key, _), order)) = self.rows.swap_remove_index(index).zip(self.sorted_keys.get_mut()) {
@@ -86,19 +86,19 @@ impl Changes {
     }
 }
 
-impl PartialEq for Changes {
-    fn eq(&self, other: &Changes) -> bool {
+impl PartialEq for TableChanges {
+    fn eq(&self, other: &TableChanges) -> bool {
         self.rows == other.rows
     }
 }
 
-impl FromIterator<(Key, Option<Bytes>)> for Changes {
-    fn from_iter<I: IntoIterator<Item = (Key, Option<Bytes>)>>(rows: I) -> Changes {
-        Changes { rows: rows.into_iter().collect(), sorted_keys: OnceLock::new() }
+impl FromIterator<(Key, Option<Bytes>)> for TableChanges {
+    fn from_iter<I: IntoIterator<Item = (Key, Option<Bytes>)>>(rows: I) -> TableChanges {
+        TableChanges { rows: rows.into_iter().collect(), sorted_keys: OnceLock::new() }
     }
 }
 
-impl IntoIterator for Changes {
+impl IntoIterator for TableChanges {
     type Item = (Key, Option<Bytes>);
     type IntoIter = indexmap::map::IntoIter<Key, Option<Bytes>>;
 
@@ -118,8 +118,8 @@ mod tests {
     proptest! {
             #[test]
             fn interleaved_scans_and_changes_match_a_btree_map(steps in vec((0..4u8, 0..30u8, any::<Option<u8>>()), 0..200)) {
-                let mut changes = Changes::default();
-    let mut twin = Changes::default();
+                let mut changes = TableChanges::default();
+    let mut twin = TableChanges::default();
     let mut tree = BTreeMap::new();
                 for (step, number, change) in steps {
                     let key = Key::new(&vec![number % 3; number.into()]);
@@ -133,7 +133,7 @@ mod tests {
                         let (index, replaced) = changes.insert(key.clone(), change.clone());
                         prop_assert_eq!(&replaced, &earlier);
                         if step == 1 {
-                            changes.restore(index, None);
+                            changes.undo_change(index, None);
                             tree.remove(&key);
                         }
                     }

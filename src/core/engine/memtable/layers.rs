@@ -9,7 +9,7 @@ use crate::{
     engine::{
         EngineError, Table,
         key::{Key, end_bound},
-        memtable::changes::Changes,
+        memtable::changes::TableChanges,
         tree::{flushed::FlushedTables, rows::Row},
         wal::record::{BatchChanges, row_bytes},
     },
@@ -21,7 +21,7 @@ use crate::{
 pub type Layer = BatchChanges;
 
 /// Adds `changes` to `layer`, replacing earlier changes to the same rows.
-pub fn add(layer: &mut Layer, changes: BatchChanges) {
+pub fn merge_into_layer(layer: &mut Layer, changes: BatchChanges) {
     for (table, changes) in changes {
         match layer.get_mut(&table) {
             Some(rows) => changes.into_iter().for_each(|(key, change)| drop(rows.insert(key, change))),
@@ -45,7 +45,7 @@ pub fn merge(layer: &mut Layer, changes: BatchChanges) -> usize {
             planted!(ForgetRemoval if replaced.is_some(), let cancels_out = value.is_none());
             if cancels_out {
                 eliminated_bytes += row_bytes(key, &None);
-                rows.restore(index, None);
+                rows.undo_change(index, None);
             }
         }
     }
@@ -54,7 +54,7 @@ pub fn merge(layer: &mut Layer, changes: BatchChanges) -> usize {
 
 /// Clears the `is_new` flag of every key in a layer recovered from the WAL. An interrupted flush may already have
 /// written some of its rows, so later deletions must reach redb.
-pub fn clear_new_flags(layer: Layer) -> Layer {
+pub fn clear_new_row_flags(layer: Layer) -> Layer {
     let clear_flag = |(mut key, value): (Key, _)| {
         planted!(AssumeRowAbsentAfterRestart, return (key, value));
         key.is_new_row = false;
@@ -78,7 +78,7 @@ pub fn sorted_rows<'a>(layers: impl IntoIterator<Item = &'a Layer>) -> Vec<Row> 
 
 /// Returns the size in bytes of the changes in a layer.
 pub fn bytes(layer: &Layer) -> usize {
-    layer.values().flat_map(Changes::iter).map(|(key, value)| row_bytes(key, value)).sum()
+    layer.values().flat_map(TableChanges::iter).map(|(key, value)| row_bytes(key, value)).sum()
 }
 
 /// Returns how many user keys count as one row in [`weighted_rows`], before any [growth
@@ -91,7 +91,7 @@ pub fn keys_per_weighted_row(are_deferred: bool) -> usize {
 /// Estimates the number of B-tree pages that flushing `layer` writes, as a weighted count of its rows. Raft state rows
 /// and log entries share pages, so they weigh less than one. `keys_per_weighted_row` user keys together weigh one, because a
 /// flush that is short of disk space can leave some of them in a sorted run.
-pub fn weighted_rows(layer: &Layer, keys_per_row: usize) -> usize {
+pub fn weighted_row_count(layer: &Layer, keys_per_row: usize) -> usize {
     let per_page = |table: &Table| match table {
         Table::Hard | Table::Group => 4,
         Table::Log => 2,
@@ -103,7 +103,7 @@ pub fn weighted_rows(layer: &Layer, keys_per_row: usize) -> usize {
 
 /// Returns the number of deletions from `table` in these layers.
 pub fn count_deletions(layers: &[Arc<Layer>], table: Table) -> usize {
-    let changes = layers.iter().filter_map(|layer| layer.get(&table)).flat_map(Changes::iter);
+    let changes = layers.iter().filter_map(|layer| layer.get(&table)).flat_map(TableChanges::iter);
     changes.filter(|(_, change)| change.is_none()).count()
 }
 
@@ -114,7 +114,7 @@ pub fn find<'a>(layers: &'a [Arc<Layer>], table: Table, key: &[u8]) -> Option<&'
 
 /// An iterator over the changes of one layer in a key range, in `order`. It shares ownership of the layer instead of
 /// borrowing it.
-struct Cursor {
+struct LayerCursor {
     layer: Arc<Layer>,
     table: Table,
     from: Bound<Vec<u8>>,
@@ -128,14 +128,14 @@ struct Cursor {
 
 /// Maximum number of changes that a cursor fetches per range lookup. A lookup costs as much as reading several rows, so
 /// each one fetches twice as many as the last, up to this limit.
-const FETCH_ROWS_MAX: usize = 32;
+const ROWS_PER_LOOKUP_MAX: usize = 32;
 
-impl Iterator for Cursor {
+impl Iterator for LayerCursor {
     type Item = (Vec<u8>, Option<Bytes>);
 
     fn next(&mut self) -> Option<Self::Item> {
         if self.fetched.is_empty() {
-            let rows: &Changes = self.layer.get(&self.table)?;
+            let rows: &TableChanges = self.layer.get(&self.table)?;
             let mut rows = rows.range((self.from.as_ref().map(|key| &key[..]), self.to.as_ref().map(|key| &key[..])));
             let rows = std::iter::from_fn(|| self.order.next(&mut rows)).take(self.next_fetch_rows);
             self.fetched.extend(rows.map(|(key, value)| (key.to_vec(), value.clone())));
@@ -144,7 +144,7 @@ impl Iterator for Cursor {
                 Order::Ascending => self.from = Bound::Excluded(last),
                 Order::Descending => self.to = Bound::Excluded(last),
             }
-            self.next_fetch_rows = FETCH_ROWS_MAX.min(2 * self.next_fetch_rows);
+            self.next_fetch_rows = ROWS_PER_LOOKUP_MAX.min(2 * self.next_fetch_rows);
         }
         self.fetched.pop_front()
     }
@@ -162,8 +162,8 @@ pub fn key_of<T>(row: &Result<(Vec<u8>, T), EngineError>) -> Option<&[u8]> {
 /// An iterator that merges the memtable layers with the flushed rows below them.
 pub struct MergedScan<I: Iterator> {
     /// One cursor per layer, newest layer first.
-    layers: Vec<Peekable<Cursor>>,
-    flushed: Peekable<I>,
+    layers: Vec<Peekable<LayerCursor>>,
+    flushed_rows: Peekable<I>,
     order: Order,
     tables: Arc<FlushedTables>,
 }
@@ -180,11 +180,11 @@ impl<T: From<Bytes>, I: Iterator<Item = Result<(Vec<u8>, T), EngineError>>> Merg
         let cursor = |layer: &Arc<Layer>| {
             let from = Bound::Included(start.to_vec());
             let to = end_bound(end).map(<[u8]>::to_vec);
-            Cursor { layer: layer.clone(), table, from, to, order, fetched: VecDeque::new(), next_fetch_rows: 1 }
+            LayerCursor { layer: layer.clone(), table, from, to, order, fetched: VecDeque::new(), next_fetch_rows: 1 }
                 .peekable()
         };
         let with_rows = layers.iter().rev().filter(|layer| layer.contains_key(&table));
-        MergedScan { layers: with_rows.map(cursor).collect(), flushed: below.peekable(), order, tables }
+        MergedScan { layers: with_rows.map(cursor).collect(), flushed_rows: below.peekable(), order, tables }
     }
 
     /// Returns the next change from the layers, and skips older changes to the same row.
@@ -202,7 +202,7 @@ impl<T: From<Bytes>, I: Iterator<Item = Result<(Vec<u8>, T), EngineError>>> Merg
     /// Returns whether the next flushed row precedes all remaining changes in the layers. A disk error always comes
     /// first.
     fn is_flushed_row_next(&mut self) -> bool {
-        let Some(below) = self.flushed.peek() else { return false };
+        let Some(below) = self.flushed_rows.peek() else { return false };
         let Some(below) = key_of(below) else { return true };
         self.layers.iter_mut().all(|layer| layer.peek().is_none_or(|(key, _)| self.order.compare(below, key).is_lt()))
     }
@@ -214,10 +214,10 @@ impl<T: From<Bytes>, I: Iterator<Item = Result<(Vec<u8>, T), EngineError>>> Iter
     fn next(&mut self) -> Option<Self::Item> {
         loop {
             if self.is_flushed_row_next() {
-                return self.flushed.next();
+                return self.flushed_rows.next();
             }
             let (key, value) = self.next_change()?;
-            self.flushed.next_if(|row| key_of(row) == Some(&key));
+            self.flushed_rows.next_if(|row| key_of(row) == Some(&key));
             if let Some(value) = value {
                 return Some(Ok((key, value.into())));
             }

@@ -8,13 +8,13 @@ use std::sync::Arc;
 use crate::{
     engine::{
         Table, View,
-        gaps::Gaps,
+        gaps::DeletedKeyGaps,
         memtable::layers::Layer,
         tree::flushed::FlushedTables,
         wal::{
             file::WalPosition,
             record::BatchChanges,
-            references::{self, References},
+            references::{self, RaftEntryReferences},
         },
     },
     planted,
@@ -31,8 +31,8 @@ pub struct Memtable {
     bytes: usize,
     /// The factor by which the limit on user keys per WAL segment is raised for a large data file, see
     /// [`growth`](crate::engine::reclaim::growth).
-    key_limit_multiplier: usize,
-    deleted_key_ranges: Gaps,
+    flush_key_limit_factor: usize,
+    deleted_key_ranges: DeletedKeyGaps,
 }
 
 /// Describes the memtable layers of a full WAL segment, which are immutable until they are flushed.
@@ -48,7 +48,7 @@ struct FrozenLayers {
 
 /// A summary of the rows that have not yet reached the B-tree.
 #[derive(Clone, Copy)]
-pub struct Backlog {
+pub struct FlushBacklog {
     /// The approximate number of rows in the active WAL segment, plus the rows that wait in sorted runs to be merged
     /// into the B-tree.
     pub rows: u64,
@@ -66,19 +66,19 @@ impl Memtable {
             layers: Vec::new(),
             frozen: None,
             bytes: 0,
-            key_limit_multiplier: 1,
-            deleted_key_ranges: Gaps::default(),
+            flush_key_limit_factor: 1,
+            deleted_key_ranges: DeletedKeyGaps::default(),
         }
     }
 
     pub fn view(&mut self) -> View {
-        self.deleted_key_ranges.apply_reports(&self.tables, &self.layers);
+        self.deleted_key_ranges.merge_reported_gaps(&self.tables, &self.layers);
         View::new(self.tables.clone(), self.layers.clone(), self.deleted_key_ranges.clone())
     }
 
     /// Returns the flushed tables and the layers as a consistent pair.
     pub fn tables_and_layers(&self) -> (Arc<FlushedTables>, Vec<Arc<Layer>>) {
-        (self.tables(), self.layers())
+        (self.flushed_tables(), self.layers())
     }
 
     /// Returns the layers of changes that may not be flushed yet, oldest first.
@@ -110,21 +110,21 @@ impl Memtable {
     }
 
     /// Returns the layers that hold the batches of the active WAL segment.
-    fn unfrozen(&self) -> &[Arc<Layer>] {
+    fn unfrozen_layers(&self) -> &[Arc<Layer>] {
         &self.layers[self.frozen.map_or(0, |frozen| frozen.layer_count)..]
     }
 
     /// Returns the weighted number of rows in the active WAL segment, which estimates the pages that its flush will
     /// write.
-    pub fn weighted_rows(&self) -> usize {
-        self.unfrozen().iter().map(|layer| self.weighted_rows_of(layer)).sum()
+    pub fn weighted_row_count(&self) -> usize {
+        self.unfrozen_layers().iter().map(|layer| self.weighted_row_count_of(layer)).sum()
     }
 
     /// Returns how much `changes` would add to [`Self::weighted_rows`].
-    pub fn weighted_rows_of(&self, changes: &BatchChanges) -> usize {
-        layers::weighted_rows(
+    pub fn weighted_row_count_of(&self, changes: &BatchChanges) -> usize {
+        layers::weighted_row_count(
             changes,
-            self.key_limit_multiplier * layers::keys_per_weighted_row(self.tables.value_log.is_some()),
+            self.flush_key_limit_factor * layers::keys_per_weighted_row(self.tables.value_log.is_some()),
         )
     }
 
@@ -132,15 +132,15 @@ impl Memtable {
     pub fn frozen_rows(&self) -> usize {
         self.layers[..self.frozen.map_or(0, |frozen| frozen.layer_count)]
             .iter()
-            .map(|layer| self.weighted_rows_of(layer))
+            .map(|layer| self.weighted_row_count_of(layer))
             .sum()
     }
 
     /// Sets the factor by which the limit on user keys per WAL segment is raised. The factor applies only to a file
     /// with a value log, because only there can a flush that is short of disk space leave keys in a sorted run instead
     /// of writing them to the B-tree.
-    pub fn set_growth_factor(&mut self, growth: usize) {
-        self.key_limit_multiplier = if self.tables.value_log.is_some() { growth } else { 1 };
+    pub fn set_flush_key_limit_factor(&mut self, growth: usize) {
+        self.flush_key_limit_factor = if self.tables.value_log.is_some() { growth } else { 1 };
     }
 
     /// Returns the size in bytes of the rows in the active WAL segment. This may exceed their size in the WAL, which
@@ -151,10 +151,10 @@ impl Memtable {
 
     /// Turns `hints` into references from rows of the next batch to the raft entries that contain their values, so that
     /// the WAL stores each value only once. Only raft entries in the active WAL segment can be referenced.
-    pub fn resolve_wal_reference_hints(&self, hints: References, changes: &BatchChanges) -> References {
-        let layers = self.unfrozen();
+    pub fn resolve_wal_reference_hints(&self, hints: RaftEntryReferences, changes: &BatchChanges) -> RaftEntryReferences {
+        let layers = self.unfrozen_layers();
         planted!(ReferenceOtherWalSegment, let layers = &self.layers);
-        references::resolve_hints(hints, changes, |key| layers::find(layers, Table::Log, key))
+        references::resolve_reference_hints(hints, changes, |key| layers::find(layers, Table::Log, key))
     }
 
     /// Freezes all current layers for the next flush. `wal_position` is the WAL position of the last batch, and all
@@ -165,9 +165,9 @@ impl Memtable {
         self.bytes = 0;
     }
 
-    pub fn backlog(&self) -> Backlog {
-        let rows = (self.key_limit_multiplier * self.weighted_rows() + self.tables.deferred.len()) as u64;
-        Backlog { rows, bytes: self.bytes, has_frozen_segment: self.is_frozen() }
+    pub fn backlog(&self) -> FlushBacklog {
+        let rows = (self.flush_key_limit_factor * self.weighted_row_count() + self.tables.deferred_rows.len()) as u64;
+        FlushBacklog { rows, bytes: self.bytes, has_frozen_segment: self.is_frozen() }
     }
 
     /// Returns whether there are frozen layers to flush.
@@ -185,13 +185,13 @@ impl Memtable {
     }
 
     /// Returns the frozen layers and the WAL position of their last batch, if there are any.
-    pub fn frozen(&self) -> Option<(Vec<Arc<Layer>>, WalPosition)> {
+    pub fn frozen_layers(&self) -> Option<(Vec<Arc<Layer>>, WalPosition)> {
         self.frozen
             .map(|FrozenLayers { layer_count, wal_position, .. }| (self.layers[..layer_count].to_vec(), wal_position))
     }
 
     /// Returns the flushed tables.
-    pub fn tables(&self) -> Arc<FlushedTables> {
+    pub fn flushed_tables(&self) -> Arc<FlushedTables> {
         self.tables.clone()
     }
 
@@ -211,7 +211,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::engine::{key::Key, memtable::changes::Changes};
+    use crate::engine::{key::Key, memtable::changes::TableChanges};
 
     #[test]
     fn layers_are_merged_after_views_are_dropped() {
@@ -221,7 +221,7 @@ mod tests {
         tables.commit().unwrap();
         let mut memtable = Memtable::new(FlushedTables::open(&database, Arc::default(), None).unwrap());
         let put =
-            |value: u8| [(Table::Data, Changes::from_iter([(Key::new(b"k"), Some(Bytes::from(vec![value])))]))].into();
+            |value: u8| [(Table::Data, TableChanges::from_iter([(Key::new(b"k"), Some(Bytes::from(vec![value])))]))].into();
         let mut views = Vec::new();
         for value in 0..5 {
             memtable.add(put(value));

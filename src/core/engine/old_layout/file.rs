@@ -43,7 +43,7 @@ const SEGMENT_BYTES: usize = 1 << 20;
 const WAL_BYTES: u64 = (HEADER_BYTES + SEGMENT_BYTES) as u64;
 
 /// An open file of format 6, with the batches from its WAL applied on top.
-pub(super) struct OldFile {
+pub(super) struct Format6File {
     pub path: PathBuf,
     pub view: View,
     /// The WAL position for the migrated file. It comes after all old batches, and no old WAL record is valid after it.
@@ -57,17 +57,17 @@ pub(in crate::engine) fn format_of(file: Box<dyn File>, path: &Path) -> Result<u
 }
 
 /// Returns the number of bytes by which a WAL of format 6 must grow to hold two segments of `segment_bytes`.
-pub(super) fn wal_growth(segment_bytes: usize) -> u64 {
+pub(super) fn wal_growth_bytes(segment_bytes: usize) -> u64 {
     (2 * segment_bytes).saturating_sub(SEGMENT_BYTES) as u64
 }
 
-impl OldFile {
-    pub fn open(disk: &dyn Disk, path: &Path) -> Result<OldFile, EngineError> {
-        let (database, found) = open_database(disk.open(path).map_err(EngineError::disk)?, path)?;
+impl Format6File {
+    pub fn open(disk: &dyn Disk, path: &Path) -> Result<Format6File, EngineError> {
+        let (database, found) = open_database(disk.open(path).map_err(EngineError::from_redb)?, path)?;
         if found != OLD_LAYOUT_FORMAT {
             return Err(EngineError::UnsupportedFormat { path: path.to_owned(), found });
         }
-        let flushed = read_wal_position(&database.begin_read().map_err(EngineError::disk)?)?;
+        let flushed = read_wal_position(&database.begin_read().map_err(EngineError::from_redb)?)?;
         let (batches, last) = read_wal(disk, &wal_path(path), flushed)?;
         let definition = |table: Table| match table {
             Table::Tombstone => TableDefinition::new("tomb"),
@@ -79,15 +79,15 @@ impl OldFile {
             Default::default(),
         );
         let next_wal_position =
-            WalPosition { number: last.number.next(), checksum: record::checksum(last.checksum, b"migrated") };
-        Ok(OldFile { path: path.to_owned(), view, next_wal_position, database })
+            WalPosition { last_batch_number: last.last_batch_number.next(), checksum: record::checksum(last.checksum, b"migrated") };
+        Ok(Format6File { path: path.to_owned(), view, next_wal_position, database })
     }
 
     /// Returns the total size in bytes of all keys and values, plus redb's metadata for them. Reads all pages.
     pub fn bytes_of_rows(&self) -> Result<u64, EngineError> {
-        let transaction = self.database.begin_write().map_err(EngineError::disk)?;
-        let stats = transaction.stats().map_err(EngineError::disk)?;
-        transaction.abort().map_err(EngineError::disk)?;
+        let transaction = self.database.begin_write().map_err(EngineError::from_redb)?;
+        let stats = transaction.stats().map_err(EngineError::from_redb)?;
+        transaction.abort().map_err(EngineError::from_redb)?;
         Ok(stats.stored_bytes() + stats.metadata_bytes())
     }
 
@@ -95,7 +95,7 @@ impl OldFile {
     /// disk space.
     pub fn grow_wal(&self, disk: &dyn Disk, segment_bytes: usize) -> io::Result<()> {
         let wal = disk.open(&wal_path(&self.path))?;
-        let end = WAL_BYTES + wal_growth(segment_bytes);
+        let end = WAL_BYTES + wal_growth_bytes(segment_bytes);
         let zeros = vec![0; SEGMENT_BYTES];
         for at in (WAL_BYTES..end).step_by(zeros.len()) {
             wal.write_at(at, &zeros[..zeros.len().min((end - at) as usize)])?;
@@ -121,14 +121,14 @@ fn read_wal(disk: &dyn Disk, path: &Path, flushed: WalPosition) -> Result<(Layer
     let mut last = flushed;
     for record in record::valid_records(&bytes[HEADER_BYTES..], flushed.checksum)
         .iter()
-        .filter(|record| record.number > flushed.number.0)
+        .filter(|record| record.number > flushed.last_batch_number.0)
     {
         let batch =
             record.decode(&changes).ok_or_else(|| error("this build cannot decode a write-ahead log record"))?;
-        layers::add(&mut changes, batch);
-        last = WalPosition { number: BatchNumber(record.number), checksum: record.checksum };
+        layers::merge_into_layer(&mut changes, batch);
+        last = WalPosition { last_batch_number: BatchNumber(record.number), checksum: record.checksum };
     }
-    if decode_header(&bytes).is_none_or(|durable| last.number.0 < durable) {
+    if decode_header(&bytes).is_none_or(|durable| last.last_batch_number.0 < durable) {
         return Err(EngineError::corruption(format!(
             "{}: the write-ahead log lacks batches that were synced",
             path.display()
@@ -140,10 +140,10 @@ fn read_wal(disk: &dyn Disk, path: &Path, flushed: WalPosition) -> Result<(Layer
 /// Opens the file with redb, and returns the database and its format version.
 fn open_database(file: Box<dyn File>, path: &Path) -> Result<(Database, u64), EngineError> {
     let open = || {
-        let blocks = ReadOnlyBackend::new(file).map_err(EngineError::disk)?;
+        let blocks = ReadOnlyBackend::new(file).map_err(EngineError::from_redb)?;
         let database = Database::builder().set_cache_size(CACHE_BYTES).create_with_backend(blocks);
-        let database = database.map_err(EngineError::disk)?;
-        let format = read_format(&database.begin_read().map_err(EngineError::disk)?)?;
+        let database = database.map_err(EngineError::from_redb)?;
+        let format = read_format(&database.begin_read().map_err(EngineError::from_redb)?)?;
         Ok((database, format))
     };
     open().map_err(|cause: EngineError| match cause {
@@ -162,7 +162,7 @@ struct ReadOnlyBackend {
     file: Box<dyn File>,
     /// The size in bytes of the checksum before each block; zero if the file has no checksums.
     checksum_bytes: usize,
-    changes: Mutex<WriteOverlay>,
+    write_overlay: Mutex<WriteOverlay>,
 }
 
 #[derive(Debug)]
@@ -171,7 +171,7 @@ struct WriteOverlay {
     block_count: usize,
     /// The number of blocks of the real file that redb has not truncated away.
     blocks_in_file: usize,
-    written: BTreeMap<usize, Vec<u8>>,
+    written_blocks: BTreeMap<usize, Vec<u8>>,
 }
 
 impl ReadOnlyBackend {
@@ -186,17 +186,17 @@ impl ReadOnlyBackend {
         Ok(ReadOnlyBackend {
             file,
             checksum_bytes,
-            changes: Mutex::new(WriteOverlay { block_count, blocks_in_file: block_count, written: BTreeMap::new() }),
+            write_overlay: Mutex::new(WriteOverlay { block_count, blocks_in_file: block_count, written_blocks: BTreeMap::new() }),
         })
     }
 
-    fn changes(&self) -> MutexGuard<'_, WriteOverlay> {
-        self.changes.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_write_overlay(&self) -> MutexGuard<'_, WriteOverlay> {
+        self.write_overlay.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn block(&self, number: usize, unwritten: UnwrittenBlockPolicy) -> io::Result<Vec<u8>> {
-        let changes = self.changes();
-        if let Some(block) = changes.written.get(&number) {
+        let changes = self.lock_write_overlay();
+        if let Some(block) = changes.written_blocks.get(&number) {
             return Ok(block.clone());
         }
         let mut sum = vec![0; self.checksum_bytes + BLOCK_BYTES];
@@ -212,7 +212,7 @@ impl ReadOnlyBackend {
 
 impl StorageBackend for ReadOnlyBackend {
     fn len(&self) -> Result<u64, BackendError> {
-        Ok((self.changes().block_count * BLOCK_BYTES) as u64)
+        Ok((self.lock_write_overlay().block_count * BLOCK_BYTES) as u64)
     }
 
     fn read(&self, offset: u64, mut out: &mut [u8]) -> Result<(), BackendError> {
@@ -227,11 +227,11 @@ impl StorageBackend for ReadOnlyBackend {
     }
 
     fn set_len(&self, len: u64) -> Result<(), BackendError> {
-        let mut changes = self.changes();
+        let mut changes = self.lock_write_overlay();
         let count = len as usize / BLOCK_BYTES;
         changes.block_count = count;
         changes.blocks_in_file = changes.blocks_in_file.min(count);
-        changes.written.retain(|number, _| *number < count);
+        changes.written_blocks.retain(|number, _| *number < count);
         Ok(())
     }
 
@@ -249,7 +249,7 @@ impl StorageBackend for ReadOnlyBackend {
             let mut block =
                 if is_whole { vec![0; BLOCK_BYTES] } else { self.block(number, UnwrittenBlockPolicy::Accept)? };
             at += io::Read::read(&mut data, &mut block[within..])?;
-            self.changes().written.insert(number, block);
+            self.lock_write_overlay().written_blocks.insert(number, block);
         }
         Ok(())
     }

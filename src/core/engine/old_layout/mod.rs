@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 use indicatif::BinaryBytes;
 use redb::Database;
 
-use self::file::OldFile;
+use self::file::Format6File;
 pub(super) use self::file::format_of;
 use super::{
     EngineError, OLD_LAYOUT_FORMAT, Table, View,
@@ -32,7 +32,7 @@ use super::{
 use crate::env::Disk;
 
 /// Bytes of rows copied per transaction. This bounds memory, because redb keeps a list of each transaction's pages.
-const TRANSACTION_BYTES: usize = 64 << 20;
+const TRANSACTION_ROW_BYTES_MAX: usize = 64 << 20;
 
 /// Upper bound on the ratio between the size of a file's pages and the size of its rows.
 const FILE_TO_ROW_BYTES_RATIO: u64 = 2;
@@ -44,9 +44,9 @@ const EMPTY_FILE_BYTES: u64 = 1 << 20;
 pub type Rows<'a> = Box<dyn Iterator<Item = Result<(Vec<u8>, Vec<u8>), EngineError>> + 'a>;
 
 /// Converts the rows of an old file.
-pub trait Convert {
+pub trait RowConverter {
     /// Returns the converted rows to write to `table` in the new file, given a view of the `old` file.
-    fn rows<'a>(&'a self, old: &'a View, table: Table) -> Result<Rows<'a>, EngineError>;
+    fn converted_rows<'a>(&'a self, old: &'a View, table: Table) -> Result<Rows<'a>, EngineError>;
 }
 
 /// A file in the data directory that may need to be migrated.
@@ -54,29 +54,29 @@ pub struct FileToMigrate<'a> {
     /// The file's name within the data directory.
     pub name: &'static str,
     /// The converter for the file's rows.
-    pub converter: &'a dyn Convert,
+    pub converter: &'a dyn RowConverter,
     /// The WAL segment size in bytes that the file has after the migration.
-    pub segment_bytes: usize,
+    pub wal_segment_bytes: usize,
 }
 
 /// Migrates each file of `parts` that exists in the data directory and has format 6. The caller must hold the
 /// directory's lock. This function blocks, so call it through `Platform::offload`.
 pub fn copy_files(disk: &dyn Disk, data_dir: &Path, parts: &[FileToMigrate]) -> Result<(), EngineError> {
-    let names = disk.list(data_dir).map_err(EngineError::disk)?;
+    let names = disk.list(data_dir).map_err(EngineError::from_redb)?;
     let mut old = Vec::new();
     for spec in parts.iter().filter(|spec| names.iter().any(|name| name == spec.name)) {
         let path = data_dir.join(spec.name);
-        if has_older_layout(&*disk.open(&path).map_err(EngineError::disk)?).map_err(EngineError::disk)? {
-            old.push((OldFile::open(disk, &path)?, spec));
+        if has_older_layout(&*disk.open(&path).map_err(EngineError::from_redb)?).map_err(EngineError::from_redb)? {
+            old.push((Format6File::open(disk, &path)?, spec));
         }
     }
     // Free any space that an interrupted migration still occupies.
     old.iter().for_each(|(file, _)| discard_partial_copy(disk, file));
     let (bytes_min, bytes_max) = space_needed(&old)?;
-    let available = disk.space(data_dir).map_err(EngineError::disk)?.available;
+    let available = disk.space(data_dir).map_err(EngineError::from_redb)?.available_bytes;
     let copied = match available < bytes_min {
         true => Err(EngineError::Disk("there is not enough space on the disk".into())),
-        false => old.iter().try_for_each(|(file, spec)| copy(disk, file, spec)),
+        false => old.iter().try_for_each(|(file, spec)| write_converted_copy(disk, file, spec)),
     };
     if let Err(error) = copied {
         old.iter().for_each(|(file, _)| discard_partial_copy(disk, file));
@@ -93,48 +93,48 @@ pub fn copy_files(disk: &dyn Disk, data_dir: &Path, parts: &[FileToMigrate]) -> 
 }
 
 /// Returns lower and upper bounds on the free disk space in bytes that the copies need.
-fn space_needed(old: &[(OldFile, &FileToMigrate)]) -> Result<(u64, u64), EngineError> {
+fn space_needed(old: &[(Format6File, &FileToMigrate)]) -> Result<(u64, u64), EngineError> {
     old.iter().try_fold((0, 0), |(bytes_min, bytes_max), (file, spec)| {
         let rows = file.bytes_of_rows()?;
-        let wal = file::wal_growth(spec.segment_bytes);
+        let wal = file::wal_growth_bytes(spec.wal_segment_bytes);
         Ok((bytes_min + rows + wal, bytes_max + FILE_TO_ROW_BYTES_RATIO * rows + wal + EMPTY_FILE_BYTES))
     })
 }
 
 /// Frees the space used by an incomplete migration. Errors are ignored, because both the old and the new build can open
 /// the file without this cleanup.
-fn discard_partial_copy(disk: &dyn Disk, old: &OldFile) {
+fn discard_partial_copy(disk: &dyn Disk, old: &Format6File) {
     let _ = disk.remove(&temp_path(&old.path));
     let _ = old.shrink_wal(disk);
 }
 
 /// Writes the converted copy of a file and extends its WAL, so that only the rename remains.
-fn copy(disk: &dyn Disk, old: &OldFile, spec: &FileToMigrate) -> Result<(), EngineError> {
-    old.grow_wal(disk, spec.segment_bytes).map_err(EngineError::disk)?;
+fn write_converted_copy(disk: &dyn Disk, old: &Format6File, spec: &FileToMigrate) -> Result<(), EngineError> {
+    old.grow_wal(disk, spec.wal_segment_bytes).map_err(EngineError::from_redb)?;
     create_temp(disk, &old.path, |database| {
         for &table in Table::ALL {
-            copy_table(database, table, spec.converter.rows(&old.view, table)?)?;
+            copy_table(database, table, spec.converter.converted_rows(&old.view, table)?)?;
         }
-        let mut transaction = database.begin_write().map_err(EngineError::disk)?;
+        let mut transaction = database.begin_write().map_err(EngineError::from_redb)?;
         transaction.set_quick_repair(true);
         initialise(&transaction, old.next_wal_position)?;
-        transaction.commit().map_err(EngineError::disk)
+        transaction.commit().map_err(EngineError::from_redb)
     })
 }
 
 fn copy_table(database: &Database, table: Table, rows: Rows) -> Result<(), EngineError> {
     let mut rows = rows.peekable();
     while rows.peek().is_some() {
-        let transaction = database.begin_write().map_err(EngineError::disk)?;
-        let mut copy = transaction.open_table(table.definition()).map_err(EngineError::disk)?;
+        let transaction = database.begin_write().map_err(EngineError::from_redb)?;
+        let mut copy = transaction.open_table(table.definition()).map_err(EngineError::from_redb)?;
         let mut bytes = 0;
-        while let Some(row) = rows.next_if(|_| bytes < TRANSACTION_BYTES) {
+        while let Some(row) = rows.next_if(|_| bytes < TRANSACTION_ROW_BYTES_MAX) {
             let (key, value) = row?;
             bytes += key.len() + value.len();
-            copy.insert(&key[..], &value[..]).map_err(EngineError::disk)?;
+            copy.insert(&key[..], &value[..]).map_err(EngineError::from_redb)?;
         }
         drop(copy);
-        transaction.commit().map_err(EngineError::disk)?;
+        transaction.commit().map_err(EngineError::from_redb)?;
     }
     Ok(())
 }

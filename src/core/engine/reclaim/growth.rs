@@ -14,7 +14,7 @@ use crate::{
 const FILE_BYTES_PER_FLUSH_GROWTH_STEP: Threshold<u64> = threshold!("flush-growth-bytes", 2 << 30);
 /// The minimum number of bytes that a WAL segment must have for each key that it may hold. This caps the number of keys
 /// in a flush, so that their memory overhead does not greatly exceed the size of a segment.
-const KEY_BYTES_MIN: usize = 64;
+const SEGMENT_BYTES_PER_KEY_MIN: usize = 64;
 /// The number of free disk pages that a WAL segment needs per row of its row limit before that limit is raised. Each
 /// such row stands for two keys, each key may split a B-tree page, and two segments may be waiting for a flush. The
 /// remaining pages are a safety margin, since free space is checked only periodically.
@@ -26,6 +26,6 @@ pub fn factor(sizes: &EngineOptions, file_bytes: u64, spare_bytes: u64) -> usize
     let by_file = 1 + file_bytes / FILE_BYTES_PER_FLUSH_GROWTH_STEP.get();
     let by_space =
         spare_bytes / (sizes.segment_rows as u64).saturating_mul(FREE_PAGES_PER_ROW_MIN * BLOCK_BYTES as u64);
-    let by_memory = sizes.segment_bytes / sizes.segment_rows.saturating_mul(2 * KEY_BYTES_MIN);
+    let by_memory = sizes.segment_bytes / sizes.segment_rows.saturating_mul(2 * SEGMENT_BYTES_PER_KEY_MIN);
     (by_file.min(by_space) as usize).min(by_memory).max(1)
 }

@@ -11,12 +11,12 @@ use std::{path::Path, sync::atomic::Ordering};
 
 use self::{
     shrink::{ShrinkJob, may_postpone},
-    usage::{DiskUsage, LOW_SPACE_GC_LIVE_RATIO, LiveBytes, calibrate_size_ratio, space_needed_for_flush},
+    usage::{DiskUsage, LOW_SPACE_GC_LIVE_RATIO, LiveDataSize, calibrate_size_ratio, space_needed_for_flush},
 };
 use super::{
     EngineError,
     health::DiskHealth,
-    memtable::Backlog,
+    memtable::FlushBacklog,
     repair::scrub::{ScrubRepair, ScrubRepairs},
     tree::{
         FILE_TO_ROW_BYTES_RATIO, Tree,
@@ -30,28 +30,28 @@ use crate::{
 };
 
 /// A shrink job garbage-collects the value log extents whose live fraction is at most this.
-const GC_LIVE_RATIO: f64 = 0.75;
+const SHRINK_GC_LIVE_RATIO_MAX: f64 = 0.75;
 /// The files are shrunk again only after their reclaimable space has grown by their size divided by this number.
-const SHRINK_AGAIN_SIZE_DIVISOR: u64 = 16;
+const RESHRINK_THRESHOLD_DIVISOR: u64 = 16;
 /// A bulk deletion is assumed to be in progress if the live bytes fall by more than one part in this many between two
 /// calls of [`Reclaimer::check_slack`].
 const BULK_DELETE_THRESHOLD_DIVISOR: u64 = 256;
 /// The number of consecutive calls of [`Reclaimer::check_slack`] (about one per second) after which an engine counts as
 /// lightly loaded if no flush has run, and as idle if the number of unmerged rows has not changed.
-const CHECKS_UNTIL_IDLE: u32 = 3;
+const QUIET_CHECKS_UNTIL_IDLE: u32 = 3;
 /// The number of pending deletions that justifies flushing an idle engine. Scans have to skip them until they reach the
 /// B-tree.
 const DELETIONS_FOR_FLUSH_MIN: Threshold<u64> = threshold!("flushed-removals", 1024);
 /// Skipping this many deleted rows in a scan costs about as much as flushing one row.
-const ROW_FLUSH_COST_IN_SKIPS: u64 = 8;
+const TOMBSTONE_SKIPS_PER_ROW_FLUSH: u64 = 8;
 
 /// The components of an engine that a [`Reclaimer`] inspects.
-pub struct EngineParts<'a> {
+pub struct ReclaimerInputs<'a> {
     pub tree: &'a mut Tree,
-    pub flush_backlog: Backlog,
+    pub flush_backlog: FlushBacklog,
     /// Counts the deletions of user keys that have not reached the B-tree yet. It is a callback because counting is
     /// expensive.
-    pub count_deletions: &'a dyn Fn() -> u64,
+    pub count_unflushed_deletions: &'a dyn Fn() -> u64,
     pub scrub_repairs: &'a ScrubRepairs,
     pub health: &'a DiskHealth,
 }
@@ -59,11 +59,11 @@ pub struct EngineParts<'a> {
 /// Decides when an engine should shrink its files.
 #[derive(Clone, Copy, Debug)]
 pub struct Reclaimer {
-    slack_bytes_max: u64,
-    reserve: u64,
+    reclaimable_bytes_max: u64,
+    disk_reserve_bytes: u64,
     /// The lowest slack (reclaimable bytes) seen since the last shrink job. That job left this much behind, so only
     /// slack above it justifies another one.
-    slack_floor: u64,
+    lowest_reclaimable_bytes: u64,
     /// The sequence number of the last flush, and how many calls of [`Self::check_slack`] have passed without a new
     /// one.
     last_flush_and_idle_checks: (u64, u32),
@@ -72,11 +72,11 @@ pub struct Reclaimer {
     last_backlog_rows_and_age: (u64, u32),
     /// The size of the live data when the last shrink job started. The next call of [`Self::check_slack`] uses it to
     /// compute how much reclaimable space that job left behind.
-    live_bytes_at_last_shrink: Option<LiveBytes>,
+    live_bytes_at_last_shrink: Option<LiveDataSize>,
     /// Whether the last shrink job postponed its rewrite of the file.
-    is_rewrite_postponed: bool,
+    is_file_rewrite_postponed: bool,
     /// The size of the live data at the last call of [`Self::check_slack`].
-    last_live_bytes: LiveBytes,
+    last_live_bytes: LiveDataSize,
     /// The factor by which the limit on user keys per flush is currently raised, see [`growth`].
     flush_key_limit_factor: usize,
 }
@@ -85,48 +85,48 @@ impl Reclaimer {
     /// Creates a reclaimer from the settings `limits.file-slack-max` and `limits.disk-reserve`, both in bytes.
     pub fn new(slack_bytes_max: u64, reserve: u64) -> Reclaimer {
         Reclaimer {
-            slack_bytes_max,
-            reserve,
-            slack_floor: 0,
+            reclaimable_bytes_max: slack_bytes_max,
+            disk_reserve_bytes: reserve,
+            lowest_reclaimable_bytes: 0,
             last_flush_and_idle_checks: (0, 0),
             last_backlog_rows_and_age: (0, 0),
             live_bytes_at_last_shrink: None,
-            is_rewrite_postponed: false,
-            last_live_bytes: LiveBytes::default(),
+            is_file_rewrite_postponed: false,
+            last_live_bytes: LiveDataSize::default(),
             flush_key_limit_factor: 1,
         }
     }
 
     /// Returns the factor by which the limit on user keys per flush is raised, as last computed by [`growth::factor`].
-    pub(super) fn growth_factor(&self) -> usize {
+    pub(super) fn flush_key_limit_factor(&self) -> usize {
         self.flush_key_limit_factor
     }
 
     /// Measures the slack (reclaimable bytes), and returns it with the shrink job that is due, if any. Implements
     /// [`Engine::check_slack`](super::Engine::check_slack).
-    pub(super) fn check_slack(
+    pub(super) fn check_reclaimable_space(
         &mut self,
-        mut engine: EngineParts,
+        mut engine: ReclaimerInputs,
         disk: &dyn Disk,
         path: &Path,
-        live: Option<LiveBytes>,
+        live: Option<LiveDataSize>,
     ) -> Result<(u64, Option<ShrinkJob>), EngineError> {
         // If the free space cannot be measured, assume that the disk is not full.
-        let available = disk.space(parent_dir(path)).map_or(u64::MAX, |space| space.available);
+        let available = disk.space(parent_dir(path)).map_or(u64::MAX, |space| space.available_bytes);
         let (slack, due) = self.decide_shrink(&mut engine, (disk, path), live, available)?;
-        let spare_bytes = available.saturating_sub(self.reserve);
+        let spare_bytes = available.saturating_sub(self.disk_reserve_bytes);
         self.flush_key_limit_factor =
             growth::factor(engine.tree.engine_options(), engine.tree.file_bytes(), spare_bytes);
-        let repair = engine.scrub_repairs.pending();
-        let needed = engine.scrub_repairs.space_needed().max(self.reserve / 2);
+        let repair = engine.scrub_repairs.pending_repair();
+        let needed = engine.scrub_repairs.required_free_bytes().max(self.disk_reserve_bytes / 2);
         let has_space = available >= needed;
-        engine.scrub_repairs.set_space_needed(if has_space || repair == ScrubRepair::None { 0 } else { needed });
+        engine.scrub_repairs.set_required_free_bytes(if has_space || repair == ScrubRepair::None { 0 } else { needed });
         let for_scrub = match repair {
             _ if !has_space => None,
             ScrubRepair::None => None,
-            ScrubRepair::Flush => due.or(Some(ShrinkJob::flush_only())),
-            ScrubRepair::Rewrite => {
-                Some(ShrinkJob::new(live.unwrap_or_default(), self.slack_bytes_max, self.reserve, 0.0))
+            ScrubRepair::FlushWal => due.or(Some(ShrinkJob::flush_only())),
+            ScrubRepair::RewriteFile => {
+                Some(ShrinkJob::new(live.unwrap_or_default(), self.reclaimable_bytes_max, self.disk_reserve_bytes, 0.0))
             }
         };
         Ok((slack, for_scrub.map(|job| job.with_scrub_repair(repair)).or(due)))
@@ -134,18 +134,18 @@ impl Reclaimer {
 
     fn decide_shrink(
         &mut self,
-        EngineParts { tree, flush_backlog: backlog, count_deletions, health, .. }: &mut EngineParts,
+        ReclaimerInputs { tree, flush_backlog: backlog, count_unflushed_deletions: count_deletions, health, .. }: &mut ReclaimerInputs,
         (disk, path): (&dyn Disk, &Path),
-        live: Option<LiveBytes>,
+        live: Option<LiveDataSize>,
         available: u64,
     ) -> Result<(u64, Option<ShrinkJob>), EngineError> {
-        let is_low_on_space = available < self.reserve;
+        let is_low_on_space = available < self.disk_reserve_bytes;
         let pages = occupied_bytes(disk, path)?;
         let pages_before = tree.record_file_bytes(pages);
         let live = match live {
             Some(live) => live,
-            None if pages > self.slack_bytes_max => {
-                LiveBytes { rows: 0, logs: tree.bytes_used()? / FILE_TO_ROW_BYTES_RATIO }
+            None if pages > self.reclaimable_bytes_max => {
+                LiveDataSize { user_data_bytes: 0, raft_log_bytes: tree.bytes_used()? / FILE_TO_ROW_BYTES_RATIO }
             }
             None => return Ok((0, None)),
         };
@@ -161,42 +161,42 @@ impl Reclaimer {
         // Compute how much reclaimable space the last shrink job left, using the live size from when that job started.
         // Rows deleted during the job then count as newly reclaimable, and can trigger another job.
         if let Some(earlier) = self.live_bytes_at_last_shrink.take() {
-            self.slack_floor = DiskUsage::estimate(tree, disk, path, earlier, pages)?.slack;
+            self.lowest_reclaimable_bytes = DiskUsage::estimate(tree, disk, path, earlier, pages)?.reclaimable_bytes;
         }
-        let DiskUsage { occupied, slack } = DiskUsage::estimate(tree, disk, path, live, pages)?;
-        self.slack_floor = self.slack_floor.min(slack);
+        let DiskUsage { occupied_bytes: occupied, reclaimable_bytes: slack } = DiskUsage::estimate(tree, disk, path, live, pages)?;
+        self.lowest_reclaimable_bytes = self.lowest_reclaimable_bytes.min(slack);
         let is_lightly_loaded =
-            count_unchanged(&mut self.last_flush_and_idle_checks, tree.last_flush().0) >= CHECKS_UNTIL_IDLE;
-        let is_idle = count_unchanged(&mut self.last_backlog_rows_and_age, backlog.rows) == CHECKS_UNTIL_IDLE;
-        let shrink_job = |live_share| Some(ShrinkJob::new(live, self.slack_bytes_max, self.reserve, live_share));
-        let growth = slack - self.slack_floor;
+            update_unchanged_streak(&mut self.last_flush_and_idle_checks, tree.last_flush().0) >= QUIET_CHECKS_UNTIL_IDLE;
+        let is_idle = update_unchanged_streak(&mut self.last_backlog_rows_and_age, backlog.rows) == QUIET_CHECKS_UNTIL_IDLE;
+        let shrink_job = |live_share| Some(ShrinkJob::new(live, self.reclaimable_bytes_max, self.disk_reserve_bytes, live_share));
+        let growth = slack - self.lowest_reclaimable_bytes;
         // When the disk is low on space, run a shrink job whenever it can help. The exception is when less than half of
         // the disk reserve is free. The store then accepts no log entries, so rows are rarely deleted and a job has
         // little to gain. In that state, run one only if the reclaimable space has grown, and the disk has room for the
         // job's own flush.
         if is_low_on_space {
-            let has_gain = available >= self.reserve / 2
-                || available >= space_needed_for_flush(*backlog, self.reserve) && growth > 0;
+            let has_gain = available >= self.disk_reserve_bytes / 2
+                || available >= space_needed_for_flush(*backlog, self.disk_reserve_bytes) && growth > 0;
             return Ok((slack, shrink_job(LOW_SPACE_GC_LIVE_RATIO).filter(|_| has_gain)));
         }
         // Start a postponed rewrite as soon as it can no longer wait. The check below might never start it: that check
         // considers only the reclaimable space gained since the last shrink job, and the space that this rewrite would
         // free was already there (`slack_floor`).
-        if self.is_rewrite_postponed && !may_postpone(tree, pages, available, self.reserve) {
-            return Ok((slack, shrink_job(GC_LIVE_RATIO)));
+        if self.is_file_rewrite_postponed && !may_postpone(tree, pages, available, self.disk_reserve_bytes) {
+            return Ok((slack, shrink_job(SHRINK_GC_LIVE_RATIO_MAX)));
         }
         // Detect a bulk deletion: a rewrite during one would copy rows that are about to be deleted.
-        let live_before = std::mem::replace(&mut self.last_live_bytes, live).rows;
-        let is_falling = live.rows < live_before - live_before / BULK_DELETE_THRESHOLD_DIVISOR;
+        let live_before = std::mem::replace(&mut self.last_live_bytes, live).user_data_bytes;
+        let is_falling = live.user_data_bytes < live_before - live_before / BULK_DELETE_THRESHOLD_DIVISOR;
         // Under load, run a shrink job only if over half of the occupied space is reclaimable. Below that, leave the
         // work to regular flushes, which reclaim space at a third of the cost.
-        if growth > self.slack_bytes_max.max(occupied / SHRINK_AGAIN_SIZE_DIVISOR)
+        if growth > self.reclaimable_bytes_max.max(occupied / RESHRINK_THRESHOLD_DIVISOR)
             && (is_lightly_loaded || slack > occupied / 2 && !is_falling)
         {
-            return Ok((slack, shrink_job(GC_LIVE_RATIO)));
+            return Ok((slack, shrink_job(SHRINK_GC_LIVE_RATIO_MAX)));
         }
         let is_due = is_idle && count_deletions() >= DELETIONS_FOR_FLUSH_MIN.get()
-            || take_should_flush_deletions(health, *backlog);
+            || take_tombstone_flush_trigger(health, *backlog);
         probe!(DiskSpace, is_due, "removed rows are flushed early, since scans pass over them");
         Ok((slack, is_due.then(ShrinkJob::flush_only)))
     }
@@ -204,25 +204,25 @@ impl Reclaimer {
     /// Records that a shrink job has finished. The next [`Self::check_slack`] measures the reclaimable space that the
     /// job left.
     pub fn on_shrink_done(&mut self, job: &ShrinkJob) {
-        self.live_bytes_at_last_shrink = job.collects_garbage().then_some(job.live);
+        self.live_bytes_at_last_shrink = job.collects_garbage().then_some(job.live_bytes);
         if job.collects_garbage() {
-            self.is_rewrite_postponed = job.is_postponed();
+            self.is_file_rewrite_postponed = job.is_postponed();
         }
     }
 }
 
 /// Records `value`, and returns the number of calls since it last changed.
-fn count_unchanged((last, count): &mut (u64, u32), value: u64) -> u32 {
+fn update_unchanged_streak((last, count): &mut (u64, u32), value: u64) -> u32 {
     *count = if std::mem::replace(last, value) == value { count.saturating_add(1) } else { 0 };
     *count
 }
 
 /// Returns whether scans have spent more time skipping deleted rows than flushing the whole backlog would take. If so,
 /// resets the count of skipped rows.
-fn take_should_flush_deletions(health: &DiskHealth, backlog: Backlog) -> bool {
+fn take_tombstone_flush_trigger(health: &DiskHealth, backlog: FlushBacklog) -> bool {
     let skipped = &health.deleted_rows_skipped_by_scans;
     let are_slow =
-        skipped.load(Ordering::Relaxed) > ROW_FLUSH_COST_IN_SKIPS * (backlog.rows + DELETIONS_FOR_FLUSH_MIN.get());
+        skipped.load(Ordering::Relaxed) > TOMBSTONE_SKIPS_PER_ROW_FLUSH * (backlog.rows + DELETIONS_FOR_FLUSH_MIN.get());
     if are_slow {
         skipped.store(0, Ordering::Relaxed);
     }

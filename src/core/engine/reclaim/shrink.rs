@@ -13,9 +13,9 @@ use std::path::Path;
 use crate::{
     engine::{
         EngineError,
-        memtable::Backlog,
+        memtable::FlushBacklog,
         numbers::FlushNumber,
-        reclaim::usage::{LiveBytes, live_tree_bytes, space_needed_for_flush},
+        reclaim::usage::{LiveDataSize, live_tree_bytes, space_needed_for_flush},
         repair::scrub::{ScrubRepair, ScrubRepairs},
         tree::{
             FILE_TO_ROW_BYTES_RATIO, Tree,
@@ -28,7 +28,7 @@ use crate::{
 };
 
 /// A file is rewritten only if its wasted space exceeds the estimated size of the copy divided by this number.
-const WASTED_SPACE_DIVISOR: u64 = 3;
+const REWRITE_WASTE_THRESHOLD_DIVISOR: u64 = 3;
 
 /// Returns whether the rewrite of a file that occupies `pages` bytes can be postponed until views have released the
 /// files that earlier rewrites replaced.
@@ -37,16 +37,16 @@ const WASTED_SPACE_DIVISOR: u64 = 3;
 /// Free space must also stay well above 1.25 times the disk reserve, because below that the store drops its long-lived
 /// views.
 pub(super) fn may_postpone(tree: &Tree, pages: u64, available: u64, reserve: u64) -> bool {
-    tree.bytes_of_old_files() > 0 && available / 2 > reserve.saturating_add(pages)
+    tree.replaced_file_bytes() > 0 && available / 2 > reserve.saturating_add(pages)
 }
 
 /// A job that shrinks an engine's files. Each call of [`Engine::shrink`](crate::engine::Engine::shrink) advances it by
 /// one step.
 #[derive(Clone, Copy, Debug)]
 pub struct ShrinkJob {
-    pub(super) live: LiveBytes,
-    slack_bytes_max: u64,
-    reserve: u64,
+    pub(super) live_bytes: LiveDataSize,
+    reclaimable_bytes_max: u64,
+    disk_reserve_bytes: u64,
     /// The job garbage-collects the value log extents whose live fraction is at most this. `None` if the job only
     /// flushes.
     gc_live_ratio: Option<f64>,
@@ -75,11 +75,11 @@ impl ShrinkJob {
     /// Creates a job that garbage-collects the value log extents whose live fraction is at most `live_share`. It then
     /// rewrites the redb file if that frees more than `slack_bytes_max`, and if half of `reserve` stays free alongside
     /// the copy.
-    pub fn new(live: LiveBytes, slack_bytes_max: u64, reserve: u64, live_share: f64) -> ShrinkJob {
+    pub fn new(live: LiveDataSize, slack_bytes_max: u64, reserve: u64, live_share: f64) -> ShrinkJob {
         ShrinkJob {
-            live,
-            slack_bytes_max,
-            reserve,
+            live_bytes: live,
+            reclaimable_bytes_max: slack_bytes_max,
+            disk_reserve_bytes: reserve,
             gc_live_ratio: Some(live_share),
             scrub_repair: ScrubRepair::None,
             step: ShrinkStep::CloseSegment,
@@ -88,7 +88,7 @@ impl ShrinkJob {
 
     /// Creates a job that only moves all rows from the memtable and the sorted runs into the B-tree.
     pub(super) fn flush_only() -> ShrinkJob {
-        ShrinkJob { gc_live_ratio: None, ..ShrinkJob::new(LiveBytes::default(), 0, 0, 0.0) }
+        ShrinkJob { gc_live_ratio: None, ..ShrinkJob::new(LiveDataSize::default(), 0, 0, 0.0) }
     }
 
     /// Makes the job also perform the repair that a scrub has requested.
@@ -113,11 +113,11 @@ impl ShrinkJob {
 /// The steps of a shrink job, which the engine drives.
 impl ShrinkJob {
     /// Returns whether the engine must close the active WAL segment before it calls [`Self::advance`].
-    pub(in crate::engine) fn needs_segment_closed(&self) -> bool {
+    pub(in crate::engine) fn needs_wal_segment_closed(&self) -> bool {
         self.step == ShrinkStep::CloseSegment
     }
 
-    pub(in crate::engine) fn on_segment_closed(&mut self) {
+    pub(in crate::engine) fn on_wal_segment_closed(&mut self) {
         self.step = ShrinkStep::Begin;
     }
 
@@ -127,7 +127,7 @@ impl ShrinkJob {
         &mut self,
         tree: &mut Tree,
         (disk, path): (&dyn Disk, &Path),
-        backlog: Backlog,
+        backlog: FlushBacklog,
         scrub_repairs: &ScrubRepairs,
     ) -> Result<(), EngineError> {
         self.step = match self.step {
@@ -136,7 +136,7 @@ impl ShrinkJob {
                 self.collect_garbage(tree, (disk, path), flush_at_start, awaited_flush)?
             }
             ShrinkStep::Rewrite => {
-                self.rewrite(tree, (disk, path), space_needed_for_flush(backlog, self.reserve), scrub_repairs)?
+                self.rewrite(tree, (disk, path), space_needed_for_flush(backlog, self.disk_reserve_bytes), scrub_repairs)?
             }
             ShrinkStep::CloseSegment | ShrinkStep::Postponed | ShrinkStep::Done => self.step,
         };
@@ -148,8 +148,8 @@ impl ShrinkJob {
     pub(in crate::engine) fn report_to_scrub(&self, scrub_repairs: &ScrubRepairs) {
         // A requested rewrite is not cleared here, because the job may have abandoned it for lack of space. It is
         // cleared when the file is replaced.
-        if self.is_done() && self.scrub_repair == ScrubRepair::Flush {
-            scrub_repairs.complete(ScrubRepair::Flush);
+        if self.is_done() && self.scrub_repair == ScrubRepair::FlushWal {
+            scrub_repairs.complete(ScrubRepair::FlushWal);
         }
         planted!(
             ScrubReportsFalseRepair,
@@ -167,10 +167,10 @@ impl ShrinkJob {
         // Collecting garbage copies live values to new extents, and may free no space in return: an old view may still
         // pin the collected extents, and a file system that cannot punch holes never releases them. So collect only if
         // enough space is free to flush later deletions.
-        let needed = self.reserve / 4 + (tree.engine_options().segment_bytes as u64).min(self.reserve / 4);
-        let has_space = disk.space(parent_dir(path)).map_err(EngineError::disk)?.available >= needed;
+        let needed = self.disk_reserve_bytes / 4 + (tree.engine_options().segment_bytes as u64).min(self.disk_reserve_bytes / 4);
+        let has_space = disk.space(parent_dir(path)).map_err(EngineError::from_redb)?.available_bytes >= needed;
         planted!(GcUsesLastSpace, let has_space = true);
-        let awaited_flush = if tree.tables().deferred.oldest_flush.is_some_and(|oldest| oldest <= awaited) {
+        let awaited_flush = if tree.tables().deferred_rows.oldest_flush.is_some_and(|oldest| oldest <= awaited) {
             tree.begin_merging_deferred_rows();
             awaited
         } else if tree.begin_garbage_collection(self.gc_live_ratio.filter(|_| has_space), flush_at_start.next()) {
@@ -192,43 +192,43 @@ impl ShrinkJob {
         scrub_repairs: &ScrubRepairs,
     ) -> Result<ShrinkStep, EngineError> {
         let before = occupied_bytes(disk, path)?;
-        let available = disk.space(parent_dir(path)).map_err(EngineError::disk)?.available;
+        let available = disk.space(parent_dir(path)).map_err(EngineError::from_redb)?.available_bytes;
         if !tree.is_rewriting() {
             // Decide how much disk space the rewrite must leave free: normally half of the disk reserve. But with less
             // than five eighths of the reserve free, the store rejects writes even if its file has many free pages, and
             // only a rewrite returns those pages to the disk. The rewrite may then use all free space except what a
             // flush needs.
-            let kept = if available < self.reserve / 8 * 5 { flush_bytes } else { self.reserve / 2 };
-            let rows = live_tree_bytes(tree, self.live)?;
+            let kept = if available < self.disk_reserve_bytes / 8 * 5 { flush_bytes } else { self.disk_reserve_bytes / 2 };
+            let rows = live_tree_bytes(tree, self.live_bytes)?;
             let needed = FILE_TO_ROW_BYTES_RATIO * rows;
             // Estimate the size of the rewritten file from the lowest ratio of file bytes to row bytes seen so far. A
             // rewrite fills every leaf page, so its result is at least that dense.
-            let copy = (rows as f64 * tree.size_ratio()) as u64;
-            let slack_max = if available < self.reserve { self.reserve / 16 } else { u64::MAX };
+            let copy = (rows as f64 * tree.file_to_row_bytes_ratio()) as u64;
+            let slack_max = if available < self.disk_reserve_bytes { self.disk_reserve_bytes / 16 } else { u64::MAX };
             let is_wasteful =
-                before.saturating_sub(copy) > self.slack_bytes_max.min(slack_max).max(copy / WASTED_SPACE_DIVISOR);
-            let is_repair = self.scrub_repair == ScrubRepair::Rewrite;
-            let is_postponed = is_wasteful && !is_repair && may_postpone(tree, before, available, self.reserve);
+                before.saturating_sub(copy) > self.reclaimable_bytes_max.min(slack_max).max(copy / REWRITE_WASTE_THRESHOLD_DIVISOR);
+            let is_repair = self.scrub_repair == ScrubRepair::RewriteFile;
+            let is_postponed = is_wasteful && !is_repair && may_postpone(tree, before, available, self.disk_reserve_bytes);
             probe!(DiskSpace, is_postponed, "a rewrite waits for the views of the file that the last one replaced");
             if !is_wasteful && !is_repair || is_postponed || available < kept + needed {
                 if is_repair {
-                    scrub_repairs.set_space_needed(kept + needed);
+                    scrub_repairs.set_required_free_bytes(kept + needed);
                 }
                 // Remove the partial copy that remains if a checkpoint aborted an earlier rewrite.
                 let removed = disk.open(&temp_path(path)).map_or(Ok(()), |_| disk.remove(&temp_path(path)));
-                removed.map_err(EngineError::disk)?;
+                removed.map_err(EngineError::from_redb)?;
                 return Ok(if is_postponed { ShrinkStep::Postponed } else { ShrinkStep::Done });
             }
             return tree.begin_rewrite(disk, path).map(|()| ShrinkStep::Rewrite);
         }
         if available < flush_bytes {
             tree.abandon_rewrite();
-            if self.scrub_repair == ScrubRepair::Rewrite {
+            if self.scrub_repair == ScrubRepair::RewriteFile {
                 // The rewrite ran out of disk space, so the estimate was too low. Make the next attempt wait for more
                 // free space than this one had.
-                scrub_repairs.set_space_needed(available + occupied_bytes(disk, &temp_path(path))? + self.reserve / 2);
+                scrub_repairs.set_required_free_bytes(available + occupied_bytes(disk, &temp_path(path))? + self.disk_reserve_bytes / 2);
             }
-            return disk.remove(&temp_path(path)).map(|()| ShrinkStep::Done).map_err(EngineError::disk);
+            return disk.remove(&temp_path(path)).map(|()| ShrinkStep::Done).map_err(EngineError::from_redb);
         }
         if !tree.rewrite_step(disk, path, before)? {
             return Ok(ShrinkStep::Rewrite);

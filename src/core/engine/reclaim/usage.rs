@@ -8,7 +8,7 @@ use std::path::Path;
 use crate::{
     engine::{
         EngineError,
-        memtable::Backlog,
+        memtable::FlushBacklog,
         tree::{FILE_TO_ROW_BYTES_RATIO, Tree, backend::BLOCK_BYTES, files::occupied_bytes, rows::ROW_OVERHEAD_BYTES},
         value_log,
     },
@@ -17,24 +17,24 @@ use crate::{
 };
 
 /// The pages that a flush writes for redb's own metadata, in addition to at most one page per row.
-const FLUSH_PAGES_MIN: u64 = 32;
+const METADATA_PAGES_PER_FLUSH: u64 = 32;
 /// When the disk is low on space, value log extents whose live fraction is at most this are garbage-collected.
 pub const LOW_SPACE_GC_LIVE_RATIO: f64 = 0.9375;
 
 /// The size of the live data, as reported by the store that uses the engine. The store knows of deletions long before
 /// they are flushed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct LiveBytes {
+pub struct LiveDataSize {
     /// The total size in bytes of the keys and values in [`crate::engine::Table::Data`].
-    pub rows: u64,
+    pub user_data_bytes: u64,
     /// The total size in bytes of the raft entries in [`crate::engine::Table::Log`].
-    pub logs: u64,
+    pub raft_log_bytes: u64,
 }
 
 /// The disk space that an engine's files occupy, and how much of it can be reclaimed, in bytes.
 pub struct DiskUsage {
-    pub occupied: u64,
-    pub slack: u64,
+    pub occupied_bytes: u64,
+    pub reclaimable_bytes: u64,
 }
 
 impl DiskUsage {
@@ -43,10 +43,10 @@ impl DiskUsage {
         tree: &Tree,
         disk: &dyn Disk,
         path: &Path,
-        live: LiveBytes,
+        live: LiveDataSize,
         pages: u64,
     ) -> Result<DiskUsage, EngineError> {
-        let live_pages = (live_tree_bytes(tree, live)? as f64 * tree.size_ratio()) as u64;
+        let live_pages = (live_tree_bytes(tree, live)? as f64 * tree.file_to_row_bytes_ratio()) as u64;
         let long =
             if tree.tables().value_log.is_some() { occupied_bytes(disk, &value_log::value_log_path(path))? } else { 0 };
         // Garbage collection skips extents that are almost fully live, so their garbage does not count as reclaimable.
@@ -55,41 +55,41 @@ impl DiskUsage {
             .total_and_live_bytes()
             .0
             .min((live_value_log_bytes(tree, live) as f64 / LOW_SPACE_GC_LIVE_RATIO) as u64);
-        let old_files = tree.bytes_of_old_files();
+        let old_files = tree.replaced_file_bytes();
         let slack = pages.saturating_sub(live_pages) + long.saturating_sub(live_long) + old_files;
-        Ok(DiskUsage { occupied: pages + long + old_files, slack })
+        Ok(DiskUsage { occupied_bytes: pages + long + old_files, reclaimable_bytes: slack })
     }
 }
 
 /// Estimates the live bytes in the value log. An extent counts only the values that the B-tree points to, so the values
 /// of rows that still wait in sorted runs are added separately.
-fn live_value_log_bytes(tree: &Tree, live: LiveBytes) -> u64 {
+fn live_value_log_bytes(tree: &Tree, live: LiveDataSize) -> u64 {
     let (all, counted) = tree.extents().total_and_live_bytes();
-    all.min(counted + tree.bytes_pinned_by_deferred_rows()).min(live.rows)
+    all.min(counted + tree.bytes_pinned_by_deferred_rows()).min(live.user_data_bytes)
 }
 
 /// Estimates the size in bytes of the live rows in the redb file.
-pub fn live_tree_bytes(tree: &Tree, live: LiveBytes) -> Result<u64, EngineError> {
-    Ok(live.rows - live_value_log_bytes(tree, live)
-        + live.logs
+pub fn live_tree_bytes(tree: &Tree, live: LiveDataSize) -> Result<u64, EngineError> {
+    Ok(live.user_data_bytes - live_value_log_bytes(tree, live)
+        + live.raft_log_bytes
         + tree.tables().keys_in_tree()? * ROW_OVERHEAD_BYTES as u64)
 }
 
 /// Updates the tree's estimate of how many bytes of the redb file one byte of row data takes. `pages` is the number of
 /// file bytes that the flushed live rows are known to fit into.
-pub fn calibrate_size_ratio(tree: &mut Tree, backlog: Backlog, live: LiveBytes, pages: u64) -> Result<(), EngineError> {
+pub fn calibrate_size_ratio(tree: &mut Tree, backlog: FlushBacklog, live: LiveDataSize, pages: u64) -> Result<(), EngineError> {
     let frozen = if backlog.has_frozen_segment { tree.engine_options().segment_bytes } else { 0 };
-    let unflushed = tree.tables().deferred.bytes() + frozen + backlog.bytes;
+    let unflushed = tree.tables().deferred_rows.encoded_bytes() + frozen + backlog.bytes;
     let flushed = live_tree_bytes(tree, live)?.saturating_sub(unflushed as u64);
-    tree.record_size_ratio(pages as f64 / flushed.max(1) as f64);
+    tree.record_file_to_row_bytes_ratio(pages as f64 / flushed.max(1) as f64);
     Ok(())
 }
 
 /// Returns the free disk space in bytes that a flush of `backlog` may need. The result is capped at a quarter of
 /// `reserve`, which is meant to cover the largest flush.
-pub fn space_needed_for_flush(backlog: Backlog, reserve: u64) -> u64 {
+pub fn space_needed_for_flush(backlog: FlushBacklog, reserve: u64) -> u64 {
     planted!(OverestimateFlushSpace, return reserve / 4);
-    let pages = (backlog.rows + FLUSH_PAGES_MIN) * BLOCK_BYTES as u64;
+    let pages = (backlog.rows + METADATA_PAGES_PER_FLUSH) * BLOCK_BYTES as u64;
     let rows = FILE_TO_ROW_BYTES_RATIO * backlog.bytes as u64;
     if backlog.has_frozen_segment { reserve / 4 } else { (pages + rows).min(reserve / 4) }
 }

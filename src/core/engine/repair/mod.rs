@@ -47,7 +47,7 @@ impl CorruptValue {
 
     /// Returns the first bytes of the correct value. They come from the pointer in the B-tree, so the corruption does
     /// not affect them.
-    pub fn prefix(&self) -> Bytes {
+    pub fn intact_value_prefix(&self) -> Bytes {
         let ValueSummary { prefix, bytes, .. } = self.summary();
         Bytes::copy_from_slice(&prefix[..bytes.min(prefix.len())])
     }
@@ -95,12 +95,12 @@ impl<'a> RepairView<'a> {
             None if self.tables.header_count > Some(0) => self.tables.get(Table::Headers, &Key::new(key)).ok()?,
             None => None,
         };
-        HeaderUpdate::parse(&head?)?.summary()
+        HeaderUpdate::parse(&head?)?.value_summary()
     }
 
     pub fn is_current(&self, corrupt: &CorruptValue) -> Result<bool, EngineError> {
         let is_changed = layers::find(&self.layers, Table::Data, &corrupt.key).is_some();
-        let pointer = self.tables.pointer(Table::Data, &Key::new(&corrupt.key))?;
+        let pointer = self.tables.value_log_pointer(Table::Data, &Key::new(&corrupt.key))?;
         Ok(!is_changed && pointer.is_some_and(|pointer| pointer.offset == corrupt.offset()))
     }
 

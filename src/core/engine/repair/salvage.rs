@@ -11,11 +11,11 @@ use crate::{
         EngineError, REDB_ONLY_FORMAT_VERSION, View,
         health::DiskHealth,
         tree::{
-            deferred::{DeferredRow, Run},
+            deferred::{DeferredRow, SortedRun},
             files::{CACHE_BYTES, open_database, wal_path},
             flushed::FlushedTables,
             format::read_format,
-            runs::{self, END_MARKER_CHUNK, RUNS},
+            runs::{self, END_MARKER_CHUNK, SORTED_RUNS_TABLE},
             wal_position::read_wal_position,
         },
         value_log::{self, ValueLog},
@@ -26,13 +26,13 @@ use crate::{
 };
 
 /// The chunks of the sorted [runs] that redb stores, by flush number and chunk number.
-type RunChunks = BTreeMap<(u64, u32), Vec<u8>>;
+type SortedRunChunks = BTreeMap<(u64, u32), Vec<u8>>;
 
 /// The rows that can still be read from an engine's corrupt files.
 pub struct Salvage {
     view: View,
     /// The key range in which the latest writes may be missing, or `None` if nothing was lost.
-    pub stale_range: Option<KeyRange>,
+    pub possibly_stale_range: Option<KeyRange>,
     health: Arc<DiskHealth>,
     /// Keeps the database open, because `view` reads from it.
     _database: Database,
@@ -43,22 +43,22 @@ impl Salvage {
     /// time on a disk from `new_disk`. redb also writes its header on every open, so that disk should keep writes away
     /// from the real one.
     pub fn open<D: Disk>(new_disk: impl Fn() -> D, path: &Path) -> Result<Salvage, EngineError> {
-        let open = |health| open_database(new_disk().open(path).map_err(EngineError::disk)?, CACHE_BYTES, health);
+        let open = |health| open_database(new_disk().open(path).map_err(EngineError::from_redb)?, CACHE_BYTES, health);
         let health = Arc::<DiskHealth>::default();
         let database = open(health.clone())?;
-        let read = database.begin_read().map_err(EngineError::disk)?;
+        let read = database.begin_read().map_err(EngineError::from_redb)?;
         let (_, found, is_wal_complete) = WalFile::read(&new_disk(), &wal_path(path), read_wal_position(&read)?)?;
         let mut deferred = Arc::default();
         let mut long_values = None;
         let mut outdated = None;
         if read_format(&read)? > REDB_ONLY_FORMAT_VERSION {
-            let mut before = RunChunks::new();
-            let mut after = RunChunks::new();
-            let has_gap = read_run_chunks(&open(Arc::default())?, false, &mut before).is_err();
+            let mut before = SortedRunChunks::new();
+            let mut after = SortedRunChunks::new();
+            let has_gap = read_sorted_run_chunks(&open(Arc::default())?, false, &mut before).is_err();
             if has_gap {
                 // The forward read stopped at a corrupt page. Read backwards from the end, to get the rows after that
                 // page. This read is expected to fail at the corruption too, so ignore its error.
-                let _ = read_run_chunks(&open(Arc::default())?, true, &mut after);
+                let _ = read_sorted_run_chunks(&open(Arc::default())?, true, &mut after);
             }
             let flushes_with_slice = before.keys().chain(after.keys()).filter(|(_, nth)| *nth == END_MARKER_CHUNK);
             let flushes_with_slice = Vec::from_iter(flushes_with_slice.map(|(flush, _)| *flush));
@@ -68,17 +68,17 @@ impl Salvage {
             let second = decode_partial_runs(&after);
             outdated = has_gap.then(|| lost_range_between(first.last(), second.first()));
             let rows = [first, second].concat();
-            let run = |rows: &[DeferredRow]| Run::new(rows[0].flush, rows.iter().map(|row| (row.key, row.value)));
-            let runs = rows.chunk_by(|a, b| a.flush == b.flush).map(run).collect();
-            deferred = Arc::new(runs::still_deferred(&read, runs, &flushes_with_slice).map_err(EngineError::disk)?);
+            let run = |rows: &[DeferredRow]| SortedRun::new(rows[0].flush_number, rows.iter().map(|row| (row.key, row.value)));
+            let runs = rows.chunk_by(|a, b| a.flush_number == b.flush_number).map(run).collect();
+            deferred = Arc::new(runs::load_unmerged_rows(&read, runs, &flushes_with_slice).map_err(EngineError::from_redb)?);
             let path = value_log::value_log_path(path);
-            let file = new_disk().open(&path).map_err(EngineError::disk)?;
+            let file = new_disk().open(&path).map_err(EngineError::from_redb)?;
             long_values = Some(Arc::new(ValueLog::new(file, path, health.clone())));
         }
         let layers = found.into_iter().map(|found| Arc::new(found.rows)).collect();
         let view = View::new(FlushedTables::open(&database, deferred, long_values)?, layers, Default::default());
         let stale_range = if is_wal_complete { outdated } else { Some(KeyRange::all()) };
-        Ok(Salvage { view, stale_range, health, _database: database })
+        Ok(Salvage { view, possibly_stale_range: stale_range, health, _database: database })
     }
 
     /// Returns a view of the salvaged rows, or `None` once a read has hit a corrupt page.
@@ -87,8 +87,8 @@ impl Salvage {
     }
 }
 
-fn read_run_chunks(database: &Database, is_backwards: bool, chunks: &mut RunChunks) -> Result<(), redb::Error> {
-    let table = database.begin_read()?.open_table(RUNS)?;
+fn read_sorted_run_chunks(database: &Database, is_backwards: bool, chunks: &mut SortedRunChunks) -> Result<(), redb::Error> {
+    let table = database.begin_read()?.open_table(SORTED_RUNS_TABLE)?;
     let mut all = table.iter()?;
     while let Some((key, chunk)) = if is_backwards { all.next_back() } else { all.next() }.transpose()? {
         chunks.insert(key.value(), chunk.value().to_vec());
@@ -97,7 +97,7 @@ fn read_run_chunks(database: &Database, is_backwards: bool, chunks: &mut RunChun
 }
 
 /// Concatenates the chunks of each run. Returns, for each flush, whether its first chunk is present, and the bytes.
-fn concat_chunks(chunks: RunChunks) -> BTreeMap<u64, (bool, Vec<u8>)> {
+fn concat_chunks(chunks: SortedRunChunks) -> BTreeMap<u64, (bool, Vec<u8>)> {
     let mut runs = BTreeMap::new();
     for ((flush, nth), chunk) in chunks {
         runs.entry(flush).or_insert((nth == 0, Vec::new())).1.extend(chunk);
@@ -112,7 +112,7 @@ fn decode_partial_runs(runs: &BTreeMap<u64, (bool, Vec<u8>)>) -> Vec<DeferredRow
         let from = |start: usize| {
             let mut rest = &bytes[start..];
             let rows = Vec::from_iter(std::iter::from_fn(|| {
-                DeferredRow::decode(&mut rest).filter(|row| row.flush.0 == *flush)
+                DeferredRow::decode(&mut rest).filter(|row| row.flush_number.0 == *flush)
             }));
             // If the start of the sorted run is lost, the offset of its first complete row is unknown, but the run's
             // end is intact. Accept a candidate offset only if the rows parsed from it are sorted, and end exactly
@@ -128,7 +128,7 @@ fn decode_partial_runs(runs: &BTreeMap<u64, (bool, Vec<u8>)>) -> Vec<DeferredRow
 /// Returns the key range of the rows that were lost between two recovered rows. Unless both are from the same flush,
 /// any key may be affected.
 fn lost_range_between(before: Option<&DeferredRow>, after: Option<&DeferredRow>) -> KeyRange {
-    match before.zip(after).filter(|(before, after)| before.flush == after.flush) {
+    match before.zip(after).filter(|(before, after)| before.flush_number == after.flush_number) {
         Some((before, after)) => KeyRange { start: [before.key, &[0]].concat(), end: after.key.to_vec() },
         None => KeyRange::all(),
     }

@@ -16,7 +16,7 @@ use std::{
 use redb::StorageBackend as _;
 
 use crate::{
-    engine::tree::backend::{BLOCK_BYTES, Backend, UnwrittenBlockPolicy},
+    engine::tree::backend::{BLOCK_BYTES, ChecksummedFileBackend, UnwrittenBlockPolicy},
     env::Disk,
     log,
     probe::probe,
@@ -25,24 +25,24 @@ use crate::{
 /// The result of verifying a range of blocks in the redb file. The read bypasses redb, so an error does not stop the
 /// engine.
 #[derive(Debug)]
-pub struct BlockCheck {
+pub struct BlockCheckResult {
     /// The offset at which to continue, or `None` at the end of the file.
     pub next_offset: Option<u64>,
     /// The first error with a [`ReadFault`](crate::env::ReadFault), if any. The affected block may be a free one.
-    pub fault: Option<io::Error>,
+    pub first_read_error: Option<io::Error>,
 }
 
-impl BlockCheck {
+impl BlockCheckResult {
     /// Reads and verifies about `bytes` of the file at `path`, starting at `offset`. Any read error is returned in
     /// `fault`, whether or not it indicates corruption.
-    pub(in crate::engine) fn read(disk: &dyn Disk, path: &Path, offset: u64, bytes: u64) -> io::Result<BlockCheck> {
-        let file = Backend::new(disk.open(path)?, Arc::default());
+    pub(in crate::engine) fn read(disk: &dyn Disk, path: &Path, offset: u64, bytes: u64) -> io::Result<BlockCheckResult> {
+        let file = ChecksummedFileBackend::new(disk.open(path)?, Arc::default());
         let remaining = file.len()?.saturating_sub(offset);
         let mut blocks = vec![0; remaining.min(bytes.next_multiple_of(BLOCK_BYTES as u64)) as usize];
         let next_offset = (remaining > blocks.len() as u64).then_some(offset + blocks.len() as u64);
         let read = file.read_blocks(offset as usize / BLOCK_BYTES, &mut blocks, UnwrittenBlockPolicy::Accept);
         let fault = read.and_then(|()| if next_offset.is_none() { file.check_length() } else { Ok(()) }).err();
-        Ok(BlockCheck { next_offset, fault })
+        Ok(BlockCheckResult { next_offset, first_read_error: fault })
     }
 }
 
@@ -51,63 +51,63 @@ impl BlockCheck {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ScrubRepair {
     None,
-    Flush,
-    Rewrite,
+    FlushWal,
+    RewriteFile,
 }
 
 /// The pending repair work of an engine. A scrub requests it, and a shrink job performs it.
 #[derive(Default)]
 pub struct ScrubRepairs {
-    pending: AtomicU8,
+    pending_repair: AtomicU8,
     /// The free disk space in bytes that the pending repair is waiting for, or zero if it is not short of space.
-    space_needed: AtomicU64,
+    required_free_bytes: AtomicU64,
 }
 
 impl ScrubRepairs {
-    pub fn pending(&self) -> ScrubRepair {
-        [ScrubRepair::None, ScrubRepair::Flush, ScrubRepair::Rewrite][usize::from(self.pending.load(Ordering::Acquire))]
+    pub fn pending_repair(&self) -> ScrubRepair {
+        [ScrubRepair::None, ScrubRepair::FlushWal, ScrubRepair::RewriteFile][usize::from(self.pending_repair.load(Ordering::Acquire))]
     }
 
     /// Handles the result of one scrub step on the file at `path`, and requests a repair if needed. Returns the next
     /// offset if there is more to check.
-    pub fn on_blocks_checked(&self, BlockCheck { next_offset, fault }: BlockCheck, path: &Path) -> Option<u64> {
+    pub fn on_blocks_checked(&self, BlockCheckResult { next_offset, first_read_error: fault }: BlockCheckResult, path: &Path) -> Option<u64> {
         // A bad block does not prove data loss: a power failure during a flush also leaves torn free blocks.
         if let Some(error) = fault {
             probe!(Engine, "a scrub finds a wrong block, and has the file rewritten");
             let path = path.display();
             log::warn!(%path, %error, "scrub found a corrupt block; the file will be rewritten");
-            self.request(ScrubRepair::Rewrite);
+            self.request(ScrubRepair::RewriteFile);
             return None;
         }
         if next_offset.is_none() {
             // The whole file is intact, so any block that an earlier scrub could not read has recovered or been
             // overwritten.
-            self.complete(ScrubRepair::Rewrite);
-            self.request(ScrubRepair::Flush);
+            self.complete(ScrubRepair::RewriteFile);
+            self.request(ScrubRepair::FlushWal);
         }
         next_offset
     }
 
     fn request(&self, repair: ScrubRepair) {
-        self.pending.fetch_max(repair as u8, Ordering::AcqRel);
+        self.pending_repair.fetch_max(repair as u8, Ordering::AcqRel);
     }
 
     /// Clears the pending repair if it equals `done`. A stronger repair stays pending.
     pub fn complete(&self, done: ScrubRepair) {
         if self
-            .pending
+            .pending_repair
             .compare_exchange(done as u8, ScrubRepair::None as u8, Ordering::AcqRel, Ordering::Acquire)
             .is_ok()
         {
-            self.set_space_needed(0);
+            self.set_required_free_bytes(0);
         }
     }
 
-    pub fn space_needed(&self) -> u64 {
-        self.space_needed.load(Ordering::Acquire)
+    pub fn required_free_bytes(&self) -> u64 {
+        self.required_free_bytes.load(Ordering::Acquire)
     }
 
-    pub fn set_space_needed(&self, bytes: u64) {
-        self.space_needed.store(bytes, Ordering::Release);
+    pub fn set_required_free_bytes(&self, bytes: u64) {
+        self.required_free_bytes.store(bytes, Ordering::Release);
     }
 }

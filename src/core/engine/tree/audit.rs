@@ -18,16 +18,16 @@ impl Tree {
         if self.is_flushing() || self.tables.value_log.is_none() {
             return Ok(());
         }
-        let read = self.database.begin_read().map_err(EngineError::disk)?;
-        let sizes = self.extents.sizes();
-        let (saved, _) = Extents::open(&read, 0).map_err(EngineError::disk)?;
-        assert_eq!(saved.sizes(), sizes, "the stored extents differ from those in memory");
+        let read = self.database.begin_read().map_err(EngineError::from_redb)?;
+        let sizes = self.extents.extent_sizes_by_offset();
+        let (saved, _) = Extents::open(&read, 0).map_err(EngineError::from_redb)?;
+        assert_eq!(saved.extent_sizes_by_offset(), sizes, "the stored extents differ from those in memory");
 
         let mut recounted: BTreeMap<_, _> = sizes.iter().map(|(offset, (bytes, _))| (*offset, (*bytes, 0))).collect();
-        for table in Table::ALL.iter().filter(|table| table.has_long_values()) {
-            let rows = read.open_table(table.definition()).map_err(EngineError::disk)?;
-            for row in rows.iter().map_err(EngineError::disk)? {
-                let (key, row) = row.map_err(EngineError::disk)?;
+        for table in Table::ALL.iter().filter(|table| table.uses_value_log()) {
+            let rows = read.open_table(table.definition()).map_err(EngineError::from_redb)?;
+            for row in rows.iter().map_err(EngineError::from_redb)? {
+                let (key, row) = row.map_err(EngineError::from_redb)?;
                 let StoredValue::Pointer(pointer) = StoredValue::parse(row.value())? else { continue };
                 let extent = self.extents.containing(pointer.offset).expect("a row points into a free extent");
                 recounted.entry(extent).or_default().1 += pointer.record_bytes(key.value());
@@ -35,25 +35,25 @@ impl Tree {
         }
         assert_eq!(recounted, sizes, "the live bytes of the extents are miscounted");
 
-        let saved = runs::open(&read, usize::MAX)
-            .map_err(EngineError::disk)?
+        let saved = runs::load_deferred_rows(&read, usize::MAX)
+            .map_err(EngineError::from_redb)?
             .expect("loading runs without a memory limit succeeds");
-        assert!(saved.rows().eq(self.tables.deferred.rows()), "the stored deferred rows differ from those in memory");
+        assert!(saved.rows().eq(self.tables.deferred_rows.rows()), "the stored deferred rows differ from those in memory");
         for value in saved.rows().filter_map(|row| row.value) {
             if let StoredValue::Pointer(pointer) = StoredValue::parse(value)? {
                 assert!(self.extents.containing(pointer.offset).is_some(), "a deferred row points into a free extent");
             }
         }
         let Some(index) = &self.tables.index else { return Ok(()) };
-        let flagged = keys(self.tables.btree_table(Table::Data).cursor(&[], &[]), index::stored_row_needs_indexing)?;
-        let listed = keys(index.keys().cursor(&[], &[]), |_| true)?;
+        let flagged = collect_matching_keys(self.tables.btree_table(Table::Data).cursor(&[], &[]), index::stored_row_needs_indexing)?;
+        let listed = collect_matching_keys(index.keys().cursor(&[], &[]), |_| true)?;
         assert!(listed.is_subset(&flagged), "the index has a row without a flag");
-        assert!(listed == flagged || !index.is_complete(), "the index lacks a flagged row");
+        assert!(listed == flagged || !index.is_fully_built(), "the index lacks a flagged row");
         Ok(())
     }
 }
 
-fn keys(mut rows: Cursor, is_wanted: fn(&[u8]) -> bool) -> Result<BTreeSet<Vec<u8>>, EngineError> {
+fn collect_matching_keys(mut rows: Cursor, is_wanted: fn(&[u8]) -> bool) -> Result<BTreeSet<Vec<u8>>, EngineError> {
     let mut keys = BTreeSet::new();
     while let Some((key, row)) = rows.peek()? {
         if is_wanted(row) {

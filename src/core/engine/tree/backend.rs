@@ -40,7 +40,7 @@ use crate::{
         EngineError,
         health::DiskHealth,
         tree::{
-            cold_pages::{self, OnMiss},
+            cold_pages::{self, CacheMissPolicy},
             wide_reads::RecentScanReads,
         },
     },
@@ -73,13 +73,13 @@ const REGION_LAYOUT_OFFSET: usize = 16;
 
 /// Adapts a [`File`] to redb's storage interface, adding a checksum to every block.
 #[derive(Debug)]
-pub struct Backend {
+pub struct ChecksummedFileBackend {
     file: Box<dyn File>,
     health: Arc<DiskHealth>,
     /// Checksums that are not yet written, by file offset. redb writes its pages one at a time and in no particular
     /// order, so buffering lets adjacent checksums share one write.
     buffered_checksums: Mutex<BTreeMap<usize, [u8; CHECKSUM_BYTES]>>,
-    wide_reads: Mutex<RecentScanReads>,
+    recent_scan_reads: Mutex<RecentScanReads>,
 }
 
 /// Returns whether a non-empty file lacks the magic number of this layout, as files from before format 10 do.
@@ -97,7 +97,7 @@ fn file_length(blocks: usize) -> usize {
     match blocks {
         0 => 0,
         1 => HEADER_AREA_BYTES,
-        _ => block_offsets(blocks - 1).block + BLOCK_BYTES,
+        _ => block_offsets(blocks - 1).data_offset + BLOCK_BYTES,
     }
 }
 
@@ -108,15 +108,15 @@ pub fn size_on_disk(bytes: u64) -> u64 {
 
 /// The file offsets of a block and of its checksum.
 struct BlockOffsets {
-    checksum: usize,
-    block: usize,
+    checksum_offset: usize,
+    data_offset: usize,
 }
 
 fn block_offsets(block: usize) -> BlockOffsets {
-    let Some(block) = block.checked_sub(1) else { return BlockOffsets { checksum: 0, block: CHECKSUM_BYTES } };
+    let Some(block) = block.checked_sub(1) else { return BlockOffsets { checksum_offset: 0, data_offset: CHECKSUM_BYTES } };
     let start = HEADER_AREA_BYTES + block / BLOCKS_PER_GROUP * (BLOCKS_PER_GROUP + 1) * BLOCK_BYTES;
     let nth = block % BLOCKS_PER_GROUP;
-    BlockOffsets { checksum: start + nth * CHECKSUM_BYTES, block: start + (1 + nth) * BLOCK_BYTES }
+    BlockOffsets { checksum_offset: start + nth * CHECKSUM_BYTES, data_offset: start + (1 + nth) * BLOCK_BYTES }
 }
 
 /// Splits `blocks` into ranges in which both the blocks and their checksums are contiguous on disk. The header block
@@ -167,10 +167,10 @@ pub fn verify_checksums(first: usize, blocks: &[u8], sums: &[u8], unwritten: Unw
     Ok(())
 }
 
-impl Backend {
-    pub fn new(file: Box<dyn File>, health: Arc<DiskHealth>) -> Backend {
+impl ChecksummedFileBackend {
+    pub fn new(file: Box<dyn File>, health: Arc<DiskHealth>) -> ChecksummedFileBackend {
         file.advise_random_access();
-        Backend { file, health, buffered_checksums: Mutex::default(), wide_reads: Mutex::default() }
+        ChecksummedFileBackend { file, health, buffered_checksums: Mutex::default(), recent_scan_reads: Mutex::default() }
     }
 
     fn buffered_checksums(&self) -> MutexGuard<'_, BTreeMap<usize, [u8; CHECKSUM_BYTES]>> {
@@ -224,12 +224,12 @@ impl Backend {
     pub fn read_blocks(&self, first: usize, out: &mut [u8], unwritten: UnwrittenBlockPolicy) -> io::Result<()> {
         for run in contiguous_ranges(first..first + out.len() / BLOCK_BYTES) {
             let part = &mut out[(run.start - first) * BLOCK_BYTES..(run.end - first) * BLOCK_BYTES];
-            let (BlockOffsets { checksum, block }, mut sums) =
+            let (BlockOffsets { checksum_offset: checksum, data_offset: block }, mut sums) =
                 (block_offsets(run.start), vec![0; run.len() * CHECKSUM_BYTES]);
             let block = (block as u64, part.len());
             let sum_at = (checksum as u64, sums.len());
             if !self.file.read_cached_at(block.0, part)? {
-                self.on_cache_miss(&[self.widen_read(block), sum_at]);
+                self.on_cache_miss(&[self.read_range_with_neighbours(block), sum_at]);
                 self.file.read_at(block.0, part)?;
             }
             if self.buffered_checksums().range(checksum..checksum + sums.len()).next().is_some() {
@@ -247,11 +247,11 @@ impl Backend {
     /// Returns the offset and length to read for uncached blocks. A long scan may widen the read to include
     /// neighbouring blocks.
     #[cold]
-    fn widen_read(&self, (offset, bytes): (u64, usize)) -> (u64, usize) {
-        if OnMiss::current() != OnMiss::ReadWithNeighbours {
+    fn read_range_with_neighbours(&self, (offset, bytes): (u64, usize)) -> (u64, usize) {
+        if CacheMissPolicy::current() != CacheMissPolicy::ReadWithNeighbours {
             return (offset, bytes);
         }
-        let read = self.wide_reads.lock().unwrap_or_else(PoisonError::into_inner).widen(offset..offset + bytes as u64);
+        let read = self.recent_scan_reads.lock().unwrap_or_else(PoisonError::into_inner).read_range_for_miss(offset..offset + bytes as u64);
         (read.start, (read.end - read.start) as usize)
     }
 
@@ -260,10 +260,10 @@ impl Backend {
     #[cold]
     fn on_cache_miss(&self, needed: &[(u64, usize)]) {
         self.health.record_cache_miss();
-        if OnMiss::current().reads_ahead() {
+        if CacheMissPolicy::current().reads_ahead() {
             needed.iter().for_each(|(offset, bytes)| self.file.read_ahead(*offset, *bytes as u64));
         }
-        if OnMiss::current() != OnMiss::Wait {
+        if CacheMissPolicy::current() != CacheMissPolicy::Wait {
             cold_pages::unwind_out_of_redb();
         }
     }
@@ -272,7 +272,7 @@ impl Backend {
     fn write_blocks(&self, first: usize, data: &[u8]) -> io::Result<()> {
         for run in contiguous_ranges(first..first + data.len() / BLOCK_BYTES) {
             let part = &data[(run.start - first) * BLOCK_BYTES..(run.end - first) * BLOCK_BYTES];
-            let (BlockOffsets { checksum, block }, sums) = (block_offsets(run.start), checksums(run.start, part));
+            let (BlockOffsets { checksum_offset: checksum, data_offset: block }, sums) = (block_offsets(run.start), checksums(run.start, part));
             if run.start == 0 || self.buffered_checksums().len() >= BUFFERED_CHECKSUMS_MAX.get() {
                 self.write_checksums()?;
             }
@@ -311,7 +311,7 @@ impl Backend {
             // the page that holds their checksums may have survived.
             let truncated = contiguous_ranges(blocks..before).next().expect("at least one block is truncated");
             self.file
-                .write_at(block_offsets(truncated.start).checksum as u64, &vec![0; truncated.len() * CHECKSUM_BYTES])?;
+                .write_at(block_offsets(truncated.start).checksum_offset as u64, &vec![0; truncated.len() * CHECKSUM_BYTES])?;
         }
         self.file.set_len(file_length(blocks) as u64)?;
         if before == 0 && blocks > 0 {
@@ -325,7 +325,7 @@ fn is_aligned(offset: u64, length: usize) -> bool {
     offset.is_multiple_of(BLOCK_BYTES as u64) && length.is_multiple_of(BLOCK_BYTES)
 }
 
-impl StorageBackend for Backend {
+impl StorageBackend for ChecksummedFileBackend {
     fn len(&self) -> Result<u64, BackendError> {
         Ok((self.record_error(self.block_count())? * BLOCK_BYTES) as u64)
     }
@@ -337,7 +337,7 @@ impl StorageBackend for Backend {
             // be needed.
             if read
                 .as_ref()
-                .is_err_and(|error| ReadFault::from_error(error).is_some() && OnMiss::current().reads_ahead())
+                .is_err_and(|error| ReadFault::from_error(error).is_some() && CacheMissPolicy::current().reads_ahead())
             {
                 cold_pages::unwind_out_of_redb();
             }
@@ -376,7 +376,7 @@ impl StorageBackend for Backend {
                 self.write_blocks(first, blocks)
             })
         };
-        self.record_error(OnMiss::Wait.run(write).expect("a read that waits does not unwind"))
+        self.record_error(CacheMissPolicy::Wait.run_read_with_policy(write).expect("a read that waits does not unwind"))
     }
 }
 
@@ -422,15 +422,15 @@ mod tests {
     }
 
     /// Changes the bytes of the file behind the backend's back.
-    fn edit_file(backend: &Backend, edit: impl FnOnce(&mut [u8])) {
+    fn edit_file(backend: &ChecksummedFileBackend, edit: impl FnOnce(&mut [u8])) {
         let mut bytes = vec![0; backend.file.len().unwrap() as usize];
         backend.file.read_at(0, &mut bytes).unwrap();
         edit(&mut bytes);
         backend.file.write_at(0, &bytes).unwrap();
     }
 
-    fn backend(count: u64) -> Backend {
-        let backend = Backend::new(Box::new(MemoryFile::default()), Arc::default());
+    fn backend(count: u64) -> ChecksummedFileBackend {
+        let backend = ChecksummedFileBackend::new(Box::new(MemoryFile::default()), Arc::default());
         backend.set_len(count * BLOCK_BYTES as u64).unwrap();
         assert_eq!(backend.len().unwrap(), count * BLOCK_BYTES as u64);
         backend
@@ -446,7 +446,7 @@ mod tests {
         backend.read(BLOCK_BYTES as u64 - 4, &mut read).unwrap();
         assert_eq!(read, b"\0abcdef\x03");
         // Flip a bit in the third block, and then one in the checksum of a block that was never written.
-        for (at, block) in [(block_offsets(2).block + 100, 2), (block_offsets(3).checksum + 1, 3)] {
+        for (at, block) in [(block_offsets(2).data_offset + 100, 2), (block_offsets(3).checksum_offset + 1, 3)] {
             edit_file(&backend, |file| file[at] ^= 4);
             let error = backend.read_blocks(block, &mut [0; BLOCK_BYTES], UnwrittenBlockPolicy::Accept).unwrap_err();
             assert!(error.to_string().contains(&format!("block {block} of the file")), "{error}");
@@ -456,11 +456,11 @@ mod tests {
 
     #[test]
     fn partial_write_blocks_even_inside_a_non_blocking_read() {
-        for on_miss in [OnMiss::AbortRead, OnMiss::ReadAhead] {
+        for on_miss in [CacheMissPolicy::AbortRead, CacheMissPolicy::ReadAhead] {
             let backend = backend(2);
             let mut header = [0; 320];
-            assert!(on_miss.run(|| backend.write(0, &[7; 320]).unwrap()).is_some(), "the write must not unwind");
-            assert!(on_miss.run(|| backend.read(0, &mut header)).is_none(), "reading an uncached block must unwind");
+            assert!(on_miss.run_read_with_policy(|| backend.write(0, &[7; 320]).unwrap()).is_some(), "the write must not unwind");
+            assert!(on_miss.run_read_with_policy(|| backend.read(0, &mut header)).is_none(), "reading an uncached block must unwind");
             backend.read(0, &mut header).unwrap();
             assert_eq!(header, [7; 320]);
         }
@@ -472,8 +472,8 @@ mod tests {
         backend.write(BLOCK_BYTES as u64, &[7; 2 * BLOCK_BYTES]).unwrap();
         backend.sync_data().unwrap();
         edit_file(&backend, |file| {
-            file.copy_within(block_offsets(1).block..block_offsets(2).block, block_offsets(2).block);
-            file.copy_within(block_offsets(1).checksum..block_offsets(2).checksum, block_offsets(2).checksum);
+            file.copy_within(block_offsets(1).data_offset..block_offsets(2).data_offset, block_offsets(2).data_offset);
+            file.copy_within(block_offsets(1).checksum_offset..block_offsets(2).checksum_offset, block_offsets(2).checksum_offset);
         });
         assert!(backend.read(BLOCK_BYTES as u64, &mut [0; 16]).is_ok());
         assert!(backend.read(2 * BLOCK_BYTES as u64, &mut [0; 16]).is_err());
@@ -486,7 +486,7 @@ mod tests {
             [4, 1, 2].into_iter().for_each(|block| backend.write_blocks(block, &[7; BLOCK_BYTES]).unwrap());
             if is_synced { backend.sync_data() } else { backend.write(0, &[1; BLOCK_BYTES]) }.unwrap();
             let mut read = vec![0; 5 * BLOCK_BYTES];
-            Backend::new(backend.file, Arc::default()).read_blocks(1, &mut read, UnwrittenBlockPolicy::Accept).unwrap();
+            ChecksummedFileBackend::new(backend.file, Arc::default()).read_blocks(1, &mut read, UnwrittenBlockPolicy::Accept).unwrap();
             assert_eq!(Vec::from_iter(read.into_iter().step_by(BLOCK_BYTES)), [7, 7, 0, 7, 0]);
         }
     }

@@ -35,7 +35,7 @@ const CONCURRENT_PAGE_READS: usize = 128;
 const PREFETCH_ROUNDS_MAX: usize = 8;
 /// The number of lookups in cached leaves that use up as much of the read-ahead budget as one uncached leaf. A lookup
 /// in a cached leaf advances by only one row, instead of by a whole leaf.
-const LOOKUPS_PER_LEAF: usize = 32;
+const CACHED_LOOKUPS_PER_LEAF_READ: usize = 32;
 /// Minimum read-ahead, in leaves, at which a scan reads a whole window of adjacent pages per disk read. A shorter scan
 /// would waste most of that window.
 const WIDE_READ_LEAVES_MIN: usize = 8;
@@ -44,18 +44,18 @@ const WIDE_READ_LEAVES_MIN: usize = 8;
 const CACHED_LEAVES_MAX: usize = 2;
 
 thread_local! {
-    static ON_MISS: Cell<OnMiss> = const { Cell::new(OnMiss::Wait) };
+    static CACHE_MISS_POLICY: Cell<CacheMissPolicy> = const { Cell::new(CacheMissPolicy::Wait) };
     /// Whether a lookup through [`PageLoader`] records the nearest greater (ascending) or the nearest smaller
     /// (descending) key in [`NEAREST_KEY`].
     static NEAREST_KEY_DIRECTION: Cell<Order> = const { Cell::new(Order::Ascending) };
     /// Of the stored keys that the last B-tree lookup compared its key with, the nearest one in the direction
     /// [`NEAREST_KEY_DIRECTION`]. An equal key counts as greater.
-    static NEAREST_KEY: RefCell<Option<Vec<u8>>> = const { RefCell::new(None) };
+    static NEAREST_COMPARED_KEY: RefCell<Option<Vec<u8>>> = const { RefCell::new(None) };
 }
 
 /// What the redb backend does when a page is not cached.
 #[derive(Clone, Copy, PartialEq)]
-pub enum OnMiss {
+pub enum CacheMissPolicy {
     /// Block until the page has been read.
     Wait,
     /// Abort the read by unwinding out of redb.
@@ -67,27 +67,27 @@ pub enum OnMiss {
 }
 
 /// The payload with which the backend unwinds out of redb at an uncached page.
-struct ColdPage;
+struct UncachedPageUnwind;
 
-impl OnMiss {
-    pub fn current() -> OnMiss {
-        ON_MISS.get()
+impl CacheMissPolicy {
+    pub fn current() -> CacheMissPolicy {
+        CACHE_MISS_POLICY.get()
     }
 
     pub fn reads_ahead(self) -> bool {
-        matches!(self, OnMiss::ReadAhead | OnMiss::ReadWithNeighbours)
+        matches!(self, CacheMissPolicy::ReadAhead | CacheMissPolicy::ReadWithNeighbours)
     }
 
     /// Runs `read`, which uses a read transaction, with this policy. Returns `None` if it was aborted at an uncached
     /// page, in which case its iterators must be discarded.
     #[inline]
-    pub fn run<T>(self, read: impl FnOnce() -> T) -> Option<T> {
-        let outer = ON_MISS.replace(self);
+    pub fn run_read_with_policy<T>(self, read: impl FnOnce() -> T) -> Option<T> {
+        let outer = CACHE_MISS_POLICY.replace(self);
         let result = catch_unwind(AssertUnwindSafe(read));
-        ON_MISS.set(outer);
+        CACHE_MISS_POLICY.set(outer);
         match result {
             Ok(found) => Some(found),
-            Err(payload) if payload.is::<ColdPage>() => None,
+            Err(payload) if payload.is::<UncachedPageUnwind>() => None,
             Err(panic) => resume_unwind(panic),
         }
     }
@@ -95,7 +95,7 @@ impl OnMiss {
 
 /// Unwinds out of redb to the enclosing [`OnMiss::run`]. Unlike a panic, this runs no hook and prints nothing.
 pub fn unwind_out_of_redb() -> ! {
-    resume_unwind(Box::new(ColdPage))
+    resume_unwind(Box::new(UncachedPageUnwind))
 }
 
 /// A key type that redb treats as `&[u8]`, but whose comparisons record the nearest stored key in [`NEAREST_KEY`].
@@ -135,7 +135,7 @@ impl redb::Key for ComparisonRecordingKey {
         // Record the stored key if it lies in the scan's direction from the wanted key. Each comparison narrows a
         // B-tree search, so the last key recorded is the nearest one in that direction.
         if order.is_le() == (NEAREST_KEY_DIRECTION.get() == Order::Ascending) {
-            NEAREST_KEY.with_borrow_mut(|bound| stored.clone_into(bound.get_or_insert_default()));
+            NEAREST_COMPARED_KEY.with_borrow_mut(|bound| stored.clone_into(bound.get_or_insert_default()));
         }
         order
     }
@@ -157,39 +157,39 @@ impl PageLoader {
         transaction: &ReadTransaction,
         table: TableDefinition<&'static [u8], &'static [u8]>,
     ) -> Result<PageLoader, EngineError> {
-        transaction.open_table(TableDefinition::new(table.name())).map(PageLoader).map_err(EngineError::disk)
+        transaction.open_table(TableDefinition::new(table.name())).map(PageLoader).map_err(EngineError::from_redb)
     }
 
     /// Looks up `key` without blocking, and starts a background read of the first uncached page on its path.
-    fn look_up(&self, key: &[u8], order: Order, on_miss: OnMiss) -> Result<CacheLookupResult, EngineError> {
+    fn look_up_and_prefetch(&self, key: &[u8], order: Order, on_miss: CacheMissPolicy) -> Result<CacheLookupResult, EngineError> {
         NEAREST_KEY_DIRECTION.set(order);
-        let found = on_miss.run(|| self.0.get(key).map(drop));
-        let bound = NEAREST_KEY.take();
+        let found = on_miss.run_read_with_policy(|| self.0.get(key).map(drop));
+        let bound = NEAREST_COMPARED_KEY.take();
         Ok(CacheLookupResult {
-            is_cold: found.transpose().map_err(EngineError::disk)?.is_none(),
+            is_cold: found.transpose().map_err(EngineError::from_redb)?.is_none(),
             page_boundary_key: bound,
         })
     }
 
     /// Starts background reads of about the first `leaves` leaves that a scan of `range` needs.
     pub fn read_ahead(&self, range: &KeyRange, order: Order, leaves: usize) -> Result<(), EngineError> {
-        let on_miss = if leaves >= WIDE_READ_LEAVES_MIN { OnMiss::ReadWithNeighbours } else { OnMiss::ReadAhead };
+        let on_miss = if leaves >= WIDE_READ_LEAVES_MIN { CacheMissPolicy::ReadWithNeighbours } else { CacheMissPolicy::ReadAhead };
         let mut key = order.start_position(range).to_vec();
-        let mut lookups_left = leaves * LOOKUPS_PER_LEAF;
+        let mut lookups_left = leaves * CACHED_LOOKUPS_PER_LEAF_READ;
         let mut cached = 0;
         // A descending scan from an unbounded end has no key to look up. It blocks on its first leaf, and reads ahead
         // from there.
         while lookups_left > 0 && (order == Order::Ascending || !key.is_empty()) {
-            let CacheLookupResult { is_cold, page_boundary_key: Some(bound) } = self.look_up(&key, order, on_miss)?
+            let CacheLookupResult { is_cold, page_boundary_key: Some(bound) } = self.look_up_and_prefetch(&key, order, on_miss)?
             else {
                 break;
             };
             probe!(Engine, is_cold && key != order.start_position(range), "a scan has several leaves under way");
-            lookups_left = lookups_left.saturating_sub(if is_cold { LOOKUPS_PER_LEAF } else { 1 });
+            lookups_left = lookups_left.saturating_sub(if is_cold { CACHED_LOOKUPS_PER_LEAF_READ } else { 1 });
             cached = if is_cold { 0 } else { cached + 1 };
             // Stop if an earlier multi-page read has already loaded the next leaves, because stepping through cached
             // leaves costs one lookup per row.
-            if on_miss == OnMiss::ReadWithNeighbours && cached > CACHED_LEAVES_MAX * LOOKUPS_PER_LEAF {
+            if on_miss == CacheMissPolicy::ReadWithNeighbours && cached > CACHED_LEAVES_MAX * CACHED_LOOKUPS_PER_LEAF_READ {
                 break;
             }
             key = bound;
@@ -213,7 +213,7 @@ impl PageLoader {
                 && pages < CONCURRENT_PAGE_READS
             {
                 let CacheLookupResult { is_cold, page_boundary_key: bound } =
-                    self.look_up(key, Order::Ascending, OnMiss::ReadAhead)?;
+                    self.look_up_and_prefetch(key, Order::Ascending, CacheMissPolicy::ReadAhead)?;
                 let same_page = 1 + others.partition_point(|key| bound.as_ref().is_none_or(|bound| **key <= **bound));
                 if is_cold {
                     cold.extend(&rest[..same_page]);
@@ -226,8 +226,8 @@ impl PageLoader {
             // leaf.
             let Some(last) = cold.pop() else { break };
             let waited = self.0.get(last).map(drop);
-            NEAREST_KEY.take();
-            waited.map_err(EngineError::disk)?;
+            NEAREST_COMPARED_KEY.take();
+            waited.map_err(EngineError::from_redb)?;
             cold.extend(rest);
             keys = cold;
         }

@@ -26,10 +26,10 @@ use crate::{
 
 /// The first and last key of a contiguous part of a [`Slice`], the rows that one flush merges from the sorted runs into
 /// the B-tree. A slice that wraps around the end of the key space has two spans.
-pub type Span = (Key, Key);
+pub type InclusiveKeyRange = (Key, Key);
 
 /// The value length that marks a deletion.
-const DELETED_LENGTH: u32 = u32::MAX;
+const DELETION_MARKER_LENGTH: u32 = u32::MAX;
 /// The interval in rows between fence keys, which form a sparse index over the rows in the sorted runs. A search starts
 /// with the fence keys, which are few enough to stay in the CPU cache.
 const ROWS_PER_INDEX_KEY: Threshold<usize> = threshold!("fence-rows", 32);
@@ -41,7 +41,7 @@ pub struct DeferredRow<'a> {
     /// The value in the form that redb will store, or `None` for a deletion.
     pub value: Option<&'a [u8]>,
     /// The number of the flush that wrote the row.
-    pub flush: FlushNumber,
+    pub flush_number: FlushNumber,
 }
 
 impl<'a> DeferredRow<'a> {
@@ -51,8 +51,8 @@ impl<'a> DeferredRow<'a> {
         let key = bytes.try_get_u32_le().ok()?;
         let value = bytes.try_get_u32_le().ok()?;
         let key = bytes.split_off(..key as usize)?;
-        let value = if value == DELETED_LENGTH { None } else { Some(bytes.split_off(..value as usize)?) };
-        Some(DeferredRow { key, value, flush })
+        let value = if value == DELETION_MARKER_LENGTH { None } else { Some(bytes.split_off(..value as usize)?) };
+        Some(DeferredRow { key, value, flush_number: flush })
     }
 
     /// Returns the encoded size of the row in bytes.
@@ -64,43 +64,43 @@ impl<'a> DeferredRow<'a> {
 /// A sorted run: the rows of one flush, encoded consecutively in ascending key order. [`DeferredRow::decode`] decodes
 /// them.
 #[derive(Default)]
-pub struct Run {
-    flush: FlushNumber,
-    bytes: Vec<u8>,
+pub struct SortedRun {
+    flush_number: FlushNumber,
+    encoded_rows: Vec<u8>,
     /// The offset of every [`ROWS_PER_INDEX_KEY`]-th row, for binary search.
     sampled_row_offsets: Vec<u32>,
 }
 
-impl Run {
-    pub fn new<'a>(flush: FlushNumber, rows: impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)>) -> Run {
+impl SortedRun {
+    pub fn new<'a>(flush: FlushNumber, rows: impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)>) -> SortedRun {
         let mut bytes = Vec::new();
         for (key, value) in rows {
             bytes.put_u64_le(flush.0);
             bytes.put_u32_le(key.len() as u32);
-            bytes.put_u32_le(value.map_or(DELETED_LENGTH, |value| value.len() as u32));
+            bytes.put_u32_le(value.map_or(DELETION_MARKER_LENGTH, |value| value.len() as u32));
             bytes.put_slice(key);
             bytes.put_slice(value.unwrap_or_default());
         }
-        Run::from_bytes(flush, bytes)
+        SortedRun::from_bytes(flush, bytes)
     }
 
-    fn from_bytes(flush: FlushNumber, mut bytes: Vec<u8>) -> Run {
+    fn from_bytes(flush: FlushNumber, mut bytes: Vec<u8>) -> SortedRun {
         bytes.shrink_to_fit();
-        let run = Run { flush, bytes, sampled_row_offsets: Vec::new() };
-        Run {
+        let run = SortedRun { flush_number: flush, encoded_rows: bytes, sampled_row_offsets: Vec::new() };
+        SortedRun {
             sampled_row_offsets: run.rows().step_by(ROWS_PER_INDEX_KEY.get()).map(|(offset, _)| offset).collect(),
             ..run
         }
     }
 
     /// Decodes a run from the output of [`Self::encoded`]. Returns `None` if the bytes end in the middle of a row.
-    pub fn decode(flush: FlushNumber, bytes: Vec<u8>) -> Option<Run> {
-        let run = Run::from_bytes(flush, bytes);
-        (run.rows().map(|(_, row)| row.bytes()).sum::<usize>() == run.bytes.len()).then_some(run)
+    pub fn decode(flush: FlushNumber, bytes: Vec<u8>) -> Option<SortedRun> {
+        let run = SortedRun::from_bytes(flush, bytes);
+        (run.rows().map(|(_, row)| row.bytes()).sum::<usize>() == run.encoded_rows.len()).then_some(run)
     }
 
     pub fn encoded(&self) -> &[u8] {
-        &self.bytes
+        &self.encoded_rows
     }
 
     /// Returns the rows of the run, each with its byte offset.
@@ -109,8 +109,8 @@ impl Run {
     }
 
     fn rows_at(&self, offset: u32) -> impl Iterator<Item = (u32, DeferredRow<'_>)> {
-        let mut rest = &self.bytes[offset as usize..];
-        std::iter::from_fn(move || Some(((self.bytes.len() - rest.len()) as u32, DeferredRow::decode(&mut rest)?)))
+        let mut rest = &self.encoded_rows[offset as usize..];
+        std::iter::from_fn(move || Some(((self.encoded_rows.len() - rest.len()) as u32, DeferredRow::decode(&mut rest)?)))
     }
 
     /// Returns the keys of the run that are at least `first`, in ascending order.
@@ -127,17 +127,17 @@ impl Run {
 /// The location of a row that is not yet merged into the B-tree: its sorted run, and its byte offset in that run.
 #[derive(Clone, Copy)]
 #[repr(C, packed)]
-struct Slot {
+struct RowLocation {
     /// The number of the run that contains the row, see [`DeferredRows::first_run_number`].
-    run: u32,
-    offset: u32,
+    run_number: u32,
+    offset_in_run: u32,
     /// A one-byte hash of the key, which lets a lookup skip most other rows without reading them.
     hash: u8,
 }
 
-impl Slot {
-    fn new(run: u32, offset: u32, key: &[u8]) -> Slot {
-        Slot { run, offset, hash: xxh3_64(key) as u8 }
+impl RowLocation {
+    fn new(run: u32, offset: u32, key: &[u8]) -> RowLocation {
+        RowLocation { run_number: run, offset_in_run: offset, hash: xxh3_64(key) as u8 }
     }
 }
 
@@ -146,14 +146,14 @@ impl Slot {
 pub struct DeferredRows {
     /// All sorted runs (one per flush), starting with the oldest that still has a row to merge into the B-tree. They
     /// also contain rows that have since been merged or overwritten.
-    runs: Vec<Arc<Run>>,
+    runs: Vec<Arc<SortedRun>>,
     /// The number of the first run in `runs`. Runs are numbered consecutively, starting from zero at each startup.
     first_run_number: u32,
-    slots: Vec<Slot>,
+    row_locations: Vec<RowLocation>,
     /// A sparse index for binary search: the key of every [`ROWS_PER_INDEX_KEY`]-th entry of `slots`.
     sparse_index_keys: Vec<Key>,
     /// The total encoded size in bytes of the rows in `slots`.
-    bytes: usize,
+    encoded_bytes: usize,
     /// The flush that wrote the oldest row that is not yet merged into the B-tree, or `None` if all are merged.
     pub oldest_flush: Option<FlushNumber>,
     /// The flush that started the current sweep over the key space. A sweep merges all rows that were in the sorted
@@ -162,16 +162,16 @@ pub struct DeferredRows {
 }
 
 /// The adjacent rows that one flush merges from the sorted runs into the B-tree.
-pub struct Slice {
+pub struct RowsToMerge {
     pub rows: Vec<(Key, Option<Bytes>)>,
-    pub spans: Vec<Span>,
+    pub key_spans: Vec<InclusiveKeyRange>,
 }
 
 impl DeferredRows {
     /// Rebuilds the set of unmerged rows from the sorted `runs`, which must be ordered oldest first. Keeps the newest
     /// row of each key, unless it was already merged into the B-tree. `slices` lists the key spans that were merged,
     /// each with the flush that did so.
-    pub fn from_runs(runs: Vec<Run>, slices: &[(FlushNumber, Span)], round_start: FlushNumber) -> DeferredRows {
+    pub fn from_runs(runs: Vec<SortedRun>, slices: &[(FlushNumber, InclusiveKeyRange)], round_start: FlushNumber) -> DeferredRows {
         let mut all = DeferredRows {
             runs: runs.into_iter().map(Arc::new).collect(),
             sweep_start_flush: round_start,
@@ -179,113 +179,113 @@ impl DeferredRows {
         };
         let mut slots = Vec::new();
         for (number, run) in (0..).zip(&all.runs) {
-            slots.extend(run.rows().map(|(offset, row)| Slot::new(number, offset, row.key)));
+            slots.extend(run.rows().map(|(offset, row)| RowLocation::new(number, offset, row.key)));
         }
-        slots.sort_by_key(|slot| (all.row_at(*slot).key, Reverse(slot.run)));
+        slots.sort_by_key(|slot| (all.row_at(*slot).key, Reverse(slot.run_number)));
         slots.dedup_by_key(|slot| all.row_at(*slot).key);
         let mut are_moved = vec![false; slots.len()];
         for (flush, (first, last)) in slices {
             let start = slots.partition_point(|slot| *all.row_at(*slot).key < **first);
             for nth in start..slots.partition_point(|slot| *all.row_at(*slot).key <= **last) {
-                are_moved[nth] |= all.run_of(slots[nth]).flush <= *flush;
+                are_moved[nth] |= all.run_of(slots[nth]).flush_number <= *flush;
                 planted!(EarlierFlushCoversLaterRow, are_moved[nth] = true);
             }
         }
         probe!(Engine, are_moved.contains(&true), "a start goes on with the round of the slices");
         let mut are_moved = are_moved.into_iter();
         slots.retain(|_| are_moved.next() == Some(false));
-        all.bytes = slots.iter().map(|slot| all.row_at(*slot).bytes()).sum();
-        all.with_slots(slots)
+        all.encoded_bytes = slots.iter().map(|slot| all.row_at(*slot).bytes()).sum();
+        all.with_row_locations(slots)
     }
 
     /// Sets `slots` as the locations of the rows that are not merged into the B-tree yet, and drops the oldest sorted
     /// runs if no slot points into them.
-    fn with_slots(mut self, mut slots: Vec<Slot>) -> DeferredRows {
+    fn with_row_locations(mut self, mut slots: Vec<RowLocation>) -> DeferredRows {
         slots.shrink_to_fit();
         self.sparse_index_keys =
             slots.iter().step_by(ROWS_PER_INDEX_KEY.get()).map(|slot| Key::new(self.row_at(*slot).key)).collect();
         let first_run =
-            slots.iter().map(|slot| slot.run).min().unwrap_or(self.first_run_number + self.runs.len() as u32);
+            slots.iter().map(|slot| slot.run_number).min().unwrap_or(self.first_run_number + self.runs.len() as u32);
         self.runs.drain(..(first_run - self.first_run_number) as usize);
         DeferredRows {
-            oldest_flush: self.runs.first().map(|run| run.flush),
+            oldest_flush: self.runs.first().map(|run| run.flush_number),
             first_run_number: first_run,
-            slots,
+            row_locations: slots,
             ..self
         }
     }
 
     pub fn len(&self) -> usize {
-        self.slots.len()
+        self.row_locations.len()
     }
 
     /// Returns the total encoded size of the deferred rows in bytes.
-    pub fn bytes(&self) -> usize {
-        self.bytes
+    pub fn encoded_bytes(&self) -> usize {
+        self.encoded_bytes
     }
 
     /// Returns the total size in bytes of the runs that are retained in memory and in redb. This is about twice
     /// [`Self::bytes`].
-    pub fn bytes_of_runs(&self) -> usize {
-        self.runs.iter().map(|run| run.bytes.len()).sum()
+    pub fn retained_run_bytes(&self) -> usize {
+        self.runs.iter().map(|run| run.encoded_rows.len()).sum()
     }
 
     /// Returns the flush number and the size in bytes of each retained run.
     pub fn runs(&self) -> impl Iterator<Item = (FlushNumber, usize)> {
-        self.runs.iter().map(|run| (run.flush, run.bytes.len()))
+        self.runs.iter().map(|run| (run.flush_number, run.encoded_rows.len()))
     }
 
     /// Returns the keys in `first..=last` from all retained runs, including those of rows that were merged or
     /// overwritten.
-    pub fn keys_of_runs<'a>(&'a self, first: &'a [u8], last: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
+    pub fn retained_keys_between<'a>(&'a self, first: &'a [u8], last: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
         self.runs.iter().flat_map(move |run| run.keys_from(first).take_while(move |key| *key <= last))
     }
 
     /// Returns the memory in bytes of the index over the sorted runs (`slots` and `fences`). Each flush rebuilds this
     /// index, so an old view keeps its own copy, whereas it shares the runs.
     pub fn index_bytes(&self) -> usize {
-        size_of_val(&self.slots[..]) + size_of_val(&self.sparse_index_keys[..])
+        size_of_val(&self.row_locations[..]) + size_of_val(&self.sparse_index_keys[..])
     }
 
     pub fn row(&self, nth: usize) -> DeferredRow<'_> {
-        self.row_at(self.slots[nth])
+        self.row_at(self.row_locations[nth])
     }
 
     /// Returns all deferred rows in ascending key order.
     pub fn rows(&self) -> impl Iterator<Item = DeferredRow<'_>> {
-        self.slots.iter().map(|slot| self.row_at(*slot))
+        self.row_locations.iter().map(|slot| self.row_at(*slot))
     }
 
-    fn run_of(&self, slot: Slot) -> &Run {
-        &self.runs[(slot.run - self.first_run_number) as usize]
+    fn run_of(&self, slot: RowLocation) -> &SortedRun {
+        &self.runs[(slot.run_number - self.first_run_number) as usize]
     }
 
-    fn row_at(&self, slot: Slot) -> DeferredRow<'_> {
-        DeferredRow::decode(&mut &self.run_of(slot).bytes[slot.offset as usize..])
+    fn row_at(&self, slot: RowLocation) -> DeferredRow<'_> {
+        DeferredRow::decode(&mut &self.run_of(slot).encoded_rows[slot.offset_in_run as usize..])
             .expect("a slot points to a complete row")
     }
 
     /// Returns the range of indices in `slots` in which `key` would be found, according to the sparse index `fences`.
-    fn candidate_slot_range(&self, key: &Key) -> Range<usize> {
+    fn candidate_location_range(&self, key: &Key) -> Range<usize> {
         let from =
             self.sparse_index_keys.partition_point(|fence| fence <= key).saturating_sub(1) * ROWS_PER_INDEX_KEY.get();
         from..self.len().min(from + ROWS_PER_INDEX_KEY.get())
     }
 
     /// Returns the number of deferred rows whose keys are less than `key`.
-    fn rank(&self, key: &[u8]) -> usize {
-        let near = self.candidate_slot_range(&Key::new(key));
-        near.start + self.slots[near].partition_point(|slot| self.row_at(*slot).key < key)
+    fn count_rows_before(&self, key: &[u8]) -> usize {
+        let near = self.candidate_location_range(&Key::new(key));
+        near.start + self.row_locations[near].partition_point(|slot| self.row_at(*slot).key < key)
     }
 
     /// Returns the indices of the rows with `start <= key < end`. An empty `end` means unbounded.
     pub fn index_range(&self, start: &[u8], end: &[u8]) -> Range<usize> {
-        self.rank(start)..if end.is_empty() { self.len() } else { self.rank(end) }
+        self.count_rows_before(start)..if end.is_empty() { self.len() } else { self.count_rows_before(end) }
     }
 
     pub fn find(&self, key: &Key) -> Option<DeferredRow<'_>> {
         let hash = xxh3_64(key) as u8;
-        let candidates = self.slots[self.candidate_slot_range(key)].iter().filter(|slot| slot.hash == hash);
+        let candidates = self.row_locations[self.candidate_location_range(key)].iter().filter(|slot| slot.hash == hash);
         candidates.map(|slot| self.row_at(*slot)).find(|row| row.key == &key[..])
     }
 
@@ -294,45 +294,45 @@ impl DeferredRows {
     /// sweep over the key space, and wraps around at its end. Returns the remaining rows and the slice.
     pub fn add_run_and_take_slice(
         &self,
-        run: Arc<Run>,
+        run: Arc<SortedRun>,
         share: f64,
         (rows_min, rows_max): (usize, usize),
-    ) -> (DeferredRows, Slice) {
-        let flush = run.flush;
+    ) -> (DeferredRows, RowsToMerge) {
+        let flush = run.flush_number;
         let number = self.first_run_number + self.runs.len() as u32;
         let mut all = Vec::with_capacity(self.len() + run.rows().count());
-        let mut bytes = self.bytes;
+        let mut bytes = self.encoded_bytes;
         let mut old = 0;
         for (offset, row) in run.rows() {
             let rank = old + self.count_rows_before_key(old, row.key);
-            all.extend(&self.slots[old..rank]);
-            let replaced = self.slots.get(rank).map(|slot| self.row_at(*slot)).filter(|old| old.key == row.key);
+            all.extend(&self.row_locations[old..rank]);
+            let replaced = self.row_locations.get(rank).map(|slot| self.row_at(*slot)).filter(|old| old.key == row.key);
             old = rank + usize::from(replaced.is_some());
             bytes = bytes + row.bytes() - replaced.map_or(0, |old| old.bytes());
-            all.push(Slot::new(number, offset, row.key));
+            all.push(RowLocation::new(number, offset, row.key));
         }
-        all.extend(&self.slots[old..]);
+        all.extend(&self.row_locations[old..]);
         let mut remaining = DeferredRows {
             runs: self.runs.clone(),
             first_run_number: self.first_run_number,
-            bytes,
+            encoded_bytes: bytes,
             ..DeferredRows::default()
         };
         remaining.runs.push(run);
 
         let count = ((all.len() as f64 * share).ceil() as usize).max(rows_min).min(rows_max).min(all.len());
         let first_later = remaining.first_run_number
-            + remaining.runs.partition_point(|run| run.flush <= self.sweep_start_flush) as u32;
-        let next = all.iter().position(|slot| slot.run < first_later);
+            + remaining.runs.partition_point(|run| run.flush_number <= self.sweep_start_flush) as u32;
+        let next = all.iter().position(|slot| slot.run_number < first_later);
         let first = next.unwrap_or(0);
         let end = all.len().min(first + count);
         let wrapped = (first + count).saturating_sub(all.len());
         remaining.sweep_start_flush = if next.is_some() && end < all.len() { self.sweep_start_flush } else { flush };
 
-        let mut slice = Slice { rows: Vec::with_capacity(count), spans: Vec::new() };
+        let mut slice = RowsToMerge { rows: Vec::with_capacity(count), key_spans: Vec::new() };
         for part in [&all[..wrapped], &all[first..end]] {
-            let key = |slot: &Slot| Key::new(remaining.row_at(*slot).key);
-            slice.spans.extend(part.first().map(key).zip(part.last().map(key)));
+            let key = |slot: &RowLocation| Key::new(remaining.row_at(*slot).key);
+            slice.key_spans.extend(part.first().map(key).zip(part.last().map(key)));
             for row in part.iter().map(|slot| remaining.row_at(*slot)) {
                 bytes -= row.bytes();
                 slice.rows.push((Key::new(row.key), row.value.map(Bytes::copy_from_slice)));
@@ -340,14 +340,14 @@ impl DeferredRows {
         }
         all.drain(first..end);
         all.drain(..wrapped);
-        (DeferredRows { bytes, ..remaining }.with_slots(all), slice)
+        (DeferredRows { encoded_bytes: bytes, ..remaining }.with_row_locations(all), slice)
     }
 
     /// Counts the rows from index `nth` onwards whose keys are less than `key`. Uses exponential search, so the cost is
     /// logarithmic in the result.
     fn count_rows_before_key(&self, nth: usize, key: &[u8]) -> usize {
-        let rest = &self.slots[nth..];
-        let is_before = |slot: &Slot| self.row_at(*slot).key < key;
+        let rest = &self.row_locations[nth..];
+        let is_before = |slot: &RowLocation| self.row_at(*slot).key < key;
         let mut end = 1;
         while rest.get(end - 1).is_some_and(is_before) {
             end *= 2;
@@ -372,12 +372,12 @@ mod tests {
         let mut longest = 0;
         for flush in 1..200 {
             let keys: BTreeSet<_> = (0..400).map(|nth| draw(flush * 400 + nth).to_be_bytes()).collect();
-            let run = Run::new(FlushNumber(flush), keys.iter().map(|key| (&key[..], None)));
+            let run = SortedRun::new(FlushNumber(flush), keys.iter().map(|key| (&key[..], None)));
             let (remaining, slice) = deferred.add_run_and_take_slice(Arc::new(run), 0.12, (0, usize::MAX));
             rows += slice.rows.len();
             pages += BTreeSet::from_iter(slice.rows.iter().map(|(key, _)| (&key[..]).get_u64() / 64)).len();
             assert!(remaining.rows().is_sorted_by(|a, b| a.key < b.key));
-            assert_eq!(remaining.bytes(), remaining.rows().map(|row| row.bytes()).sum::<usize>());
+            assert_eq!(remaining.encoded_bytes(), remaining.rows().map(|row| row.bytes()).sum::<usize>());
             longest = longest.max(flush - remaining.oldest_flush.unwrap().0);
             deferred = remaining;
         }

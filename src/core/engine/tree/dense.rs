@@ -17,10 +17,10 @@ use crate::{
 
 /// The number of consecutive rows of a flush that are classified together as dense (adjacent in the B-tree, and so
 /// written directly) or scattered (kept in a sorted run).
-const DENSE_STRETCH_ROWS: Threshold<usize> = threshold!("dense-rows", 256);
+const DENSITY_CHECK_GROUP_ROWS: Threshold<usize> = threshold!("dense-rows", 256);
 /// The number of rows at the start of a group that are sampled to decide whether the whole group is adjacent in the
 /// B-tree. Checking all of them would make a bulk deletion read every row one more time.
-const SAMPLE_ROWS: usize = 16;
+const ADJACENCY_SAMPLE_ROWS: usize = 16;
 /// How many unchanged B-tree rows may lie among a group of flushed rows that still counts as adjacent in the B-tree.
 /// Each existing row that the group changes allows one more unchanged row.
 const UNCHANGED_ROWS_BETWEEN_MAX: usize = 4;
@@ -28,7 +28,7 @@ const UNCHANGED_ROWS_BETWEEN_MAX: usize = 4;
 /// Returns, for each of these sorted rows of [`Table::Data`], whether it is dense: adjacent to other changed rows, so
 /// that it should go directly into the B-tree instead of a sorted run. `before` is the state before the flush.
 pub fn find_dense_rows(rows: &[Row], before: &FlushedTables) -> Result<Vec<bool>, EngineError> {
-    let length = DENSE_STRETCH_ROWS.get();
+    let length = DENSITY_CHECK_GROUP_ROWS.get();
     let mut are_dense = vec![false; rows.len()];
     // For each group of rows, prefetch only the B-tree leaf of its first row. If the group is scattered over the
     // B-tree, that one leaf is enough to show it.
@@ -38,13 +38,13 @@ pub fn find_dense_rows(rows: &[Row], before: &FlushedTables) -> Result<Vec<bool>
         // A short final group of rows may also go directly into the B-tree if the previous group did. Keeping the last
         // few rows of a bulk load in a sorted run would split a full leaf later.
         follows_dense =
-            (stretch.len() == length || follows_dense) && is_dense(&stretch[..stretch.len().min(SAMPLE_ROWS)], before)?;
+            (stretch.len() == length || follows_dense) && changes_most_rows(&stretch[..stretch.len().min(ADJACENCY_SAMPLE_ROWS)], before)?;
         if !follows_dense {
             continue;
         }
         probe!(Engine, "a flush writes neighbouring rows without a run");
         are_dense.fill(true);
-        for key in before.deferred.keys_of_runs(&stretch[0].1, &stretch[stretch.len() - 1].1) {
+        for key in before.deferred_rows.retained_keys_between(&stretch[0].1, &stretch[stretch.len() - 1].1) {
             if let Ok(nth) = stretch.binary_search_by(|(_, changed, _)| changed[..].cmp(key)) {
                 are_dense[nth] = false;
             }
@@ -55,7 +55,7 @@ pub fn find_dense_rows(rows: &[Row], before: &FlushedTables) -> Result<Vec<bool>
 
 /// Returns whether the sorted rows in `stretch` are dense: whether they change most of the B-tree rows that lie between
 /// their first and last key.
-fn is_dense(stretch: &[Row], before: &FlushedTables) -> Result<bool, EngineError> {
+fn changes_most_rows(stretch: &[Row], before: &FlushedTables) -> Result<bool, EngineError> {
     let end = KeyRange::of_key(&stretch[stretch.len() - 1].1).end;
     let mut tree = before.btree_table(Table::Data).cursor(&stretch[0].1, &end);
     let mut changed = stretch.iter().map(|(_, key, _)| &key[..]).peekable();

@@ -9,7 +9,7 @@ use std::{
 use redb::{Database, WriteTransaction};
 
 use crate::{
-    engine::{EngineError, health::DiskHealth, tree::backend::Backend},
+    engine::{EngineError, health::DiskHealth, tree::backend::ChecksummedFileBackend},
     env::{Disk, File},
 };
 
@@ -18,7 +18,7 @@ pub const CACHE_BYTES: usize = 16 << 20;
 
 /// Returns the disk space in bytes that the file at `path` occupies.
 pub fn occupied_bytes(disk: &dyn Disk, path: &Path) -> Result<u64, EngineError> {
-    disk.open(path).and_then(|file| file.allocated_bytes()).map_err(EngineError::disk)
+    disk.open(path).and_then(|file| file.allocated_bytes()).map_err(EngineError::from_redb)
 }
 
 /// Creates a redb database in the empty `file`. The first disk error is recorded in `health`.
@@ -27,7 +27,7 @@ pub fn create_database(
     cache_bytes: usize,
     health: Arc<DiskHealth>,
 ) -> Result<Database, EngineError> {
-    open_redb(Backend::new(file, health), cache_bytes)
+    open_redb(ChecksummedFileBackend::new(file, health), cache_bytes)
 }
 
 /// Opens the redb database in an existing `file`, after checking that it is not truncated. redb would initialise an
@@ -37,13 +37,13 @@ pub fn open_database(
     cache_bytes: usize,
     health: Arc<DiskHealth>,
 ) -> Result<Database, EngineError> {
-    let backend = Backend::new(file, health);
-    backend.check_length().map_err(EngineError::disk)?;
+    let backend = ChecksummedFileBackend::new(file, health);
+    backend.check_length().map_err(EngineError::from_redb)?;
     open_redb(backend, cache_bytes)
 }
 
-fn open_redb(backend: Backend, cache_bytes: usize) -> Result<Database, EngineError> {
-    Database::builder().set_cache_size(cache_bytes).create_with_backend(backend).map_err(EngineError::disk)
+fn open_redb(backend: ChecksummedFileBackend, cache_bytes: usize) -> Result<Database, EngineError> {
+    Database::builder().set_cache_size(cache_bytes).create_with_backend(backend).map_err(EngineError::from_redb)
 }
 
 /// Atomically creates a redb file at `path` with the content that `fill` writes. Any existing file stays in place until
@@ -54,10 +54,10 @@ pub fn create_atomically(
     fill: impl FnOnce(&WriteTransaction) -> Result<(), EngineError>,
 ) -> Result<(), EngineError> {
     create_temp(disk, path, |database| {
-        let mut transaction = database.begin_write().map_err(EngineError::disk)?;
+        let mut transaction = database.begin_write().map_err(EngineError::from_redb)?;
         transaction.set_quick_repair(true);
         fill(&transaction)?;
-        transaction.commit().map_err(EngineError::disk)
+        transaction.commit().map_err(EngineError::from_redb)
     })?;
     rename_temp(disk, path)
 }
@@ -71,7 +71,7 @@ pub fn create_temp(
 ) -> Result<(), EngineError> {
     let temp = temp_path(path);
     let health = Arc::<DiskHealth>::default();
-    let database = create_database(disk.create(&temp).map_err(EngineError::disk)?, CACHE_BYTES, health.clone())?;
+    let database = create_database(disk.create(&temp).map_err(EngineError::from_redb)?, CACHE_BYTES, health.clone())?;
     fill(&database)?;
     close(disk, &temp, database, &health)
 }
@@ -80,14 +80,14 @@ pub fn create_temp(
 /// checks `health`.
 pub fn close(disk: &dyn Disk, path: &Path, database: Database, health: &Arc<DiskHealth>) -> Result<(), EngineError> {
     drop(database);
-    health.check()?;
-    disk.open(path).and_then(|file| file.sync()).map_err(EngineError::disk)
+    health.ensure_no_disk_error()?;
+    disk.open(path).and_then(|file| file.sync()).map_err(EngineError::from_redb)
 }
 
 /// Durably renames the temporary file created by [`create_temp`] to `path`.
 pub fn rename_temp(disk: &dyn Disk, path: &Path) -> Result<(), EngineError> {
-    disk.rename(&temp_path(path), path).map_err(EngineError::disk)?;
-    disk.sync_dir(parent_dir(path)).map_err(EngineError::disk)
+    disk.rename(&temp_path(path), path).map_err(EngineError::from_redb)?;
+    disk.sync_dir(parent_dir(path)).map_err(EngineError::from_redb)
 }
 
 pub fn parent_dir(path: &Path) -> &Path {

@@ -24,7 +24,7 @@ use crate::{
         memtable::layers::{self, Layer},
         numbers::FlushNumber,
         tree::{
-            deferred::{DeferredRows, Run, Span},
+            deferred::{DeferredRows, SortedRun, InclusiveKeyRange},
             dense,
             flushed::FlushedTables,
             rows::{ROW_OVERHEAD_BYTES, Row, write_rows_prefetched},
@@ -39,28 +39,28 @@ use crate::{
 };
 
 /// The approximate number of steps in which a flush writes a segment.
-const STEPS_PER_SEGMENT: usize = 8;
+const FLUSH_STEPS_PER_SEGMENT: usize = 8;
 /// Maximum bytes of rows that one step writes to redb.
 const TREE_STEP_BYTES_MAX: usize = 256 << 10;
 /// The approximate limit in bytes on a single read or write of the value log. A buffer this small stays in the CPU
 /// cache.
-const CHUNK_BYTES_MAX: usize = 120 << 10;
+const VALUE_LOG_IO_BYTES_MAX: usize = 120 << 10;
 /// Values longer than this many bytes go to the value log. For small segments the threshold is lower: the segment size
 /// divided by [`INLINE_VALUE_SEGMENT_DIVISOR`].
 const INLINE_VALUE_BYTES_MAX: usize = 256;
 const INLINE_VALUE_SEGMENT_DIVISOR: usize = 1024;
 /// A flush garbage-collects the value log extents whose live fraction is at most this. A higher value saves space, but
 /// costs more writes.
-const GC_LIVE_RATIO: f64 = 0.375;
+const GC_LIVE_RATIO_MAX: f64 = 0.375;
 /// The target number of keys in the B-tree for each [deferred](super::deferred) key, which waits in a sorted run. At
 /// this ratio, a flush merges more than ten rows into each page that it touches. Deferring more rows would save writes,
 /// but would delay recognising the values that they replace as garbage.
 const TREE_KEYS_PER_DEFERRED_KEY: f64 = 6.0;
 /// However small the B-tree is, the sorted runs may hold the rows of this many flushes before they are merged.
-const SORTED_RUN_FLUSHES_MIN: f64 = 3.0;
+const UNMERGED_FLUSHES_MIN: f64 = 3.0;
 /// Limit on the value log space that rows in the sorted runs may keep from being freed: this many WAL segments, plus
 /// half of the live bytes. Beyond it, each flush merges more of those rows into the B-tree.
-const PINNED_SEGMENTS_MAX: u64 = 8;
+const PINNED_VALUE_LOG_SEGMENTS_MAX: u64 = 8;
 /// The approximate ratio of the file size to the size of redb's allocator state, which every durable commit writes.
 const FILE_TO_ALLOCATOR_STATE_RATIO: u64 = 8192;
 
@@ -74,24 +74,24 @@ pub struct Flush {
     rows: Vec<Row>,
     /// Whether each row is [`dense`], that is, adjacent to other changed rows so that it bypasses the sorted run. Set
     /// before the rows are written to redb. Rows beyond the end of this list are not dense.
-    dense_row_flags: Vec<bool>,
+    is_dense_by_row: Vec<bool>,
     /// The index in `rows` at which the next step starts.
-    next_row: usize,
+    next_row_index: usize,
     phase: FlushPhase,
     /// The WAL position of the last batch, or `None` if this flush writes no batches.
     wal_position: Option<WalPosition>,
     /// The offset and length of each extent to garbage-collect.
     gc_extents: Vec<(u64, u64)>,
     /// Minimum number of rows that this flush merges from the sorted runs into the B-tree.
-    pub(super) slice_rows_min: usize,
+    pub(super) merged_rows_min: usize,
     /// Maximum number of rows to write to redb, each of which may need a new page. To stay within it, the flush merges
     /// fewer rows from the sorted runs.
-    pub(super) tree_rows_max: usize,
+    pub(super) btree_row_writes_max: usize,
     /// A rough upper bound on the bytes of the pages that this flush has replaced so far.
     replaced_page_bytes: usize,
     /// The number of completed steps, and the estimated total.
     steps_done_and_total: (usize, usize),
-    segment_bytes: usize,
+    wal_segment_bytes: usize,
 }
 
 enum FlushPhase {
@@ -101,7 +101,7 @@ enum FlushPhase {
     WriteValues(u64, u64),
     /// Writing rows to redb. Holds three things: the new sorted run of this flush, the key spans that this flush merges
     /// from the sorted runs into the B-tree, and the rows that will still be in sorted runs afterwards.
-    WriteTree(Arc<Run>, Vec<Span>, Arc<DeferredRows>),
+    WriteTree(Arc<SortedRun>, Vec<InclusiveKeyRange>, Arc<DeferredRows>),
 }
 
 /// Returns the size in bytes that a row counts for when a flush is divided into steps.
@@ -126,25 +126,25 @@ impl Flush {
         let segment_bytes = tree.options.segment_bytes;
         // Merge more rows from the sorted runs into the B-tree if they keep too much of the value log from being freed.
         // A flush with few keys would otherwise merge only a few rows, however long its values are.
-        let pinned_bytes_max = PINNED_SEGMENTS_MAX * segment_bytes as u64 + tree.extents.total_and_live_bytes().1 / 2;
+        let pinned_bytes_max = PINNED_VALUE_LOG_SEGMENTS_MAX * segment_bytes as u64 + tree.extents.total_and_live_bytes().1 / 2;
         let pins_too_much = tree.bytes_pinned_by_deferred_rows() > pinned_bytes_max;
         planted!(DeferRowsDespitePinnedExtents, let pins_too_much = false);
         let mut flush = Flush {
             number: tree.last_flush,
             base_tables,
             rows: layers::sorted_rows(layers),
-            dense_row_flags: Vec::new(),
-            next_row: 0,
+            is_dense_by_row: Vec::new(),
+            next_row_index: 0,
             phase,
             wal_position,
             gc_extents: Vec::new(),
-            slice_rows_min: if pins_too_much { tree.options.segment_rows } else { 0 },
-            tree_rows_max: usize::MAX,
+            merged_rows_min: if pins_too_much { tree.options.segment_rows } else { 0 },
+            btree_row_writes_max: usize::MAX,
             replaced_page_bytes: 0,
             steps_done_and_total: (0, 0),
-            segment_bytes,
+            wal_segment_bytes: segment_bytes,
         };
-        let (long, short): (Vec<_>, Vec<_>) = flush.rows.iter().partition(|row| flush.is_long(row));
+        let (long, short): (Vec<_>, Vec<_>) = flush.rows.iter().partition(|row| flush.belongs_in_value_log(row));
         let in_tree = short.into_iter().map(row_cost).sum::<usize>() + long.len() * 2 * ROW_OVERHEAD_BYTES;
         let in_value_log = long.into_iter().map(row_cost).sum::<usize>();
         flush.steps_done_and_total.1 =
@@ -153,7 +153,7 @@ impl Flush {
     }
 
     /// Returns whether this flush writes a WAL segment, as opposed to only merging sorted runs or relocating values.
-    pub fn has_batches(&self) -> bool {
+    pub fn writes_wal_batches(&self) -> bool {
         self.wal_position.is_some()
     }
 
@@ -164,36 +164,36 @@ impl Flush {
     }
 
     fn step_bytes(&self) -> usize {
-        (self.segment_bytes / STEPS_PER_SEGMENT).max(1)
+        (self.wal_segment_bytes / FLUSH_STEPS_PER_SEGMENT).max(1)
     }
 
-    fn chunk_bytes(&self) -> usize {
-        self.step_bytes().div_ceil(2).min(CHUNK_BYTES_MAX)
+    fn value_log_chunk_bytes(&self) -> usize {
+        self.step_bytes().div_ceil(2).min(VALUE_LOG_IO_BYTES_MAX)
     }
 
     fn tree_step_bytes(&self) -> usize {
         self.step_bytes().min(TREE_STEP_BYTES_MAX)
     }
 
-    fn is_long(&self, (table, _, value): &Row) -> bool {
-        let inline_bytes_max = INLINE_VALUE_BYTES_MAX.min(self.segment_bytes / INLINE_VALUE_SEGMENT_DIVISOR);
+    fn belongs_in_value_log(&self, (table, _, value): &Row) -> bool {
+        let inline_bytes_max = INLINE_VALUE_BYTES_MAX.min(self.wal_segment_bytes / INLINE_VALUE_SEGMENT_DIVISOR);
         self.base_tables.value_log.is_some()
-            && table.has_long_values()
+            && table.uses_value_log()
             && value.as_ref().is_some_and(|value| value.len() > inline_bytes_max)
     }
 
     /// Selects the extents that are mostly garbage for collection by this flush.
     pub fn select_extents_for_gc(&mut self, tree: &Tree) {
-        self.select_sparse_extents(tree, GC_LIVE_RATIO, FlushNumber::MAX);
+        self.select_sparse_extents(tree, GC_LIVE_RATIO_MAX, FlushNumber::MAX);
     }
 
     /// Selects value log extents for garbage collection by this flush: those that predate flush `before` and have a
     /// live fraction of at most `share`. Returns whether any were selected.
     pub fn select_sparse_extents(&mut self, tree: &Tree, share: f64, before: FlushNumber) -> bool {
-        let before = self.base_tables.deferred.oldest_flush.unwrap_or(self.number).min(before);
+        let before = self.base_tables.deferred_rows.oldest_flush.unwrap_or(self.number).min(before);
         // Limit the total size of the selected extents, so that the live values which must be moved out of them take no
         // more space than one WAL segment.
-        self.gc_extents = tree.extents.gc_candidates(before, share, (self.segment_bytes as f64 / share / 2.0) as u64);
+        self.gc_extents = tree.extents.gc_candidates(before, share, (self.wal_segment_bytes as f64 / share / 2.0) as u64);
         self.steps_done_and_total.1 += 2 * self.gc_extents.len();
         !self.gc_extents.is_empty()
     }
@@ -212,44 +212,44 @@ impl Flush {
             if let FlushPhase::CollectGarbage(done) = self.phase {
                 if let Some(extent) = self.gc_extents.get(done) {
                     self.phase = FlushPhase::CollectGarbage(done + 1);
-                    return self.collect_extent(*extent, &values, tree.health.take_recent_miss()).map(|()| false);
+                    return self.garbage_collect_extent(*extent, &values, tree.health.take_recent_cache_miss()).map(|()| false);
                 }
-                let long = self.rows.iter().filter(|row| self.is_long(row));
+                let long = self.rows.iter().filter(|row| self.belongs_in_value_log(row));
                 let bytes =
                     long.map(|(_, key, value)| value_log::record_bytes(key, value.as_ref().map_or(0, Bytes::len)));
                 let offset = tree.extents.find_gap(bytes.sum::<u64>().max(1));
                 self.phase = FlushPhase::WriteValues(offset, offset);
             }
             if let FlushPhase::WriteValues(offset, at) = self.phase {
-                let end = self.write_values(at, &values).map_err(EngineError::disk)?;
+                let end = self.write_values(at, &values).map_err(EngineError::from_redb)?;
                 self.phase = FlushPhase::WriteValues(offset, end);
-                if self.next_row < self.rows.len() {
+                if self.next_row_index < self.rows.len() {
                     return Ok(false);
                 }
                 if end > offset {
-                    tree.extents.add(offset..end, self.number, tree.retired_storage.next_version());
+                    tree.extents.add(offset..end, self.number, tree.retired_storage.next_tree_version());
                 }
                 // Subtract the memory of the sorted runs that only old views keep alive, because a backup may hold a
                 // view for hours.
                 let bytes_left = tree
                     .options
                     .sorted_run_bytes_max
-                    .saturating_sub(tree.retired_storage.retained_sorted_run_bytes(&self.base_tables.deferred));
-                self.move_user_keys_to_run(bytes_left.max(tree.options.sorted_run_bytes_max.min(self.segment_bytes)))?;
+                    .saturating_sub(tree.retired_storage.retained_sorted_run_bytes(&self.base_tables.deferred_rows));
+                self.move_user_keys_to_run(bytes_left.max(tree.options.sorted_run_bytes_max.min(self.wal_segment_bytes)))?;
             }
         }
         self.write_tree(tree, if is_divided { self.tree_step_bytes() } else { usize::MAX })
     }
 
     /// Reads an extent, and adds its live values to the rows to flush, unless this flush overwrites them anyway.
-    fn collect_extent(
+    fn garbage_collect_extent(
         &mut self,
         (offset, bytes): (u64, u64),
         values: &ValueLog,
         is_cold: bool,
     ) -> Result<(), EngineError> {
         let mut live = Vec::new();
-        values.read_records(offset..offset + bytes, self.chunk_bytes(), |records| {
+        values.read_records(offset..offset + bytes, self.value_log_chunk_bytes(), |records| {
             // Prefetch needs sorted keys. The records of an extent are sorted unless one is corrupt, so split them into
             // sorted chunks.
             for records in records.chunk_by(|a, b| a.table == b.table && a.key < b.key).filter(|_| is_cold) {
@@ -260,7 +260,7 @@ impl Flush {
             for record in records {
                 let table = record.table;
                 let key = Key::new(record.key);
-                let pointer = self.base_tables.pointer(table, &key)?;
+                let pointer = self.base_tables.value_log_pointer(table, &key)?;
                 let Some(pointer) = pointer.filter(|pointer| pointer.offset == record.offset) else { continue };
                 if !pointer.matches_hash(&key, record.value) {
                     probe!(Engine, "a collection passes over a damaged value");
@@ -286,18 +286,18 @@ impl Flush {
     /// Writes and syncs the next portion of the long values at `offset`, and returns the offset after them.
     fn write_values(&mut self, offset: u64, values: &ValueLog) -> std::io::Result<u64> {
         // Reserve extra capacity, because the last value of a chunk extends past the chunk size.
-        let mut records = Vec::with_capacity(2 * self.chunk_bytes());
+        let mut records = Vec::with_capacity(2 * self.value_log_chunk_bytes());
         let mut end = offset;
-        while self.next_row < self.rows.len() && end - offset < self.step_bytes() as u64 {
-            let is_long = self.is_long(&self.rows[self.next_row]);
-            let (table, key, value) = &mut self.rows[self.next_row];
+        while self.next_row_index < self.rows.len() && end - offset < self.step_bytes() as u64 {
+            let is_long = self.belongs_in_value_log(&self.rows[self.next_row_index]);
+            let (table, key, value) = &mut self.rows[self.next_row_index];
             *value = match value.take() {
                 Some(value) if is_long => Some(value_log::put_record(&mut records, end, *table, key, &value)),
-                short if table.has_long_values() => short.map(value_log::escape),
+                short if table.uses_value_log() => short.map(value_log::escape_inline_value),
                 other => other,
             };
-            self.next_row += 1;
-            if records.len() >= self.chunk_bytes() || self.next_row == self.rows.len() && !records.is_empty() {
+            self.next_row_index += 1;
+            if records.len() >= self.value_log_chunk_bytes() || self.next_row_index == self.rows.len() && !records.is_empty() {
                 values.write(end, &records)?;
                 end += records.len() as u64;
                 records.clear();
@@ -319,13 +319,13 @@ impl Flush {
             self.rows.partition_point(|row| row.0 < Table::Data)..self.rows.partition_point(|row| row.0 <= Table::Data);
         // A flush that is short of disk space puts even adjacent rows into the sorted run, because writing them to the
         // B-tree would need a copy of every page that they change.
-        let are_dense = match self.tree_rows_max {
+        let are_dense = match self.btree_row_writes_max {
             usize::MAX => dense::find_dense_rows(&self.rows[keys.clone()], &self.base_tables)?,
             _ => vec![false; keys.len()],
         };
         let scattered = self.rows[keys.clone()].iter().zip(&are_dense).filter(|(_, is_dense)| !**is_dense);
         let rows = scattered.map(|((_, key, value), _)| (&key[..], value.as_deref()));
-        let run = Arc::new(Run::new(self.number, rows));
+        let run = Arc::new(SortedRun::new(self.number, rows));
         let by_rows = keys.len() as f64 * TREE_KEYS_PER_DEFERRED_KEY / self.base_tables.keys_in_tree()?.max(1) as f64;
         // A sorted run stays in memory until the flushes have swept the whole key space once, merging its rows into the
         // B-tree. Its average row is merged halfway through that sweep, so the runs take twice the memory of their
@@ -333,13 +333,13 @@ impl Flush {
         let mut by_bytes = 2.0 * run.encoded().len() as f64 / bytes_max as f64;
         // If most writes overwrite rows that are still in the sorted runs, a sweep of the key space takes longer than
         // estimated, and the runs exceed their memory limit. Merge twice as many rows to catch up.
-        if self.base_tables.deferred.bytes_of_runs() > bytes_max {
+        if self.base_tables.deferred_rows.retained_run_bytes() > bytes_max {
             by_bytes *= 2.0;
         }
-        let share = by_rows.min(1.0 / SORTED_RUN_FLUSHES_MIN).max(by_bytes);
-        let slice_max = self.tree_rows_max.saturating_sub(self.rows.len() - keys.len());
+        let share = by_rows.min(1.0 / UNMERGED_FLUSHES_MIN).max(by_bytes);
+        let slice_max = self.btree_row_writes_max.saturating_sub(self.rows.len() - keys.len());
         let (remaining, slice) =
-            self.base_tables.deferred.add_run_and_take_slice(run.clone(), share, (self.slice_rows_min, slice_max));
+            self.base_tables.deferred_rows.add_run_and_take_slice(run.clone(), share, (self.merged_rows_min, slice_max));
         probe!(
             Engine,
             remaining.oldest_flush.is_some_and(|oldest| oldest < self.number),
@@ -348,10 +348,10 @@ impl Flush {
         let mut moved = Vec::from_iter(self.rows.drain(keys.clone()).zip(are_dense).filter(|(_, is_dense)| *is_dense));
         moved.extend(slice.rows.into_iter().map(|(key, value)| ((Table::Data, key, value), false)));
         moved.sort_by(|(a, _), (b, _)| a.1.cmp(&b.1));
-        self.dense_row_flags = vec![false; keys.start];
-        self.dense_row_flags.extend(moved.iter().map(|(_, is_dense)| is_dense));
+        self.is_dense_by_row = vec![false; keys.start];
+        self.is_dense_by_row.extend(moved.iter().map(|(_, is_dense)| is_dense));
         self.rows.splice(keys.start..keys.start, moved.into_iter().map(|(row, _)| row));
-        (self.next_row, self.phase) = (0, FlushPhase::WriteTree(run, slice.spans, Arc::new(remaining)));
+        (self.next_row_index, self.phase) = (0, FlushPhase::WriteTree(run, slice.key_spans, Arc::new(remaining)));
         Ok(())
     }
 
@@ -365,13 +365,13 @@ impl Flush {
             bytes = bytes.saturating_sub(row_cost(row));
             fits
         };
-        let part = self.next_row..self.next_row + self.rows[self.next_row..].iter().take_while(fits).count();
+        let part = self.next_row_index..self.next_row_index + self.rows[self.next_row_index..].iter().take_while(fits).count();
         let is_first = part.start == 0;
         let is_last = part.end == self.rows.len();
-        self.next_row = part.end;
-        let mut transaction = tree.database.begin_write().map_err(EngineError::disk)?;
+        self.next_row_index = part.end;
+        let mut transaction = tree.database.begin_write().map_err(EngineError::from_redb)?;
         let has_pointers = self.base_tables.value_log.is_some();
-        let rows = (&self.rows[part.clone()], self.dense_row_flags.get(part.start..).unwrap_or_default());
+        let rows = (&self.rows[part.clone()], self.is_dense_by_row.get(part.start..).unwrap_or_default());
         self.replaced_page_bytes +=
             write_rows_prefetched(&transaction, rows, &self.base_tables, &mut tree.extents, &tree.health)?;
         planted!(MarkFlushCompleteEarly if !is_last, self.wal_position.into_iter().try_for_each(|position| put_wal_position(&transaction, position))?);
@@ -381,19 +381,19 @@ impl Flush {
         let mut free = Vec::new();
         if has_pointers && is_last {
             let oldest = remaining.oldest_flush.unwrap_or(FlushNumber::MAX);
-            runs::save(self.number, run, (remaining.sweep_start_flush, spans), &transaction)
-                .map_err(EngineError::disk)?;
+            runs::save_sorted_run(self.number, run, (remaining.sweep_start_flush, spans), &transaction)
+                .map_err(EngineError::from_redb)?;
             planted!(
                 DeleteDeferredRowsEarly,
-                runs::remove_before(self.number, &transaction).map_err(EngineError::disk)?
+                runs::remove_runs_before(self.number, &transaction).map_err(EngineError::from_redb)?
             );
-            runs::remove_before(oldest, &transaction).map_err(EngineError::disk)?;
+            runs::remove_runs_before(oldest, &transaction).map_err(EngineError::from_redb)?;
             planted!(FreeExtentOfDeferredRows, let oldest = FlushNumber::MAX);
             free = tree.extents.free_empty(oldest);
-            self.gc_extents.iter().for_each(|(offset, _)| tree.extents.set_collected(*offset, self.number));
+            self.gc_extents.iter().for_each(|(offset, _)| tree.extents.mark_garbage_collected(*offset, self.number));
         }
         if has_pointers {
-            tree.extents.save(&transaction).map_err(EngineError::disk)?;
+            tree.extents.save(&transaction).map_err(EngineError::from_redb)?;
         }
         let frees_much =
             is_first && tree.last_flush_replaced_bytes as u64 >= tree.file_bytes / FILE_TO_ALLOCATOR_STATE_RATIO;
@@ -401,19 +401,19 @@ impl Flush {
         match frees_much || is_last {
             // Quick repair lets redb open the file immediately after a crash, however large it is.
             true => transaction.set_quick_repair(true),
-            false => transaction.set_durability(Durability::None).map_err(EngineError::disk)?,
+            false => transaction.set_durability(Durability::None).map_err(EngineError::from_redb)?,
         }
-        transaction.commit().map_err(EngineError::disk)?;
+        transaction.commit().map_err(EngineError::from_redb)?;
         if !is_last {
             return Ok(false);
         }
         tree.last_flush_replaced_bytes = self.replaced_page_bytes;
-        tree.rewrite.iter().try_for_each(|rewrite| {
+        tree.file_rewrite.iter().try_for_each(|rewrite| {
             planted!(RewriteWithoutFlushes, return Ok(()));
             rewrite.write(&self.rows, &self.base_tables)
         })?;
         let tables = FlushedTables::open(&tree.database, remaining.clone(), self.base_tables.value_log.clone())?;
-        tree.install_version(tables, free);
+        tree.install_flushed_tables(tables, free);
         Ok(true)
     }
 }

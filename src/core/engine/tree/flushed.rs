@@ -13,8 +13,8 @@ use crate::{
         tree::{
             deferred::DeferredRows,
             format::read_format,
-            index::{self, FlaggedKeys, Index},
-            table::{Definition, TreeTable},
+            index::{self, FlaggedKeys, RowMetadataIndex},
+            table::{RedbTableDefinition, TreeTable},
         },
         value_log::{RowPreview, StoredValue, ValueLog, pointer::ValuePointer},
     },
@@ -23,21 +23,21 @@ use crate::{
 
 /// An immutable version of the flushed rows of all tables.
 pub struct FlushedTables {
-    rows: Vec<Arc<TreeTable>>,
-    pub deferred: Arc<DeferredRows>,
+    tree_tables: Vec<Arc<TreeTable>>,
+    pub deferred_rows: Arc<DeferredRows>,
     /// The value log, or `None` if the file stores all values in the B-tree.
     pub value_log: Option<Arc<ValueLog>>,
     /// The number of rows in [`Table::Headers`], or `None` if the file does not have that table.
     pub header_count: Option<u64>,
     /// The index of rows with locks and TTLs, or `None` if the file does not have one.
-    pub index: Option<Index>,
+    pub index: Option<RowMetadataIndex>,
     /// Whether the file has the format [`FORMAT_VERSION`]. Only in that format is the changed header of a row stored
     /// separately from its value.
-    pub has_full_layout: bool,
+    pub has_latest_format: bool,
 }
 
 /// A type in which a read can return a value. The type determines whether the value log is read.
-pub trait FromStored: From<Bytes> {
+pub trait FromStoredValue: From<Bytes> {
     fn read(tables: &FlushedTables, table: Table, key: &[u8], row: StoredValue) -> Result<Self, EngineError>;
 
     /// Builds the result from a value's summary alone, or returns `None` if this type needs the full value.
@@ -46,10 +46,10 @@ pub trait FromStored: From<Bytes> {
     }
 }
 
-impl FromStored for Bytes {
+impl FromStoredValue for Bytes {
     fn read(tables: &FlushedTables, table: Table, key: &[u8], row: StoredValue) -> Result<Bytes, EngineError> {
         match row {
-            StoredValue::Value(value) => Ok(Bytes::copy_from_slice(value)),
+            StoredValue::Inline(value) => Ok(Bytes::copy_from_slice(value)),
             StoredValue::Pointer(pointer) => tables.expect_value_log().read(table, key, &pointer),
         }
     }
@@ -64,10 +64,10 @@ impl From<Bytes> for VerifiedValue {
     }
 }
 
-impl FromStored for VerifiedValue {
+impl FromStoredValue for VerifiedValue {
     fn read(tables: &FlushedTables, table: Table, key: &[u8], row: StoredValue) -> Result<VerifiedValue, EngineError> {
         match row {
-            StoredValue::Value(value) => Ok(VerifiedValue(Bytes::copy_from_slice(value))),
+            StoredValue::Inline(value) => Ok(VerifiedValue(Bytes::copy_from_slice(value))),
             StoredValue::Pointer(pointer) => {
                 tables.expect_value_log().read_record(table, key, &pointer).map(VerifiedValue)
             }
@@ -75,10 +75,10 @@ impl FromStored for VerifiedValue {
     }
 }
 
-impl FromStored for RowPreview {
+impl FromStoredValue for RowPreview {
     fn read(_: &FlushedTables, _: Table, _: &[u8], row: StoredValue) -> Result<RowPreview, EngineError> {
         Ok(match row {
-            StoredValue::Value(value) => RowPreview::Whole(Bytes::copy_from_slice(value)),
+            StoredValue::Inline(value) => RowPreview::Whole(Bytes::copy_from_slice(value)),
             StoredValue::Pointer(pointer) => RowPreview::Summary(pointer.summary()),
         })
     }
@@ -95,28 +95,28 @@ impl FlushedTables {
         deferred: Arc<DeferredRows>,
         value_log: Option<Arc<ValueLog>>,
     ) -> Result<Arc<FlushedTables>, EngineError> {
-        let transaction = Arc::new(database.begin_read().map_err(EngineError::disk)?);
+        let transaction = Arc::new(database.begin_read().map_err(EngineError::from_redb)?);
         let mut rows = open_btree_tables(&transaction, Table::definition)?;
         rows.extend(TreeTable::open(&transaction, Table::Headers.definition(), Table::Headers)?);
         let header_count = rows.get(Table::Headers as usize).map(|headers| headers.len()).transpose()?;
-        let index = Index::open(&transaction)?;
+        let index = RowMetadataIndex::open(&transaction)?;
         let has_full_layout = read_format(&transaction)? == FORMAT_VERSION;
-        Ok(Arc::new(FlushedTables { rows, deferred, value_log, header_count, index, has_full_layout }))
+        Ok(Arc::new(FlushedTables { tree_tables: rows, deferred_rows: deferred, value_log, header_count, index, has_latest_format: has_full_layout }))
     }
 
     /// Opens the tables of an older format, whose table names are given by `definition`.
     pub fn open_old_format(
         database: &Database,
-        definition: fn(Table) -> Definition,
+        definition: fn(Table) -> RedbTableDefinition,
     ) -> Result<Arc<FlushedTables>, EngineError> {
-        let rows = open_btree_tables(&Arc::new(database.begin_read().map_err(EngineError::disk)?), definition)?;
+        let rows = open_btree_tables(&Arc::new(database.begin_read().map_err(EngineError::from_redb)?), definition)?;
         Ok(Arc::new(FlushedTables {
-            rows,
-            deferred: Arc::default(),
+            tree_tables: rows,
+            deferred_rows: Arc::default(),
             value_log: None,
             header_count: None,
             index: None,
-            has_full_layout: false,
+            has_latest_format: false,
         }))
     }
 
@@ -127,29 +127,29 @@ impl FlushedTables {
 
     /// Returns the raw B-tree table, which lacks the rows in the sorted runs and does not resolve value pointers.
     pub fn btree_table(&self, table: Table) -> &Arc<TreeTable> {
-        &self.rows[table as usize]
+        &self.tree_tables[table as usize]
     }
 
     /// Adds the keys of flagged rows (those with a lock, a TTL or a write id) to `found`, starting at `start`.
     pub fn find_keys_with_metadata(&self, start: &[u8], found: &mut FlaggedKeys) -> Result<(), EngineError> {
-        let deferred = self.deferred.index_range(start, found.end()).map(|nth| self.deferred.row(nth));
+        let deferred = self.deferred_rows.index_range(start, found.search_end_key()).map(|nth| self.deferred_rows.row(nth));
         found.add(deferred.map(|row| (row.key, row.value.is_some_and(index::stored_row_needs_indexing))));
         if self.header_count > Some(0) {
-            found.add_stored(self.btree_table(Table::Headers).cursor(start, found.end()), |_| true)?;
+            found.add_stored(self.btree_table(Table::Headers).cursor(start, found.search_end_key()), |_| true)?;
         }
-        match self.index.as_ref().filter(|index| index.is_complete()) {
-            Some(index) => found.add_stored(index.keys().cursor(start, found.end()), |_| true),
+        match self.index.as_ref().filter(|index| index.is_fully_built()) {
+            Some(index) => found.add_stored(index.keys().cursor(start, found.search_end_key()), |_| true),
             None => found
-                .add_stored(self.btree_table(Table::Data).cursor(start, found.end()), index::stored_row_needs_indexing),
+                .add_stored(self.btree_table(Table::Data).cursor(start, found.search_end_key()), index::stored_row_needs_indexing),
         }
     }
 
-    pub fn get<T: FromStored>(&self, table: Table, key: &Key) -> Result<Option<T>, EngineError> {
+    pub fn get<T: FromStoredValue>(&self, table: Table, key: &Key) -> Result<Option<T>, EngineError> {
         self.find(table, key, |row| T::read(self, table, key, row))
     }
 
     /// Returns the pointer to the value of `key`, if that value is in the value log.
-    pub fn pointer(&self, table: Table, key: &Key) -> Result<Option<ValuePointer>, EngineError> {
+    pub fn value_log_pointer(&self, table: Table, key: &Key) -> Result<Option<ValuePointer>, EngineError> {
         let pointer = |row: StoredValue| Ok(if let StoredValue::Pointer(pointer) = row { Some(pointer) } else { None });
         self.find(table, key, pointer).map(Option::flatten)
     }
@@ -161,17 +161,17 @@ impl FlushedTables {
         take: impl FnOnce(StoredValue) -> Result<T, EngineError>,
     ) -> Result<Option<T>, EngineError> {
         let take = |row: &[u8]| take(self.parse(table, row)?);
-        match (table == Table::Data).then(|| self.deferred.find(key)).flatten() {
+        match (table == Table::Data).then(|| self.deferred_rows.find(key)).flatten() {
             Some(row) => row.value.map(take).transpose(),
             None => self.btree_table(table).get(key)?.map(|row| take(row.value())).transpose(),
         }
     }
 
     fn parse<'a>(&self, table: Table, row: &'a [u8]) -> Result<StoredValue<'a>, EngineError> {
-        if self.value_log.is_some() && table.has_long_values() {
+        if self.value_log.is_some() && table.uses_value_log() {
             StoredValue::parse(row)
         } else {
-            Ok(StoredValue::Value(row))
+            Ok(StoredValue::Inline(row))
         }
     }
 
@@ -183,11 +183,11 @@ impl FlushedTables {
     /// runs and the older row in the B-tree that it overwrites.
     pub fn find_by_hash(&self, key: &Key, hash: u64) -> Result<Option<Bytes>, EngineError> {
         let in_tree = self.btree_table(Table::Data).get(key)?;
-        let deferred = self.deferred.find(key).and_then(|row| row.value);
+        let deferred = self.deferred_rows.find(key).and_then(|row| row.value);
         for row in deferred.into_iter().chain(in_tree.as_ref().map(|row| row.value())) {
             let row = self.parse(Table::Data, row)?;
             let own_hash = match &row {
-                StoredValue::Value(value) => crate::engine::row_hash(key, value),
+                StoredValue::Inline(value) => crate::engine::row_hash(key, value),
                 StoredValue::Pointer(pointer) => pointer.summary().hash,
             };
             if own_hash == hash {
@@ -203,7 +203,7 @@ impl FlushedTables {
     }
 
     /// Returns the flushed rows with `start <= key < end` in `order`. An empty `end` means unbounded.
-    pub fn scan<T: FromStored>(
+    pub fn scan<T: FromStoredValue>(
         self: Arc<Self>,
         table: Table,
         start: &[u8],
@@ -211,12 +211,12 @@ impl FlushedTables {
         order: Order,
     ) -> Result<impl Iterator<Item = Result<(Vec<u8>, T), EngineError>> + use<T>, EngineError> {
         let mut tree = self.btree_table(table).cursor_in(order, start, end);
-        let mut deferred = if table == Table::Data { self.deferred.index_range(start, end) } else { 0..0 };
+        let mut deferred = if table == Table::Data { self.deferred_rows.index_range(start, end) } else { 0..0 };
         Ok(std::iter::from_fn(move || {
             let read =
                 |key: &[u8], row: &[u8]| Ok((key.to_vec(), T::read(&self, table, key, self.parse(table, row)?)?));
             loop {
-                let newer = order.next(&mut deferred.clone()).map(|nth| self.deferred.row(nth));
+                let newer = order.next(&mut deferred.clone()).map(|nth| self.deferred_rows.row(nth));
                 match tree.peek() {
                     Err(error) => return Some(Err(error)),
                     Ok(Some((key, row))) if newer.is_none_or(|newer| order.compare(key, newer.key).is_lt()) => {
@@ -240,7 +240,7 @@ impl FlushedTables {
 
 fn open_btree_tables(
     transaction: &Arc<ReadTransaction>,
-    definition: fn(Table) -> Definition,
+    definition: fn(Table) -> RedbTableDefinition,
 ) -> Result<Vec<Arc<TreeTable>>, EngineError> {
     let open = |table: &Table| {
         let missing_table_error = || EngineError::Disk(format!("the data file lacks the table {}", definition(*table)));

@@ -15,12 +15,12 @@ use redb::{ReadTransaction, TableDefinition, WriteTransaction};
 
 use crate::engine::{
     EngineError, Table,
-    tree::table::{Cursor, Definition, TreeTable},
+    tree::table::{Cursor, RedbTableDefinition, TreeTable},
     value_log::StoredValue,
 };
 
 /// The redb table that holds the keys of the rows with a lock, a TTL or a write id. Its values are empty.
-pub const KEYS_WITH_METADATA_TABLE: Definition = TableDefinition::new("flagged");
+pub const KEYS_WITH_METADATA_TABLE: RedbTableDefinition = TableDefinition::new("flagged");
 /// The redb table that holds the key at which the initial index build continues. It is empty once the index is
 /// complete.
 pub const INDEX_BUILD_CURSOR: TableDefinition<(), &[u8]> = TableDefinition::new("unindexed");
@@ -35,28 +35,28 @@ pub fn has_row_metadata(row: &[u8]) -> bool {
 /// be parsed is indexed, so that its reader sees the error.
 pub fn stored_row_needs_indexing(row: &[u8]) -> bool {
     match StoredValue::parse(row) {
-        Ok(StoredValue::Value(value)) => has_row_metadata(value),
-        Ok(StoredValue::Pointer(pointer)) => has_row_metadata(&pointer.prefix),
+        Ok(StoredValue::Inline(value)) => has_row_metadata(value),
+        Ok(StoredValue::Pointer(pointer)) => has_row_metadata(&pointer.value_prefix),
         Err(_) => true,
     }
 }
 
 /// The index of rows with a lock, a TTL or a write id, as of one redb commit.
-pub struct Index {
-    keys: Arc<TreeTable>,
+pub struct RowMetadataIndex {
+    indexed_keys_table: Arc<TreeTable>,
     first_unindexed_key: Option<Vec<u8>>,
 }
 
-impl Index {
+impl RowMetadataIndex {
     /// Opens the index of rows with locks and TTLs. Returns `None` if the file has no such index.
-    pub fn open(transaction: &Arc<ReadTransaction>) -> Result<Option<Index>, EngineError> {
+    pub fn open(transaction: &Arc<ReadTransaction>) -> Result<Option<RowMetadataIndex>, EngineError> {
         let Some(keys) = TreeTable::open(transaction, KEYS_WITH_METADATA_TABLE, Table::Data)? else { return Ok(None) };
         let next = transaction
             .open_table(INDEX_BUILD_CURSOR)
-            .map_err(EngineError::disk)?
+            .map_err(EngineError::from_redb)?
             .get_owned(())
-            .map_err(EngineError::disk)?;
-        Ok(Some(Index { keys, first_unindexed_key: next.map(|key| key.value().to_vec()) }))
+            .map_err(EngineError::from_redb)?;
+        Ok(Some(RowMetadataIndex { indexed_keys_table: keys, first_unindexed_key: next.map(|key| key.value().to_vec()) }))
     }
 
     /// Creates an empty index. If the B-tree already `has_rows`, the index is marked as incomplete.
@@ -69,21 +69,21 @@ impl Index {
         Ok(())
     }
 
-    pub fn is_complete(&self) -> bool {
+    pub fn is_fully_built(&self) -> bool {
         self.first_unindexed_key.is_none()
     }
 
     pub fn keys(&self) -> &Arc<TreeTable> {
-        &self.keys
+        &self.indexed_keys_table
     }
 
     /// Adds each key whose flag is true to the index, and removes the others. `keys` must be sorted.
     pub fn write(&self, transaction: &WriteTransaction, keys: &[(&[u8], bool)]) -> Result<(), EngineError> {
-        self.keys.prefetch(keys.iter().map(|(key, _)| *key).collect())?;
-        let mut index = transaction.open_table(KEYS_WITH_METADATA_TABLE).map_err(EngineError::disk)?;
+        self.indexed_keys_table.prefetch(keys.iter().map(|(key, _)| *key).collect())?;
+        let mut index = transaction.open_table(KEYS_WITH_METADATA_TABLE).map_err(EngineError::from_redb)?;
         for &(key, is_flagged) in keys {
             let changed = if is_flagged { index.insert(key, &[][..]) } else { index.remove(key) };
-            changed.map_err(EngineError::disk)?;
+            changed.map_err(EngineError::from_redb)?;
         }
         Ok(())
     }
@@ -97,18 +97,18 @@ impl Index {
     ) -> Result<(), EngineError> {
         let Some(start) = &self.first_unindexed_key else { return Ok(()) };
         let mut rows = data.cursor(start, &[]);
-        let mut index = transaction.open_table(KEYS_WITH_METADATA_TABLE).map_err(EngineError::disk)?;
+        let mut index = transaction.open_table(KEYS_WITH_METADATA_TABLE).map_err(EngineError::from_redb)?;
         while let Some((key, row)) = rows.peek()?.filter(|_| bytes > 0) {
             if stored_row_needs_indexing(row) {
-                index.insert(key, &[][..]).map_err(EngineError::disk)?;
+                index.insert(key, &[][..]).map_err(EngineError::from_redb)?;
             }
             bytes = bytes.saturating_sub(1 + key.len() + row.len());
             rows.advance();
         }
-        let mut unindexed = transaction.open_table(INDEX_BUILD_CURSOR).map_err(EngineError::disk)?;
+        let mut unindexed = transaction.open_table(INDEX_BUILD_CURSOR).map_err(EngineError::from_redb)?;
         match rows.peek()? {
-            Some((key, _)) => unindexed.insert((), key).map(drop).map_err(EngineError::disk),
-            None => unindexed.remove(()).map(drop).map_err(EngineError::disk),
+            Some((key, _)) => unindexed.insert((), key).map(drop).map_err(EngineError::from_redb),
+            None => unindexed.remove(()).map(drop).map_err(EngineError::from_redb),
         }
     }
 }
@@ -122,9 +122,9 @@ pub struct FlaggedKeys {
     pub next_key: Option<Vec<u8>>,
     /// The number of rows that the search has examined.
     pub rows_seen: usize,
-    end: Vec<u8>,
+    search_end_key: Vec<u8>,
     /// Maximum number of rows to examine in each source, such as a memtable layer or the index.
-    rows_max: usize,
+    examined_rows_max: usize,
 }
 
 impl FlaggedKeys {
@@ -133,22 +133,22 @@ impl FlaggedKeys {
             keys: BTreeSet::new(),
             next_key: None,
             rows_seen: 0,
-            end: end.to_vec(),
-            rows_max: rows_max.max(1),
+            search_end_key: end.to_vec(),
+            examined_rows_max: rows_max.max(1),
         }
     }
 
     /// Returns the key at which the search for flagged rows must stop in the next source that it reads, such as a
     /// memtable layer or the index.
-    pub(in crate::engine) fn end(&self) -> &[u8] {
-        self.next_key.as_deref().unwrap_or(&self.end)
+    pub(in crate::engine) fn search_end_key(&self) -> &[u8] {
+        self.next_key.as_deref().unwrap_or(&self.search_end_key)
     }
 
     /// Adds the flagged keys from one source, such as a memtable layer, examining at most `self.rows_max` rows. `rows`
     /// must be sorted and end before [`Self::end`].
     pub(in crate::engine) fn add<'a>(&mut self, rows: impl Iterator<Item = (&'a [u8], bool)>) {
         for (nth, (key, is_flagged)) in rows.enumerate() {
-            if !self.examine_row(nth, key, is_flagged) {
+            if !self.collect_key_if_flagged(nth, key, is_flagged) {
                 break;
             }
         }
@@ -161,7 +161,7 @@ impl FlaggedKeys {
         is_flagged: fn(&[u8]) -> bool,
     ) -> Result<(), EngineError> {
         let mut nth = 0;
-        while rows.peek()?.is_some_and(|(key, row)| self.examine_row(nth, key, is_flagged(row))) {
+        while rows.peek()?.is_some_and(|(key, row)| self.collect_key_if_flagged(nth, key, is_flagged(row))) {
             rows.advance();
             nth += 1;
         }
@@ -170,8 +170,8 @@ impl FlaggedKeys {
 
     /// Examines the `nth` row of one source, such as a memtable layer or the index. Returns false if that source has
     /// reached its row limit, in which case this page of results ends before `key`.
-    fn examine_row(&mut self, nth: usize, key: &[u8], is_flagged: bool) -> bool {
-        if nth == self.rows_max {
+    fn collect_key_if_flagged(&mut self, nth: usize, key: &[u8], is_flagged: bool) -> bool {
+        if nth == self.examined_rows_max {
             self.keys.split_off(key);
             self.next_key = Some(key.to_vec());
             return false;

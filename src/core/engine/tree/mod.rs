@@ -31,11 +31,11 @@ use self::{
     flush::Flush,
     flushed::FlushedTables,
     format::put_format,
-    index::Index,
+    index::RowMetadataIndex,
     retired::RetiredExtentsAndFiles,
-    rewrite::Rewrite,
+    rewrite::FileRewrite,
     rows::write_rows_prefetched,
-    runs::{RUNS, RunMerger},
+    runs::{SORTED_RUNS_TABLE, RunMerger},
 };
 use super::{
     EngineError, EngineOptions, FORMAT_VERSION, Table,
@@ -44,7 +44,7 @@ use super::{
     numbers::{FlushNumber, TreeVersion},
     value_log::{
         self, ValueLog,
-        extents::{EXTENTS, Extents},
+        extents::{EXTENTS_TABLE, Extents},
     },
     wal::file::WalPosition,
 };
@@ -65,9 +65,9 @@ const INDEX_STEPS_PER_SEGMENT: usize = 4;
 
 // The intermediate format versions, which add the value log, the table of row headers and the index one at a time. A
 // file from an older release may have any of them.
-const VALUE_LOG_FORMAT: u64 = 12;
+const VALUE_LOG_FORMAT_VERSION: u64 = 12;
 const HEADERS_FORMAT_VERSION: u64 = 13;
-const INDEX_FORMAT: u64 = 14;
+const INDEX_FORMAT_VERSION: u64 = 14;
 /// At startup, the sorted runs (flushed rows not yet merged into the B-tree) are loaded into memory up to this multiple
 /// of [`EngineOptions::sorted_run_bytes_max`], because flushes may overshoot that limit.
 const SORTED_RUN_STARTUP_MEMORY_FACTOR: Threshold<usize> = threshold!("runs-at-start", 2);
@@ -80,7 +80,7 @@ pub struct Tree {
     /// The number of the last flush that was started.
     last_flush: FlushNumber,
     flush: Option<Flush>,
-    rewrite: Option<Rewrite>,
+    file_rewrite: Option<FileRewrite>,
     retired_storage: RetiredExtentsAndFiles,
     /// The lowest observed ratio of redb file bytes to row bytes, that is, the ratio when the file was fullest.
     lowest_file_to_row_bytes_ratio: f64,
@@ -106,7 +106,7 @@ pub enum CheckpointReason {
 pub struct FlushProgress {
     /// Whether the flush writes the batches of a WAL segment to the data file. False if it only merges sorted runs into
     /// the B-tree, or relocates values in the value log.
-    pub has_batches: bool,
+    pub writes_wal_batches: bool,
     /// The progress of the flush from 0 to 1, or `None` if this was the last step.
     pub fraction_done: Option<f64>,
 }
@@ -121,7 +121,7 @@ impl Tree {
             extents: Extents::default(),
             last_flush: FlushNumber::default(),
             flush: None,
-            rewrite: None,
+            file_rewrite: None,
             retired_storage: RetiredExtentsAndFiles::default(),
             lowest_file_to_row_bytes_ratio: FILE_TO_ROW_BYTES_RATIO as f64,
             file_bytes: 0,
@@ -137,18 +137,18 @@ impl Tree {
         let error = |reason: &str| EngineError::Disk(format!("{}: {reason}", path.display()));
         let file = disk.open(&path).map_err(|found| match found.kind() {
             std::io::ErrorKind::NotFound => error("the value log is missing, so the long values are lost"),
-            _ => EngineError::disk(found),
+            _ => EngineError::from_redb(found),
         })?;
-        let length = file.len().map_err(EngineError::disk)?;
-        let read = self.database.begin_read().map_err(EngineError::disk)?;
-        let (extents, gaps) = Extents::open(&read, length).map_err(EngineError::disk)?;
-        if length < extents.end() {
+        let length = file.len().map_err(EngineError::from_redb)?;
+        let read = self.database.begin_read().map_err(EngineError::from_redb)?;
+        let (extents, gaps) = Extents::open(&read, length).map_err(EngineError::from_redb)?;
+        if length < extents.used_end_offset() {
             return Err(EngineError::corruption(format!(
                 "{}: the value log is truncated: it ends before its last value",
                 path.display()
             )));
         }
-        let last_run = runs::last_flush(&read).map_err(EngineError::disk)?;
+        let last_run = runs::last_flush_with_run(&read).map_err(EngineError::from_redb)?;
         self.last_flush = self.last_flush.max(last_run).max(extents.last_flush());
         self.extents = extents;
         self.retired_storage.add_unused_extents(gaps);
@@ -159,12 +159,12 @@ impl Tree {
         } else {
             self.options.sorted_run_bytes_max.saturating_mul(SORTED_RUN_STARTUP_MEMORY_FACTOR.get())
         };
-        let deferred = runs::open(&read, bytes_max).map_err(EngineError::disk)?;
+        let deferred = runs::load_deferred_rows(&read, bytes_max).map_err(EngineError::from_redb)?;
         drop(read);
         let must_move = deferred.is_none();
         let values = Arc::new(ValueLog::new(file, path, self.health.clone()));
         let tables = FlushedTables::open(&self.database, Arc::new(deferred.unwrap_or_default()), Some(values))?;
-        self.install_version(tables, Vec::new());
+        self.install_flushed_tables(tables, Vec::new());
         if must_move { self.merge_all_runs() } else { Ok(()) }
     }
 
@@ -173,19 +173,19 @@ impl Tree {
     fn merge_all_runs(&mut self) -> Result<(), EngineError> {
         probe!(Engine, "a start moves the deferred rows into the tree, since it has less memory");
         log::info!("limits.memory-max is lower than before: writing the deferred rows from memory to the data file");
-        let begin_read = |database: &Database| database.begin_read().map_err(EngineError::disk);
-        let mut merge = RunMerger::new(&begin_read(&self.database)?).map_err(EngineError::disk)?;
+        let begin_read = |database: &Database| database.begin_read().map_err(EngineError::from_redb);
+        let mut merge = RunMerger::new(&begin_read(&self.database)?).map_err(EngineError::from_redb)?;
         loop {
             let rows =
-                merge.take(&begin_read(&self.database)?, self.options.segment_rows).map_err(EngineError::disk)?;
-            let mut transaction = self.database.begin_write().map_err(EngineError::disk)?;
+                merge.take_next_rows(&begin_read(&self.database)?, self.options.segment_rows).map_err(EngineError::from_redb)?;
+            let mut transaction = self.database.begin_write().map_err(EngineError::from_redb)?;
             transaction.set_quick_repair(true);
             write_rows_prefetched(&transaction, (&rows, &[]), &self.tables, &mut self.extents, &self.health)?;
-            self.extents.save(&transaction).map_err(EngineError::disk)?;
+            self.extents.save(&transaction).map_err(EngineError::from_redb)?;
             if rows.is_empty() {
-                runs::remove_before(FlushNumber::MAX, &transaction).map_err(EngineError::disk)?;
+                runs::remove_runs_before(FlushNumber::MAX, &transaction).map_err(EngineError::from_redb)?;
             }
-            transaction.commit().map_err(EngineError::disk)?;
+            transaction.commit().map_err(EngineError::from_redb)?;
             // Reopen the tables to end the read transaction from before this commit. While it is open, redb cannot
             // reuse the pages that the commit replaced.
             self.reopen_tables()?;
@@ -202,42 +202,42 @@ impl Tree {
 
     /// Installs `tables` as the next version of the flushed state, and retires the value log `extents` that it no
     /// longer needs.
-    fn install_version(&mut self, tables: Arc<FlushedTables>, extents: Vec<(u64, TreeVersion)>) {
-        self.retired_storage.retire_version(&std::mem::replace(&mut self.tables, tables), extents);
+    fn install_flushed_tables(&mut self, tables: Arc<FlushedTables>, extents: Vec<(u64, TreeVersion)>) {
+        self.retired_storage.retire_tree_version(&std::mem::replace(&mut self.tables, tables), extents);
     }
 
     /// Reopens the flushed tables so that they reflect redb's last commit. The sorted runs stay the same.
     fn reopen_tables(&mut self) -> Result<(), EngineError> {
         assert!(!self.is_flushing(), "cannot reopen the tables during a flush");
-        let tables = FlushedTables::open(&self.database, self.tables.deferred.clone(), self.tables.value_log.clone())?;
-        self.install_version(tables, Vec::new());
+        let tables = FlushedTables::open(&self.database, self.tables.deferred_rows.clone(), self.tables.value_log.clone())?;
+        self.install_flushed_tables(tables, Vec::new());
         Ok(())
     }
 
     /// Increments the startup counter with [`wal_position::increment_start_count`], and reopens the flushed tables so
     /// that they pin no pages of earlier commits.
     pub fn increment_start_count(&mut self) -> Result<u64, EngineError> {
-        let start = wal_position::increment_start_count(&self.database).map_err(EngineError::disk)?;
+        let start = wal_position::increment_start_count(&self.database).map_err(EngineError::from_redb)?;
         self.reopen_tables().map(|()| start)
     }
 
     /// Adds a value log to this tree's file, which is located at `path` and does not have one yet.
     pub fn add_value_log(&mut self, disk: &dyn Disk, path: &Path) -> Result<(), EngineError> {
         // Abandon any rewrite or flush in progress. They restart in the new format.
-        self.rewrite = None;
+        self.file_rewrite = None;
         self.flush = None;
         let begin = |database: &Database| -> Result<_, redb::Error> {
             disk.create(&value_log::value_log_path(path))?.sync()?;
             disk.sync_dir(parent_dir(path))?;
             let mut transaction = database.begin_write()?;
             transaction.set_quick_repair(true);
-            transaction.open_table(EXTENTS)?;
-            transaction.open_table(RUNS)?;
+            transaction.open_table(EXTENTS_TABLE)?;
+            transaction.open_table(SORTED_RUNS_TABLE)?;
             Ok(transaction)
         };
-        let transaction = begin(&self.database).map_err(EngineError::disk)?;
-        put_format(&transaction, VALUE_LOG_FORMAT)?;
-        transaction.commit().map_err(EngineError::disk)?;
+        let transaction = begin(&self.database).map_err(EngineError::from_redb)?;
+        put_format(&transaction, VALUE_LOG_FORMAT_VERSION)?;
+        transaction.commit().map_err(EngineError::from_redb)?;
         self.open_value_log(disk, path)
     }
 
@@ -249,7 +249,7 @@ impl Tree {
             })
         } else if self.tables.index.is_none() {
             let has_rows = self.tables.keys_in_tree()? > 0;
-            self.upgrade_to(INDEX_FORMAT, |transaction| Index::create(transaction, has_rows))
+            self.upgrade_to(INDEX_FORMAT_VERSION, |transaction| RowMetadataIndex::create(transaction, has_rows))
         } else {
             self.upgrade_to(FORMAT_VERSION, |_| Ok(()))
         }
@@ -262,27 +262,27 @@ impl Tree {
     ) -> Result<(), EngineError> {
         // Abandon any rewrite of the file that is in progress, because the copy that it is building may already record
         // the old format version.
-        self.rewrite = None;
-        let mut transaction = self.database.begin_write().map_err(EngineError::disk)?;
+        self.file_rewrite = None;
+        let mut transaction = self.database.begin_write().map_err(EngineError::from_redb)?;
         transaction.set_quick_repair(true);
-        add_tables(&transaction).map_err(EngineError::disk)?;
+        add_tables(&transaction).map_err(EngineError::from_redb)?;
         put_format(&transaction, format)?;
-        transaction.commit().map_err(EngineError::disk)?;
+        transaction.commit().map_err(EngineError::from_redb)?;
         self.reopen_tables()
     }
 
     /// Adds the next portion of rows to the [`index`] of rows with locks and TTLs, if it is incomplete.
     pub fn build_index_step(&mut self) -> Result<(), EngineError> {
-        let Some(index) = self.tables.index.as_ref().filter(|index| !index.is_complete()) else { return Ok(()) };
+        let Some(index) = self.tables.index.as_ref().filter(|index| !index.is_fully_built()) else { return Ok(()) };
         probe!(Engine, "rows from before format 14 are added to the index");
-        let mut transaction = self.database.begin_write().map_err(EngineError::disk)?;
+        let mut transaction = self.database.begin_write().map_err(EngineError::from_redb)?;
         transaction.set_quick_repair(true);
         index.build_step(
             self.tables.btree_table(Table::Data),
             self.options.segment_bytes / INDEX_STEPS_PER_SEGMENT + 1,
             &transaction,
         )?;
-        transaction.commit().map_err(EngineError::disk)?;
+        transaction.commit().map_err(EngineError::from_redb)?;
         self.reopen_tables()
     }
 }
@@ -307,43 +307,43 @@ impl Tree {
     pub fn begin_flush(&mut self, layers: &[Arc<Layer>], position: WalPosition, tree_rows_max: usize) {
         assert!(!self.is_flushing(), "a flush is already in progress");
         let mut flush = Flush::begin(self, layers.iter().map(|layer| &**layer), Some(position));
-        flush.tree_rows_max = tree_rows_max;
+        flush.btree_row_writes_max = tree_rows_max;
         flush.select_extents_for_gc(self);
         self.flush = Some(flush);
     }
 
     /// Starts a flush that writes no WAL segment, and only merges rows from the sorted runs into the B-tree.
     pub fn begin_merging_deferred_rows(&mut self) {
-        self.flush = Some(self.flush_without_batches());
+        self.flush = Some(self.new_empty_flush());
     }
 
     /// Starts a flush that garbage-collects the value log extents which predate flush `before` and have a live fraction
     /// of at most `live_share`. Returns false, and starts nothing, if there are no such extents or `live_share` is
     /// `None`.
     pub fn begin_garbage_collection(&mut self, live_share: Option<f64>, before: FlushNumber) -> bool {
-        let mut flush = self.flush_without_batches();
+        let mut flush = self.new_empty_flush();
         if live_share.is_some_and(|share| flush.select_sparse_extents(self, share, before)) {
             self.flush = Some(flush);
         }
         self.is_flushing()
     }
 
-    fn flush_without_batches(&mut self) -> Flush {
+    fn new_empty_flush(&mut self) -> Flush {
         assert!(!self.is_flushing(), "a flush is already in progress");
         let mut flush = Flush::begin(self, [], None);
-        flush.slice_rows_min = self.options.segment_rows;
+        flush.merged_rows_min = self.options.segment_rows;
         flush
     }
 
     /// Performs the next step of the flush in progress. Returns `None` if there is no flush.
     pub fn flush_step(&mut self) -> Result<Option<FlushProgress>, EngineError> {
         let Some(mut flush) = self.flush.take() else { return Ok(None) };
-        let has_batches = flush.has_batches();
+        let has_batches = flush.writes_wal_batches();
         if !flush.step(self, true)? {
             probe!(Engine, "a flush takes several parts");
             self.flush = Some(flush);
         }
-        Ok(Some(FlushProgress { has_batches, fraction_done: self.flush_progress() }))
+        Ok(Some(FlushProgress { writes_wal_batches: has_batches, fraction_done: self.flush_progress() }))
     }
 
     /// Durably writes the rows of `layers` in a single transaction, and records `position` as their WAL position.
@@ -356,11 +356,11 @@ impl Tree {
         // Abandon the flush in progress, which would otherwise overwrite these rows with older ones. Abandon any
         // rewrite too, because its copy would lack the rows that the flush has already written.
         if self.flush.take().is_some() {
-            self.rewrite = None;
+            self.file_rewrite = None;
         }
         let mut flush = Flush::begin(self, layers, Some(position));
         if let CheckpointReason::Startup { tree_rows_max } = reason {
-            flush.tree_rows_max = tree_rows_max;
+            flush.btree_row_writes_max = tree_rows_max;
         }
         let must_collect = matches!(reason, CheckpointReason::Commit);
         planted!(CheckpointKeepsGarbage, let must_collect = false);
@@ -384,23 +384,23 @@ impl Tree {
     /// Returns the total size in bytes of the value log extents that cannot be freed yet, because rows in the sorted
     /// runs may point into them.
     pub fn bytes_pinned_by_deferred_rows(&self) -> u64 {
-        self.tables.deferred.oldest_flush.map_or(0, |oldest| self.extents.bytes_since(oldest))
+        self.tables.deferred_rows.oldest_flush.map_or(0, |oldest| self.extents.bytes_since_flush(oldest))
     }
 
     /// Returns the total size in bytes of the files that rewrites have replaced, but that views still keep open.
-    pub fn bytes_of_old_files(&self) -> u64 {
-        self.retired_storage.bytes_of_files()
+    pub fn replaced_file_bytes(&self) -> u64 {
+        self.retired_storage.replaced_file_bytes()
     }
 
     /// Returns the disk space in bytes of the pages that redb has allocated. Reads all pages.
     pub fn bytes_used(&self) -> Result<u64, EngineError> {
-        let transaction = self.database.begin_write().map_err(EngineError::disk)?;
-        let stats = transaction.stats().map_err(EngineError::disk)?;
-        transaction.abort().map_err(EngineError::disk)?;
+        let transaction = self.database.begin_write().map_err(EngineError::from_redb)?;
+        let stats = transaction.stats().map_err(EngineError::from_redb)?;
+        transaction.abort().map_err(EngineError::from_redb)?;
         Ok(size_on_disk(stats.allocated_pages() * stats.page_size() as u64))
     }
 
-    pub fn size_ratio(&self) -> f64 {
+    pub fn file_to_row_bytes_ratio(&self) -> f64 {
         self.lowest_file_to_row_bytes_ratio
     }
 
@@ -414,7 +414,7 @@ impl Tree {
     }
 
     /// Records an observed ratio of file bytes to row bytes, keeping the lowest.
-    pub fn record_size_ratio(&mut self, ratio: f64) {
+    pub fn record_file_to_row_bytes_ratio(&mut self, ratio: f64) {
         self.lowest_file_to_row_bytes_ratio = self.lowest_file_to_row_bytes_ratio.min(ratio);
     }
 
@@ -430,41 +430,41 @@ impl Tree {
             return Ok(());
         }
         // Release from the end of the file backwards, so that each release can truncate the file.
-        for offset in self.retired_storage.take_unreferenced().into_iter().rev() {
-            self.extents.release(offset, self.tables.expect_value_log()).map_err(EngineError::disk)?;
+        for offset in self.retired_storage.take_unreferenced_extents().into_iter().rev() {
+            self.extents.release(offset, self.tables.expect_value_log()).map_err(EngineError::from_redb)?;
         }
         Ok(())
     }
 
     pub fn is_rewriting(&self) -> bool {
-        self.rewrite.is_some()
+        self.file_rewrite.is_some()
     }
 
     /// Starts a rewrite of this tree's file, which is located at `path`.
     pub fn begin_rewrite(&mut self, disk: &dyn Disk, path: &Path) -> Result<(), EngineError> {
-        self.rewrite = Some(Rewrite::begin(disk, path, self.options.copy_cache_bytes(), &self.health)?);
+        self.file_rewrite = Some(FileRewrite::begin(disk, path, self.options.rewrite_cache_bytes(), &self.health)?);
         Ok(())
     }
 
     /// Abandons the rewrite in progress. The partial copy is closed, but not deleted.
     pub fn abandon_rewrite(&mut self) {
-        self.rewrite = None;
+        self.file_rewrite = None;
     }
 
     /// Copies the next portion of the file, which occupies `bytes` on disk. Returns true if the copy is complete and
     /// has replaced the file.
     pub fn rewrite_step(&mut self, disk: &dyn Disk, path: &Path, bytes: u64) -> Result<bool, EngineError> {
         assert!(!self.is_flushing(), "cannot copy rows for a rewrite during a flush");
-        let mut rewrite = self.rewrite.take().expect("a rewrite is in progress");
+        let mut rewrite = self.file_rewrite.take().expect("a rewrite is in progress");
         if rewrite.copy_step(&self.tables, (self.options.segment_bytes / REWRITE_STEPS_PER_SEGMENT).max(1))? {
-            self.rewrite = Some(rewrite);
+            self.file_rewrite = Some(rewrite);
             return Ok(false);
         }
         probe!(DiskSpace, "a running node rewrites a file that is mostly free");
         close(disk, &temp_path(path), rewrite.finish(&self.database)?, &self.health)?;
         rename_temp(disk, path)?;
         // Reopen the copy with the full cache size, because redb cannot resize the cache of an open file.
-        let file = disk.open(path).map_err(EngineError::disk)?;
+        let file = disk.open(path).map_err(EngineError::from_redb)?;
         let database = open_database(file, self.options.file_cache_bytes(), self.health.clone())?;
         let old = std::mem::replace(&mut self.database, database);
         self.reopen_tables()?;

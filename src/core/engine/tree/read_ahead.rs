@@ -13,7 +13,7 @@ use bytes::Bytes;
 use crate::{
     engine::{
         BlockingMode, EngineError, Table,
-        tree::flushed::{FlushedTables, FromStored},
+        tree::flushed::{FlushedTables, FromStoredValue},
         value_log::{StoredValue, pointer::ValuePointer},
     },
     probe::probe,
@@ -22,18 +22,18 @@ use crate::{
 
 /// Maximum size of the look-ahead window in rows. The window doubles up to this size, so that a short scan wastes few
 /// reads.
-const ROWS_MAX: usize = 32;
+const WINDOW_ROWS_MAX: usize = 32;
 /// Maximum size of the look-ahead window in rows while values are uncached. It is larger because only a few of the rows
 /// may have a value in the value log.
-const COLD_ROWS_MAX: usize = 1024;
+const COLD_WINDOW_ROWS_MAX: usize = 1024;
 /// The look-ahead window stops growing once its values total this many bytes.
-const BYTES_MAX: Threshold<u64> = threshold!("read-ahead-bytes", 64 << 10);
+const WINDOW_BYTES_MAX: Threshold<u64> = threshold!("read-ahead-bytes", 64 << 10);
 /// Maximum gap in bytes between two values that are read together. Reading such a gap is cheaper than another system
 /// call.
 const COALESCED_READ_GAP_BYTES_MAX: u64 = 4 << 10;
 /// Minimum number of bytes of the value log that a long scan reads ahead at an uncached value. It is small because a
 /// scan alternates between extents, and the page cache must retain this much of each.
-const WINDOW_BYTES: u64 = 32 << 10;
+const VALUE_READ_AHEAD_BYTES: u64 = 32 << 10;
 
 /// A value that is already in memory, or a pointer to one that has yet to be read from the value log.
 pub enum ValueOrPointer {
@@ -47,10 +47,10 @@ impl From<Bytes> for ValueOrPointer {
     }
 }
 
-impl FromStored for ValueOrPointer {
+impl FromStoredValue for ValueOrPointer {
     fn read(_: &FlushedTables, _: Table, _: &[u8], row: StoredValue) -> Result<ValueOrPointer, EngineError> {
         Ok(match row {
-            StoredValue::Value(value) => ValueOrPointer::Value(Bytes::copy_from_slice(value)),
+            StoredValue::Inline(value) => ValueOrPointer::Value(Bytes::copy_from_slice(value)),
             StoredValue::Pointer(pointer) => ValueOrPointer::Pointer(pointer),
         })
     }
@@ -77,8 +77,8 @@ impl<I: Iterator<Item = Row<ValueOrPointer>>> ReadAhead<I> {
 
     /// Fills the look-ahead window, starting with `first`. Returns the value pointers in it, each with the index of its
     /// row.
-    fn look_ahead(&mut self, first: Row<ValueOrPointer>) -> Vec<(ValuePointer, usize)> {
-        let mut pointers = Vec::with_capacity(self.next_window_rows.min(ROWS_MAX));
+    fn fill_window(&mut self, first: Row<ValueOrPointer>) -> Vec<(ValuePointer, usize)> {
+        let mut pointers = Vec::with_capacity(self.next_window_rows.min(WINDOW_ROWS_MAX));
         let mut bytes = 0;
         for row in std::iter::once(first).chain(&mut self.rows).take(self.next_window_rows) {
             let has_failed = row.is_err();
@@ -91,45 +91,45 @@ impl<I: Iterator<Item = Row<ValueOrPointer>>> ReadAhead<I> {
                 Err(_) => {}
             }
             self.window.push_back(row);
-            if has_failed || bytes >= BYTES_MAX.get() {
+            if has_failed || bytes >= WINDOW_BYTES_MAX.get() {
                 break;
             }
         }
-        self.next_window_rows = self.next_window_rows.max(ROWS_MAX.min(2 * self.next_window_rows));
+        self.next_window_rows = self.next_window_rows.max(WINDOW_ROWS_MAX.min(2 * self.next_window_rows));
         pointers
     }
 
     /// Replaces `pointers` with their values. Uncached values are read only if the current thread may block.
-    fn read_neighbours(&mut self, mut pointers: Vec<(ValuePointer, usize)>) -> Result<(), EngineError> {
+    fn resolve_value_pointers(&mut self, mut pointers: Vec<(ValuePointer, usize)>) -> Result<(), EngineError> {
         let end = |pointer: &ValuePointer| pointer.offset + u64::from(pointer.bytes);
         // Leave very large values to be read individually, which avoids a copy.
-        pointers.retain(|(pointer, _)| u64::from(pointer.bytes) < BYTES_MAX.get());
+        pointers.retain(|(pointer, _)| u64::from(pointer.bytes) < WINDOW_BYTES_MAX.get());
         pointers.sort_unstable_by_key(|(pointer, _)| pointer.offset);
         let mut cold_runs = Vec::new();
         let runs =
             pointers.chunk_by(|(a, _), (b, _)| (end(a)..=end(a) + COALESCED_READ_GAP_BYTES_MAX).contains(&b.offset));
         for run in runs {
-            if !self.read_adjacent(run, false)? {
+            if !self.read_adjacent_values(run, false)? {
                 cold_runs.push(run);
             }
         }
         if cold_runs.is_empty() || BlockingMode::for_table(self.table) != BlockingMode::Blocking {
             return Ok(());
         }
-        self.next_window_rows = (2 * self.next_window_rows).clamp(ROWS_MAX, COLD_ROWS_MAX);
+        self.next_window_rows = (2 * self.next_window_rows).clamp(WINDOW_ROWS_MAX, COLD_WINDOW_ROWS_MAX);
         // A long scan reads ahead further, because the values of its later rows are stored right after the values that
         // it reads now.
-        let bytes_min = if self.next_window_rows == COLD_ROWS_MAX { WINDOW_BYTES } else { 0 };
+        let bytes_min = if self.next_window_rows == COLD_WINDOW_ROWS_MAX { VALUE_READ_AHEAD_BYTES } else { 0 };
         for run in &cold_runs {
             let start = run[0].0.offset;
             self.tables.expect_value_log().read_ahead(start, bytes_min.max(end(&run[run.len() - 1].0) - start));
         }
-        cold_runs.into_iter().try_for_each(|run| self.read_adjacent(run, true).map(drop))
+        cold_runs.into_iter().try_for_each(|run| self.read_adjacent_values(run, true).map(drop))
     }
 
     /// Reads a group of adjacent values with one system call, and replaces the pointers of those that are intact.
     /// Returns false if the values are not cached and `may_wait` is false.
-    fn read_adjacent(&mut self, run: &[(ValuePointer, usize)], may_wait: bool) -> Result<bool, EngineError> {
+    fn read_adjacent_values(&mut self, run: &[(ValuePointer, usize)], may_wait: bool) -> Result<bool, EngineError> {
         let first = &run[0].0;
         let last = &run[run.len() - 1].0;
         probe!(Engine, run.len() > 1, "a scan reads several long values at once");
@@ -172,9 +172,9 @@ impl<I: Iterator<Item = Row<ValueOrPointer>>> Iterator for ReadAhead<I> {
         if self.window.is_empty() {
             let pointers = match self.rows.next()? {
                 Ok((key, ValueOrPointer::Value(value))) => return Some(Ok((key, value))),
-                first => self.look_ahead(first),
+                first => self.fill_window(first),
             };
-            if let Err(error) = self.read_neighbours(pointers) {
+            if let Err(error) = self.resolve_value_pointers(pointers) {
                 return Some(Err(error));
             }
         }

@@ -23,7 +23,7 @@ use crate::{
 pub struct RetiredExtentsAndFiles {
     /// The current version of the tree. Each flush creates a new one.
     current_version: TreeVersion,
-    versions: BTreeMap<TreeVersion, Weak<FlushedTables>>,
+    tables_by_tree_version: BTreeMap<TreeVersion, Weak<FlushedTables>>,
     /// The offset of each freed extent, with the range of versions that can read it.
     extents: BTreeMap<u64, Range<TreeVersion>>,
     replaced_files: Vec<ReplacedFile>,
@@ -36,21 +36,21 @@ pub struct RetiredExtentsAndFiles {
 struct ReplacedFile {
     _database: Database,
     bytes: u64,
-    versions: Range<TreeVersion>,
+    tree_versions: Range<TreeVersion>,
 }
 
 impl RetiredExtentsAndFiles {
     /// Returns the version that the flush in progress will create.
-    pub fn next_version(&self) -> TreeVersion {
+    pub fn next_tree_version(&self) -> TreeVersion {
         self.current_version.next()
     }
 
     /// Retires the current version, `tables`, and advances the version number. `extents` lists the extents that the new
     /// version does not need, each with its offset and the first version that could read it.
-    pub fn retire_version(&mut self, tables: &Arc<FlushedTables>, extents: Vec<(u64, TreeVersion)>) {
+    pub fn retire_tree_version(&mut self, tables: &Arc<FlushedTables>, extents: Vec<(u64, TreeVersion)>) {
         let tables = Arc::downgrade(tables);
         planted!(FreeExtentUnderOpenReadView, let tables = Weak::new());
-        self.versions.insert(self.current_version, tables);
+        self.tables_by_tree_version.insert(self.current_version, tables);
         self.current_version = self.current_version.next();
         self.extents.extend(extents.into_iter().map(|(offset, first)| (offset, first..self.current_version)));
     }
@@ -60,7 +60,7 @@ impl RetiredExtentsAndFiles {
     pub fn retire_file(&mut self, database: Database, bytes: u64) {
         let versions =
             std::mem::replace(&mut self.first_version_of_current_file, self.current_version)..self.current_version;
-        self.replaced_files.push(ReplacedFile { _database: database, bytes, versions });
+        self.replaced_files.push(ReplacedFile { _database: database, bytes, tree_versions: versions });
     }
 
     /// Registers the unused extents of the value log that start at `offsets`. No version of the tree refers to them, so
@@ -69,7 +69,7 @@ impl RetiredExtentsAndFiles {
         self.extents.extend(offsets.into_iter().map(|offset| (offset, TreeVersion(0)..TreeVersion(0))));
     }
 
-    pub fn bytes_of_files(&self) -> u64 {
+    pub fn replaced_file_bytes(&self) -> u64 {
         self.replaced_files.iter().map(|file| file.bytes).sum()
     }
 
@@ -78,11 +78,11 @@ impl RetiredExtentsAndFiles {
     pub fn retained_sorted_run_bytes(&self, current: &DeferredRows) -> usize {
         let mut runs = BTreeMap::new();
         let mut slots = 0;
-        for tables in self.versions.values().filter_map(Weak::upgrade) {
+        for tables in self.tables_by_tree_version.values().filter_map(Weak::upgrade) {
             runs.extend(
-                tables.deferred.runs().filter(|(flush, _)| current.oldest_flush.is_none_or(|oldest| *flush < oldest)),
+                tables.deferred_rows.runs().filter(|(flush, _)| current.oldest_flush.is_none_or(|oldest| *flush < oldest)),
             );
-            slots += tables.deferred.index_bytes();
+            slots += tables.deferred_rows.index_bytes();
         }
         runs.values().sum::<usize>() + slots
     }
@@ -90,23 +90,23 @@ impl RetiredExtentsAndFiles {
     /// Returns whether any retired extent or file is no longer visible to a view, so that [`Self::take_unreferenced`]
     /// would release it.
     pub fn has_unreferenced(&self) -> bool {
-        let mut versions = self.extents.values().chain(self.replaced_files.iter().map(|file| &file.versions));
-        versions.any(|versions| !is_held_by_view(&self.versions, versions))
+        let mut versions = self.extents.values().chain(self.replaced_files.iter().map(|file| &file.tree_versions));
+        versions.any(|versions| !is_any_version_in_use(&self.tables_by_tree_version, versions))
     }
 
     /// Closes the retired files that no view can read, and returns the offsets of the extents that none can read, in
     /// ascending order.
-    pub fn take_unreferenced(&mut self) -> Vec<u64> {
-        self.versions.retain(|_, tables| tables.strong_count() > 0);
-        self.replaced_files.retain(|file| is_held_by_view(&self.versions, &file.versions));
+    pub fn take_unreferenced_extents(&mut self) -> Vec<u64> {
+        self.tables_by_tree_version.retain(|_, tables| tables.strong_count() > 0);
+        self.replaced_files.retain(|file| is_any_version_in_use(&self.tables_by_tree_version, &file.tree_versions));
         self.extents
-            .extract_if(.., |_, versions| !is_held_by_view(&self.versions, versions))
+            .extract_if(.., |_, versions| !is_any_version_in_use(&self.tables_by_tree_version, versions))
             .map(|(offset, _)| offset)
             .collect()
     }
 }
 
 /// Returns whether any view still holds a version in the range `wanted`.
-fn is_held_by_view(versions: &BTreeMap<TreeVersion, Weak<FlushedTables>>, wanted: &Range<TreeVersion>) -> bool {
+fn is_any_version_in_use(versions: &BTreeMap<TreeVersion, Weak<FlushedTables>>, wanted: &Range<TreeVersion>) -> bool {
     versions.range(wanted.clone()).any(|(_, tables)| tables.strong_count() > 0)
 }

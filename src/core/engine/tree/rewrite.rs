@@ -24,73 +24,73 @@ use crate::{
         tree::{
             files::{create_database, temp_path},
             flushed::FlushedTables,
-            index::{Index, KEYS_WITH_METADATA_TABLE},
+            index::{RowMetadataIndex, KEYS_WITH_METADATA_TABLE},
             rows::{ROW_OVERHEAD_BYTES, Row, write_rows},
-            runs::{MERGED_SPANS_TABLE, RUNS},
-            wal_position::{STARTUP_COUNT_TABLE, WAL_POSITION},
+            runs::{MERGED_SPANS_TABLE, SORTED_RUNS_TABLE},
+            wal_position::{STARTUP_COUNT_TABLE, WAL_POSITION_TABLE},
         },
-        value_log::extents::EXTENTS,
+        value_log::extents::EXTENTS_TABLE,
     },
     env::Disk,
 };
 
 /// A rewrite in progress: the new file, and how far the copy has advanced.
-pub struct Rewrite {
-    database: Database,
+pub struct FileRewrite {
+    new_database: Database,
     /// The next row to copy: the index of its table in [`Table::ALL_IN_WAL`], and its key.
-    next_row: (usize, Vec<u8>),
+    next_table_and_key: (usize, Vec<u8>),
 }
 
-impl Rewrite {
+impl FileRewrite {
     /// Starts a rewrite of the file at `path` by creating the temporary file for its copy.
     pub fn begin(
         disk: &dyn Disk,
         path: &Path,
         cache_bytes: usize,
         health: &Arc<DiskHealth>,
-    ) -> Result<Rewrite, EngineError> {
-        let file = disk.create(&temp_path(path)).map_err(EngineError::disk)?;
-        Ok(Rewrite { database: create_database(file, cache_bytes, health.clone())?, next_row: (0, Vec::new()) })
+    ) -> Result<FileRewrite, EngineError> {
+        let file = disk.create(&temp_path(path)).map_err(EngineError::from_redb)?;
+        Ok(FileRewrite { new_database: create_database(file, cache_bytes, health.clone())?, next_table_and_key: (0, Vec::new()) })
     }
 
     /// Writes `rows` to the new file. Every flush must pass its rows here too, because the copy may already be past
     /// their keys.
     pub fn write(&self, rows: &[Row], old: &FlushedTables) -> Result<(), EngineError> {
-        let transaction = self.database.begin_write().map_err(EngineError::disk)?;
+        let transaction = self.new_database.begin_write().map_err(EngineError::from_redb)?;
         write_rows(&transaction, rows, old.index.as_ref(), |_, _, _, _| Ok(()))?;
-        transaction.commit().map_err(EngineError::disk)
+        transaction.commit().map_err(EngineError::from_redb)
     }
 
     /// Copies about `bytes` more bytes of rows from `old`. Returns whether any rows remain.
     pub fn copy_step(&mut self, old: &FlushedTables, mut bytes: usize) -> Result<bool, EngineError> {
         let mut rows = Vec::new();
         let tables = if old.header_count.is_some() { Table::ALL_IN_WAL } else { Table::ALL };
-        while let Some(&table) = tables.get(self.next_row.0).filter(|_| bytes > 0) {
-            let mut cursor = old.btree_table(table).cursor(&self.next_row.1, &[]);
+        while let Some(&table) = tables.get(self.next_table_and_key.0).filter(|_| bytes > 0) {
+            let mut cursor = old.btree_table(table).cursor(&self.next_table_and_key.1, &[]);
             while let Some((key, value)) = cursor.peek()?.filter(|_| bytes > 0) {
                 bytes = bytes.saturating_sub(ROW_OVERHEAD_BYTES + key.len() + value.len());
                 rows.push((table, Key::new(key), Some(Bytes::copy_from_slice(value))));
                 cursor.advance();
             }
-            self.next_row = match cursor.peek()? {
-                Some((key, _)) => (self.next_row.0, key.to_vec()),
-                None => (self.next_row.0 + 1, Vec::new()),
+            self.next_table_and_key = match cursor.peek()? {
+                Some((key, _)) => (self.next_table_and_key.0, key.to_vec()),
+                None => (self.next_table_and_key.0 + 1, Vec::new()),
             };
         }
-        self.write(&rows, old).map(|()| self.next_row.0 < tables.len())
+        self.write(&rows, old).map(|()| self.next_table_and_key.0 < tables.len())
     }
 
     /// Copies the engine's internal tables from `old`, commits the new file durably, and returns it.
     pub fn finish(self, old: &Database) -> Result<Database, EngineError> {
-        let mut transaction = self.database.begin_write().map_err(EngineError::disk)?;
+        let mut transaction = self.new_database.begin_write().map_err(EngineError::from_redb)?;
         transaction.set_quick_repair(true);
         Table::ALL
             .iter()
             .try_for_each(|table| transaction.open_table(table.definition()).map(drop))
-            .map_err(EngineError::disk)?;
-        copy_internal_tables(&old.begin_read().map_err(EngineError::disk)?, &transaction)?;
-        transaction.commit().map_err(EngineError::disk)?;
-        Ok(self.database)
+            .map_err(EngineError::from_redb)?;
+        copy_internal_tables(&old.begin_read().map_err(EngineError::from_redb)?, &transaction)?;
+        transaction.commit().map_err(EngineError::from_redb)?;
+        Ok(self.new_database)
     }
 }
 
@@ -99,34 +99,34 @@ impl Rewrite {
 fn copy_internal_tables(from: &ReadTransaction, to: &WriteTransaction) -> Result<(), EngineError> {
     // The entries of the header table and of the index were already written when the rows were copied. Create both
     // tables here, in case no row had an entry in them.
-    let names = Vec::from_iter(from.list_tables().map_err(EngineError::disk)?.map(|table| table.name().to_owned()));
+    let names = Vec::from_iter(from.list_tables().map_err(EngineError::from_redb)?.map(|table| table.name().to_owned()));
     if names.iter().any(|name| name == Table::Headers.definition().name()) {
-        to.open_table(Table::Headers.definition()).map_err(EngineError::disk)?;
+        to.open_table(Table::Headers.definition()).map_err(EngineError::from_redb)?;
     }
     if names.iter().any(|name| name == KEYS_WITH_METADATA_TABLE.name()) {
-        Index::create(to, false).map_err(EngineError::disk)?;
+        RowMetadataIndex::create(to, false).map_err(EngineError::from_redb)?;
     }
-    copy(WAL_POSITION, from, to)?;
-    copy(STARTUP_COUNT_TABLE, from, to)?;
-    copy(EXTENTS, from, to)?;
-    copy(MERGED_SPANS_TABLE, from, to)?;
-    copy(RUNS, from, to)
+    copy_table(WAL_POSITION_TABLE, from, to)?;
+    copy_table(STARTUP_COUNT_TABLE, from, to)?;
+    copy_table(EXTENTS_TABLE, from, to)?;
+    copy_table(MERGED_SPANS_TABLE, from, to)?;
+    copy_table(SORTED_RUNS_TABLE, from, to)
 }
 
 /// Copies a table, if it exists.
-fn copy<K: redb::Key + 'static, V: redb::Value + 'static>(
+fn copy_table<K: redb::Key + 'static, V: redb::Value + 'static>(
     table: TableDefinition<K, V>,
     from: &ReadTransaction,
     to: &WriteTransaction,
 ) -> Result<(), EngineError> {
     let rows = match from.open_table(table) {
         Err(redb::TableError::TableDoesNotExist(_)) => return Ok(()),
-        rows => rows.map_err(EngineError::disk)?,
+        rows => rows.map_err(EngineError::from_redb)?,
     };
-    let mut copy = to.open_table(table).map_err(EngineError::disk)?;
-    for row in rows.iter().map_err(EngineError::disk)? {
-        let (key, value) = row.map_err(EngineError::disk)?;
-        copy.insert(key.value(), value.value()).map_err(EngineError::disk)?;
+    let mut copy = to.open_table(table).map_err(EngineError::from_redb)?;
+    for row in rows.iter().map_err(EngineError::from_redb)? {
+        let (key, value) = row.map_err(EngineError::from_redb)?;
+        copy.insert(key.value(), value.value()).map_err(EngineError::from_redb)?;
     }
     Ok(())
 }

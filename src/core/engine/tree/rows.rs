@@ -13,7 +13,7 @@ use crate::{
         tree::{
             backend::BLOCK_BYTES,
             flushed::FlushedTables,
-            index::{Index, stored_row_needs_indexing},
+            index::{RowMetadataIndex, stored_row_needs_indexing},
         },
         value_log::extents::Extents,
     },
@@ -26,7 +26,7 @@ use crate::{
 const PREFETCHED_ROWS: Threshold<usize> = threshold!("flush-prefetch-rows", 256);
 
 /// Minimum number of rows that must be adjacent in the B-tree to be worth a bulk insert or removal.
-const BULK_ROWS_MIN: Threshold<usize> = threshold!("cursor-rows", 16);
+const BULK_WRITE_ROWS_MIN: Threshold<usize> = threshold!("cursor-rows", 16);
 
 /// The approximate overhead of a row in redb, in bytes, in addition to its key and value.
 pub const ROW_OVERHEAD_BYTES: usize = 64;
@@ -40,12 +40,12 @@ pub type Row = (Table, Key, Option<Bytes>);
 pub fn write_rows(
     transaction: &WriteTransaction,
     rows: &[Row],
-    index: Option<&Index>,
+    index: Option<&RowMetadataIndex>,
     mut on_change: impl FnMut(Table, &[u8], Option<&[u8]>, Option<&[u8]>) -> Result<(), EngineError>,
 ) -> Result<usize, EngineError> {
     let mut replaced_bytes = 0;
     for rows in rows.chunk_by(|a, b| a.0 == b.0) {
-        let mut tree_table = transaction.open_table(rows[0].0.definition()).map_err(EngineError::disk)?;
+        let mut tree_table = transaction.open_table(rows[0].0.definition()).map_err(EngineError::from_redb)?;
         let mut reflagged = Vec::new();
         let mut on_written = |nth: usize, old: Option<&[u8]>| {
             let (table, key, new) = &rows[nth];
@@ -74,7 +74,7 @@ type OnRowWritten<'a> = &'a mut dyn FnMut(usize, Option<&[u8]>) -> Result<(), En
 
 /// Writes the rows of one table, and returns the number of B-tree lookups that this took.
 fn write_table(tree_table: &mut WritableTable, rows: &[Row], on_written: OnRowWritten) -> Result<usize, EngineError> {
-    let bulk_rows_min = BULK_ROWS_MIN.get();
+    let bulk_rows_min = BULK_WRITE_ROWS_MIN.get();
     let mut next = 0;
     let mut next_try = 0;
     let mut lookups = 0;
@@ -102,7 +102,7 @@ fn write_table(tree_table: &mut WritableTable, rows: &[Row], on_written: OnRowWr
             Some(new) => tree_table.insert(&key[..], &new[..]),
             None => tree_table.remove(&key[..]),
         };
-        let old = old.map_err(EngineError::disk)?;
+        let old = old.map_err(EngineError::from_redb)?;
         on_written(next, old.as_ref().map(|old| old.value()))?;
         next += 1;
         lookups += 1;
@@ -117,17 +117,17 @@ fn insert_into_gap(
     rows: &[Row],
     on_written: OnRowWritten,
 ) -> Result<usize, EngineError> {
-    let mut gap = tree_table.lower_bound_mut(Bound::Included(&rows[0].1[..])).map_err(EngineError::disk)?;
-    let end = gap.peek_next().map_err(EngineError::disk)?.map(|(key, _)| Key::new(key.value()));
+    let mut gap = tree_table.lower_bound_mut(Bound::Included(&rows[0].1[..])).map_err(EngineError::from_redb)?;
+    let end = gap.peek_next().map_err(EngineError::from_redb)?.map(|(key, _)| Key::new(key.value()));
     let fits = |(_, key, new): &&Row| new.is_some() && end.as_ref().is_none_or(|end| key < end);
-    let count = Some(rows.iter().take_while(fits).count()).filter(|count| *count >= BULK_ROWS_MIN.get()).unwrap_or(0);
+    let count = Some(rows.iter().take_while(fits).count()).filter(|count| *count >= BULK_WRITE_ROWS_MIN.get()).unwrap_or(0);
     probe!(Engine, count > 0, "a flush fills new leaves with neighbouring rows");
     for (nth, (_, key, new)) in rows[..count].iter().enumerate() {
         let new = new.as_deref().expect("only insertions were counted");
         gap.insert_before(&key[..], new).map_err(|error| EngineError::Disk(error.to_string()))?;
         on_written(nth, None)?;
     }
-    gap.close().map_err(EngineError::disk)?;
+    gap.close().map_err(EngineError::from_redb)?;
     Ok(count)
 }
 
@@ -140,15 +140,15 @@ fn remove_adjacent_rows(
 ) -> Result<usize, EngineError> {
     planted!(FlushNoRemovals, return Ok(0));
     let first = &rows[0].1[..];
-    let mut tree = tree_table.range(first..).map_err(EngineError::disk)?;
-    let mut next = tree.next().transpose().map_err(EngineError::disk)?;
+    let mut tree = tree_table.range(first..).map_err(EngineError::from_redb)?;
+    let mut next = tree.next().transpose().map_err(EngineError::from_redb)?;
     let mut count = 0;
     for (_, key, _) in rows.iter().take_while(|(_, _, new)| new.is_none()) {
         match &next {
             Some((other, _)) if *other.value() < **key => break,
             Some((own, old)) if *own.value() == **key => {
                 on_written(count, Some(old.value()))?;
-                next = tree.next().transpose().map_err(EngineError::disk)?;
+                next = tree.next().transpose().map_err(EngineError::from_redb)?;
             }
             _ => on_written(count, None)?,
         }
@@ -156,7 +156,7 @@ fn remove_adjacent_rows(
     }
     drop((next, tree));
     probe!(Engine, count > 1, "a flush removes neighbouring rows together");
-    tree_table.retain_in(first..=&rows[count - 1].1[..], |_, _| false).map_err(EngineError::disk)?;
+    tree_table.retain_in(first..=&rows[count - 1].1[..], |_, _| false).map_err(EngineError::from_redb)?;
     Ok(count)
 }
 
@@ -177,12 +177,12 @@ pub fn write_rows_prefetched(
         let scattered = rows.iter().filter(|_| are_dense.next() != Some(&true));
         let scattered = Vec::from_iter(scattered.map(|(_, key, _)| &key[..]));
         // Prefetch only after a recent cache miss: it costs an extra lookup per key, which is wasted on cached data.
-        if !scattered.is_empty() && health.take_recent_miss() {
+        if !scattered.is_empty() && health.take_recent_cache_miss() {
             probe!(Engine, "a flush reads the leaves of many rows side by side");
             before.btree_table(rows[0].0).prefetch(scattered)?;
         }
         replaced_bytes += write_rows(transaction, rows, before.index.as_ref(), |table, key, old, new| {
-            if before.value_log.is_some() && table.has_long_values() {
+            if before.value_log.is_some() && table.uses_value_log() {
                 new.map_or(Ok(()), |row| extents.update_live_bytes(key, row, 1))?;
                 old.map_or(Ok(()), |row| extents.update_live_bytes(key, row, -1))?;
             }

@@ -23,8 +23,8 @@ use crate::{
         key::Key,
         numbers::FlushNumber,
         tree::{
-            cold_pages::OnMiss,
-            deferred::{DeferredRow, DeferredRows, Run, Span},
+            cold_pages::CacheMissPolicy,
+            deferred::{DeferredRow, DeferredRows, SortedRun, InclusiveKeyRange},
             rows,
         },
     },
@@ -33,17 +33,17 @@ use crate::{
 };
 
 /// The redb table that holds the sorted runs in chunks, keyed by flush number and chunk number.
-pub const RUNS: TableDefinition<(u64, u32), &[u8]> = TableDefinition::new("runs");
+pub const SORTED_RUNS_TABLE: TableDefinition<(u64, u32), &[u8]> = TableDefinition::new("runs");
 /// The redb table that records how far the sorted runs have been merged into the B-tree. It maps each flush number to
 /// the flush that started the current sweep over the key space ([`DeferredRows::sweep_start_flush`]), and to the key spans
 /// that the flush merged.
-pub const MERGED_SPANS_TABLE: TableDefinition<u64, (u64, Vec<SpanKeys>)> = TableDefinition::new("slices");
+pub const MERGED_SPANS_TABLE: TableDefinition<u64, (u64, Vec<SpanBounds>)> = TableDefinition::new("slices");
 
-type SpanKeys = (&'static [u8], &'static [u8]);
+type SpanBounds = (&'static [u8], &'static [u8]);
 
 /// The size in bytes of a stored chunk of a run. It is slightly below a power of two, because redb rounds a page up to
 /// one.
-const CHUNK_BYTES: Threshold<usize> = threshold!("run-piece-bytes", (64 << 10) - 64);
+const RUN_CHUNK_BYTES: Threshold<usize> = threshold!("run-piece-bytes", (64 << 10) - 64);
 /// The chunk number of the empty chunk that ends a stored run. Its presence records that the flush has also saved its
 /// row in [`MERGED_SPANS_TABLE`].
 pub const END_MARKER_CHUNK: u32 = u32::MAX;
@@ -51,15 +51,15 @@ pub const END_MARKER_CHUNK: u32 = u32::MAX;
 const READ_AHEAD_CHUNKS: u32 = 32;
 
 /// Returns the number of the last flush that saved a run, or zero if there is none.
-pub fn last_flush(transaction: &ReadTransaction) -> Result<FlushNumber, redb::Error> {
-    Ok(FlushNumber(transaction.open_table(RUNS)?.last()?.map_or(0, |(key, _)| key.value().0)))
+pub fn last_flush_with_run(transaction: &ReadTransaction) -> Result<FlushNumber, redb::Error> {
+    Ok(FlushNumber(transaction.open_table(SORTED_RUNS_TABLE)?.last()?.map_or(0, |(key, _)| key.value().0)))
 }
 
 /// Loads the rows that wait in the file's sorted runs to be merged into the B-tree. Returns `None` if the runs exceed
 /// `bytes_max` bytes.
-pub fn open(transaction: &ReadTransaction, mut bytes_max: usize) -> Result<Option<DeferredRows>, redb::Error> {
+pub fn load_deferred_rows(transaction: &ReadTransaction, mut bytes_max: usize) -> Result<Option<DeferredRows>, redb::Error> {
     let (table, mut encoded, mut flushes_with_slice) =
-        (transaction.open_table(RUNS)?, BTreeMap::<_, Vec<u8>>::new(), Vec::new());
+        (transaction.open_table(SORTED_RUNS_TABLE)?, BTreeMap::<_, Vec<u8>>::new(), Vec::new());
     for chunk in table.iter()? {
         let (key, chunk) = chunk?;
         let (flush, nth) = key.value();
@@ -68,9 +68,9 @@ pub fn open(transaction: &ReadTransaction, mut bytes_max: usize) -> Result<Optio
         if has_slice {
             flushes_with_slice.push(flush);
         }
-        if nth.is_multiple_of(READ_AHEAD_CHUNKS) && chunk.value().len() == CHUNK_BYTES.get() {
+        if nth.is_multiple_of(READ_AHEAD_CHUNKS) && chunk.value().len() == RUN_CHUNK_BYTES.get() {
             for next in nth + 1..=nth + READ_AHEAD_CHUNKS {
-                OnMiss::ReadAhead.run(|| table.get((flush, next))).transpose()?;
+                CacheMissPolicy::ReadAhead.run_read_with_policy(|| table.get((flush, next))).transpose()?;
             }
         }
         let Some(bytes_left) = bytes_max.checked_sub(chunk.value().len()) else { return Ok(None) };
@@ -79,8 +79,8 @@ pub fn open(transaction: &ReadTransaction, mut bytes_max: usize) -> Result<Optio
         // Trim the previous run's buffer, whose spare capacity could otherwise double the memory used.
         encoded.range_mut(..FlushNumber(flush)).next_back().into_iter().for_each(|(_, run)| run.shrink_to_fit());
     }
-    let runs = encoded.into_iter().map(|(flush, bytes)| Run::decode(flush, bytes).ok_or_else(truncated_run_error));
-    still_deferred(transaction, runs.collect::<Result<_, _>>()?, &flushes_with_slice).map(Some)
+    let runs = encoded.into_iter().map(|(flush, bytes)| SortedRun::decode(flush, bytes).ok_or_else(truncated_run_error));
+    load_unmerged_rows(transaction, runs.collect::<Result<_, _>>()?, &flushes_with_slice).map(Some)
 }
 
 fn truncated_run_error() -> redb::Error {
@@ -90,9 +90,9 @@ fn truncated_run_error() -> redb::Error {
 /// Returns the rows of the sorted `runs` that still have to be merged into the B-tree. A row is left out if a later run
 /// overwrites it, or if one of `flushes_with_slice` has already merged it. [`MERGED_SPANS_TABLE`] records the key spans that each
 /// of those flushes merged.
-pub fn still_deferred(
+pub fn load_unmerged_rows(
     transaction: &ReadTransaction,
-    runs: Vec<Run>,
+    runs: Vec<SortedRun>,
     flushes_with_slice: &[u64],
 ) -> Result<DeferredRows, redb::Error> {
     let table = match transaction.open_table(MERGED_SPANS_TABLE) {
@@ -121,12 +121,12 @@ pub struct RunMerger {
 #[derive(Default)]
 struct RunReader {
     bytes: BytesMut,
-    next_chunk: u32,
+    next_chunk_number: u32,
 }
 
 impl RunMerger {
     pub fn new(transaction: &ReadTransaction) -> Result<RunMerger, redb::Error> {
-        let table = transaction.open_table(RUNS)?;
+        let table = transaction.open_table(SORTED_RUNS_TABLE)?;
         let mut merge = RunMerger { next_rows: BTreeMap::new() };
         let mut first = 0;
         while let Some((key, _)) = table.range((first, 0)..)?.next().transpose()? {
@@ -139,8 +139,8 @@ impl RunMerger {
 
     /// Returns up to `rows_max` further rows. `transaction` may be newer than that of the previous call, as long as it
     /// has the same runs.
-    pub fn take(&mut self, transaction: &ReadTransaction, rows_max: usize) -> Result<Vec<rows::Row>, redb::Error> {
-        let table = transaction.open_table(RUNS)?;
+    pub fn take_next_rows(&mut self, transaction: &ReadTransaction, rows_max: usize) -> Result<Vec<rows::Row>, redb::Error> {
+        let table = transaction.open_table(SORTED_RUNS_TABLE)?;
         let mut rows = Vec::<rows::Row>::new();
         while let Some(first) = self.next_rows.first_entry() {
             let is_replaced = rows.last().is_some_and(|(_, last, _)| *last == first.key().0);
@@ -171,25 +171,25 @@ impl RunMerger {
                 self.next_rows.insert((key, Reverse(flush)), (value, reader));
                 return Ok(());
             }
-            let Some(chunk) = table.get((flush, reader.next_chunk))? else {
+            let Some(chunk) = table.get((flush, reader.next_chunk_number))? else {
                 return if reader.bytes.is_empty() { Ok(()) } else { Err(truncated_run_error()) };
             };
             reader.bytes.extend_from_slice(chunk.value());
-            reader.next_chunk += 1;
+            reader.next_chunk_number += 1;
         }
     }
 }
 
 /// Saves the sorted run of `flush`, and the key spans of its slice (the rows that it merges from the runs into the
 /// B-tree). Must be called in the transaction that finishes writing those rows.
-pub fn save(
+pub fn save_sorted_run(
     FlushNumber(flush): FlushNumber,
-    run: &Run,
-    (FlushNumber(round), slice): (FlushNumber, &[Span]),
+    run: &SortedRun,
+    (FlushNumber(round), slice): (FlushNumber, &[InclusiveKeyRange]),
     transaction: &WriteTransaction,
 ) -> Result<(), redb::Error> {
-    let mut runs = transaction.open_table(RUNS)?;
-    for (nth, chunk) in (0..).zip(run.encoded().chunks(CHUNK_BYTES.get())) {
+    let mut runs = transaction.open_table(SORTED_RUNS_TABLE)?;
+    for (nth, chunk) in (0..).zip(run.encoded().chunks(RUN_CHUNK_BYTES.get())) {
         runs.insert((flush, nth), chunk)?;
     }
     if !slice.is_empty() {
@@ -201,8 +201,8 @@ pub fn save(
 }
 
 /// Removes the sorted runs of all flushes before `flush`, and the records of the key spans that those flushes merged.
-pub fn remove_before(FlushNumber(flush): FlushNumber, transaction: &WriteTransaction) -> Result<(), redb::Error> {
-    let mut runs = transaction.open_table(RUNS)?;
+pub fn remove_runs_before(FlushNumber(flush): FlushNumber, transaction: &WriteTransaction) -> Result<(), redb::Error> {
+    let mut runs = transaction.open_table(SORTED_RUNS_TABLE)?;
     let mut slices = transaction.open_table(MERGED_SPANS_TABLE)?;
     while runs.first()?.is_some_and(|(key, _)| key.value().0 < flush) {
         runs.pop_first()?;

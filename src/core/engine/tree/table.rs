@@ -16,7 +16,7 @@ use crate::{
         key::end_bound,
         tree::{
             backend::BLOCK_BYTES,
-            cold_pages::{OnMiss, PageLoader},
+            cold_pages::{CacheMissPolicy, PageLoader},
         },
     },
     types::{KeyRange, Order},
@@ -26,26 +26,26 @@ use crate::{
 /// each miss, so that a short scan wastes few reads.
 const READ_AHEAD_LEAVES: (usize, usize) = (4, 64);
 
-pub type Definition = TableDefinition<'static, &'static [u8], &'static [u8]>;
+pub type RedbTableDefinition = TableDefinition<'static, &'static [u8], &'static [u8]>;
 type ValueGuard = OwnedAccessGuard<&'static [u8]>;
-type Rows = ReadOnlyTable<&'static [u8], &'static [u8]>;
+type ReadOnlyRedbTable = ReadOnlyTable<&'static [u8], &'static [u8]>;
 
 pub struct TreeTable {
     /// The open redb table, or `None` if the table consists of a single long row, in which case it is reopened for each
     /// read. redb keeps the root page of an open table in memory, outside its cache, and that page is large only if it
     /// holds a single long row. An 8 MB raft entry would otherwise pin 16 MB for every version of the tables that a
     /// view holds.
-    rows: Option<Rows>,
+    rows: Option<ReadOnlyRedbTable>,
     /// The logical table that determines the blocking mode of reads, and that cache misses report.
     logical_table: Table,
-    definition: Definition,
+    definition: RedbTableDefinition,
     transaction: Arc<ReadTransaction>,
     /// The handle for prefetching this table's pages, opened at the first cache miss. It is not cached here if the
     /// table is reopened for each read, that is, if `rows` is `None`.
     page_loader: OnceLock<PageLoader>,
 }
 
-fn is_one_long_row(rows: &Rows) -> Result<bool, StorageError> {
+fn is_one_long_row(rows: &ReadOnlyRedbTable) -> Result<bool, StorageError> {
     Ok(rows.len()? == 1 && rows.first()?.is_some_and(|(_, row)| row.value().len() > BLOCK_BYTES))
 }
 
@@ -53,43 +53,43 @@ impl TreeTable {
     /// Opens a table, or returns `None` if the file has no such table.
     pub fn open(
         transaction: &Arc<ReadTransaction>,
-        definition: Definition,
+        definition: RedbTableDefinition,
         logical_table: Table,
     ) -> Result<Option<Arc<TreeTable>>, EngineError> {
         let rows = match transaction.open_table(definition) {
             Err(TableError::TableDoesNotExist(_)) => return Ok(None),
-            rows => rows.map_err(EngineError::disk)?,
+            rows => rows.map_err(EngineError::from_redb)?,
         };
-        let rows = (!is_one_long_row(&rows).map_err(EngineError::disk)?).then_some(rows);
+        let rows = (!is_one_long_row(&rows).map_err(EngineError::from_redb)?).then_some(rows);
         let transaction = transaction.clone();
         Ok(Some(Arc::new(TreeTable { rows, logical_table, definition, transaction, page_loader: OnceLock::new() })))
     }
 
     pub fn len(&self) -> Result<u64, EngineError> {
-        self.rows.as_ref().map_or(Ok(1), Rows::len).map_err(EngineError::disk)
+        self.rows.as_ref().map_or(Ok(1), ReadOnlyRedbTable::len).map_err(EngineError::from_redb)
     }
 
     #[inline]
-    fn with_rows<T>(&self, read: impl FnOnce(&Rows) -> Result<T, StorageError>) -> Result<T, EngineError> {
+    fn with_rows<T>(&self, read: impl FnOnce(&ReadOnlyRedbTable) -> Result<T, StorageError>) -> Result<T, EngineError> {
         let found = match &self.rows {
             Some(rows) => read(rows),
-            None => read(&self.transaction.open_table(self.definition).map_err(EngineError::disk)?),
+            None => read(&self.transaction.open_table(self.definition).map_err(EngineError::from_redb)?),
         };
-        found.map_err(EngineError::disk)
+        found.map_err(EngineError::from_redb)
     }
 
     #[inline]
     pub fn get(&self, key: &[u8]) -> Result<Option<ValueGuard>, EngineError> {
         let on_miss = if BlockingMode::for_table(self.logical_table) == BlockingMode::Blocking {
-            OnMiss::Wait
+            CacheMissPolicy::Wait
         } else {
-            OnMiss::AbortRead
+            CacheMissPolicy::AbortRead
         };
-        on_miss.run(|| self.with_rows(|rows| rows.get_owned(key))).unwrap_or_else(|| self.get_cold(key))
+        on_miss.run_read_with_policy(|| self.with_rows(|rows| rows.get_owned(key))).unwrap_or_else(|| self.get_after_cache_miss(key))
     }
 
     #[cold]
-    fn get_cold(&self, key: &[u8]) -> Result<Option<ValueGuard>, EngineError> {
+    fn get_after_cache_miss(&self, key: &[u8]) -> Result<Option<ValueGuard>, EngineError> {
         BlockingMode::ensure_may_block(CacheMiss {
             table: self.logical_table,
             key: key.to_vec(),
@@ -114,8 +114,8 @@ impl TreeTable {
             end,
             order,
             range: None,
-            row: None,
-            is_consumed: true,
+            current_row: None,
+            is_row_consumed: true,
             read_ahead_leaves: READ_AHEAD_LEAVES.0,
         }
     }
@@ -144,33 +144,33 @@ pub struct Cursor {
     /// The underlying redb iterator. An uncached page invalidates it, after which it is reopened.
     range: Option<OwnedRange<&'static [u8], &'static [u8]>>,
     /// The last row that was read, or `None` before the first row and at the end.
-    row: Option<(ValueGuard, ValueGuard)>,
+    current_row: Option<(ValueGuard, ValueGuard)>,
     /// Whether `row` has been consumed, so that [`Self::peek`] must read the next one.
-    is_consumed: bool,
+    is_row_consumed: bool,
     /// The number of leaves to read ahead at the next cache miss.
     read_ahead_leaves: usize,
 }
 
 /// A key and its value.
-pub type Pair<'a> = (&'a [u8], &'a [u8]);
+pub type KeyValuePair<'a> = (&'a [u8], &'a [u8]);
 
 impl Cursor {
     /// Returns the current row, or `None` at the end. Repeated calls return the same row until [`Self::advance`] is
     /// called.
     #[inline]
-    pub fn peek(&mut self) -> Result<Option<Pair<'_>>, EngineError> {
-        if self.is_consumed {
-            match OnMiss::AbortRead.run(|| self.read_next()) {
+    pub fn peek(&mut self) -> Result<Option<KeyValuePair<'_>>, EngineError> {
+        if self.is_row_consumed {
+            match CacheMissPolicy::AbortRead.run_read_with_policy(|| self.read_next()) {
                 Some(read) => read?,
-                None => self.read_cold()?,
+                None => self.read_after_cache_miss()?,
             }
         }
-        Ok(self.row.as_ref().map(|(key, value)| (key.value(), value.value())))
+        Ok(self.current_row.as_ref().map(|(key, value)| (key.value(), value.value())))
     }
 
     #[inline]
     pub fn advance(&mut self) {
-        self.is_consumed = self.row.is_some();
+        self.is_row_consumed = self.current_row.is_some();
     }
 
     fn read_next(&mut self) -> Result<(), EngineError> {
@@ -178,7 +178,7 @@ impl Cursor {
             Some(range) => range,
             None => {
                 let mut bounds = (Bound::Included(&self.start[..]), end_bound(&self.end));
-                match (&self.row, self.order) {
+                match (&self.current_row, self.order) {
                     (None, _) => {}
                     (Some((last, _)), Order::Ascending) => bounds.0 = Bound::Excluded(last.value()),
                     (Some((last, _)), Order::Descending) => bounds.1 = Bound::Excluded(last.value()),
@@ -187,16 +187,16 @@ impl Cursor {
                 self.range.insert(range)
             }
         };
-        self.row = self.order.next(range).transpose().map_err(EngineError::disk)?;
-        self.is_consumed = false;
+        self.current_row = self.order.next(range).transpose().map_err(EngineError::from_redb)?;
+        self.is_row_consumed = false;
         Ok(())
     }
 
     #[cold]
-    fn read_cold(&mut self) -> Result<(), EngineError> {
+    fn read_after_cache_miss(&mut self) -> Result<(), EngineError> {
         self.range = None;
         let mut rest = KeyRange { start: self.start.clone(), end: self.end.clone() };
-        match (&self.row, self.order) {
+        match (&self.current_row, self.order) {
             (None, _) => {}
             (Some((last, _)), Order::Ascending) => rest.start = KeyRange::of_key(last.value()).end,
             (Some((last, _)), Order::Descending) => rest.end = last.value().to_vec(),

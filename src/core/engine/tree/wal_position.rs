@@ -8,7 +8,7 @@ use crate::engine::{
 };
 
 /// The redb table that holds the WAL position (batch number and checksum) of the last batch in the file.
-pub const WAL_POSITION: TableDefinition<(), (u64, u64)> = TableDefinition::new("mark");
+pub const WAL_POSITION_TABLE: TableDefinition<(), (u64, u64)> = TableDefinition::new("mark");
 
 /// The redb table that counts startups, so that each one can resume the WAL with a unique record.
 pub const STARTUP_COUNT_TABLE: TableDefinition<(), u64> = TableDefinition::new("starts");
@@ -17,25 +17,25 @@ pub const STARTUP_COUNT_TABLE: TableDefinition<(), u64> = TableDefinition::new("
 /// layout, which has no value log.
 pub fn initialise(transaction: &WriteTransaction, position: WalPosition) -> Result<(), EngineError> {
     for table in Table::ALL {
-        transaction.open_table(table.definition()).map_err(EngineError::disk)?;
+        transaction.open_table(table.definition()).map_err(EngineError::from_redb)?;
     }
     put_wal_position(transaction, position)?;
     put_format(transaction, REDB_ONLY_FORMAT_VERSION)
 }
 
 pub fn put_wal_position(transaction: &WriteTransaction, position: WalPosition) -> Result<(), EngineError> {
-    let mut table = transaction.open_table(WAL_POSITION).map_err(EngineError::disk)?;
-    table.insert((), (position.number.0, position.checksum)).map(drop).map_err(EngineError::disk)
+    let mut table = transaction.open_table(WAL_POSITION_TABLE).map_err(EngineError::from_redb)?;
+    table.insert((), (position.last_batch_number.0, position.checksum)).map(drop).map_err(EngineError::from_redb)
 }
 
 /// Returns the WAL position of the last batch that the redb file contains.
 pub fn read_wal_position(transaction: &ReadTransaction) -> Result<WalPosition, EngineError> {
     let row =
-        transaction.open_table(WAL_POSITION).map_err(EngineError::disk)?.get_owned(()).map_err(EngineError::disk)?;
+        transaction.open_table(WAL_POSITION_TABLE).map_err(EngineError::from_redb)?.get_owned(()).map_err(EngineError::from_redb)?;
     let (number, checksum) = row
         .ok_or_else(|| EngineError::CorruptRow("the data file lacks the WAL position of its last batch".into()))?
         .value();
-    Ok(WalPosition { number: BatchNumber(number), checksum })
+    Ok(WalPosition { last_batch_number: BatchNumber(number), checksum })
 }
 
 /// Durably increments the startup counter, and returns its new value. The commit also ensures that the WAL position

@@ -7,7 +7,7 @@ use crate::probe::probe;
 
 /// The size in bytes of the window that a sequential scan reads instead of a single page. Windows are aligned to this
 /// size, so that they do not overlap.
-const WINDOW_BYTES: u64 = 128 << 10;
+const SCAN_READ_AHEAD_BYTES: u64 = 128 << 10;
 /// Maximum distance in bytes at which a page counts as adjacent to an earlier read. Some distance is allowed because
 /// branch pages lie between the leaves.
 const ADJACENT_DISTANCE_BYTES_MAX: u64 = 8 << 10;
@@ -22,7 +22,7 @@ pub struct RecentScanReads(VecDeque<Range<u64>>);
 impl RecentScanReads {
     /// Returns the byte range to read when a scan misses `page`: a whole aligned window if the page is near a recent
     /// read, and otherwise only the page.
-    pub fn widen(&mut self, page: Range<u64>) -> Range<u64> {
+    pub fn read_range_for_miss(&mut self, page: Range<u64>) -> Range<u64> {
         let is_near = |read: &Range<u64>| {
             read.start <= page.end + ADJACENT_DISTANCE_BYTES_MAX && page.start <= read.end + ADJACENT_DISTANCE_BYTES_MAX
         };
@@ -32,7 +32,7 @@ impl RecentScanReads {
             Some(index) => {
                 probe!(Engine, "a scan reads neighbouring leaves at once");
                 self.0.remove(index);
-                page.start / WINDOW_BYTES * WINDOW_BYTES..page.end.next_multiple_of(WINDOW_BYTES)
+                page.start / SCAN_READ_AHEAD_BYTES * SCAN_READ_AHEAD_BYTES..page.end.next_multiple_of(SCAN_READ_AHEAD_BYTES)
             }
             None => page,
         };
@@ -51,7 +51,7 @@ mod tests {
 
     fn reads_for(pages: impl Iterator<Item = u64>) -> (usize, u64) {
         let mut wide = RecentScanReads::default();
-        let reads = pages.map(|page| wide.widen(page * 4096..(page + 1) * 4096));
+        let reads = pages.map(|page| wide.read_range_for_miss(page * 4096..(page + 1) * 4096));
         let reads = BTreeSet::from_iter(reads.map(|read| (read.start, read.end)));
         (reads.len(), reads.iter().map(|(start, end)| (end - start) / 4096).sum())
     }

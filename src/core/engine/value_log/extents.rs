@@ -28,7 +28,7 @@ use crate::{
 };
 
 /// The redb table that maps each extent's offset to its length, its live bytes and its flush number.
-pub const EXTENTS: TableDefinition<u64, (u64, u64, u64)> = TableDefinition::new("extents");
+pub const EXTENTS_TABLE: TableDefinition<u64, (u64, u64, u64)> = TableDefinition::new("extents");
 
 struct Extent {
     bytes: u64,
@@ -38,17 +38,17 @@ struct Extent {
     /// elsewhere.
     last_touched_by_flush: FlushNumber,
     /// The first version of the tree that can contain pointers into this extent.
-    first_version: TreeVersion,
+    first_referencing_tree_version: TreeVersion,
 }
 
 /// The extents of the value log: those in use, and those that are freed but not yet released.
 #[derive(Default)]
 pub struct Extents {
-    used: BTreeMap<u64, Extent>,
+    in_use_by_offset: BTreeMap<u64, Extent>,
     /// The length of each freed extent that a view may still read, by offset.
-    free: BTreeMap<u64, u64>,
+    freed_lengths_by_offset: BTreeMap<u64, u64>,
     /// The offsets of the extents whose rows in [`EXTENTS`] are out of date.
-    dirty: BTreeSet<u64>,
+    dirty_offsets: BTreeSet<u64>,
 }
 
 /// Rounds `bytes` up to a whole number of blocks.
@@ -62,48 +62,48 @@ impl Extents {
     pub fn open(transaction: &ReadTransaction, length: u64) -> Result<(Extents, Vec<u64>), redb::Error> {
         let mut extents = Extents::default();
         let mut end = 0;
-        for row in transaction.open_table(EXTENTS)?.iter()? {
+        for row in transaction.open_table(EXTENTS_TABLE)?.iter()? {
             let (offset, (bytes, live_bytes, flush)) = row.map(|(offset, extent)| (offset.value(), extent.value()))?;
-            extents.used.insert(
+            extents.in_use_by_offset.insert(
                 offset,
-                Extent { bytes, live_bytes, last_touched_by_flush: FlushNumber(flush), first_version: TreeVersion(0) },
+                Extent { bytes, live_bytes, last_touched_by_flush: FlushNumber(flush), first_referencing_tree_version: TreeVersion(0) },
             );
             if end < offset {
-                extents.free.insert(end, offset - end);
+                extents.freed_lengths_by_offset.insert(end, offset - end);
             }
             end = offset + round_up_to_blocks(bytes);
         }
         if end < length {
-            extents.free.insert(end, length - end);
+            extents.freed_lengths_by_offset.insert(end, length - end);
         }
-        let gaps = extents.free.keys().copied().collect();
+        let gaps = extents.freed_lengths_by_offset.keys().copied().collect();
         Ok((extents, gaps))
     }
 
     /// Returns the end of the last extent in use, which is the minimum length of the file.
-    pub fn end(&self) -> u64 {
-        self.used.last_key_value().map_or(0, |(offset, extent)| offset + extent.bytes)
+    pub fn used_end_offset(&self) -> u64 {
+        self.in_use_by_offset.last_key_value().map_or(0, |(offset, extent)| offset + extent.bytes)
     }
 
     /// Returns the highest flush number of any extent in use.
     pub fn last_flush(&self) -> FlushNumber {
-        self.used.values().map(|extent| extent.last_touched_by_flush).max().unwrap_or_default()
+        self.in_use_by_offset.values().map(|extent| extent.last_touched_by_flush).max().unwrap_or_default()
     }
 
     /// Returns the total size of all extents, and the size of their live records, in bytes.
     pub fn total_and_live_bytes(&self) -> (u64, u64) {
-        self.used.values().fold((0, 0), |(all, live), extent| (all + extent.bytes, live + extent.live_bytes))
+        self.in_use_by_offset.values().fold((0, 0), |(all, live), extent| (all + extent.bytes, live + extent.live_bytes))
     }
 
     /// Returns the total size in bytes of the extents that belong to `flush` or a later flush.
-    pub fn bytes_since(&self, flush: FlushNumber) -> u64 {
-        self.used.values().filter(|extent| extent.last_touched_by_flush >= flush).map(|extent| extent.bytes).sum()
+    pub fn bytes_since_flush(&self, flush: FlushNumber) -> u64 {
+        self.in_use_by_offset.values().filter(|extent| extent.last_touched_by_flush >= flush).map(|extent| extent.bytes).sum()
     }
 
     /// Returns the offset of the first unused range with room for `bytes` bytes, which may be at the end of the file.
     pub fn find_gap(&self, bytes: u64) -> u64 {
-        let used = self.used.iter().map(|(offset, extent)| (*offset, extent.bytes));
-        let mut occupied: Vec<_> = used.chain(self.free.iter().map(|(offset, bytes)| (*offset, *bytes))).collect();
+        let used = self.in_use_by_offset.iter().map(|(offset, extent)| (*offset, extent.bytes));
+        let mut occupied: Vec<_> = used.chain(self.freed_lengths_by_offset.iter().map(|(offset, bytes)| (*offset, *bytes))).collect();
         occupied.sort();
         let mut end = 0;
         for (offset, length) in occupied {
@@ -118,23 +118,23 @@ impl Extents {
 
     /// Registers the extent that `flush` has written to this byte range.
     pub fn add(&mut self, Range { start, end }: Range<u64>, flush: FlushNumber, first_version: TreeVersion) {
-        let used_end = self.used.range(..end).next_back().map(|(offset, extent)| offset + extent.bytes);
-        let free_end = self.free.range(..end).next_back().map(|(offset, bytes)| offset + bytes);
+        let used_end = self.in_use_by_offset.range(..end).next_back().map(|(offset, extent)| offset + extent.bytes);
+        let free_end = self.freed_lengths_by_offset.range(..end).next_back().map(|(offset, bytes)| offset + bytes);
         assert!(used_end.max(free_end) <= Some(start), "the extent {start}..{end} overlaps another one");
-        self.used
-            .insert(start, Extent { bytes: end - start, live_bytes: 0, last_touched_by_flush: flush, first_version });
-        self.dirty.insert(start);
+        self.in_use_by_offset
+            .insert(start, Extent { bytes: end - start, live_bytes: 0, last_touched_by_flush: flush, first_referencing_tree_version: first_version });
+        self.dirty_offsets.insert(start);
     }
 
     /// Returns the offset of the extent in use that contains file offset `byte`.
     pub fn containing(&self, byte: u64) -> Option<u64> {
-        let (offset, extent) = self.used.range(..byte).next_back()?;
+        let (offset, extent) = self.in_use_by_offset.range(..byte).next_back()?;
         (byte <= offset + extent.bytes).then_some(*offset)
     }
 
     /// Returns the length and the live bytes of each extent in use, by offset.
-    pub fn sizes(&self) -> BTreeMap<u64, (u64, u64)> {
-        self.used.iter().map(|(offset, extent)| (*offset, (extent.bytes, extent.live_bytes))).collect()
+    pub fn extent_sizes_by_offset(&self) -> BTreeMap<u64, (u64, u64)> {
+        self.in_use_by_offset.iter().map(|(offset, extent)| (*offset, (extent.bytes, extent.live_bytes))).collect()
     }
 
     /// Updates the live bytes of the extent that `row` points into. `sign` is 1 if the row was inserted into redb, and
@@ -144,10 +144,10 @@ impl Extents {
         let unknown = || {
             EngineError::Disk(format!("no extent accounts for the value at byte {} of the value log", pointer.offset))
         };
-        let (offset, extent) = self.used.range_mut(..pointer.offset).next_back().ok_or_else(unknown)?;
+        let (offset, extent) = self.in_use_by_offset.range_mut(..pointer.offset).next_back().ok_or_else(unknown)?;
         let live = extent.live_bytes.checked_add_signed(sign * pointer.record_bytes(key) as i64);
         extent.live_bytes = live.filter(|_| pointer.offset <= offset + extent.bytes).ok_or_else(unknown)?;
-        self.dirty.insert(*offset);
+        self.dirty_offsets.insert(*offset);
         Ok(())
     }
 
@@ -157,7 +157,7 @@ impl Extents {
     pub fn gc_candidates(&self, before: FlushNumber, share: f64, bytes_max: u64) -> Vec<(u64, u64)> {
         let share_of = |extent: &Extent| extent.live_bytes as f64 / extent.bytes as f64;
         let is_sparse = |extent: &Extent| extent.live_bytes > 0 && share_of(extent) <= share;
-        let old = self.used.iter().filter(|(_, extent)| extent.last_touched_by_flush < before);
+        let old = self.in_use_by_offset.iter().filter(|(_, extent)| extent.last_touched_by_flush < before);
         let mut sparse: Vec<_> = old.filter(|(_, extent)| is_sparse(extent)).collect();
         sparse.sort_by(|(_, a), (_, b)| share_of(a).total_cmp(&share_of(b)));
         let mut sum = 0;
@@ -171,10 +171,10 @@ impl Extents {
     /// Records that `flush` has copied the live values of the extent at `offset` elsewhere. The values still count as
     /// live in the old extent until their new pointers are merged into the B-tree, so this record keeps other flushes
     /// from collecting the extent again, even after a restart.
-    pub fn set_collected(&mut self, offset: u64, flush: FlushNumber) {
-        if let Some(extent) = self.used.get_mut(&offset) {
+    pub fn mark_garbage_collected(&mut self, offset: u64, flush: FlushNumber) {
+        if let Some(extent) = self.in_use_by_offset.get_mut(&offset) {
             extent.last_touched_by_flush = flush;
-            self.dirty.insert(offset);
+            self.dirty_offsets.insert(offset);
         }
     }
 
@@ -182,19 +182,19 @@ impl Extents {
     /// first tree version that could point into it.
     pub fn free_empty(&mut self, before: FlushNumber) -> Vec<(u64, TreeVersion)> {
         let empty: Vec<_> = self
-            .used
+            .in_use_by_offset
             .extract_if(.., |_, extent| extent.live_bytes == 0 && extent.last_touched_by_flush < before)
             .collect();
-        self.free.extend(empty.iter().map(|(offset, extent)| (*offset, extent.bytes)));
-        self.dirty.extend(empty.iter().map(|(offset, _)| offset));
-        empty.into_iter().map(|(offset, extent)| (offset, extent.first_version)).collect()
+        self.freed_lengths_by_offset.extend(empty.iter().map(|(offset, extent)| (*offset, extent.bytes)));
+        self.dirty_offsets.extend(empty.iter().map(|(offset, _)| offset));
+        empty.into_iter().map(|(offset, extent)| (offset, extent.first_referencing_tree_version)).collect()
     }
 
     /// Writes the extents that have changed since the last call to redb.
     pub fn save(&mut self, transaction: &WriteTransaction) -> Result<(), redb::Error> {
-        let mut table = transaction.open_table(EXTENTS)?;
-        for offset in std::mem::take(&mut self.dirty) {
-            match self.used.get(&offset) {
+        let mut table = transaction.open_table(EXTENTS_TABLE)?;
+        for offset in std::mem::take(&mut self.dirty_offsets) {
+            match self.in_use_by_offset.get(&offset) {
                 Some(extent) => {
                     table.insert(offset, (extent.bytes, extent.live_bytes, extent.last_touched_by_flush.0))?
                 }
@@ -207,8 +207,8 @@ impl Extents {
     /// Returns the space of the freed extent at `offset` to the file system.
     pub fn release(&mut self, offset: u64, values: &ValueLog) -> std::io::Result<()> {
         probe!(DiskSpace, "the space of long values returns to the disk");
-        let bytes = self.free.remove(&offset).expect("the extent was freed");
-        let last_free = self.free.last_key_value().map_or(0, |(offset, bytes)| offset + bytes);
-        values.release(offset..offset + round_up_to_blocks(bytes), self.end().max(last_free))
+        let bytes = self.freed_lengths_by_offset.remove(&offset).expect("the extent was freed");
+        let last_free = self.freed_lengths_by_offset.last_key_value().map_or(0, |(offset, bytes)| offset + bytes);
+        values.release_disk_space(offset..offset + round_up_to_blocks(bytes), self.used_end_offset().max(last_free))
     }
 }

@@ -28,7 +28,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use self::pointer::ValuePointer;
 use crate::{
-    engine::{BlockingMode, CacheMiss, EngineError, Table, health::DiskHealth, value_log::pointer::PREFIX_BYTES},
+    engine::{BlockingMode, CacheMiss, EngineError, Table, health::DiskHealth, value_log::pointer::INLINE_VALUE_PREFIX_BYTES},
     env::{File, ReadFault},
     types::abbreviate_key,
 };
@@ -75,7 +75,7 @@ impl From<Bytes> for RowPreview {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ValueSummary {
     /// The first bytes of the value, padded with zeros if it is shorter.
-    pub prefix: [u8; PREFIX_BYTES],
+    pub prefix: [u8; INLINE_VALUE_PREFIX_BYTES],
     /// The length of the value in bytes.
     pub bytes: usize,
     /// The hash of the key and the value, see [`row_hash`].
@@ -99,21 +99,21 @@ impl ValuePointer {
     }
 
     pub fn summary(&self) -> ValueSummary {
-        ValueSummary { prefix: self.prefix, bytes: self.bytes as usize, hash: u64::from_le_bytes(self.hash) }
+        ValueSummary { prefix: self.value_prefix, bytes: self.bytes as usize, hash: u64::from_le_bytes(self.hash) }
     }
 }
 
 /// A row as it is stored in redb: an inline value, or a pointer into the value log.
 pub enum StoredValue<'a> {
-    Value(&'a [u8]),
+    Inline(&'a [u8]),
     Pointer(ValuePointer),
 }
 
 impl StoredValue<'_> {
     pub fn parse(row: &[u8]) -> Result<StoredValue<'_>, EngineError> {
         match row.strip_prefix(&POINTER_OR_ESCAPE_PREFIX) {
-            None => Ok(StoredValue::Value(row)),
-            Some([ESCAPED_VALUE_BYTE, value @ ..]) => Ok(StoredValue::Value(value)),
+            None => Ok(StoredValue::Inline(row)),
+            Some([ESCAPED_VALUE_BYTE, value @ ..]) => Ok(StoredValue::Inline(value)),
             Some(pointer) => postcard::from_bytes(pointer)
                 .map(StoredValue::Pointer)
                 .map_err(|error| EngineError::CorruptRow(format!("invalid value log pointer: {error}"))),
@@ -122,7 +122,7 @@ impl StoredValue<'_> {
 }
 
 /// Encodes a value for inline storage in redb, escaping it if it could be mistaken for a pointer.
-pub fn escape(value: Bytes) -> Bytes {
+pub fn escape_inline_value(value: Bytes) -> Bytes {
     if value.starts_with(&POINTER_OR_ESCAPE_PREFIX) {
         [&POINTER_OR_ESCAPE_PREFIX[..], &[ESCAPED_VALUE_BYTE], &value].concat().into()
     } else {
@@ -145,7 +145,7 @@ pub fn put_record(records: &mut Vec<u8>, offset: u64, table: Table, key: &[u8], 
     let hash = row_hash(key, value).to_le_bytes();
     records.put_slice(value);
     let prefix = std::array::from_fn(|at| value.get(at).copied().unwrap_or(0));
-    let row = (POINTER_OR_ESCAPE_PREFIX, ValuePointer { offset, bytes: value.len() as u32, hash, prefix });
+    let row = (POINTER_OR_ESCAPE_PREFIX, ValuePointer { offset, bytes: value.len() as u32, hash, value_prefix: prefix });
     Bytes::copy_from_slice(postcard::to_slice(&row, &mut [0; 2 * size_of::<ValuePointer>()]).expect("any pointer fits"))
 }
 
@@ -338,7 +338,7 @@ impl ValueLog {
 
     /// Returns the range `bytes` to the file system, by truncating the file or punching a hole. `end` is the end of the
     /// last extent that is still needed.
-    pub fn release(&self, bytes: Range<u64>, end: u64) -> io::Result<()> {
+    pub fn release_disk_space(&self, bytes: Range<u64>, end: u64) -> io::Result<()> {
         self.health.corrupt_values.remove_range(bytes.clone());
         if end <= bytes.start {
             self.file.set_len(end)
@@ -385,6 +385,6 @@ impl ValueLog {
 
     fn record_fatal_error(&self, error: io::Error) -> EngineError {
         self.health.record_error(EngineError::io(&error));
-        EngineError::disk(error)
+        EngineError::from_redb(error)
     }
 }

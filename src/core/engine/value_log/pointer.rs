@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 /// The number of leading bytes of a value that are copied into its pointer.
-pub(crate) const PREFIX_BYTES: usize = 10;
+pub(crate) const INLINE_VALUE_PREFIX_BYTES: usize = 10;
 
 /// The location of a value in the value log, with its hash and its first bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
@@ -11,5 +11,5 @@ pub struct ValuePointer {
     pub offset: u64,
     pub bytes: u32,
     pub hash: [u8; 8],
-    pub prefix: [u8; PREFIX_BYTES],
+    pub value_prefix: [u8; INLINE_VALUE_PREFIX_BYTES],
 }

@@ -36,7 +36,7 @@ use crate::{
         memtable::layers::{self, Layer},
         numbers::BatchNumber,
         tree::files::parent_dir,
-        wal::record::{self, BatchChanges, EntryPosition, Record, checksum, is_start_marker},
+        wal::record::{self, BatchChanges, EntryPosition, Record, checksum, is_startup_marker},
     },
     env::{Disk, File},
     planted,
@@ -54,14 +54,14 @@ const SPARE_BUFFER_BYTES_MAX: usize = 1 << 20;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WalPosition {
     /// The sequence number of the batch before this position.
-    pub number: BatchNumber,
+    pub last_batch_number: BatchNumber,
     /// The checksum of that batch, which seeds the checksum of the next one.
     pub checksum: u64,
 }
 
 impl WalPosition {
     /// The WAL position of a newly created file.
-    pub const FIRST: WalPosition = WalPosition { number: BatchNumber(0), checksum: 0 };
+    pub const FIRST: WalPosition = WalPosition { last_batch_number: BatchNumber(0), checksum: 0 };
 }
 
 /// The batches that recovery found in one WAL segment and that are missing from redb.
@@ -71,7 +71,7 @@ pub struct RecoveredSegment {
     /// The WAL position of the segment's last batch.
     pub wal_position: WalPosition,
     /// The file offset and the bytes of the records that are not known to have been synced.
-    unsynced: (usize, Vec<u8>),
+    unsynced_records: (usize, Vec<u8>),
 }
 
 /// An open WAL file, with its append position and write buffer.
@@ -79,17 +79,17 @@ pub struct RecoveredSegment {
 pub struct WalFile {
     file: Arc<dyn File>,
     /// The index of the active segment, 0 or 1.
-    segment: usize,
+    active_segment_index: usize,
     /// The offset of the next record within the active segment.
     offset: usize,
     /// The size in bytes of a segment in the file.
     segment_bytes: usize,
     /// The usable size in bytes of a segment, at most `segment_bytes`.
-    segment_limit: usize,
+    usable_segment_bytes: usize,
     last_position: WalPosition,
     is_synced: bool,
     /// Encoded records that were appended but not yet written to the file.
-    unwritten: Vec<u8>,
+    unwritten_records: Vec<u8>,
     /// An empty buffer that replaces `unwritten` when its records are taken for writing.
     spare_buffer: Vec<u8>,
 }
@@ -124,24 +124,24 @@ impl WalFile {
     pub fn create(disk: &dyn Disk, path: &Path, segment_bytes: usize) -> Result<(), EngineError> {
         let make = || {
             let file = disk.create(path)?;
-            let mut bytes = encode_header(WalPosition::FIRST.number.0);
+            let mut bytes = encode_header(WalPosition::FIRST.last_batch_number.0);
             bytes.resize(HEADER_BYTES + 2 * segment_bytes, 0);
             file.write_at(0, &bytes)?;
             file.sync()?;
             disk.sync_dir(parent_dir(path))
         };
-        make().map_err(EngineError::disk)
+        make().map_err(EngineError::from_redb)
     }
 
     /// Returns whether a batch was ever committed to the WAL at `path`.
-    pub fn was_used(disk: &dyn Disk, path: &Path) -> Result<bool, EngineError> {
-        let file = disk.open(path).map_err(EngineError::disk)?;
+    pub fn has_ever_committed(disk: &dyn Disk, path: &Path) -> Result<bool, EngineError> {
+        let file = disk.open(path).map_err(EngineError::from_redb)?;
         let mut bytes = encode_header(0);
         // A file that is shorter than its header was left incomplete by a power failure.
-        if file.len().map_err(EngineError::disk)? < bytes.len() as u64 {
+        if file.len().map_err(EngineError::from_redb)? < bytes.len() as u64 {
             return Ok(false);
         }
-        file.read_at(0, &mut bytes).map_err(EngineError::disk)?;
+        file.read_at(0, &mut bytes).map_err(EngineError::from_redb)?;
         Ok(decode_header(&bytes).is_some_and(|number| number > 0))
     }
 
@@ -152,7 +152,7 @@ impl WalFile {
         path: &Path,
         flushed: WalPosition,
     ) -> Result<(WalFile, Vec<RecoveredSegment>), EngineError> {
-        disk.disable_copy_on_write(path).map_err(EngineError::disk)?;
+        disk.disable_copy_on_write(path).map_err(EngineError::from_redb)?;
         match Self::read(disk, path, flushed)? {
             (wal, found, true) => Ok((wal, found)),
             (.., false) => Err(missing_batches_error(path)),
@@ -169,11 +169,11 @@ impl WalFile {
         let error = |what: &str| EngineError::Disk(format!("{}: {what}", path.display()));
         let file = disk.open(path).map_err(|found| match found.kind() {
             io::ErrorKind::NotFound => error("the write-ahead log is missing, so the latest commits are lost"),
-            _ => EngineError::disk(found),
+            _ => EngineError::from_redb(found),
         })?;
         file.advise_random_access();
-        let mut bytes = vec![0; file.len().map_err(EngineError::disk)? as usize];
-        file.read_at(0, &mut bytes).map_err(EngineError::disk)?;
+        let mut bytes = vec![0; file.len().map_err(EngineError::from_redb)? as usize];
+        file.read_at(0, &mut bytes).map_err(EngineError::from_redb)?;
         let truncated_error = || missing_batches_error(path);
         let (header, segments) = bytes
             .split_at_checked(HEADER_BYTES)
@@ -188,28 +188,28 @@ impl WalFile {
         let (unwritten, spare_buffer) = Default::default();
         let mut wal = WalFile {
             file,
-            segment: 0,
+            active_segment_index: 0,
             offset,
             segment_bytes,
-            segment_limit,
+            usable_segment_bytes: segment_limit,
             last_position: flushed,
             is_synced: false,
-            unwritten,
+            unwritten_records: unwritten,
             spare_buffer,
         };
         let mut found = Vec::new();
-        while let Some((segment, records)) = next_records(segments, wal.last_position) {
+        while let Some((segment, records)) = find_next_segment(segments, wal.last_position) {
             let mut rows = Layer::new();
             let mut synced = 0;
-            (wal.segment, wal.offset) = (segment, 0);
+            (wal.active_segment_index, wal.offset) = (segment, 0);
             for record in records {
                 let batch =
                     record.decode(&rows).ok_or_else(|| error("this build cannot decode a write-ahead log record"))?;
-                if is_start_marker(&batch) {
-                    rows = layers::clear_new_flags(rows);
+                if is_startup_marker(&batch) {
+                    rows = layers::clear_new_row_flags(rows);
                 }
                 layers::merge(&mut rows, batch);
-                wal.last_position = WalPosition { number: BatchNumber(record.number), checksum: record.checksum };
+                wal.last_position = WalPosition { last_batch_number: BatchNumber(record.number), checksum: record.checksum };
                 wal.offset += record.bytes();
                 if record.number <= durable {
                     synced = wal.offset;
@@ -217,12 +217,12 @@ impl WalFile {
             }
             let unsynced = (wal.file_offset(synced), segments[segment][synced..wal.offset].to_vec());
             found.push(RecoveredSegment {
-                rows: layers::clear_new_flags(rows),
+                rows: layers::clear_new_row_flags(rows),
                 wal_position: wal.last_position,
-                unsynced,
+                unsynced_records: unsynced,
             });
         }
-        let is_complete = wal.last_position.number.0 >= durable;
+        let is_complete = wal.last_position.last_batch_number.0 >= durable;
         Ok((wal, found, is_complete))
     }
 
@@ -232,7 +232,7 @@ impl WalFile {
         // Rewrite the unsynced records. After a failed sync, Linux still serves them from the page cache, but never
         // persists them unless they are written again.
         planted!(TrustPageCache, let found = &[]);
-        for (position, records) in found.iter().map(|found| &found.unsynced).filter(|(_, records)| !records.is_empty())
+        for (position, records) in found.iter().map(|found| &found.unsynced_records).filter(|(_, records)| !records.is_empty())
         {
             probe!(Engine, "a start writes unsynced records of the journal again");
             self.file.write_at(*position as u64, records)?;
@@ -243,49 +243,49 @@ impl WalFile {
 
     /// Converts the offset `at` in the active segment to a file offset.
     fn file_offset(&self, at: usize) -> usize {
-        HEADER_BYTES + self.segment * self.segment_bytes + at
+        HEADER_BYTES + self.active_segment_index * self.segment_bytes + at
     }
 
     /// Limits the usable size of a segment to `bytes`, or to its size in the file if that is smaller.
-    pub fn limit_segments(&mut self, bytes: usize) {
-        self.segment_limit = bytes.min(self.segment_bytes);
+    pub fn limit_segment_size(&mut self, bytes: usize) {
+        self.usable_segment_bytes = bytes.min(self.segment_bytes);
     }
 
     /// Returns the usable size of a segment in bytes.
-    pub fn segment_limit(&self) -> usize {
-        self.segment_limit
+    pub fn usable_segment_bytes(&self) -> usize {
+        self.usable_segment_bytes
     }
 
     /// Returns how full the active segment is, from 0 to 1.
     pub fn segment_fill(&self) -> f64 {
-        self.offset as f64 / self.segment_limit as f64
+        self.offset as f64 / self.usable_segment_bytes as f64
     }
 
     /// Returns whether the active segment has room for `bytes` more bytes.
     pub fn has_space(&self, bytes: usize) -> bool {
-        self.offset + bytes <= self.segment_limit
+        self.offset + bytes <= self.usable_segment_bytes
     }
 
     /// Encodes `changes` as the next record in the write buffer. Nothing is written to the file yet.
     pub fn append(&mut self, changes: &BatchChanges, references: &[(usize, EntryPosition)]) {
-        let number = self.last_position.number.next();
-        let before = self.unwritten.len();
-        let checksum = record::encode(self.last_position.checksum, number.0, changes, references, &mut self.unwritten);
-        self.offset += self.unwritten.len() - before;
+        let number = self.last_position.last_batch_number.next();
+        let before = self.unwritten_records.len();
+        let checksum = record::encode(self.last_position.checksum, number.0, changes, references, &mut self.unwritten_records);
+        self.offset += self.unwritten_records.len() - before;
         assert!(self.has_space(0), "WAL record extends past the end of its segment");
-        self.last_position = WalPosition { number, checksum };
+        self.last_position = WalPosition { last_batch_number: number, checksum };
         self.is_synced = false;
     }
 
     pub fn has_unwritten(&self) -> bool {
-        !self.unwritten.is_empty()
+        !self.unwritten_records.is_empty()
     }
 
     /// Takes the buffered records. The caller must write them before any later records.
     pub fn take_unwritten(&mut self) -> PendingRecords {
-        let records = std::mem::replace(&mut self.unwritten, std::mem::take(&mut self.spare_buffer));
+        let records = std::mem::replace(&mut self.unwritten_records, std::mem::take(&mut self.spare_buffer));
         let file_offset = self.file_offset(self.offset - records.len());
-        PendingRecords { file: self.file.clone(), file_offset, records, last_batch: self.last_position.number }
+        PendingRecords { file: self.file.clone(), file_offset, records, last_batch: self.last_position.last_batch_number }
     }
 
     /// Keeps the buffer of written records for reuse, because a new vector would be copied each time it grows.
@@ -314,24 +314,24 @@ impl WalFile {
         let must_sync = !self.is_synced;
         planted!(FlushTooSoon, let must_sync = false);
         self.write(must_sync)?;
-        (self.segment, self.offset) = (1 - self.segment, 0);
+        (self.active_segment_index, self.offset) = (1 - self.active_segment_index, 0);
         Ok(())
     }
 
     /// Returns the WAL position that the next checkpoint records. A checkpoint uses up one batch number, as if it were
     /// the next batch.
     pub fn checkpoint_position(&self) -> WalPosition {
-        let number = self.last_position.number.next();
-        WalPosition { number, checksum: checksum(self.last_position.checksum, &number.0.to_le_bytes()) }
+        let number = self.last_position.last_batch_number.next();
+        WalPosition { last_batch_number: number, checksum: checksum(self.last_position.checksum, &number.0.to_le_bytes()) }
     }
 
     /// Resets the WAL after a checkpoint. All batches up to `checkpoint`, and that position itself, must be durable in
     /// redb.
     pub fn reset(&mut self, checkpoint: WalPosition) -> io::Result<()> {
         assert_eq!(checkpoint, self.checkpoint_position(), "a batch was appended during the checkpoint");
-        (self.segment, self.offset, self.last_position) = (0, 0, checkpoint);
-        self.unwritten.clear();
-        self.file.write_at(0, &encode_header(checkpoint.number.0))
+        (self.active_segment_index, self.offset, self.last_position) = (0, 0, checkpoint);
+        self.unwritten_records.clear();
+        self.file.write_at(0, &encode_header(checkpoint.last_batch_number.0))
     }
 }
 
@@ -340,7 +340,7 @@ fn missing_batches_error(path: &Path) -> EngineError {
 }
 
 /// Finds the segment that starts with the batch after `last`, and returns its index and its valid records.
-fn next_records(segments: [&[u8]; 2], last: WalPosition) -> Option<(usize, Vec<Record<'_>>)> {
+fn find_next_segment(segments: [&[u8]; 2], last: WalPosition) -> Option<(usize, Vec<Record<'_>>)> {
     segments
         .into_iter()
         .map(|segment| record::valid_records(segment, last.checksum))

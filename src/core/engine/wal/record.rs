@@ -7,7 +7,7 @@ use bytes::{Buf, BufMut, Bytes};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::{
-    engine::{Table, key::Key, memtable::changes::Changes},
+    engine::{Table, key::Key, memtable::changes::TableChanges},
     planted,
 };
 
@@ -21,50 +21,50 @@ const TABLE_HEADER_BYTES: usize = 1 + 4;
 const ROW_HEADER_BYTES: usize = 4 + 4;
 
 /// The value length that marks a deletion.
-const DELETED_LENGTH: u32 = u32::MAX;
+const DELETION_MARKER_LENGTH: u32 = u32::MAX;
 
 /// Flag in the encoded key length: the row did not exist before. Only written by an engine with a value log.
 const NEW_KEY_FLAG: u32 = 1 << 31;
 /// Flag in the encoded key length: the rest of the row is a [reference](crate::engine::wal::references) into a raft
 /// entry. The key is then followed by the first bytes of the row, the key of the entry, and the position in the entry.
 /// Only written by an engine with a value log.
-const REFERENCE_FLAG: u32 = 1 << 30;
+const RAFT_ENTRY_REFERENCE_FLAG: u32 = 1 << 30;
 /// The number of leading bytes of a row that are always stored inline and never referenced, because they contain the
 /// row's header.
 pub const INLINE_PREFIX_BYTES: usize = 32;
 
 /// The key prefix of the marker batch that each startup writes, see [`start_marker`].
-const START_MARKER_PREFIX: &[u8] = b"start ";
+const STARTUP_MARKER_PREFIX: &[u8] = b"start ";
 
 /// All changes of a batch, grouped by table.
-pub type BatchChanges = BTreeMap<Table, Changes>;
+pub type BatchChanges = BTreeMap<Table, TableChanges>;
 
 /// The key of a row in [`Table::Log`].
-pub type LogKey = [u8; 16];
+pub type RaftLogKey = [u8; 16];
 
 /// A byte position in a raft entry, measured from the end of the entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EntryPosition {
-    pub entry: LogKey,
+    pub entry_key: RaftLogKey,
     /// The number of bytes of the entry after this position.
-    pub bytes_after: u32,
+    pub bytes_to_entry_end: u32,
 }
 
 impl EntryPosition {
     /// Returns the `bytes` bytes of `entry` that end at this position, or `None` if they are out of range.
     pub fn referenced_bytes<'a>(&self, entry: &'a [u8], bytes: usize) -> Option<&'a [u8]> {
-        let end = entry.len().checked_sub(self.bytes_after as usize)?;
+        let end = entry.len().checked_sub(self.bytes_to_entry_end as usize)?;
         Some(&entry[end.checked_sub(bytes)?..end])
     }
 
     /// Returns the raft entry that this position refers to. Looks in the batch's own `changes` first, and then calls
     /// `earlier` to search the preceding batches of the segment.
-    pub fn entry<'a>(
+    pub fn find_raft_entry<'a>(
         &self,
         changes: &'a BatchChanges,
         earlier: impl FnOnce(&[u8]) -> Option<&'a Option<Bytes>>,
     ) -> Option<&'a Bytes> {
-        changes.get(&Table::Log).and_then(|entries| entries.get(&self.entry)).or_else(|| earlier(&self.entry))?.as_ref()
+        changes.get(&Table::Log).and_then(|entries| entries.get(&self.entry_key)).or_else(|| earlier(&self.entry_key))?.as_ref()
     }
 }
 
@@ -112,12 +112,12 @@ pub fn encode(
         for (index, (key, value)) in rows.iter().enumerate() {
             let reference = references.next_if(|(referring, _)| *table == Table::Data && *referring == index);
             let flags =
-                if key.is_new_row { NEW_KEY_FLAG } else { 0 } | if reference.is_some() { REFERENCE_FLAG } else { 0 };
+                if key.is_new_row { NEW_KEY_FLAG } else { 0 } | if reference.is_some() { RAFT_ENTRY_REFERENCE_FLAG } else { 0 };
             record.put_u32_le(key.len() as u32 | flags);
-            record.put_u32_le(value.as_ref().map_or(DELETED_LENGTH, |value| value.len() as u32));
+            record.put_u32_le(value.as_ref().map_or(DELETION_MARKER_LENGTH, |value| value.len() as u32));
             record.put_slice(key);
             let value = value.as_deref().unwrap_or_default();
-            let Some((_, EntryPosition { entry, bytes_after })) = reference else {
+            let Some((_, EntryPosition { entry_key: entry, bytes_to_entry_end: bytes_after })) = reference else {
                 record.put_slice(value);
                 continue;
             };
@@ -165,27 +165,27 @@ impl Record<'_> {
         let mut changes = BatchChanges::new();
         while !bytes.is_empty() {
             let table = *Table::ALL_IN_WAL.get(bytes.try_get_u8().ok()? as usize)?;
-            let mut rows = Changes::default();
+            let mut rows = TableChanges::default();
             for _ in 0..bytes.try_get_u32_le().ok()? {
                 let flags = bytes.try_get_u32_le().ok()?;
                 let value = bytes.try_get_u32_le().ok()?;
-                let key = Key::with_new_flag(
-                    take(&mut bytes, flags & !(NEW_KEY_FLAG | REFERENCE_FLAG))?,
+                let key = Key::with_new_row_flag(
+                    take_prefix(&mut bytes, flags & !(NEW_KEY_FLAG | RAFT_ENTRY_REFERENCE_FLAG))?,
                     flags & NEW_KEY_FLAG != 0,
                 );
-                if flags & REFERENCE_FLAG != 0 {
-                    let prefix = take(&mut bytes, INLINE_PREFIX_BYTES as u32)?;
-                    let entry = take(&mut bytes, 16)?.try_into().ok()?;
-                    let source = EntryPosition { entry, bytes_after: bytes.try_get_u32_le().ok()? };
-                    let entry = source.entry(&changes, |key| earlier.get(&Table::Log)?.get(key))?;
+                if flags & RAFT_ENTRY_REFERENCE_FLAG != 0 {
+                    let prefix = take_prefix(&mut bytes, INLINE_PREFIX_BYTES as u32)?;
+                    let entry = take_prefix(&mut bytes, 16)?.try_into().ok()?;
+                    let source = EntryPosition { entry_key: entry, bytes_to_entry_end: bytes.try_get_u32_le().ok()? };
+                    let entry = source.find_raft_entry(&changes, |key| earlier.get(&Table::Log)?.get(key))?;
                     let referenced =
                         source.referenced_bytes(entry, (value as usize).checked_sub(INLINE_PREFIX_BYTES)?)?;
                     rows.insert(key, Some([prefix, referenced].concat().into()));
                     continue;
                 }
-                let is_removed = value == DELETED_LENGTH;
+                let is_removed = value == DELETION_MARKER_LENGTH;
                 planted!(ReplayEmptyAsRemoved, let is_removed = is_removed || value == 0);
-                let value = if is_removed { None } else { Some(Bytes::copy_from_slice(take(&mut bytes, value)?)) };
+                let value = if is_removed { None } else { Some(Bytes::copy_from_slice(take_prefix(&mut bytes, value)?)) };
                 rows.insert(key, value);
             }
             changes.insert(table, rows);
@@ -194,7 +194,7 @@ impl Record<'_> {
     }
 }
 
-fn take<'a>(bytes: &mut &'a [u8], length: u32) -> Option<&'a [u8]> {
+fn take_prefix<'a>(bytes: &mut &'a [u8], length: u32) -> Option<&'a [u8]> {
     let (taken, rest) = bytes.split_at_checked(length as usize)?;
     *bytes = rest;
     Some(taken)
@@ -202,14 +202,14 @@ fn take<'a>(bytes: &mut &'a [u8], length: u32) -> Option<&'a [u8]> {
 
 /// Returns the marker batch for startup number `start`. It is unique to that startup and has no effect, because it
 /// deletes a row that never exists.
-pub fn start_marker(start: u64) -> BatchChanges {
-    let key = Key::new(&[START_MARKER_PREFIX, &start.to_be_bytes()].concat());
-    BatchChanges::from([(Table::Meta, Changes::from_iter([(key, None)]))])
+pub fn startup_marker_batch(start: u64) -> BatchChanges {
+    let key = Key::new(&[STARTUP_MARKER_PREFIX, &start.to_be_bytes()].concat());
+    BatchChanges::from([(Table::Meta, TableChanges::from_iter([(key, None)]))])
 }
 
 /// Returns whether `changes` is a startup marker built by [`start_marker`].
-pub fn is_start_marker(changes: &BatchChanges) -> bool {
-    changes.get(&Table::Meta).is_some_and(|rows| rows.iter().any(|(key, _)| key.starts_with(START_MARKER_PREFIX)))
+pub fn is_startup_marker(changes: &BatchChanges) -> bool {
+    changes.get(&Table::Meta).is_some_and(|rows| rows.iter().any(|(key, _)| key.starts_with(STARTUP_MARKER_PREFIX)))
 }
 
 #[cfg(test)]
@@ -220,7 +220,7 @@ mod tests {
     fn records_round_trip_for_every_table() {
         for &table in Table::ALL_IN_WAL {
             let rows =
-                Changes::from_iter([(Key::new(&[1]), Some(Bytes::from_static(b"v"))), (Key::new(&[2, 3]), None)]);
+                TableChanges::from_iter([(Key::new(&[1]), Some(Bytes::from_static(b"v"))), (Key::new(&[2, 3]), None)]);
             let changes = BatchChanges::from([(table, rows)]);
             let mut bytes = Vec::new();
             let sum = encode(7, 9, &changes, &[], &mut bytes);

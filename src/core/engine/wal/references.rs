@@ -11,7 +11,7 @@ use bytes::Bytes;
 use crate::{
     engine::{
         Table,
-        wal::record::{BatchChanges, EntryPosition, INLINE_PREFIX_BYTES, LogKey},
+        wal::record::{BatchChanges, EntryPosition, INLINE_PREFIX_BYTES, RaftLogKey},
     },
     probe::probe,
 };
@@ -26,26 +26,26 @@ const VALUE_SEARCH_SUFFIX_BYTES: usize = 8;
 
 /// Rows whose values also occur in raft entries. Each element is the row's index among the changes to [`Table::Data`],
 /// and the position in the entry at which the value ends.
-pub type References = Vec<(usize, EntryPosition)>;
+pub type RaftEntryReferences = Vec<(usize, EntryPosition)>;
 
 /// Finds where the values of rows occur in raft entries, and returns these references sorted by row index. Each of
 /// `hints` points to the end of the command that wrote a row. It becomes an exact reference if the row's value is found
 /// there, and is dropped otherwise.
-pub fn resolve_hints<'a>(
-    mut hints: References,
+pub fn resolve_reference_hints<'a>(
+    mut hints: RaftEntryReferences,
     changes: &'a BatchChanges,
     earlier: impl Fn(&[u8]) -> Option<&'a Option<Bytes>>,
-) -> References {
-    let Some(rows) = changes.get(&Table::Data) else { return References::new() };
-    let mut last: Option<(LogKey, Option<&Bytes>)> = None;
+) -> RaftEntryReferences {
+    let Some(rows) = changes.get(&Table::Data) else { return RaftEntryReferences::new() };
+    let mut last: Option<(RaftLogKey, Option<&Bytes>)> = None;
     hints.retain_mut(|(index, source)| {
-        last = last.filter(|(known, _)| *known == source.entry);
-        let (_, entry) = *last.get_or_insert_with(|| (source.entry, source.entry(changes, &earlier)));
+        last = last.filter(|(known, _)| *known == source.entry_key);
+        let (_, entry) = *last.get_or_insert_with(|| (source.entry_key, source.find_raft_entry(changes, &earlier)));
         let value = rows
             .get_index(*index)
             .and_then(|(_, row)| row.as_deref().filter(|row| row.len() >= REFERENCED_ROW_BYTES_MIN));
         let exact =
-            entry.zip(value).and_then(|(entry, row)| locate_value_end(&row[INLINE_PREFIX_BYTES..], entry, *source));
+            entry.zip(value).and_then(|(entry, row)| find_value_end_in_entry(&row[INLINE_PREFIX_BYTES..], entry, *source));
         exact.map(|exact| *source = exact).is_some()
     });
     hints.sort_by_key(|(index, _)| *index);
@@ -55,11 +55,11 @@ pub fn resolve_hints<'a>(
 }
 
 /// Returns the position in `entry` at which `tail` ends, searching a short distance back from the end of `command`.
-fn locate_value_end(tail: &[u8], entry: &[u8], command: EntryPosition) -> Option<EntryPosition> {
-    let before = &entry[..entry.len().checked_sub(command.bytes_after as usize)?];
+fn find_value_end_in_entry(tail: &[u8], entry: &[u8], command: EntryPosition) -> Option<EntryPosition> {
+    let before = &entry[..entry.len().checked_sub(command.bytes_to_entry_end as usize)?];
     let end = tail.last_chunk::<VALUE_SEARCH_SUFFIX_BYTES>()?;
     let more =
         before.windows(VALUE_SEARCH_SUFFIX_BYTES).rev().take(TRAILER_BYTES_MAX + 1).position(|bytes| bytes == end)?;
-    let position = EntryPosition { bytes_after: command.bytes_after + more as u32, ..command };
+    let position = EntryPosition { bytes_to_entry_end: command.bytes_to_entry_end + more as u32, ..command };
     (position.referenced_bytes(entry, tail.len())? == tail).then_some(position)
 }

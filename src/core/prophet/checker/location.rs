@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// Returns the replica move that improves the shard's isolation most, if there is one.
-pub fn check(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> CheckResult {
+pub fn check_replica_isolation(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> CheckResult {
     if cluster.location_labels().is_empty() || balance_blocker(cluster, heartbeat).is_some() {
         return CheckResult::Healthy;
     }
@@ -27,7 +27,7 @@ pub fn check(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> CheckResult {
         let reason = format!("{store} is {gain} labels further apart from the others than {}", peer.store);
         CheckResult::NeedsOperator(OperatorDraft {
             add: Some(store),
-            remove: Some(peer.replica),
+            replica_to_remove: Some(peer.replica),
             ..OperatorDraft::new(OperatorKind::SpreadLocations, reason)
         })
     })

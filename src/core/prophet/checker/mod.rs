@@ -29,7 +29,7 @@ pub struct OperatorDraft {
     /// The voter to transfer the leadership to.
     pub transfer_to: Option<ReplicaId>,
     /// The replica to remove in the last step. A leader transfers its leadership first.
-    pub remove: Option<ReplicaId>,
+    pub replica_to_remove: Option<ReplicaId>,
     /// Why the operator is needed, for logs and administrators.
     pub reason: String,
 }
@@ -37,6 +37,6 @@ pub struct OperatorDraft {
 impl OperatorDraft {
     /// Creates a draft without any steps.
     pub fn new(kind: OperatorKind, reason: impl Into<String>) -> OperatorDraft {
-        OperatorDraft { kind, add: None, promote: None, transfer_to: None, remove: None, reason: reason.into() }
+        OperatorDraft { kind, add: None, promote: None, transfer_to: None, replica_to_remove: None, reason: reason.into() }
     }
 }

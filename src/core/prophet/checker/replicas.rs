@@ -27,7 +27,7 @@ use crate::{
 };
 
 /// Checks the shard of `heartbeat`, and returns the next repair that it needs, if any.
-pub fn check(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> CheckResult {
+pub fn check_replicas(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> CheckResult {
     let shard = &heartbeat.route.shard;
     let wanted = cluster.settings.max_replicas;
     let voters = shard.voters().count();
@@ -67,7 +67,7 @@ fn urgency(cluster: &Cluster, heartbeat: &ShardHeartbeat, peer: &Peer) -> Remova
         (true, Some(_)) => RemovalUrgency::Lost,
         (true, None) => RemovalUrgency::Unresponsive,
         (false, Some(_)) => RemovalUrgency::MustReplace,
-        (false, None) if !heartbeat.caught_up.contains(&peer.replica) => RemovalUrgency::Lagging,
+        (false, None) if !heartbeat.caught_up_replicas.contains(&peer.replica) => RemovalUrgency::Lagging,
         (false, None) => RemovalUrgency::None,
     }
 }
@@ -94,7 +94,7 @@ fn remove_surplus(cluster: &Cluster, heartbeat: &ShardHeartbeat, reason: String)
         .min_by(|a, b| by_urgency(cluster, heartbeat, a, b).then_with(|| by_removal_cost(cluster, heartbeat, a, b)))
     {
         Some(peer) => CheckResult::NeedsOperator(OperatorDraft {
-            remove: Some(peer.replica),
+            replica_to_remove: Some(peer.replica),
             ..OperatorDraft::new(OperatorKind::Repair, reason)
         }),
         None => CheckResult::Blocked(format!("{reason}; too few are in service to remove one")),
@@ -109,7 +109,7 @@ fn check_learner(cluster: &Cluster, heartbeat: &ShardHeartbeat, learner: &Peer, 
     let lost =
         cluster.replacement_reason(heartbeat, learner).or_else(|| (!cluster.is_alive(store)).then(silent_reason));
     match (lost, is_wanted) {
-        (None, true) if heartbeat.caught_up.contains(&replica) => {
+        (None, true) if heartbeat.caught_up_replicas.contains(&replica) => {
             let draft = OperatorDraft::new(OperatorKind::Repair, format!("the learner {replica} has caught up"));
             CheckResult::NeedsOperator(OperatorDraft { promote: Some(replica), ..draft })
         }
@@ -117,7 +117,7 @@ fn check_learner(cluster: &Cluster, heartbeat: &ShardHeartbeat, learner: &Peer, 
         (lost, _) => {
             let reason = lost.unwrap_or_else(|| format!("the learner {replica} is left over"));
             CheckResult::NeedsOperator(OperatorDraft {
-                remove: Some(replica),
+                replica_to_remove: Some(replica),
                 ..OperatorDraft::new(OperatorKind::Repair, reason)
             })
         }
@@ -129,7 +129,7 @@ fn replace_voter(cluster: &Cluster, heartbeat: &ShardHeartbeat, old: &Peer) -> C
     add_voter(
         cluster,
         heartbeat,
-        OperatorDraft { remove: Some(old.replica), ..OperatorDraft::new(OperatorKind::Repair, reason) },
+        OperatorDraft { replica_to_remove: Some(old.replica), ..OperatorDraft::new(OperatorKind::Repair, reason) },
     )
 }
 
@@ -140,7 +140,7 @@ fn add_voter(cluster: &Cluster, heartbeat: &ShardHeartbeat, draft: OperatorDraft
     if let Some(reason) = cluster.blocked_by_limit(draft.kind, &draft.reason) {
         return CheckResult::Blocked(reason);
     }
-    match cluster.select_store(&heartbeat.route.shard, draft.remove) {
+    match cluster.select_store(&heartbeat.route.shard, draft.replica_to_remove) {
         Ok(store) => CheckResult::NeedsOperator(OperatorDraft { add: Some(store), ..draft }),
         Err(reason) => remove_quarantined_voter(cluster, heartbeat)
             .or_else(|| remove_superseded_voter(cluster, heartbeat))
@@ -160,7 +160,7 @@ fn remove_superseded_voter(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Opt
     let old = lost.find(|old| voters().any(|new| succeeds(new, old)) && cluster.may_remove(heartbeat, old))?;
     let reason = format!("the node of {} has a voter in a new data directory", old.store);
     Some(CheckResult::NeedsOperator(OperatorDraft {
-        remove: Some(old.replica),
+        replica_to_remove: Some(old.replica),
         ..OperatorDraft::new(OperatorKind::Repair, reason)
     }))
 }
@@ -170,7 +170,7 @@ fn remove_superseded_voter(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Opt
 fn remove_quarantined_voter(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Option<CheckResult> {
     let shard = &heartbeat.route.shard;
     let old = shard.voters().find(|peer| cluster.view.is_quarantined(shard.id, peer))?;
-    if cluster.has_likely_target(shard)
+    if cluster.has_store_for_new_replica(shard)
         || !cluster.can_replace_quarantined_replica(old.store)
         || !are_other_voters_healthy(cluster, heartbeat, old)
     {
@@ -179,7 +179,7 @@ fn remove_quarantined_voter(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Op
     let reason =
         format!("{} on {} is quarantined, and no other store can host its replacement", old.replica, old.store);
     Some(CheckResult::NeedsOperator(OperatorDraft {
-        remove: Some(old.replica),
+        replica_to_remove: Some(old.replica),
         ..OperatorDraft::new(OperatorKind::Repair, reason)
     }))
 }
@@ -189,7 +189,7 @@ fn are_other_voters_healthy(cluster: &Cluster, heartbeat: &ShardHeartbeat, old: 
     let shard = &heartbeat.route.shard;
     let others: Vec<_> = shard.voters().filter(|peer| peer.replica != old.replica).collect();
     let is_healthy = |peer: &&Peer| {
-        cluster.replacement_reason(heartbeat, peer).is_none() && heartbeat.caught_up.contains(&peer.replica)
+        cluster.replacement_reason(heartbeat, peer).is_none() && heartbeat.caught_up_replicas.contains(&peer.replica)
     };
     others.iter().all(is_healthy) && 2 * others.len() > shard.voters().count()
 }

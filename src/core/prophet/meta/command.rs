@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     config::ClusterSettings,
     types::{ReplicaId, Shard, ShardId, StoreId, User, UserEdit},
-    wire::{MemberInfo, Recovery, StoreInfo, StoreState},
+    wire::{MemberInfo, ShardRecoveryCommand, StoreInfo, StoreState},
 };
 
 /// A command in the raft log of Prophet's group.
@@ -33,7 +33,7 @@ pub enum Command {
     },
     /// Recreates shards that have lost their quorum from the data of one replica. Ignored if that recovery was already
     /// decided.
-    Recover(Recovery),
+    Recover(ShardRecoveryCommand),
     /// Changes one setting of the cluster.
     SetSetting {
         /// The name of the setting.
@@ -83,7 +83,7 @@ pub enum Command {
 #[derive(Clone, Debug, PartialEq)]
 pub enum Reply {
     /// The id of the registered store.
-    Store(StoreId),
+    StoreRegistered(StoreId),
     /// The range of ids reserved for the proposer.
     Ids(Range<u64>),
     /// The result of a membership change.

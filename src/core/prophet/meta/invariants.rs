@@ -67,7 +67,7 @@ impl MetaBeforeCommand {
         let Some(state) = store.map(|store| store.state).filter(|state| *state != old.state) else { return };
         invariant!(self.sets_store_state, "{id} became {state:?} without a SetStoreState command");
         invariant!(
-            !old.state.is_gone() || state == StoreState::Removed,
+            !old.state.is_lost_or_removed() || state == StoreState::Removed,
             "{id} was lost or removed, but became {state:?}"
         );
         let is_drain = [old.state, state].contains(&StoreState::Draining);

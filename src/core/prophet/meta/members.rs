@@ -2,7 +2,7 @@
 
 use super::{
     MetaMachine, Reply,
-    rows::{MEMBER, REMOVED_MEMBER, REPLACED_MEMBER},
+    rows::{MEMBER_ROW_PREFIX, REMOVED_MEMBER_ROW_PREFIX, REPLACED_MEMBER_ROW_PREFIX},
 };
 use crate::{
     engine::{Batch, EngineError},
@@ -21,7 +21,7 @@ impl MetaMachine {
         let changed = !clashes && (is_new && !member.voter || is_promotion);
         if changed {
             self.header.next_id = self.header.next_id.max(member.id.0 + 1);
-            self.put_row(MEMBER, member.id.0, &member, batch)?;
+            self.put_row(MEMBER_ROW_PREFIX, member.id.0, &member, batch)?;
             self.members.insert(member.id, member);
         }
         Ok(Reply::Member { changed })
@@ -36,7 +36,7 @@ impl MetaMachine {
             return Ok(Reply::NoChange);
         };
         let member = known.clone().with_addresses_of(updated);
-        self.put_row(MEMBER, member.id.0, &member, batch)?;
+        self.put_row(MEMBER_ROW_PREFIX, member.id.0, &member, batch)?;
         self.members.insert(member.id, member);
         Ok(Reply::Done)
     }
@@ -45,7 +45,7 @@ impl MetaMachine {
     pub(super) fn replace_member(&mut self, id: ReplicaId, batch: &mut Batch) -> Result<Reply, EngineError> {
         let reply = self.remove_member(id, batch)?;
         if reply == (Reply::Member { changed: true }) {
-            self.put_row(REPLACED_MEMBER, id.0, &id, batch)?;
+            self.put_row(REPLACED_MEMBER_ROW_PREFIX, id.0, &id, batch)?;
             self.replaced_members.insert(id);
         }
         Ok(reply)
@@ -56,8 +56,8 @@ impl MetaMachine {
         let Some(member) = self.members.get(&id).filter(|_| has_other_voter).cloned() else {
             return Ok(Reply::Member { changed: false });
         };
-        self.delete_row(MEMBER, id.0, batch)?;
-        self.put_row(REMOVED_MEMBER, id.0, &member, batch)?;
+        self.delete_row(MEMBER_ROW_PREFIX, id.0, batch)?;
+        self.put_row(REMOVED_MEMBER_ROW_PREFIX, id.0, &member, batch)?;
         self.members.remove(&id);
         self.removed_members.insert(id, member);
         Ok(Reply::Member { changed: true })

@@ -30,7 +30,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 pub use command::{Command, Reply};
 use invariants::MetaBeforeCommand;
-use rows::{LAST_BACKUP, LAST_RESTORE_POINT, MEMBER};
+use rows::{LAST_BACKUP_ROW_PREFIX, LAST_RESTORE_POINT_ROW_PREFIX, MEMBER_ROW_PREFIX};
 use serde::{Deserialize, Serialize};
 pub(super) use stores::build_too_old_error;
 use xxhash_rust::xxh3::xxh3_64;
@@ -45,7 +45,7 @@ use crate::{
     types::{
         ClusterId, ClusterVersion, Epoch, KeyRange, NodeToken, Peer, PeerRole, ReplicaId, Shard, ShardId, StoreId, User,
     },
-    wire::{MemberInfo, Recovery, StoreInfo, decode, encode},
+    wire::{MemberInfo, ShardRecoveryCommand, StoreInfo, decode, encode},
 };
 
 /// The part of the metadata that is stored with the raft group's state rather than in rows of its own.
@@ -77,23 +77,23 @@ pub struct MetaMachine {
     dropped_shards: BTreeMap<ShardId, Vec<u8>>,
     /// The unfinished recoveries of shards that lost their quorum. Each is kept until a leader has reported every shard
     /// that it recreates. Keyed by the shard whose replica provides the data.
-    recoveries: BTreeMap<ShardId, Recovery>,
+    recoveries: BTreeMap<ShardId, ShardRecoveryCommand>,
     /// The first id allocated after a restore from volume snapshots. Set until every shard is recovered and fully
     /// replicated.
     restore_first_id: Option<ReplicaId>,
     /// All users, sorted by name.
     users: Vec<User>,
     /// When the last backup completed, in Unix seconds.
-    last_backup: Option<u64>,
+    last_backup_unix_secs: Option<u64>,
     /// The latest restore point of a continuous backup, in Unix seconds.
-    last_restore_point: Option<u64>,
+    last_restore_point_unix_secs: Option<u64>,
     /// The cluster's initial shards that are still in their first epoch, indexed by the store of their only replica.
-    new_shards: ShardsByStore,
+    initial_shards_by_store: ShardsByStore,
     /// The number of distinct store locations per label depth, cached from [`locations::count_by_label_depth`].
-    location_counts: Vec<usize>,
+    location_counts_by_depth: Vec<usize>,
     /// Whether the settings still come from this member's own configuration file, as they do after a migration from
     /// data format 6.
-    has_local_settings: bool,
+    uses_config_file_settings: bool,
 }
 
 /// Converts a member to a peer of Prophet's raft group.
@@ -115,9 +115,9 @@ impl MetaMachine {
         let mut machine = MetaMachine::empty(MetaHeader { cluster, next_id, version, settings, checksum: 0 });
         // A bootstrap interrupted by a crash may have left the first member's row behind. Delete it first, since the
         // new checksum does not include it.
-        batch.delete(Table::Data, rows::row_key(MEMBER, founder.id.0));
+        batch.delete(Table::Data, rows::row_key(MEMBER_ROW_PREFIX, founder.id.0));
         machine
-            .put_row(MEMBER, founder.id.0, founder, batch)
+            .put_row(MEMBER_ROW_PREFIX, founder.id.0, founder, batch)
             .expect("the row is read from the batch, which cannot fail");
         machine.members.insert(founder.id, founder.clone());
         machine
@@ -136,11 +136,11 @@ impl MetaMachine {
             recoveries: BTreeMap::new(),
             restore_first_id: None,
             users: Vec::new(),
-            last_backup: None,
-            last_restore_point: None,
-            new_shards: ShardsByStore::default(),
-            location_counts: Vec::new(),
-            has_local_settings: false,
+            last_backup_unix_secs: None,
+            last_restore_point_unix_secs: None,
+            initial_shards_by_store: ShardsByStore::default(),
+            location_counts_by_depth: Vec::new(),
+            uses_config_file_settings: false,
         }
     }
 
@@ -166,8 +166,8 @@ impl MetaMachine {
 
     /// Whether members may still have different settings. True from a format 6 migration until
     /// [`Command::InitializeSharedSettings`] is applied.
-    pub(super) fn has_unshared_settings(&self) -> bool {
-        self.has_local_settings
+    pub(super) fn uses_config_file_settings(&self) -> bool {
+        self.uses_config_file_settings
     }
 
     /// Returns all members of Prophet's group.
@@ -220,35 +220,35 @@ impl MetaMachine {
     }
 
     /// Returns when the last backup completed, in Unix seconds.
-    pub fn last_backup(&self) -> Option<u64> {
-        self.last_backup
+    pub fn last_backup_unix_secs(&self) -> Option<u64> {
+        self.last_backup_unix_secs
     }
 
     /// Returns the latest restore point of a continuous backup, in Unix seconds.
-    pub fn last_restore_point(&self) -> Option<u64> {
-        self.last_restore_point
+    pub fn last_restore_point_unix_secs(&self) -> Option<u64> {
+        self.last_restore_point_unix_secs
     }
 
     /// Returns the unfinished recoveries of shards that lost their quorum. A recovery is finished once a leader has
     /// reported each shard that it recreates.
-    pub fn unfinished_shard_recoveries(&self) -> impl Iterator<Item = &Recovery> {
+    pub fn unfinished_shard_recoveries(&self) -> impl Iterator<Item = &ShardRecoveryCommand> {
         self.recoveries.values()
     }
 
     /// Returns the shards that are still in their initial epoch and have their only replica on `store`. The store may
     /// not have created them yet.
-    pub fn new_shards(&self, store: StoreId) -> impl Iterator<Item = &Shard> {
-        self.new_shards.shards_of(store).map(|shard| &self.shards[&shard])
+    pub fn initial_shards_on(&self, store: StoreId) -> impl Iterator<Item = &Shard> {
+        self.initial_shards_by_store.shards_of(store).map(|shard| &self.shards[&shard])
     }
 
     /// Returns the number of distinct locations among the Up stores: element `n` counts them by the first `n` location
     /// labels.
-    pub fn location_counts(&self) -> &[usize] {
-        &self.location_counts
+    pub fn location_counts_by_depth(&self) -> &[usize] {
+        &self.location_counts_by_depth
     }
 
     fn recount_locations(&mut self) {
-        self.location_counts = locations::count_by_label_depth(&self.header.settings, &self.stores);
+        self.location_counts_by_depth = locations::count_by_label_depth(&self.header.settings, &self.stores);
     }
 
     fn allocate_id(&mut self) -> u64 {
@@ -282,7 +282,7 @@ impl Machine for MetaMachine {
         // for them.
         let is_frequent =
             matches!(command, Command::PutShards(_) | Command::DropShards(_) | Command::ReserveIds { .. });
-        let before = invariant::is_checked().then(|| MetaBeforeCommand::new(self, &command));
+        let before = invariant::are_invariants_enabled().then(|| MetaBeforeCommand::new(self, &command));
         let reply = match command {
             Command::Register { info, split_keys } => self.register(info, &split_keys, batch),
             Command::PutStores(infos) => self.put_stores(infos, batch),
@@ -297,9 +297,9 @@ impl Machine for MetaMachine {
                 }
                 Err(error) => Ok(Reply::Refused(error.to_string())),
             },
-            Command::InitializeSharedSettings(settings) if self.has_local_settings => {
+            Command::InitializeSharedSettings(settings) if self.uses_config_file_settings => {
                 self.header.settings = *settings;
-                self.has_local_settings = false;
+                self.uses_config_file_settings = false;
                 self.bump_policy_version();
                 self.delete_row(format6::UNSYNCED_SETTINGS_KEY_PREFIX, 0, batch).map(|()| Reply::Done)
             }
@@ -329,12 +329,12 @@ impl Machine for MetaMachine {
             // Overwrite the time rather than keep the maximum. Otherwise a clock that was once far ahead would silence
             // the stale-backup alert forever.
             Command::RecordRestorePoint(time) => {
-                self.last_restore_point = Some(time);
-                self.put_row(LAST_RESTORE_POINT, 0, &time, batch).map(|()| Reply::Done)
+                self.last_restore_point_unix_secs = Some(time);
+                self.put_row(LAST_RESTORE_POINT_ROW_PREFIX, 0, &time, batch).map(|()| Reply::Done)
             }
             Command::RecordBackup(time) => {
-                self.last_backup = Some(time);
-                self.put_row(LAST_BACKUP, 0, &time, batch).map(|()| Reply::Done)
+                self.last_backup_unix_secs = Some(time);
+                self.put_row(LAST_BACKUP_ROW_PREFIX, 0, &time, batch).map(|()| Reply::Done)
             }
         }?;
         if !is_frequent {
@@ -359,13 +359,13 @@ impl Machine for MetaMachine {
 
     fn membership_change(command: &Command) -> Option<MemberChange> {
         match command {
-            Command::PutMember(member) => Some(MemberChange::Put(peer_of(member))),
+            Command::PutMember(member) => Some(MemberChange::AddOrUpdate(peer_of(member))),
             Command::RemoveMember(id) | Command::ReplaceMember(id) => Some(MemberChange::Remove(*id)),
             _ => None,
         }
     }
 
-    fn is_change_accepted(reply: &Reply) -> bool {
+    fn is_conf_change_accepted(reply: &Reply) -> bool {
         matches!(reply, Reply::Member { changed: true })
     }
 

@@ -2,11 +2,11 @@
 
 use super::{
     MetaMachine, Reply,
-    rows::{DROPPED_SHARD, RECOVERY, RESTORE, SHARD},
+    rows::{DROPPED_SHARD_ROW_PREFIX, RECOVERY_ROW_PREFIX, RESTORE_ROW_PREFIX, SHARD_ROW_PREFIX},
 };
 use crate::{
     engine::{Batch, EngineError},
-    types::{Layout, ReplicaId},
+    types::{KeySpaceLayout, ReplicaId},
     wire::{RestorePlan, StoreInfo, StoreState},
 };
 
@@ -30,35 +30,35 @@ impl MetaMachine {
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
         for id in std::mem::take(&mut self.shards).into_keys() {
-            self.delete_row(SHARD, id.0, batch)?;
+            self.delete_row(SHARD_ROW_PREFIX, id.0, batch)?;
         }
         self.shards_by_start.clear();
-        self.new_shards = Default::default();
+        self.initial_shards_by_store = Default::default();
         for id in std::mem::take(&mut self.recoveries).into_keys() {
-            self.delete_row(RECOVERY, id.0, batch)?;
+            self.delete_row(RECOVERY_ROW_PREFIX, id.0, batch)?;
         }
-        for shard in Layout::new(&plan.knowledge.shards).shards {
+        for shard in KeySpaceLayout::new(&plan.cluster_knowledge.shards).shards {
             if self.dropped_shards.remove(&shard.id).is_some() {
-                self.delete_row(DROPPED_SHARD, shard.id.0, batch)?;
+                self.delete_row(DROPPED_SHARD_ROW_PREFIX, shard.id.0, batch)?;
             }
         }
         // A store whose registration is only in the unapplied tail of this member's log is missing from the plan. The
         // restore did not wait for that store's data, so mark it as lost.
         let unknown =
-            self.stores.values().filter(|store| plan.knowledge.stores.iter().all(|known| known.id != store.id));
+            self.stores.values().filter(|store| plan.cluster_knowledge.stores.iter().all(|known| known.id != store.id));
         let lost: Vec<_> = unknown.map(|store| StoreInfo { state: StoreState::Lost, ..store.clone() }).collect();
-        for store in plan.knowledge.stores.iter().cloned().chain(lost) {
+        for store in plan.cluster_knowledge.stores.iter().cloned().chain(lost) {
             self.put_store(store, batch)?;
         }
-        self.merge_knowledge(plan.knowledge.clone(), batch)?;
-        assert!(self.header.next_id <= plan.first_id(), "a restore's first id must exceed all allocated ids");
-        self.header.next_id = plan.first_id() + 1;
+        self.merge_cluster_knowledge(plan.cluster_knowledge.clone(), batch)?;
+        assert!(self.header.next_id <= plan.first_allocated_id(), "a restore's first id must exceed all allocated ids");
+        self.header.next_id = plan.first_allocated_id() + 1;
         self.restore_first_id = Some(plan.survivor.id);
-        self.put_row(RESTORE, 0, &plan.survivor.id, batch)
+        self.put_row(RESTORE_ROW_PREFIX, 0, &plan.survivor.id, batch)
     }
 
     pub(super) fn finish_restore(&mut self, batch: &mut Batch) -> Result<Reply, EngineError> {
         self.restore_first_id = None;
-        self.delete_row(RESTORE, 0, batch).map(|()| Reply::Done)
+        self.delete_row(RESTORE_ROW_PREFIX, 0, batch).map(|()| Reply::Done)
     }
 }

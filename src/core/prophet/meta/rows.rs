@@ -10,21 +10,21 @@ use crate::{
     invariant::{self, invariant},
     migrate::format6::UNSYNCED_SETTINGS_KEY_PREFIX,
     types::ShardId,
-    wire::{MemberInfo, Recovery, StoreInfo, decode, encode},
+    wire::{MemberInfo, ShardRecoveryCommand, StoreInfo, decode, encode},
 };
 
 // The row kinds. Each is the first byte of a row's key, and is followed by an id.
-pub(super) const MEMBER: u8 = b'm';
-pub(super) const REMOVED_MEMBER: u8 = b'x';
-pub(super) const REPLACED_MEMBER: u8 = b'y';
-pub(super) const STORE: u8 = b's';
-pub(super) const SHARD: u8 = b'r';
-pub(super) const DROPPED_SHARD: u8 = b'b';
-pub(super) const RECOVERY: u8 = b'v';
-pub(super) const USERS: u8 = b'u';
-pub(super) const RESTORE: u8 = b'z';
-pub(super) const LAST_BACKUP: u8 = b'k';
-pub(super) const LAST_RESTORE_POINT: u8 = b'p';
+pub(super) const MEMBER_ROW_PREFIX: u8 = b'm';
+pub(super) const REMOVED_MEMBER_ROW_PREFIX: u8 = b'x';
+pub(super) const REPLACED_MEMBER_ROW_PREFIX: u8 = b'y';
+pub(super) const STORE_ROW_PREFIX: u8 = b's';
+pub(super) const SHARD_ROW_PREFIX: u8 = b'r';
+pub(super) const DROPPED_SHARD_ROW_PREFIX: u8 = b'b';
+pub(super) const RECOVERY_ROW_PREFIX: u8 = b'v';
+pub(super) const USERS_ROW_PREFIX: u8 = b'u';
+pub(super) const RESTORE_ROW_PREFIX: u8 = b'z';
+pub(super) const LAST_BACKUP_ROW_PREFIX: u8 = b'k';
+pub(super) const LAST_RESTORE_POINT_ROW_PREFIX: u8 = b'p';
 
 impl MetaMachine {
     pub(super) fn put_row<T: Serialize>(
@@ -60,12 +60,12 @@ impl MetaMachine {
     /// Checks that the in-memory metadata matches the checksum of the written rows. Runs only when invariant checks are
     /// enabled.
     pub(super) fn verify_checksum(&self) {
-        if !invariant::is_checked() {
+        if !invariant::are_invariants_enabled() {
             return;
         }
         // Hash the users row separately. If there are no users, that row either holds an empty list or was never
         // written, and both checksums are valid.
-        let users = row_hash(&row_key(USERS, 0), &encode(&self.users));
+        let users = row_hash(&row_key(USERS_ROW_PREFIX, 0), &encode(&self.users));
         let rest = self.header.checksum.wrapping_sub(self.hash_all_but_users());
         invariant!(
             rest == users || rest == 0 && self.users.is_empty(),
@@ -76,53 +76,53 @@ impl MetaMachine {
     /// Recomputes the checksum from the in-memory metadata, excluding the users row.
     fn hash_all_but_users(&self) -> u64 {
         let mut rows = Vec::new();
-        rows.extend(self.members.iter().map(|(id, member)| (MEMBER, id.0, encode(member))));
-        rows.extend(self.removed_members.iter().map(|(id, member)| (REMOVED_MEMBER, id.0, encode(member))));
-        rows.extend(self.replaced_members.iter().map(|id| (REPLACED_MEMBER, id.0, encode(id))));
-        rows.extend(self.stores.iter().map(|(id, store)| (STORE, id.0, encode(store))));
-        rows.extend(self.shards.iter().map(|(id, shard)| (SHARD, id.0, encode(shard))));
-        rows.extend(self.dropped_shards.iter().map(|(id, start)| (DROPPED_SHARD, id.0, encode(&(id, start)))));
-        rows.extend(self.recoveries.iter().map(|(id, recovery)| (RECOVERY, id.0, encode(recovery))));
-        rows.extend(self.restore_first_id.map(|id| (RESTORE, 0, encode(&id))));
-        rows.extend(self.last_backup.map(|time| (LAST_BACKUP, 0, encode(&time))));
-        rows.extend(self.last_restore_point.map(|time| (LAST_RESTORE_POINT, 0, encode(&time))));
-        if self.has_local_settings {
+        rows.extend(self.members.iter().map(|(id, member)| (MEMBER_ROW_PREFIX, id.0, encode(member))));
+        rows.extend(self.removed_members.iter().map(|(id, member)| (REMOVED_MEMBER_ROW_PREFIX, id.0, encode(member))));
+        rows.extend(self.replaced_members.iter().map(|id| (REPLACED_MEMBER_ROW_PREFIX, id.0, encode(id))));
+        rows.extend(self.stores.iter().map(|(id, store)| (STORE_ROW_PREFIX, id.0, encode(store))));
+        rows.extend(self.shards.iter().map(|(id, shard)| (SHARD_ROW_PREFIX, id.0, encode(shard))));
+        rows.extend(self.dropped_shards.iter().map(|(id, start)| (DROPPED_SHARD_ROW_PREFIX, id.0, encode(&(id, start)))));
+        rows.extend(self.recoveries.iter().map(|(id, recovery)| (RECOVERY_ROW_PREFIX, id.0, encode(recovery))));
+        rows.extend(self.restore_first_id.map(|id| (RESTORE_ROW_PREFIX, 0, encode(&id))));
+        rows.extend(self.last_backup_unix_secs.map(|time| (LAST_BACKUP_ROW_PREFIX, 0, encode(&time))));
+        rows.extend(self.last_restore_point_unix_secs.map(|time| (LAST_RESTORE_POINT_ROW_PREFIX, 0, encode(&time))));
+        if self.uses_config_file_settings {
             rows.push((UNSYNCED_SETTINGS_KEY_PREFIX, 0, encode(&())));
         }
         rows.iter().map(|(kind, id, value)| row_hash(&row_key(*kind, *id), value)).fold(0, u64::wrapping_add)
     }
 
     pub(super) fn load_row(&mut self, key: &[u8], value: &[u8]) -> Result<(), EngineError> {
-        fn read<T: DeserializeOwned>(value: &[u8]) -> Result<T, EngineError> {
+        fn decode_row<T: DeserializeOwned>(value: &[u8]) -> Result<T, EngineError> {
             Ok(decode(value)?)
         }
         match key.first() {
-            Some(&MEMBER) => {
-                let member: MemberInfo = read(value)?;
+            Some(&MEMBER_ROW_PREFIX) => {
+                let member: MemberInfo = decode_row(value)?;
                 self.members.insert(member.id, member);
             }
-            Some(&REMOVED_MEMBER) => {
-                let member: MemberInfo = read(value)?;
+            Some(&REMOVED_MEMBER_ROW_PREFIX) => {
+                let member: MemberInfo = decode_row(value)?;
                 self.removed_members.insert(member.id, member);
             }
-            Some(&REPLACED_MEMBER) => _ = self.replaced_members.insert(read(value)?),
-            Some(&STORE) => {
-                let store: StoreInfo = read(value)?;
+            Some(&REPLACED_MEMBER_ROW_PREFIX) => _ = self.replaced_members.insert(decode_row(value)?),
+            Some(&STORE_ROW_PREFIX) => {
+                let store: StoreInfo = decode_row(value)?;
                 self.stores.insert(store.id, store);
             }
-            Some(&SHARD) => {
-                self.insert_shard(read(value)?);
+            Some(&SHARD_ROW_PREFIX) => {
+                self.insert_shard(decode_row(value)?);
             }
-            Some(&DROPPED_SHARD) => self.dropped_shards.extend([read::<(ShardId, Vec<u8>)>(value)?]),
-            Some(&RECOVERY) => {
-                let recovery: Recovery = read(value)?;
+            Some(&DROPPED_SHARD_ROW_PREFIX) => self.dropped_shards.extend([decode_row::<(ShardId, Vec<u8>)>(value)?]),
+            Some(&RECOVERY_ROW_PREFIX) => {
+                let recovery: ShardRecoveryCommand = decode_row(value)?;
                 self.recoveries.insert(recovery.shard, recovery);
             }
-            Some(&UNSYNCED_SETTINGS_KEY_PREFIX) => self.has_local_settings = true,
-            Some(&RESTORE) => self.restore_first_id = Some(read(value)?),
-            Some(&LAST_BACKUP) => self.last_backup = Some(read(value)?),
-            Some(&LAST_RESTORE_POINT) => self.last_restore_point = Some(read(value)?),
-            Some(&USERS) => self.users = read(value)?,
+            Some(&UNSYNCED_SETTINGS_KEY_PREFIX) => self.uses_config_file_settings = true,
+            Some(&RESTORE_ROW_PREFIX) => self.restore_first_id = Some(decode_row(value)?),
+            Some(&LAST_BACKUP_ROW_PREFIX) => self.last_backup_unix_secs = Some(decode_row(value)?),
+            Some(&LAST_RESTORE_POINT_ROW_PREFIX) => self.last_restore_point_unix_secs = Some(decode_row(value)?),
+            Some(&USERS_ROW_PREFIX) => self.users = decode_row(value)?,
             _ => return Err(EngineError::CorruptRow(format!("metadata row {key:?}"))),
         }
         Ok(())

@@ -2,12 +2,12 @@
 
 use super::{
     MetaMachine, Reply,
-    rows::{DROPPED_SHARD, RECOVERY, SHARD},
+    rows::{DROPPED_SHARD_ROW_PREFIX, RECOVERY_ROW_PREFIX, SHARD_ROW_PREFIX},
 };
 use crate::{
     engine::{Batch, EngineError},
     types::{Epoch, KeyRange, Peer, PeerRole, ReplicaId, Shard, ShardId, StoreId},
-    wire::Recovery,
+    wire::ShardRecoveryCommand,
 };
 
 impl MetaMachine {
@@ -21,7 +21,7 @@ impl MetaMachine {
             let id = ShardId(self.allocate_id());
             let peer = Peer { replica: ReplicaId(self.allocate_id()), store, role: PeerRole::Voter };
             let shard = Shard { id, range, epoch: Epoch::FIRST, peers: vec![peer] };
-            self.put_row(SHARD, id.0, &shard, batch)?;
+            self.put_row(SHARD_ROW_PREFIX, id.0, &shard, batch)?;
             self.insert_shard(shard);
         }
         Ok(())
@@ -39,8 +39,8 @@ impl MetaMachine {
             [peer] if shard.epoch == Epoch::FIRST => Some(peer.store),
             _ => None,
         };
-        self.new_shards.remove(shard.id, self.shards.get(&shard.id).and_then(initial_store));
-        self.new_shards.add(shard.id, initial_store(&shard));
+        self.initial_shards_by_store.remove(shard.id, self.shards.get(&shard.id).and_then(initial_store));
+        self.initial_shards_by_store.add(shard.id, initial_store(&shard));
         self.unindex_start_key(shard.id);
         self.shards_by_start.insert((shard.range.start.clone(), shard.id));
         self.shards.insert(shard.id, shard);
@@ -82,11 +82,11 @@ impl MetaMachine {
         for (id, start) in shards {
             self.unindex_start_key(id);
             if let Some(shard) = self.shards.remove(&id) {
-                self.new_shards.remove(id, shard.peers.iter().map(|peer| peer.store));
+                self.initial_shards_by_store.remove(id, shard.peers.iter().map(|peer| peer.store));
                 self.confirm_recovery(&shard, batch)?;
-                self.delete_row(SHARD, id.0, batch)?;
+                self.delete_row(SHARD_ROW_PREFIX, id.0, batch)?;
             }
-            self.put_row(DROPPED_SHARD, id.0, &(id, &start), batch)?;
+            self.put_row(DROPPED_SHARD_ROW_PREFIX, id.0, &(id, &start), batch)?;
             self.dropped_shards.insert(id, start);
         }
         Ok(Reply::Done)
@@ -99,14 +99,14 @@ impl MetaMachine {
                 known.is_none_or(|known| known.epoch != shard.epoch && !shard.epoch.is_older_than(known.epoch));
             if is_newer && !self.dropped_shards.contains_key(&shard.id) {
                 self.confirm_recovery(&shard, batch)?;
-                self.put_row(SHARD, shard.id.0, &shard, batch)?;
+                self.put_row(SHARD_ROW_PREFIX, shard.id.0, &shard, batch)?;
                 self.insert_shard(shard);
             }
         }
         Ok(Reply::Done)
     }
 
-    pub(super) fn recover(&mut self, recovery: Recovery, batch: &mut Batch) -> Result<Reply, EngineError> {
+    pub(super) fn recover(&mut self, recovery: ShardRecoveryCommand, batch: &mut Batch) -> Result<Reply, EngineError> {
         let is_decided = |shard: &Shard| {
             let known = self.shards.get(&shard.id);
             known.is_some_and(|known| known.epoch.quorum_losses() >= shard.epoch.quorum_losses())
@@ -116,10 +116,10 @@ impl MetaMachine {
             return Ok(Reply::NoChange);
         }
         for shard in &recovery.new_shards {
-            self.put_row(SHARD, shard.id.0, shard, batch)?;
+            self.put_row(SHARD_ROW_PREFIX, shard.id.0, shard, batch)?;
             self.insert_shard(shard.clone());
         }
-        self.put_row(RECOVERY, recovery.shard.0, &recovery, batch)?;
+        self.put_row(RECOVERY_ROW_PREFIX, recovery.shard.0, &recovery, batch)?;
         self.recoveries.insert(recovery.shard, recovery);
         Ok(Reply::Done)
     }
@@ -139,8 +139,8 @@ impl MetaMachine {
         let remaining = recovery_entry.clone();
         if remaining.new_shards.is_empty() {
             self.recoveries.remove(&id);
-            return self.delete_row(RECOVERY, id.0, batch);
+            return self.delete_row(RECOVERY_ROW_PREFIX, id.0, batch);
         }
-        self.put_row(RECOVERY, id.0, &remaining, batch)
+        self.put_row(RECOVERY_ROW_PREFIX, id.0, &remaining, batch)
     }
 }

@@ -1,6 +1,6 @@
 //! Store metadata: registration, persisted heartbeats and state changes.
 
-use super::{MetaMachine, Reply, rows::STORE};
+use super::{MetaMachine, Reply, rows::STORE_ROW_PREFIX};
 use crate::{
     engine::{Batch, EngineError},
     types::{ClusterVersion, StoreId},
@@ -13,7 +13,7 @@ impl MetaMachine {
         &self,
         version_of: impl Fn(&StoreInfo) -> ClusterVersion,
     ) -> ClusterVersion {
-        let in_use = self.stores.values().filter(|store| !store.state.is_gone());
+        let in_use = self.stores.values().filter(|store| !store.state.is_lost_or_removed());
         in_use.map(version_of).min().unwrap_or_default()
     }
 
@@ -30,13 +30,13 @@ impl MetaMachine {
         batch: &mut Batch,
     ) -> Result<Reply, EngineError> {
         if let Some(known) = self.store_of(info.node) {
-            return Ok(Reply::Store(known.id));
+            return Ok(Reply::StoreRegistered(known.id));
         }
         // Once any data directory has been raised to the next cluster version, the upgrade cannot be rolled back. So
         // every node must support that version, including this new one.
-        let in_use = self.stores.values().filter(|store| !store.state.is_gone());
+        let in_use = self.stores.values().filter(|store| !store.state.is_lost_or_removed());
         let newest = in_use.map(|store| store.data_dir_version).max().unwrap_or_default().max(self.header.version);
-        if let Some(reason) = build_too_old_error(info.build, newest) {
+        if let Some(reason) = build_too_old_error(info.supported_cluster_version, newest) {
             return Ok(Reply::Refused(reason));
         }
         let id = StoreId(self.allocate_id());
@@ -44,12 +44,12 @@ impl MetaMachine {
         if self.shards.is_empty() {
             self.create_shards(id, split_keys, batch)?;
         }
-        Ok(Reply::Store(id))
+        Ok(Reply::StoreRegistered(id))
     }
 
     pub(super) fn put_store(&mut self, info: StoreInfo, batch: &mut Batch) -> Result<(), EngineError> {
         let info = StoreInfo { heartbeat_age_ms: None, ..info };
-        self.put_row(STORE, info.id.0, &info, batch)?;
+        self.put_row(STORE_ROW_PREFIX, info.id.0, &info, batch)?;
         self.stores.insert(info.id, info);
         Ok(())
     }

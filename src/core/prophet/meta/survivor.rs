@@ -1,12 +1,12 @@
 //! Metadata changes for a member that forms a new group after Prophet has lost its quorum. Also builds the *policy*
 //! (users, settings and drains), which all nodes cache so that it survives such a loss.
 
-use super::{MetaMachine, rows::MEMBER};
+use super::{MetaMachine, rows::MEMBER_ROW_PREFIX};
 use crate::{
     engine::{Batch, EngineError},
     migrate,
     probe::probe,
-    types::Layout,
+    types::KeySpaceLayout,
     wire::{ClusterKnowledge, ClusterPolicy, MemberInfo, StoreInfo, StoreState},
 };
 
@@ -19,10 +19,10 @@ impl MetaMachine {
     pub(in crate::prophet) fn policy(&self) -> ClusterPolicy {
         let draining = self.stores.values().filter(|store| store.state == StoreState::Draining);
         ClusterPolicy {
-            stamp: self.header.next_id,
+            version: self.header.next_id,
             users: self.users.clone(),
             settings: self.header.settings.clone(),
-            draining: draining.map(|store| store.id).collect(),
+            draining_stores: draining.map(|store| store.id).collect(),
         }
     }
 
@@ -36,7 +36,7 @@ impl MetaMachine {
 
     /// Returns this member's record of the stores, shards, members, users and settings, for rebuilding Prophet after a
     /// quorum loss.
-    pub(in crate::prophet) fn knowledge(&self) -> ClusterKnowledge {
+    pub(in crate::prophet) fn export_cluster_knowledge(&self) -> ClusterKnowledge {
         ClusterKnowledge {
             stores: self.stores.values().cloned().collect(),
             shards: self.shards.values().cloned().collect(),
@@ -59,7 +59,7 @@ impl MetaMachine {
         own: &MemberInfo,
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
-        self.put_row(MEMBER, own.id.0, own, batch)?;
+        self.put_row(MEMBER_ROW_PREFIX, own.id.0, own, batch)?;
         self.members.insert(own.id, own.clone());
         let others: Vec<_> = self.members.keys().copied().filter(|id| *id != own.id).collect();
         for id in others {
@@ -74,22 +74,22 @@ impl MetaMachine {
 
     /// Merges the stores, shards, users and settings that other nodes have cached into this member's metadata. Used
     /// after Prophet has lost its quorum, when this member may have missed updates.
-    pub(in crate::prophet) fn merge_knowledge(
+    pub(in crate::prophet) fn merge_cluster_knowledge(
         &mut self,
         from_nodes: ClusterKnowledge,
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
-        let mut known = self.knowledge();
+        let mut known = self.export_cluster_knowledge();
         probe!(
             Recovery,
-            from_nodes.stamp() > known.stamp(),
+            from_nodes.policy_version() > known.policy_version(),
             "a member of Prophet that goes on alone gets a newer policy"
         );
         known.merge(from_nodes);
         let ClusterKnowledge { stores, mut shards, version, policy, .. } = known;
         self.header.version = version;
         let is_draining = |store: &StoreInfo| match &policy {
-            Some(policy) => policy.draining.contains(&store.id),
+            Some(policy) => policy.draining_stores.contains(&store.id),
             None => store.state == StoreState::Draining,
         };
         for store in stores {
@@ -108,12 +108,12 @@ impl MetaMachine {
         }
         // Drop superseded descriptors: a route cache may still have a shard whose keys an earlier recovery gave to
         // another shard.
-        let mut current: Vec<_> = Layout::new(&shards).shards.into_iter().map(|shard| shard.id).collect();
+        let mut current: Vec<_> = KeySpaceLayout::new(&shards).shards.into_iter().map(|shard| shard.id).collect();
         current.sort_unstable();
         shards.retain(|shard| current.binary_search(&shard.id).is_ok());
         probe!(Recovery, shards.len() > self.shards.len(), "a member of Prophet that goes on alone hears of a split");
         self.put_shards(shards, batch)?;
-        if let Some(ClusterPolicy { stamp, users, settings, .. }) = policy {
+        if let Some(ClusterPolicy { version: stamp, users, settings, .. }) = policy {
             self.set_users(users, batch)?;
             self.header.settings = settings;
             self.header.next_id = self.header.next_id.max(stamp);

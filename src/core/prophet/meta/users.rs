@@ -1,6 +1,6 @@
 //! The users of the cluster. All users are stored in one row, since there are few and each change affects all nodes.
 
-use super::{MetaMachine, Reply, rows::USERS};
+use super::{MetaMachine, Reply, rows::USERS_ROW_PREFIX};
 use crate::{
     engine::{Batch, EngineError},
     types::{Role, User, UserEdit},
@@ -50,7 +50,7 @@ impl MetaMachine {
         if !users.is_empty() && users.iter().all(|user| user.role != Role::Admin) {
             return Ok(Reply::Refused("no administrator would be left: add one with the role admin first".into()));
         }
-        self.put_row(USERS, 0, &users, batch)?;
+        self.put_row(USERS_ROW_PREFIX, 0, &users, batch)?;
         self.users = users;
         self.bump_policy_version();
         Ok(Reply::Done)

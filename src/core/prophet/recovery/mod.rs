@@ -24,7 +24,7 @@ pub(super) use self::round::RecoveryRound;
 use super::{Command, PendingRequest, Prophet};
 use crate::{
     types::{Instant, Peer, Shard, ShardId, StoreId},
-    wire::{Recovery, StoreInfo, StoreState},
+    wire::{ShardRecoveryCommand, StoreInfo, StoreState},
 };
 
 /// Returns the error message for a store that was declared lost.
@@ -38,7 +38,7 @@ pub(super) fn lost_store_message(store: &StoreInfo) -> String {
 
 impl Prophet {
     pub(super) fn is_store_gone(&self, store: StoreId) -> bool {
-        self.meta().and_then(|meta| meta.stores().get(&store)).is_some_and(|store| store.state.is_gone())
+        self.meta().and_then(|meta| meta.stores().get(&store)).is_some_and(|store| store.state.is_lost_or_removed())
     }
 
     /// Runs the recovery of shards whose quorum was on lost stores. Works in [rounds](RecoveryRound) that are long
@@ -52,23 +52,23 @@ impl Prophet {
             self.finish_restore();
         }
         if lost.is_empty() && !is_restoring {
-            self.leader.get_mut().replace_recovery_round(None);
+            self.leader_state.get_mut().replace_recovery_round(None);
             return;
         }
-        let leader = self.leader.get_mut();
+        let leader = self.leader_state.get_mut();
         let started_at = leader.recovery_round().map_or(self.now, |round| round.started_at);
         if leader.recovery_round().is_none() {
             leader.replace_recovery_round(Some(RecoveryRound { started_at, ..RecoveryRound::default() }));
         }
         // Wait long enough for every store to report which shards it leads, and which of its replicas have no leader.
-        let longest_silence = self.leader.view().stores.values().map(|report| report.info.heartbeat_timeout()).max();
+        let longest_silence = self.leader_state.view().stores.values().map(|report| report.info.heartbeat_timeout()).max();
         if self.now.since(started_at) < self.warmup_timeout().max(longest_silence.unwrap_or_default()) {
             return;
         }
         let is_confirmed = self.pending_recoveries().next().is_none();
-        let last = self.leader.get_mut().replace_recovery_round(None).expect("the round was started above");
+        let last = self.leader_state.get_mut().replace_recovery_round(None).expect("the round was started above");
         self.report_stalled_recoveries(&last);
-        let RecoveryPlan { recoveries, blocked_shards: blocked, without_quorum, gaps, is_every_key_recovered: is_done } =
+        let RecoveryPlan { recoveries, blocked_shards: blocked, shards_without_quorum: without_quorum, gaps, is_every_key_recovered: is_done } =
             self.plan_recoveries(&last);
         // Keep asking the stores whether they have data of the shards that are about to be recreated. A store that is
         // asked about a shard and lacks it ignores vote requests for that shard, so the old replicas cannot elect a
@@ -87,14 +87,14 @@ impl Prophet {
             pending_targets,
             withheld: self.withheld_recovery_orders(),
         };
-        self.leader.get_mut().replace_recovery_round(Some(next));
-        self.leader.view_mut().blocked_repairs.extend(blocked);
+        self.leader_state.get_mut().replace_recovery_round(Some(next));
+        self.leader_state.view_mut().blocked_repairs.extend(blocked);
         for recovery in recoveries {
             let shard = recovery.new_shards[0].id;
             let store = recovery.new_shards[0].peers[0].store;
             let how = if recovery.replica.is_none() { "empty, since no replica is left," } else { "with the data" };
             let reason = format!("{shard} goes on {how} on {}: its majority is lost", self.store_name(store));
-            if !self.propose(PendingRequest::Internal, &Command::Recover(recovery)) {
+            if !self.propose(PendingRequest::InternalProposal, &Command::Recover(recovery)) {
                 return;
             }
             self.record_decision(reason);
@@ -103,19 +103,19 @@ impl Prophet {
         // shard with a quorum. A recovered replica applies its remaining log, which may split off a shard that Prophet
         // did not know of.
         if is_restoring && is_confirmed && is_done {
-            self.leader.get_mut().has_recovered_all_shards = true;
+            self.leader_state.get_mut().has_recovered_all_shards = true;
             self.record_decision("every shard has been recovered after the restore from snapshots".into());
         }
         for store in lost.into_iter().filter(|_| is_confirmed && is_done) {
             if self.check_store_removal(store).is_ok() {
-                self.propose(PendingRequest::Internal, &Command::SetStoreState { store, state: StoreState::Removed });
+                self.propose(PendingRequest::InternalProposal, &Command::SetStoreState { store, state: StoreState::Removed });
             }
         }
     }
 
     /// Whether a restore is in progress and some shards may not have been recovered from their snapshots yet.
     pub(super) fn is_restoring(&self) -> bool {
-        self.meta().is_some_and(|meta| meta.is_restoring()) && !self.leader.get().has_recovered_all_shards
+        self.meta().is_some_and(|meta| meta.is_restoring()) && !self.leader_state.get().has_recovered_all_shards
     }
 
     /// Completes the restore once all shards are fully replicated. Until then, new replicas may [fill the
@@ -125,8 +125,8 @@ impl Prophet {
         let stores = meta.stores().values().filter(|store| matches!(store.state, StoreState::Up | StoreState::Down));
         let wanted = meta.settings().max_replicas.min(stores.count());
         let fewest = meta.shards().values().map(|shard| shard.voters().count()).min().unwrap_or(wanted);
-        self.leader.view_mut().fewest_voters = fewest;
-        if fewest >= wanted && self.propose(PendingRequest::Internal, &Command::FinishRestore) {
+        self.leader_state.view_mut().fewest_voters_during_restore = fewest;
+        if fewest >= wanted && self.propose(PendingRequest::InternalProposal, &Command::FinishRestore) {
             self.record_decision("the restore from snapshots is finished: every shard has its replicas".into());
         }
     }
@@ -158,7 +158,7 @@ impl Prophet {
     /// shard has not reported to the current leader.
     fn may_have_stale_peers(&self, shard: ShardId) -> bool {
         let may_have_forgotten = self.meta().is_some_and(|meta| meta.had_quorum_loss());
-        may_have_forgotten && !self.leader.view().shards.contains_key(&shard) && !self.is_being_recovered(shard)
+        may_have_forgotten && !self.leader_state.view().shards.contains_key(&shard) && !self.is_being_recovered(shard)
     }
 
     /// Whether at least half of the shard's voters are on stores that are gone or report having no replica of it. A
@@ -167,7 +167,7 @@ impl Prophet {
         let lacks = |peer: &&Peer| {
             self.is_store_gone(peer.store)
                 || self
-                    .leader
+                    .leader_state
                     .view()
                     .stores
                     .get(&peer.store)
@@ -185,17 +185,17 @@ impl Prophet {
         else {
             return false;
         };
-        let report = self.leader.view().stores.get(&order.new_shards[0].peers[0].store);
+        let report = self.leader_state.view().stores.get(&order.new_shards[0].peers[0].store);
         self.meta().is_some_and(|meta| meta.predates_restore(order.replica))
-            && report.is_some_and(|report| report.leaderless.iter().any(|replica| replica.replica == order.replica))
+            && report.is_some_and(|report| report.leaderless_replicas.iter().any(|replica| replica.replica == order.replica))
     }
 
     /// Whether the shard's descriptor may be stale, and the store of `peer` has reported that it does not have that
     /// replica.
     fn has_replica_moved(&self, shard: ShardId, peer: &Peer) -> bool {
         self.may_have_stale_peers(shard)
-            && self.leader.view().stores.get(&peer.store).is_some_and(|report| {
-                let mut replicas = report.leaderless.iter();
+            && self.leader_state.view().stores.get(&peer.store).is_some_and(|report| {
+                let mut replicas = report.leaderless_replicas.iter();
                 report.shards_without_data.contains(&shard)
                     || replicas.any(|replica| replica.shard.id == shard && replica.replica != peer.replica)
             })
@@ -203,7 +203,7 @@ impl Prophet {
 
     /// Whether `store` has quarantined the replica from whose data the shard was to be recreated after its quorum loss.
     fn has_recovery_failed(&self, shard: ShardId, store: StoreId) -> bool {
-        let Some(report) = self.leader.view().stores.get(&store).filter(|report| !report.quarantined.is_empty()) else {
+        let Some(report) = self.leader_state.view().stores.get(&store).filter(|report| !report.quarantined.is_empty()) else {
             return false;
         };
         let mut recoveries = self.meta().into_iter().flat_map(|meta| meta.unfinished_shard_recoveries());
@@ -215,12 +215,12 @@ impl Prophet {
     }
 
     pub(super) fn had_leader_since(&self, shard: ShardId, since: Instant) -> bool {
-        self.leader.view().shard_heartbeat_times.get(&shard).is_some_and(|heard_at| *heard_at >= since)
+        self.leader_state.view().shard_heartbeat_times.get(&shard).is_some_and(|heard_at| *heard_at >= since)
     }
 
     /// Returns the unfinished recoveries from a quorum loss: those that recreate a shard for which no leader has
     /// reported yet.
-    fn pending_recoveries(&self) -> impl Iterator<Item = &Recovery> {
+    fn pending_recoveries(&self) -> impl Iterator<Item = &ShardRecoveryCommand> {
         let all = self.meta().into_iter().flat_map(|meta| meta.unfinished_shard_recoveries());
         all.filter(|recovery| recovery.new_shards.iter().any(|target| !self.is_recovered(target)))
     }
@@ -228,7 +228,7 @@ impl Prophet {
     /// Returns the shards for which the stores must report whether they have data, so that Prophet can plan their
     /// recovery after a quorum loss.
     pub(super) fn shards_queried_for_recovery(&self) -> Vec<ShardId> {
-        self.leader.get().recovery_round().map_or_else(Vec::new, |round| {
+        self.leader_state.get().recovery_round().map_or_else(Vec::new, |round| {
             let is_unfinished =
                 |shard: &ShardId| self.is_being_recovered(*shard) || !self.had_leader_since(*shard, round.started_at);
             round.queried_shards.iter().copied().filter(is_unfinished).collect()
@@ -245,16 +245,16 @@ impl Prophet {
 
     /// Whether a leader has reported the shard with its post-recovery epoch.
     fn is_recovered(&self, target: &Shard) -> bool {
-        let heartbeat = self.leader.view().shards.get(&target.id);
+        let heartbeat = self.leader_state.view().shards.get(&target.id);
         heartbeat.is_some_and(|heartbeat| heartbeat.route.shard.epoch.quorum_losses() >= target.epoch.quorum_losses())
     }
 
     /// Returns the recoveries that `store` must execute, each of which recreates shards that have lost their quorum.
-    pub(super) fn recovery_orders_for(&self, store: StoreId) -> Vec<Recovery> {
+    pub(super) fn recovery_orders_for(&self, store: StoreId) -> Vec<ShardRecoveryCommand> {
         let all = self.meta().into_iter().flat_map(|meta| meta.unfinished_shard_recoveries());
         let is_due =
             |shard: &Shard| shard.peer_on(store).is_some() && !self.is_recovered(shard) && !self.is_superseded(shard);
-        let withheld = || self.leader.get().recovery_round().into_iter().flat_map(|round| &round.withheld);
+        let withheld = || self.leader_state.get().recovery_round().into_iter().flat_map(|round| &round.withheld);
         let due = all.filter(|recovery| recovery.new_shards.iter().any(is_due));
         due.filter(|recovery| withheld().all(|withheld| withheld.order != **recovery)).cloned().collect()
     }

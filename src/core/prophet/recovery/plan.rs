@@ -10,19 +10,19 @@ use super::round::RecoveryRound;
 use crate::{
     probe::probe,
     prophet::{Prophet, ReportedStore},
-    types::{Epoch, KeyRange, Layout, Peer, PeerRole, ReplicaId, Shard, ShardId, StoreId},
-    wire::{LeaderlessReplica, Recovery, StoreInfo, StoreState},
+    types::{Epoch, KeyRange, KeySpaceLayout, Peer, PeerRole, ReplicaId, Shard, ShardId, StoreId},
+    wire::{LeaderlessReplica, ShardRecoveryCommand, StoreInfo, StoreState},
 };
 
 /// The result of planning the recovery of shards that have lost their quorum: the recoveries to propose, and what is
 /// still blocked.
 #[derive(Default)]
 pub(super) struct RecoveryPlan {
-    pub recoveries: Vec<Recovery>,
+    pub recoveries: Vec<ShardRecoveryCommand>,
     /// Shards that cannot be recovered yet, with the reasons.
     pub blocked_shards: Vec<(ShardId, String)>,
     /// All shards that have lost their quorum.
-    pub without_quorum: BTreeSet<ShardId>,
+    pub shards_without_quorum: BTreeSet<ShardId>,
     /// Key ranges without a known shard, although every store has reported.
     pub gaps: Vec<KeyRange>,
     /// Whether every key is in a shard that has a quorum.
@@ -45,7 +45,7 @@ enum LeftNeighbour {
 struct RecoveryDraft {
     store: StoreId,
     /// The replica or orphaned range (rows kept from a former replica) that provides the data.
-    source: LeaderlessReplica,
+    data_source: LeaderlessReplica,
     shards: Vec<Shard>,
 }
 
@@ -55,22 +55,22 @@ impl Prophet {
         let (Some(meta), Some(cluster)) = (self.meta(), self.scheduling_view()) else { return RecoveryPlan::default() };
         let emptiest = cluster.usable_stores().min_by(|a, b| cluster.load_score(*a).total_cmp(&cluster.load_score(*b)));
         let has_reported = |store: &StoreId| {
-            self.leader.view().stores.get(store).is_some_and(|reported| reported.received_at >= round.started_at)
+            self.leader_state.view().stores.get(store).is_some_and(|reported| reported.last_heartbeat_at >= round.started_at)
         };
-        let in_use = || meta.stores().values().filter(|store| !store.state.is_gone());
+        let in_use = || meta.stores().values().filter(|store| !store.state.is_lost_or_removed());
         let silent: Vec<_> = in_use().filter(|store| !has_reported(&store.id)).collect();
         let reported: Vec<_> =
-            in_use().filter_map(|store| Some((store.id, self.leader.view().stores.get(&store.id)?))).collect();
+            in_use().filter_map(|store| Some((store.id, self.leader_state.view().stores.get(&store.id)?))).collect();
         let reports: Vec<_> = reported
             .iter()
-            .flat_map(|(store, reported)| reported.leaderless.iter().map(|replica| (*store, replica)))
+            .flat_map(|(store, reported)| reported.leaderless_replicas.iter().map(|replica| (*store, replica)))
             .collect();
-        let led = self.leader.view().shards.values().map(|heartbeat| &heartbeat.route.shard);
+        let led = self.leader_state.view().shards.values().map(|heartbeat| &heartbeat.route.shard);
         let to_replan = self.shards_to_replan(round);
         let needs_replan = |shard: &Shard| to_replan.iter().any(|target| target.id == shard.id);
         let known = meta.shards().values().filter(|shard| !needs_replan(shard)).chain(&to_replan);
-        let Layout { shards, gaps } =
-            Layout::new(known.chain(led).chain(reports.iter().map(|(_, replica)| &replica.shard)));
+        let KeySpaceLayout { shards, gaps } =
+            KeySpaceLayout::new(known.chain(led).chain(reports.iter().map(|(_, replica)| &replica.shard)));
         let mut plan = RecoveryPlan::default();
         let mut drafts = Vec::new();
         let mut without_data = VecDeque::new();
@@ -123,13 +123,13 @@ impl Prophet {
             }
             match best {
                 Some((store, source)) => {
-                    drafts.push(RecoveryDraft { store, source: source.clone(), shards: vec![shard.clone()] })
+                    drafts.push(RecoveryDraft { store, data_source: source.clone(), shards: vec![shard.clone()] })
                 }
                 None => without_data.push_back(shard.clone()),
             }
         }
         plan.is_every_key_recovered = without_quorum.is_empty() && plan.blocked_shards.is_empty() && gaps.is_empty();
-        plan.without_quorum = without_quorum.clone();
+        plan.shards_without_quorum = without_quorum.clone();
         // Start no recovery until the stores have been asked about every blocked shard. Only their responses show
         // whether such a shard has lost its quorum too, and a recovery releases key ranges whose rows that shard may
         // need.
@@ -147,7 +147,7 @@ impl Prophet {
             return plan;
         }
         let is_report_complete = |reported: &ReportedStore| {
-            reported.leaderless.len().max(reported.orphaned_ranges.len()) < LeaderlessReplica::MAX
+            reported.leaderless_replicas.len().max(reported.orphaned_ranges.len()) < LeaderlessReplica::PER_HEARTBEAT_MAX
         };
         let is_complete = silent.is_empty() && reported.iter().all(|(_, reported)| is_report_complete(reported));
         plan.gaps = if is_complete { gaps.clone() } else { Vec::new() };
@@ -156,7 +156,7 @@ impl Prophet {
             // belong to a newly split shard, which reports within one round.
             match is_complete
                 && round.gaps.contains(&range)
-                && !self.leader.view().merges.has_merged_shard_reported_in(&range, round.started_at)
+                && !self.leader_state.view().merges.has_merged_shard_reported_in(&range, round.started_at)
             {
                 true => without_data.push_back(placeholder_shard(range, &shards)),
                 false => undecided.push(range),
@@ -190,7 +190,7 @@ impl Prophet {
                 without_data.push_back(placeholder_shard(rest, &shards));
             }
             match best {
-                Some((store, source)) => add_to_draft(&mut drafts, store, source, shard),
+                Some((store, source)) => add_shard_to_recovery(&mut drafts, store, source, shard),
                 None if is_complete => empty.push(shard),
                 None => {}
             }
@@ -201,19 +201,19 @@ impl Prophet {
         // one pending recovery per source shard, so these recoveries run one at a time. The recovery of the source
         // shard itself must come last, because it makes that shard's other replicas discard their logs.
         let is_under_way =
-            |recovery: &&Recovery| recovery.new_shards.iter().all(|target| !without_quorum.contains(&target.id));
+            |recovery: &&ShardRecoveryCommand| recovery.new_shards.iter().all(|target| !without_quorum.contains(&target.id));
         let mut busy: BTreeSet<_> =
             self.pending_recoveries().filter(is_under_way).map(|recovery| recovery.shard).collect();
         drafts.reverse();
-        drafts.retain(|draft| busy.insert(draft.source.shard.id));
+        drafts.retain(|draft| busy.insert(draft.data_source.shard.id));
         empty.retain(|shard| !busy.contains(&shard.id));
         let needed = reports.iter().map(|(_, replica)| *replica).filter(has_undecided_rows);
         // Do not recover from a replica that a blocked shard may still need. A recovery destroys its source replica,
         // and keeps the remaining rows only as an orphaned range, without the raft log.
         let waiting = plan.blocked_shards.iter().map(|(shard, _)| *shard);
         let needed: BTreeSet<_> = needed.map(|replica| replica.shard.id).chain(waiting).collect();
-        drafts.retain(|draft| !needed.contains(&draft.source.shard.id));
-        let drafts = drafts.into_iter().rev().map(|draft| (draft.store, Some(draft.source), draft.shards));
+        drafts.retain(|draft| !needed.contains(&draft.data_source.shard.id));
+        let drafts = drafts.into_iter().rev().map(|draft| (draft.store, Some(draft.data_source), draft.shards));
         let planned = empty.into_iter().filter_map(|shard| Some((emptiest?, None, vec![shard]))).chain(drafts);
         plan.recoveries = planned.map_while(|(store, source, into)| self.build_recovery(store, source, into)).collect();
         plan
@@ -245,12 +245,12 @@ impl Prophet {
         store: StoreId,
         source: Option<LeaderlessReplica>,
         shards: Vec<Shard>,
-    ) -> Option<Recovery> {
+    ) -> Option<ShardRecoveryCommand> {
         let new_shards: Vec<_> =
             shards.into_iter().map(|old| self.recovered_descriptor(old, store)).collect::<Option<_>>()?;
         let (shard, replica) =
             source.map_or((new_shards[0].id, ReplicaId::NONE), |source| (source.shard.id, source.replica));
-        Some(Recovery { shard, replica, new_shards })
+        Some(ShardRecoveryCommand { shard, replica, new_shards })
     }
 
     /// Builds the descriptor of the recovered shard, with a new epoch and a single new replica on `store`.
@@ -266,8 +266,8 @@ impl Prophet {
         // from at least `first_generation`.
         let epoch = epoch.with_min_quorum_losses(meta.settings().first_generation).after_quorum_loss();
         let is_new = old.peers.is_empty() || meta.start_key_of_dropped_shard(old.id).is_some();
-        let id = if is_new { ShardId(self.leader.get_mut().allocate_ids(1)?) } else { old.id };
-        let peer = Peer { replica: ReplicaId(self.leader.get_mut().allocate_ids(1)?), store, role: PeerRole::Voter };
+        let id = if is_new { ShardId(self.leader_state.get_mut().allocate_ids(1)?) } else { old.id };
+        let peer = Peer { replica: ReplicaId(self.leader_state.get_mut().allocate_ids(1)?), store, role: PeerRole::Voter };
         Some(Shard { id, epoch, peers: vec![peer], ..old })
     }
 }
@@ -286,7 +286,7 @@ type RecoverySource<'a> = (StoreId, &'a LeaderlessReplica);
 
 /// Returns the most up-to-date of the given replicas, which must belong to one shard.
 fn most_up_to_date<'a>(reports: impl Iterator<Item = RecoverySource<'a>>) -> Option<RecoverySource<'a>> {
-    reports.max_by_key(|(_, replica)| (replica.shard.epoch.quorum_losses(), replica.log_end, replica.replica))
+    reports.max_by_key(|(_, replica)| (replica.shard.epoch.quorum_losses(), replica.last_log_term_and_index, replica.replica))
 }
 
 /// Returns the source with the newest rows for the first key of `range`, if any. If a newer source begins inside
@@ -308,11 +308,11 @@ fn choose_source<'a>(
 
 /// Plans to recreate `shard` from the rows of `source`, a replica of another shard that owned the keys before a split
 /// or a merge. Extends the draft that already uses `source`, if there is one.
-fn add_to_draft(drafts: &mut Vec<RecoveryDraft>, store: StoreId, source: &LeaderlessReplica, shard: Shard) {
+fn add_shard_to_recovery(drafts: &mut Vec<RecoveryDraft>, store: StoreId, source: &LeaderlessReplica, shard: Shard) {
     probe!(Recovery, "a shard goes on with the rows of a replica that has missed its split");
-    match drafts.iter_mut().find(|draft| draft.source == *source) {
+    match drafts.iter_mut().find(|draft| draft.data_source == *source) {
         Some(draft) => draft.shards.push(shard),
-        None => drafts.push(RecoveryDraft { store, source: source.clone(), shards: vec![shard] }),
+        None => drafts.push(RecoveryDraft { store, data_source: source.clone(), shards: vec![shard] }),
     }
 }
 
@@ -320,7 +320,7 @@ fn add_to_draft(drafts: &mut Vec<RecoveryDraft>, store: StoreId, source: &Leader
 /// (`is_known`), only a store that hosts one of the shard's current replicas, and has not quarantined it, counts.
 fn may_have_data(shard: &Shard, store: StoreId, reported: &ReportedStore, is_known: bool) -> bool {
     let has_reported = reported.shards_without_data.contains(&shard.id)
-        || reported.leaderless.iter().any(|other| other.shard.id == shard.id);
+        || reported.leaderless_replicas.iter().any(|other| other.shard.id == shard.id);
     let is_quarantined = || reported.quarantined.iter().any(|(id, _)| *id == shard.id);
     !has_reported && (!is_known || shard.peer_on(store).is_some() && !is_quarantined())
 }

@@ -2,7 +2,7 @@
 
 use crate::{
     types::{Instant, KeyRange, Shard, ShardId},
-    wire::Recovery,
+    wire::ShardRecoveryCommand,
 };
 
 /// One round of the search for shards that have lost their quorum. Prophet collects heartbeats during the round, and
@@ -26,7 +26,7 @@ pub(in crate::prophet) struct RecoveryRound {
 /// A planned shard recovery that is not sent to its store. It was planned from a descriptor that predates a split, and
 /// so covers the keys of a split-off shard whose leader has reported since.
 pub(in crate::prophet) struct WithheldRecoveryOrder {
-    pub order: Recovery,
+    pub order: ShardRecoveryCommand,
     /// The shards that the recovery would recreate, each trimmed to end where a split-off shard begins.
     pub trimmed_shards: Vec<Shard>,
 }

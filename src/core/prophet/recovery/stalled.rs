@@ -10,7 +10,7 @@ use super::round::{RecoveryRound, WithheldRecoveryOrder};
 use crate::{
     prophet::Prophet,
     types::{KeyRange, Shard},
-    wire::Recovery,
+    wire::ShardRecoveryCommand,
 };
 
 impl Prophet {
@@ -18,7 +18,7 @@ impl Prophet {
     /// another shard that has reported a leader.
     pub(super) fn withheld_recovery_orders(&self) -> Vec<WithheldRecoveryOrder> {
         let starts: BTreeSet<_> =
-            self.leader.view().shards.values().map(|heartbeat| &heartbeat.route.shard.range.start).collect();
+            self.leader_state.view().shards.values().map(|heartbeat| &heartbeat.route.shard.range.start).collect();
         let trim = |target: &Shard| {
             let KeyRange { start, end } = &target.range;
             let next = starts.range::<&Vec<u8>, _>(start..).copied().find(|next| *next != start);
@@ -37,7 +37,7 @@ impl Prophet {
     /// Returns the shards whose recovery must be planned again, because the first plan included keys that had been
     /// split off. Each shard is trimmed to exclude those keys.
     pub(super) fn shards_to_replan(&self, round: &RecoveryRound) -> Vec<Shard> {
-        let unexecuted = round.withheld.iter().filter(|withheld| self.is_unexecuted(&withheld.order, round));
+        let unexecuted = round.withheld.iter().filter(|withheld| self.is_recovery_unexecuted(&withheld.order, round));
         unexecuted
             .flat_map(|withheld| &withheld.trimmed_shards)
             .filter(|shard| !self.is_superseded(shard))
@@ -47,12 +47,12 @@ impl Prophet {
 
     /// Whether the target store's heartbeat shows that it has not executed the recovery `order`. Only heartbeats from
     /// the second half of `round` count, since the order may have been in flight when the round began.
-    fn is_unexecuted(&self, order: &Recovery, round: &RecoveryRound) -> bool {
-        let report = self.leader.view().stores.get(&order.new_shards[0].peers[0].store);
-        report.filter(|report| self.now.since(report.received_at) < self.now.since(round.started_at) / 2).is_some_and(
+    fn is_recovery_unexecuted(&self, order: &ShardRecoveryCommand, round: &RecoveryRound) -> bool {
+        let report = self.leader_state.view().stores.get(&order.new_shards[0].peers[0].store);
+        report.filter(|report| self.now.since(report.last_heartbeat_at) < self.now.since(round.started_at) / 2).is_some_and(
             |report| {
                 let has_source = report
-                    .leaderless
+                    .leaderless_replicas
                     .iter()
                     .chain(&report.orphaned_ranges)
                     .any(|replica| replica.replica == order.replica);
@@ -80,7 +80,7 @@ impl Prophet {
                 "its majority is lost, and {} has not carried out the recovery; start that node, or look into its log",
                 self.store_name(store)
             );
-            if self.leader.view_mut().blocked_repairs.insert(shard, reason.clone()).as_ref() != Some(&reason) {
+            if self.leader_state.view_mut().blocked_repairs.insert(shard, reason.clone()).as_ref() != Some(&reason) {
                 self.record_decision(format!("{shard} waits: {reason}"));
             }
         }

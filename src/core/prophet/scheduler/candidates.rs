@@ -16,7 +16,7 @@ pub(super) struct TargetStore {
     pub store: StoreId,
     pub load: f64,
     /// The store's position among all candidates, in ascending order of load.
-    pub rank: usize,
+    pub load_rank: usize,
 }
 
 /// The stores that can accept replicas, in ascending order of load.
@@ -30,12 +30,12 @@ pub(super) struct TargetCandidates {
 impl TargetCandidates {
     /// Builds the candidate lists from (store, load) pairs in ascending order of load.
     pub fn new(cluster: &Cluster, stores: impl Iterator<Item = (StoreId, f64)>) -> TargetCandidates {
-        let all: Vec<_> = stores.enumerate().map(|(rank, (store, load))| TargetStore { store, load, rank }).collect();
+        let all: Vec<_> = stores.enumerate().map(|(rank, (store, load))| TargetStore { store, load, load_rank: rank }).collect();
         let one_of_each = |labels: usize| {
             let mut covered = BTreeSet::new();
             let is_first = |TargetStore { store, .. }: &TargetStore| {
                 let location: Vec<_> = cluster.location_of(*store).take(labels).collect();
-                let group = (location, cluster.view.stores.get(store).map(|report| report.info.capacity));
+                let group = (location, cluster.view.stores.get(store).map(|report| report.info.disk_capacity_bytes));
                 if cluster.space_level_after_add(*store, cluster.settings.shard_capacity) == SpaceLevel::Ample {
                     covered.insert(group)
                 } else {

@@ -3,7 +3,7 @@
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
-use super::{BALANCE_TOLERANCE, StoreScan, is_movable};
+use super::{BALANCE_TOLERANCE, StoreScanProgress, is_movable};
 use crate::{
     prophet::{
         checker::OperatorDraft,
@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// Returns the next leader transfer, if one is needed.
-pub fn schedule(cluster: &Cluster, scan: &mut StoreScan) -> Option<(ShardId, OperatorDraft)> {
+pub fn schedule(cluster: &Cluster, scan: &mut StoreScanProgress) -> Option<(ShardId, OperatorDraft)> {
     let counts = leader_counts(cluster);
     evict_leader(cluster, &counts).or_else(|| balance_leader_counts(cluster, &counts, scan))
 }
@@ -46,11 +46,11 @@ fn evict_leader_from(
             own if cluster.view.slow_detector.is_suspect(peer.store) => own.max(LeaderPenalty::Slow),
             own => own,
         };
-        let may_lead = |peer: &&Peer| heartbeat.caught_up.contains(&peer.replica) && rank(peer) < penalty;
+        let may_lead = |peer: &&Peer| heartbeat.caught_up_replicas.contains(&peer.replica) && rank(peer) < penalty;
         let successors = shard.voters().filter(may_lead).filter_map(|peer| Some((counts.get(&peer.store)?, peer)));
         let (_, successor) = successors
             .min_by(|a, b| rank(a.1).cmp(&rank(b.1)).then(a.0.total_cmp(b.0)).then(a.1.store.cmp(&b.1.store)))?;
-        let better = if penalty == LeaderPenalty::Full { "has space" } else { "is fitter to lead" };
+        let better = if penalty == LeaderPenalty::DiskFull { "has space" } else { "is fitter to lead" };
         let reason = format!("{}, and {} {better}", penalty.describe(source), successor.store);
         Some((
             shard.id,
@@ -65,14 +65,14 @@ fn evict_leader_from(
 fn balance_leader_counts(
     cluster: &Cluster,
     counts: &BTreeMap<StoreId, f64>,
-    scan: &mut StoreScan,
+    scan: &mut StoreScanProgress,
 ) -> Option<(ShardId, OperatorDraft)> {
     let gap = tolerated_leader_count_gap(counts);
     let least = counts.values().copied().min_by(f64::total_cmp)?;
     let mut sources: Vec<_> = counts.iter().filter(|(_, source_count)| **source_count - least > gap).collect();
     sources.sort_by(|a, b| b.1.total_cmp(a.1).then(a.0.cmp(b.0)));
     let sources = sources.into_iter().map(|(store, _)| (*store, cluster.view.load(*store).replicas));
-    scan.find(sources, |source| pick_transfer_from(cluster, counts, source, gap))
+    scan.find_first_move(sources, |source| pick_transfer_from(cluster, counts, source, gap))
 }
 
 /// Returns the transfer of one leader from `source` to the eligible store with the fewest leaders.
@@ -90,11 +90,11 @@ fn pick_transfer_from(
         })
     };
     let successors = cluster.view.led_by(source).flat_map(|heartbeat| {
-        let fit = heartbeat.route.shard.peers.iter().filter(move |peer| heartbeat.caught_up.contains(&peer.replica));
+        let fit = heartbeat.route.shard.peers.iter().filter(move |peer| heartbeat.caught_up_replicas.contains(&peer.replica));
         fit.filter_map(move |peer| Some((eligible_count(peer.store)?, peer, heartbeat)))
     });
     let successors = successors.filter(|(.., heartbeat)| is_movable(cluster, heartbeat));
-    let successors = successors.filter(|(.., heartbeat)| !cluster.view.traffic.is_busy(heartbeat.route.shard.id));
+    let successors = successors.filter(|(.., heartbeat)| !cluster.view.request_rates.is_busy(heartbeat.route.shard.id));
     let (target_count, successor, heartbeat) =
         successors.min_by(|a, b| a.0.total_cmp(&b.0).then(a.1.store.cmp(&b.1.store)))?;
     let reason = format!("{source} leads {source_count} shards, {} leads {target_count}", successor.store);
@@ -117,7 +117,7 @@ pub fn explain_no_move(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> String 
     let gap = tolerated_leader_count_gap(&counts);
     let Some(leader) = heartbeat.route.leader else { return "it has no leader".into() };
     let Some(source_count) = counts.get(&leader.store) else { return format!("{} is not in use", leader.store) };
-    if cluster.view.traffic.is_busy(heartbeat.route.shard.id) {
+    if cluster.view.request_rates.is_busy(heartbeat.route.shard.id) {
         return "it is busy, so its leader is placed by the requests that each store leads".into();
     }
     let others = heartbeat.route.shard.voters().filter(|peer| peer.store != leader.store);
@@ -131,7 +131,7 @@ pub fn explain_no_move(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> String 
                     leader.store, peer.store
                 )
             }
-            _ if !heartbeat.caught_up.contains(&peer.replica) => {
+            _ if !heartbeat.caught_up_replicas.contains(&peer.replica) => {
                 format!("the replica on {} has not caught up, or answers too late", peer.store)
             }
             (Some(target_count), _) => {

@@ -11,7 +11,7 @@ mod scan;
 pub mod shards;
 pub mod space;
 
-pub use scan::StoreScan;
+pub use scan::StoreScanProgress;
 
 use super::{
     checker::OperatorDraft,
@@ -25,11 +25,11 @@ use crate::{
 
 /// A scheduler: returns the next operator to start, if any. Visiting all stores may take several scheduling rounds, and
 /// the [`StoreScan`] keeps the progress between them.
-pub type Scheduler = fn(&Cluster, &mut StoreScan) -> Option<(ShardId, OperatorDraft)>;
+pub type Scheduler = fn(&Cluster, &mut StoreScanProgress) -> Option<(ShardId, OperatorDraft)>;
 
 /// All schedulers, with the kind of operator that each creates. The space scheduler runs before the shard balancer, so
 /// that full stores can shed replicas before balancing moves use up the operator and snapshot limits.
-pub const ALL: [(OperatorKind, Scheduler); 3] = [
+pub const SCHEDULERS: [(OperatorKind, Scheduler); 3] = [
     (OperatorKind::BalanceLeaders, leaders::schedule),
     (OperatorKind::BalanceShards, space::schedule),
     (OperatorKind::BalanceShards, shards::schedule),
@@ -41,7 +41,7 @@ const BALANCE_TOLERANCE: f64 = 0.03;
 /// Returns the reason why balancing may not move the shard, if any. A movable shard is fully replicated, and has no
 /// unresponsive or quarantined replica and no operator.
 pub fn balance_blocker(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Option<String> {
-    let silent = || heartbeat.down.first().map(|(silent, _)| format!("{silent} is silent"));
+    let silent = || heartbeat.down_replicas.first().map(|(silent, _)| format!("{silent} is silent"));
     pending_change(cluster, heartbeat).or_else(silent)
 }
 
@@ -86,6 +86,6 @@ fn move_blocker(
     {
         return Some(format!("on {target} its replicas would be less far apart than with {source}"));
     }
-    (cluster.space_level_after_add(target, heartbeat.size) > limit)
+    (cluster.space_level_after_add(target, heartbeat.size_bytes) > limit)
         .then(|| format!("{target} would have too little free space"))
 }

@@ -12,13 +12,13 @@ const SCANNED_REPLICAS_MAX: u64 = 20_000;
 
 /// A scheduler's progress in scanning the stores, kept across rounds.
 #[derive(Clone, Debug, Default)]
-pub struct StoreScan {
+pub struct StoreScanProgress {
     /// Stores that earlier rounds scanned without finding a move.
     stores_without_moves: BTreeSet<StoreId>,
     scanned_replicas: u64,
 }
 
-impl StoreScan {
+impl StoreScanProgress {
     /// Starts a new scheduling round by resetting the count of scanned replicas, which is limited per round.
     pub fn begin_round(&mut self) {
         self.scanned_replicas = 0;
@@ -27,7 +27,7 @@ impl StoreScan {
     /// Calls `find_move` on each store that earlier scheduling rounds have not ruled out, and returns the first result.
     /// Each store comes with its replica count. If the store yields no move, that count is charged to this round's
     /// limit on scanned replicas.
-    pub fn find<T>(
+    pub fn find_first_move<T>(
         &mut self,
         stores: impl Iterator<Item = (StoreId, u64)>,
         find_move: impl Fn(StoreId) -> Option<T>,

@@ -5,7 +5,7 @@
 use std::{cmp::Reverse, collections::BTreeSet, iter::once};
 
 use super::{
-    BALANCE_TOLERANCE, StoreScan,
+    BALANCE_TOLERANCE, StoreScanProgress,
     candidates::{TargetCandidates, TargetStore},
     is_movable, move_blocker, other_stores,
 };
@@ -21,16 +21,16 @@ use crate::{
 };
 
 /// Number of further shards on the source store to compare after the first possible move is found.
-const COMPARED_SHARDS: Threshold<usize> = threshold!("compared-shards", 256);
+const COMPARED_SHARDS_MAX: Threshold<usize> = threshold!("compared-shards", 256);
 /// Maximum number of target stores to compare for each shard.
 const COMPARED_TARGET_STORES_MAX: usize = 8;
 
 /// The load thresholds that determine which moves are allowed.
 #[derive(Clone, Copy)]
 struct LoadThresholds {
-    average: f64,
+    average_load: f64,
     /// The tolerated difference in load between two stores.
-    tolerated_difference: f64,
+    tolerated_load_difference: f64,
 }
 
 /// A candidate move of one replica.
@@ -45,22 +45,22 @@ struct ReplicaMove {
 impl ReplicaMove {
     /// Returns a sort key that is greater for better moves.
     fn sort_key(&self) -> (i64, Reverse<usize>) {
-        (self.affinity_gain, Reverse(self.target.rank))
+        (self.affinity_gain, Reverse(self.target.load_rank))
     }
 }
 
 /// Returns the next replica move: from the most loaded store that has a movable replica, to a store with a low load.
-pub fn schedule(cluster: &Cluster, scan: &mut StoreScan) -> Option<(ShardId, OperatorDraft)> {
+pub fn schedule(cluster: &Cluster, scan: &mut StoreScanProgress) -> Option<(ShardId, OperatorDraft)> {
     let (stores, thresholds) = store_loads(cluster);
     let (_, highest) = *stores.first()?;
-    let light = stores.iter().rev().copied().take_while(|(_, load)| highest - load > thresholds.tolerated_difference);
+    let light = stores.iter().rev().copied().take_while(|(_, load)| highest - load > thresholds.tolerated_load_difference);
     let candidates =
-        TargetCandidates::new(cluster, light.filter(|(store, _)| cluster.target_blocker(*store).is_none()));
+        TargetCandidates::new(cluster, light.filter(|(store, _)| cluster.move_target_blocker(*store).is_none()));
     let least = candidates.lowest_load()?;
-    let sources = stores.iter().take_while(|(_, load)| load - least > thresholds.tolerated_difference);
+    let sources = stores.iter().take_while(|(_, load)| load - least > thresholds.tolerated_load_difference);
     let sources = sources.map(|(store, _)| (*store, cluster.view.load(*store).replicas));
-    let gain_min = if must_finish_started_moves(cluster, &stores, thresholds.average) { 0 } else { i64::MIN };
-    scan.find(sources, |source| pick_move_from(cluster, source, &candidates, thresholds, gain_min))
+    let gain_min = if must_finish_started_moves(cluster, &stores, thresholds.average_load) { 0 } else { i64::MIN };
+    scan.find_first_move(sources, |source| pick_move_from(cluster, source, &candidates, thresholds, gain_min))
 }
 
 /// Whether balancing should finish the shards that it has begun to move before it starts on others. Balancing moves a
@@ -103,7 +103,7 @@ fn pick_move_from(
         Some(found)
     };
     let (mut best, mut heartbeat) = shards.find_map(|heartbeat| Some((find_move(heartbeat)?, heartbeat)))?;
-    for other in shards.take(COMPARED_SHARDS.get()) {
+    for other in shards.take(COMPARED_SHARDS_MAX.get()) {
         if let Some(better) = find_move(other).filter(|found| found.sort_key() > best.sort_key()) {
             (best, heartbeat) = (better, other);
         }
@@ -116,7 +116,7 @@ fn pick_move_from(
     let reason = format!("{source} has a load of {load:.1} average replicas, {} of {:.1}", target.store, target.load);
     let add = Some(target.store);
     let remove = shard.peer_on(source).map(|old| old.replica);
-    Some((shard.id, OperatorDraft { add, remove, ..OperatorDraft::new(OperatorKind::BalanceShards, reason) }))
+    Some((shard.id, OperatorDraft { add, replica_to_remove: remove, ..OperatorDraft::new(OperatorKind::BalanceShards, reason) }))
 }
 
 /// Returns the best move for the shard's replica on `source`. `others` are the stores of the shard's other replicas.
@@ -126,9 +126,9 @@ fn best_move(
     (source, load): (StoreId, f64),
     others: &[StoreId],
     candidates: &TargetCandidates,
-    LoadThresholds { average, tolerated_difference: gap }: LoadThresholds,
+    LoadThresholds { average_load: average, tolerated_load_difference: gap }: LoadThresholds,
 ) -> Option<ReplicaMove> {
-    let weight = cluster.replica_weight(heartbeat.size);
+    let weight = cluster.replica_weight(heartbeat.size_bytes);
     let lower =
         candidates.for_shard(cluster, heartbeat, source).iter().copied().take_while(|target| load - target.load > gap);
     let lower = lower.filter(|target| required_load_gap(cluster, weight, source, target.store) <= load - target.load);
@@ -139,7 +139,7 @@ fn best_move(
     let further = allowed
         .take(COMPARED_TARGET_STORES_MAX - 1)
         .take_while(|target| target.load + weight / cluster.view.capacity_share(target.store) <= average);
-    let affinity = |store| cluster.view.copysets.affinity(store, others);
+    let affinity = |store| cluster.view.shared_shard_counts.total_shards_shared_with(store, others);
     let source_affinity = affinity(source);
     let moves = once(lowest)
         .chain(further)
@@ -156,12 +156,12 @@ fn store_loads(cluster: &Cluster) -> (Vec<(StoreId, f64)>, LoadThresholds) {
     let shares: f64 = stores.iter().map(|(store, _)| cluster.view.capacity_share(*store)).sum();
     let loads: f64 = stores.iter().map(|(store, score)| score * cluster.view.capacity_share(*store)).sum();
     let average = if stores.is_empty() { 0.0 } else { loads / shares };
-    (stores, LoadThresholds { average, tolerated_difference: (average * BALANCE_TOLERANCE).max(1.0) })
+    (stores, LoadThresholds { average_load: average, tolerated_load_difference: (average * BALANCE_TOLERANCE).max(1.0) })
 }
 
 /// Explains why balancing does not move any replica of a healthy shard.
 pub fn explain_no_move(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> String {
-    let (stores, LoadThresholds { tolerated_difference: gap, .. }) = store_loads(cluster);
+    let (stores, LoadThresholds { tolerated_load_difference: gap, .. }) = store_loads(cluster);
     let sources = || stores.iter().filter(|(store, _)| heartbeat.route.shard.peer_on(*store).is_some());
     let candidates = || stores.iter().rev().filter(|(store, _)| heartbeat.route.shard.peer_on(*store).is_none());
     let uneven = sources().flat_map(|source| candidates().map(move |target| (source, target)));
@@ -197,7 +197,7 @@ fn balance_move_blocker(
     {
         return Some(reason);
     }
-    let weight = cluster.replica_weight(heartbeat.size);
+    let weight = cluster.replica_weight(heartbeat.size_bytes);
     (required_load_gap(cluster, weight, source, target) > difference).then(|| {
         format!("it weighs {weight:.1}, which is more than half of the {difference:.1} between {source} and {target}")
     })

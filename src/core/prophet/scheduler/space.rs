@@ -4,7 +4,7 @@
 
 use std::cmp::Reverse;
 
-use super::{StoreScan, candidates::TargetCandidates, move_blocker, pending_change};
+use super::{StoreScanProgress, candidates::TargetCandidates, move_blocker, pending_change};
 use crate::{
     prophet::{
         checker::OperatorDraft,
@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// Returns the next replica move off a full store. Stores that already reject writes come first.
-pub fn schedule(cluster: &Cluster, scan: &mut StoreScan) -> Option<(ShardId, OperatorDraft)> {
+pub fn schedule(cluster: &Cluster, scan: &mut StoreScanProgress) -> Option<(ShardId, OperatorDraft)> {
     let mut sources: Vec<_> = cluster.usable_stores().filter(|store| cluster.must_shed_replicas(*store)).collect();
     if sources.is_empty() {
         return None;
@@ -23,13 +23,13 @@ pub fn schedule(cluster: &Cluster, scan: &mut StoreScan) -> Option<(ShardId, Ope
     sources.sort_by_key(|store| cluster.accepts_writes(*store));
     let targets = cluster
         .usable_stores()
-        .filter(|store| cluster.space_level(*store) == SpaceLevel::Ample && cluster.target_blocker(*store).is_none());
+        .filter(|store| cluster.space_level(*store) == SpaceLevel::Ample && cluster.move_target_blocker(*store).is_none());
     let mut targets: Vec<_> = targets.map(|store| (store, cluster.load_score_after_add(store, 1.0))).collect();
     targets.sort_by(|a, b| a.1.total_cmp(&b.1));
     let candidates = TargetCandidates::new(cluster, targets.into_iter());
     candidates.lowest_load()?;
     let sources = sources.into_iter().map(|store| (store, cluster.view.load(store).replicas));
-    scan.find(sources, |source| pick_largest_move(cluster, source, &candidates))
+    scan.find_first_move(sources, |source| pick_largest_move(cluster, source, &candidates))
 }
 
 /// Returns a move for the largest replica on `source` that has a target, so that few moves are needed. Unlike
@@ -41,7 +41,7 @@ fn pick_largest_move(
     candidates: &TargetCandidates,
 ) -> Option<(ShardId, OperatorDraft)> {
     let mut shards: Vec<_> = cluster.view.shards_on(source).collect();
-    shards.sort_by_key(|heartbeat| Reverse(heartbeat.size));
+    shards.sort_by_key(|heartbeat| Reverse(heartbeat.size_bytes));
     shards.into_iter().filter(|heartbeat| pending_change(cluster, heartbeat).is_none()).find_map(|heartbeat| {
         let mut stores = candidates.for_shard(cluster, heartbeat, source).iter().map(|target| target.store);
         let target =
@@ -50,6 +50,6 @@ fn pick_largest_move(
         let reason = format!("the disk of {source} is above low-space-ratio, and {target} has space");
         let add = Some(target);
         let remove = shard.peer_on(source).map(|old| old.replica);
-        Some((shard.id, OperatorDraft { add, remove, ..OperatorDraft::new(OperatorKind::BalanceShards, reason) }))
+        Some((shard.id, OperatorDraft { add, replica_to_remove: remove, ..OperatorDraft::new(OperatorKind::BalanceShards, reason) }))
     })
 }

@@ -40,7 +40,7 @@ impl<M: Machine> Group<M> {
             if let Err(error) = applied {
                 let is_cold = matches!(error, EngineError::NotCached(_));
                 match error {
-                    EngineError::NotCached(miss) => self.apply_queue.wait_for_row(miss),
+                    EngineError::NotCached(miss) => self.apply_queue.defer_entry_on_cache_miss(miss),
                     EngineError::CorruptValue(key) => self.apply_queue.stall_on_corrupt_value(key, stall.take()),
                     error => return Err(error),
                 }
@@ -51,10 +51,10 @@ impl<M: Machine> Group<M> {
                 self.machine
                     .as_mut()
                     .expect("only an initialised replica applies entries")
-                    .roll_back(&self.apply_state.machine, is_cold)?;
+                    .roll_back(&self.apply_state.machine_metadata, is_cold)?;
             } else {
                 stall = None;
-                self.apply_queue.record_applied();
+                self.apply_queue.reset_cache_misses();
             }
             if self.apply_queue.has_deferred_entry() {
                 self.defer_entries(std::iter::once(entry).chain(entries).collect());
@@ -131,7 +131,7 @@ impl<M: Machine> Group<M> {
                 let step = *steps.entry(change.key.clone()).and_modify(|step| *step += 1).or_insert(0);
                 out.trace_events.push(TraceEvent::RowChanged { shard, replica, index, command, step, change });
             }
-            if is_change && M::is_change_accepted(&reply) {
+            if is_change && M::is_conf_change_accepted(&reply) {
                 let conf = change_membership(&mut self.raft, entry)?;
                 self.apply_state.set_conf_state(&conf);
                 if self.raft.state == StateRole::Leader {
@@ -146,9 +146,9 @@ impl<M: Machine> Group<M> {
         // applies plain writes as fast as it receives them.
         let extra_bytes = machine.take_bytes_read().saturating_sub(entry.data.len() as u64);
         self.apply_queue.count_row_reads(extra_bytes);
-        if machine.take_applied_timestamp_flag() {
+        if machine.take_has_applied_timestamp() {
             out.last_timestamped_entry =
-                Some(TimestampedEntry { index: entry.index, term: entry.term, is_snapshot: false });
+                Some(TimestampedEntry { index: entry.index, term: entry.term, is_from_snapshot: false });
         }
         let events = machine.take_events();
         if !events.is_empty() && self.raft.state == StateRole::Leader {
@@ -160,8 +160,8 @@ impl<M: Machine> Group<M> {
         self.apply_state.applied = entry.index;
         self.apply_state.applied_term = entry.term;
         self.apply_state.rolling_hash = extend_rolling_hash(self.apply_state.rolling_hash, entry);
-        self.apply_state.machine = machine.encode_metadata().into();
-        self.hashes.record(entry.index, || machine.data_hash());
+        self.apply_state.machine_metadata = machine.encode_metadata().into();
+        self.recent_state_hashes.record(entry.index, || machine.data_hash());
         out.trace_events.push(TraceEvent::EntryApplied {
             shard: self.shard,
             replica: self.apply_state.replica,

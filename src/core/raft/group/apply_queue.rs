@@ -35,11 +35,11 @@ pub(super) struct ApplyQueue {
     /// Whether entries that need uncached rows are deferred while the store prefetches them. Otherwise applying blocks
     /// on the disk.
     defers_entries_on_cache_miss: bool,
-    row_prefetch: RowPrefetch,
+    row_prefetch: RowPrefetchState,
     /// The number of cache misses that the next entry has had.
     cache_misses: u8,
     /// The number of entries whose rows the next prefetch reads.
-    prefetch_window: usize,
+    entries_per_prefetch: usize,
 }
 
 /// The outcome of prefetching the rows that an entry needs.
@@ -53,11 +53,11 @@ pub(crate) enum PrefetchOutcome {
 }
 
 /// The state of the prefetch of uncached rows for the next entry.
-enum RowPrefetch {
+enum RowPrefetchState {
     Idle,
     /// The next entry had this cache miss, which the store has not taken for prefetching yet.
     CacheMissed(Box<CacheMiss>),
-    Reading,
+    InProgress,
 }
 
 /// The state of a replica that cannot apply its next committed entry, because the value of `key` is corrupt.
@@ -94,9 +94,9 @@ impl ApplyQueue {
             is_range_claim_granted: false,
             stall: None,
             defers_entries_on_cache_miss: false,
-            row_prefetch: RowPrefetch::Idle,
+            row_prefetch: RowPrefetchState::Idle,
             cache_misses: 0,
-            prefetch_window: PREFETCH_WINDOW_MAX,
+            entries_per_prefetch: PREFETCH_WINDOW_MAX,
         }
     }
 
@@ -113,29 +113,29 @@ impl ApplyQueue {
     /// Returns whether a ready cycle could apply an entry.
     #[inline]
     pub fn has_work(&self) -> bool {
-        !self.entries.is_empty() && !self.waits_for_store()
+        !self.entries.is_empty() && !self.is_blocked_on_store()
     }
 
     /// Returns whether the next entry is waiting for the store to free a key range for a merge, prefetch rows or repair
     /// a value.
     #[inline]
-    fn waits_for_store(&self) -> bool {
+    fn is_blocked_on_store(&self) -> bool {
         self.shard_awaiting_free_range.is_some()
-            || self.is_cold()
+            || self.needs_row_prefetch()
             || self.stall.as_ref().is_some_and(|stall| !stall.may_retry)
     }
 
     /// Returns whether this ready cycle must stop applying entries.
     #[inline]
     pub fn is_blocked(&self) -> bool {
-        self.row_read_bytes_left == 0 || self.waits_for_store()
+        self.row_read_bytes_left == 0 || self.is_blocked_on_store()
     }
 
     /// Returns whether the last attempt to apply an entry was put off, because the entry waits for a key range to
     /// become free, needs an uncached row, or needs a corrupt value.
     #[inline]
     pub fn has_deferred_entry(&self) -> bool {
-        self.shard_awaiting_free_range.is_some() || self.is_cold() || self.stall.is_some()
+        self.shard_awaiting_free_range.is_some() || self.needs_row_prefetch() || self.stall.is_some()
     }
 
     #[inline]
@@ -169,7 +169,7 @@ impl ApplyQueue {
     /// Drops the first `covered` entries, which a snapshot has replaced, and clears whatever they were waiting for.
     pub fn drop_covered_entries(&mut self, covered: usize) {
         self.entries.drain(..covered);
-        (self.shard_awaiting_free_range, self.stall, self.row_prefetch) = (None, None, RowPrefetch::Idle);
+        (self.shard_awaiting_free_range, self.stall, self.row_prefetch) = (None, None, RowPrefetchState::Idle);
     }
 
     /// Returns whether a follower must drop incoming entries, which would otherwise pile up in memory. The leader
@@ -201,22 +201,22 @@ impl ApplyQueue {
 /// Prefetching of uncached rows.
 impl ApplyQueue {
     #[inline]
-    pub fn enable_deferring_cold_entries(&mut self) {
+    pub fn enable_deferral_on_cache_miss(&mut self) {
         self.defers_entries_on_cache_miss = true;
     }
 
-    pub fn defers_cold_entries(&self) -> bool {
+    pub fn defers_entries_on_cache_miss(&self) -> bool {
         self.defers_entries_on_cache_miss
     }
 
     #[inline]
-    fn is_cold(&self) -> bool {
-        !matches!(self.row_prefetch, RowPrefetch::Idle)
+    fn needs_row_prefetch(&self) -> bool {
+        !matches!(self.row_prefetch, RowPrefetchState::Idle)
     }
 
     /// Returns the entries whose rows the next prefetch should read.
     pub fn entries_to_prefetch(&self) -> impl Iterator<Item = &Entry> {
-        self.entries.iter().filter(|entry| entry.get_entry_type() == EntryType::EntryNormal).take(self.prefetch_window)
+        self.entries.iter().filter(|entry| entry.get_entry_type() == EntryType::EntryNormal).take(self.entries_per_prefetch)
     }
 
     /// Returns the blocking mode for the reads that the next entry makes.
@@ -230,50 +230,50 @@ impl ApplyQueue {
     }
 
     #[inline]
-    pub fn record_applied(&mut self) {
+    pub fn reset_cache_misses(&mut self) {
         self.cache_misses = 0;
     }
 
     /// Defers the current entry after a cache miss, and adapts the size of the prefetch window.
     #[cold]
-    pub fn wait_for_row(&mut self, miss: Box<CacheMiss>) {
+    pub fn defer_entry_on_cache_miss(&mut self, miss: Box<CacheMiss>) {
         probe!(Raft, "an entry is put off until its cold rows are read");
-        self.row_prefetch = RowPrefetch::CacheMissed(miss);
+        self.row_prefetch = RowPrefetchState::CacheMissed(miss);
         // Prefetch for fewer entries if the same entry misses the cache again. A prefetch that is larger than the
         // caches evicts its own first rows, and would be repeated for every entry of a backlog.
-        self.prefetch_window = if self.cache_misses == 0 {
-            PREFETCH_WINDOW_MAX.min(2 * self.prefetch_window)
+        self.entries_per_prefetch = if self.cache_misses == 0 {
+            PREFETCH_WINDOW_MAX.min(2 * self.entries_per_prefetch)
         } else {
-            self.prefetch_window.div_ceil(4)
+            self.entries_per_prefetch.div_ceil(4)
         };
         self.cache_misses += 1;
     }
 
     #[inline]
     pub fn take_cache_miss(&mut self) -> Option<Box<CacheMiss>> {
-        let RowPrefetch::CacheMissed(_) = self.row_prefetch else { return None };
-        let RowPrefetch::CacheMissed(miss) = std::mem::replace(&mut self.row_prefetch, RowPrefetch::Reading) else {
+        let RowPrefetchState::CacheMissed(_) = self.row_prefetch else { return None };
+        let RowPrefetchState::CacheMissed(miss) = std::mem::replace(&mut self.row_prefetch, RowPrefetchState::InProgress) else {
             return None;
         };
         Some(miss)
     }
 
     pub fn retry_after_prefetch(&mut self, outcome: PrefetchOutcome) {
-        if self.is_cold() {
+        if self.needs_row_prefetch() {
             self.cache_misses = match outcome {
                 PrefetchOutcome::Done => self.cache_misses,
                 PrefetchOutcome::TimedOut => CACHE_MISSES_MAX,
                 PrefetchOutcome::NotStarted => self.cache_misses.saturating_sub(1),
             };
         }
-        self.row_prefetch = RowPrefetch::Idle;
+        self.row_prefetch = RowPrefetchState::Idle;
     }
 }
 
 /// Entries that take over the key range of another shard, as a merge does.
 impl ApplyQueue {
     #[inline]
-    pub fn pending_range_takeover(&self) -> Option<&Shard> {
+    pub fn shard_awaiting_free_range(&self) -> Option<&Shard> {
         self.shard_awaiting_free_range.as_deref()
     }
 
@@ -332,7 +332,7 @@ impl ApplyQueue {
         }
     }
 
-    pub fn allow_stall_retry(&mut self) {
+    pub fn allow_stalled_entry_retry(&mut self) {
         if let Some(stall) = &mut self.stall {
             stall.may_retry = true;
         }
@@ -359,10 +359,10 @@ mod tests {
                 for _ in 0..misses {
                     let miss =
                         CacheMiss { table: Table::Data, key: Vec::new(), is_in_value_log: false, scan_end: None };
-                    queue.wait_for_row(Box::new(miss));
+                    queue.defer_entry_on_cache_miss(Box::new(miss));
                     queue.retry_after_prefetch(PrefetchOutcome::Done);
                 }
-                queue.record_applied();
+                queue.reset_cache_misses();
             }
             queue.entries_to_prefetch().count()
         };

@@ -21,8 +21,8 @@ impl<M: Machine> Group<M> {
     /// Enables deferral of entries that need an uncached row. Such an entry then waits for
     /// [`Self::retry_after_prefetch`] instead of blocking on the disk.
     #[inline]
-    pub(crate) fn enable_cold_deferral(&mut self) {
-        self.apply_queue.enable_deferring_cold_entries();
+    pub(crate) fn enable_deferral_on_cache_miss(&mut self) {
+        self.apply_queue.enable_deferral_on_cache_miss();
     }
 
     /// Takes the cache miss that deferred the next entry in this ready cycle. Also returns the payloads of the upcoming
@@ -50,7 +50,7 @@ impl<M: Machine> Group<M> {
             self.log_prefetch = LogPrefetch::Idle;
             return BlockingMode::Blocking;
         }
-        if self.apply_queue.defers_cold_entries() { BlockingMode::NonBlocking } else { BlockingMode::Blocking }
+        if self.apply_queue.defers_entries_on_cache_miss() { BlockingMode::NonBlocking } else { BlockingMode::Blocking }
     }
 
     /// Defers a read of old log entries until they are prefetched. Only one prefetch runs at a time, and the next
@@ -64,7 +64,7 @@ impl<M: Machine> Group<M> {
 
     /// Takes the cache miss of this ready cycle's read of old log entries, if there was one.
     #[inline]
-    pub(crate) fn take_log_miss(&mut self) -> Option<Box<CacheMiss>> {
+    pub(crate) fn take_log_cache_miss(&mut self) -> Option<Box<CacheMiss>> {
         if let LogPrefetch::Reading(_, miss) = &mut self.log_prefetch { miss.take() } else { None }
     }
 
@@ -79,13 +79,13 @@ impl<M: Machine> Group<M> {
     /// until [`Self::resume_read`] or a role change. Returns false, and does not park the read, on a candidate: it can
     /// serve [stale reads](Self::queue_stale_read), but must have no pending reads during an election.
     pub(crate) fn park_read(&mut self, token: Token) -> bool {
-        matches!(self.raft.state, StateRole::Leader | StateRole::Follower) && self.reads.waiting_for_disk.insert(token)
+        matches!(self.raft.state, StateRole::Leader | StateRole::Follower) && self.pending_reads.waiting_for_disk.insert(token)
     }
 
     /// Removes a read that was waiting for its rows to be read from disk. Returns false if the read was already
     /// aborted.
-    pub(crate) fn drop_read(&mut self, token: Token) -> bool {
-        self.reads.waiting_for_disk.remove(&token)
+    pub(crate) fn remove_read_awaiting_disk(&mut self, token: Token) -> bool {
+        self.pending_reads.waiting_for_disk.remove(&token)
     }
 
     /// Makes a later ready cycle return a read that was waiting for its rows to be read from disk. Its read index is
@@ -93,6 +93,6 @@ impl<M: Machine> Group<M> {
     pub(crate) fn resume_read(&mut self, token: Token) {
         let index = self.apply_state.applied;
         let now = self.now();
-        self.reads.resume(token, index, now);
+        self.pending_reads.resume_after_disk_read(token, index, now);
     }
 }

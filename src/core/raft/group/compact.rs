@@ -109,7 +109,7 @@ impl<M: Machine> Group<M> {
                 Some(progress.pending_snapshot)
             } else {
                 let is_recovering = self.peers.is_log_retained(*id, self.ticks);
-                let is_reachable = progress.matched >= truncated && !self.is_silent(*id);
+                let is_reachable = progress.matched >= truncated && !self.is_peer_unresponsive(*id);
                 (is_recovering && is_reachable).then_some(progress.matched)
             };
             retention_index = retention_index.into_iter().chain(from).min();

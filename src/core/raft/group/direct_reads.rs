@@ -14,13 +14,13 @@ use crate::{
 };
 
 /// The number of ticks after which a request to confirm reads between stores, bypassing raft-rs, times out.
-const DIRECT_ROUND_TIMEOUT_TICKS: u64 = 2;
+const DIRECT_READ_ROUND_TIMEOUT_TICKS: u64 = 2;
 
 impl<M: Machine> Group<M> {
     /// Lets reads be confirmed with [`Confirmation`] messages between stores, instead of ReadIndex rounds of raft-rs.
     /// Only shards enable this, because Prophet's members do not respond to these messages.
     pub(crate) fn allow_direct_reads(&mut self) {
-        self.reads.allows_direct_confirmation = true;
+        self.pending_reads.allows_direct_confirmation = true;
     }
 
     /// Returns whether this replica and `others` form a quorum of the voters.
@@ -35,7 +35,7 @@ impl<M: Machine> Group<M> {
         let raft = &self.raft;
         let is_steady = raft.commit_to_current_term() && !raft.has_pending_conf();
         planted!(ConfirmTooSoon, let is_steady = true);
-        let is_fenced = self.read_fence.needs_advance || self.read_fence.read_index_min > raft.raft_log.committed;
+        let is_fenced = self.read_fence.must_raise_read_index || self.read_fence.read_index_min > raft.raft_log.committed;
         (self.is_leader() && is_steady && !self.is_transferring() && !is_fenced).then_some(raft.raft_log.committed)
     }
 
@@ -54,13 +54,13 @@ impl<M: Machine> Group<M> {
         };
         planted!(ReadWithoutQuorum if self.is_leader(), return false);
         planted!(ReadWithoutLeader if !self.is_leader(), return false);
-        self.reads.can_confirm_directly() && may_request
+        self.pending_reads.can_confirm_directly() && may_request
     }
 
     /// Starts confirming the queued reads with messages between stores, bypassing raft-rs, if that is possible. Calls
     /// `send` with each request and its destination store.
     pub(crate) fn start_direct_round(&mut self, mut send: impl FnMut(StoreId, Confirmation)) {
-        if self.reads.queued.is_empty() || self.pending_ready.is_some() {
+        if self.pending_reads.queued.is_empty() || self.pending_ready.is_some() {
             return;
         }
         if !self.can_confirm_directly() {
@@ -68,7 +68,7 @@ impl<M: Machine> Group<M> {
         }
         let from = self.apply_state.replica;
         let raft = &self.raft;
-        let round = (self.incarnation, self.reads.start_direct_confirmation_round(self.ticks));
+        let round = (self.incarnation, self.pending_reads.start_direct_confirmation_round(self.ticks));
         let recipients = if self.is_leader() { &self.apply_state.voters[..] } else { &[raft.leader_id] };
         let peers =
             recipients.iter().filter(|to| **to != from.0).filter_map(|to| self.machine.as_ref()?.peer(ReplicaId(*to)));
@@ -79,7 +79,7 @@ impl<M: Machine> Group<M> {
             );
         }
         if self.is_leader() {
-            self.record_confirmation(round.1, from);
+            self.record_term_confirmation(round.1, from);
         }
     }
 
@@ -93,7 +93,7 @@ impl<M: Machine> Group<M> {
             _ if !has_term || self.has_left_group => ConfirmStep::Refuse,
             Some(index) if is_quorum => ConfirmStep::ReadIndex { index, time: time() },
             _ if self.is_leader() => ConfirmStep::Refuse,
-            _ => ConfirmStep::Agree,
+            _ => ConfirmStep::TermConfirmed,
         };
         probe!(Raft, !has_term, "a question for a read meets a replica of another term");
         Confirmation { from: request.to, to: request.from, step, ..*request }
@@ -103,21 +103,21 @@ impl<M: Machine> Group<M> {
     /// to the leader, calls `on_time` with that time for each confirmed read.
     pub(crate) fn handle_confirm_response(&mut self, response: &Confirmation, mut on_time: impl FnMut(Token, u64)) {
         let number = response.round.1;
-        planted!(ConfirmLaterReads, let number = self.reads.round_counter);
+        planted!(ConfirmLaterReads, let number = self.pending_reads.last_confirmation_round);
         let is_own = response.round.0 == self.incarnation && response.term == self.raft.term;
-        let Some(round) = self.reads.direct_round_mut(number).filter(|_| is_own) else { return };
+        let Some(round) = self.pending_reads.direct_round_mut(number).filter(|_| is_own) else { return };
         match response.step {
-            ConfirmStep::Agree if self.raft.state == StateRole::Leader => {
-                self.record_confirmation(number, response.from)
+            ConfirmStep::TermConfirmed if self.raft.state == StateRole::Leader => {
+                self.record_term_confirmation(number, response.from)
             }
             ConfirmStep::ReadIndex { index, time } if response.from.0 == self.raft.leader_id => {
                 round.tokens.iter().filter(|_| time > 0).for_each(|token| on_time(*token, time));
                 self.raft.commit_by_read_index(response.from.0, index);
-                self.confirm_directly(number, index);
+                self.confirm_direct_read_round(number, index);
             }
             _ => {
                 probe!(Raft, "a read takes raft's way, since its question is refused");
-                self.reads.fall_back_to_read_index(|other| other.number == number);
+                self.pending_reads.fall_back_to_read_index(|other| other.number == number);
                 self.wake();
             }
         }
@@ -125,34 +125,34 @@ impl<M: Machine> Group<M> {
 
     /// On a leader: records that `voter` confirmed the term in round `number`, and completes the round once a quorum
     /// has.
-    fn record_confirmation(&mut self, number: u64, voter: ReplicaId) {
-        let Some(round) = self.reads.direct_round_mut(number) else { return };
+    fn record_term_confirmation(&mut self, number: u64, voter: ReplicaId) {
+        let Some(round) = self.pending_reads.direct_round_mut(number) else { return };
         round.confirmed_by.push(voter);
         let agreed = round.confirmed_by.clone();
         match self.read_index() {
-            Some(index) if self.forms_quorum_with(&agreed) => self.confirm_directly(number, index),
+            Some(index) if self.forms_quorum_with(&agreed) => self.confirm_direct_read_round(number, index),
             Some(_) => {}
             None => {
-                self.reads.fall_back_to_read_index(|other| other.number == number);
+                self.pending_reads.fall_back_to_read_index(|other| other.number == number);
                 self.wake();
             }
         }
     }
 
-    fn confirm_directly(&mut self, number: u64, index: u64) {
+    fn confirm_direct_read_round(&mut self, number: u64, index: u64) {
         probe!(Raft, self.is_quiesced(), "a read is confirmed in a quiet group");
         if index > self.raft.raft_log.committed {
             // Resume ticking, so that the reads time out if the missing entries never arrive.
             self.resume_ticking();
         }
-        self.reads.confirm_directly(number, index, self.now());
+        self.pending_reads.confirm_direct_read_round(number, index, self.now());
     }
 
     /// Times out the read confirmation requests to other stores that got no response. Their reads fall back to a
     /// ReadIndex round of raft-rs.
     pub(super) fn expire_direct_rounds(&mut self) {
         let ticks = self.ticks;
-        if self.reads.fall_back_to_read_index(|round| ticks >= round.start_tick + DIRECT_ROUND_TIMEOUT_TICKS) {
+        if self.pending_reads.fall_back_to_read_index(|round| ticks >= round.start_tick + DIRECT_READ_ROUND_TIMEOUT_TICKS) {
             probe!(Raft, "a read takes raft's way, since its question has no answer");
             self.wake();
         }

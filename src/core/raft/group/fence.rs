@@ -13,7 +13,7 @@ pub(super) struct ReadFence {
     /// The minimum read index in this term.
     pub read_index_min: u64,
     /// Whether the next call of [`Group::ready`] must raise the minimum read index to the end of the log.
-    pub needs_advance: bool,
+    pub must_raise_read_index: bool,
     /// ReadIndex responses to followers, each held back until its index is committed. raft-rs treats a read index as a
     /// commit index, so sending one earlier would be unsafe.
     held_responses: Vec<Message>,
@@ -23,9 +23,9 @@ impl<M: Machine> Group<M> {
     /// Makes all unconfirmed reads wait for the proposals made so far. A leader that is transferring leadership accepts
     /// no proposals, so it rejects those reads instead, and they are retried on its successor.
     pub fn fence_reads(&mut self) {
-        self.read_fence.needs_advance = true;
+        self.read_fence.must_raise_read_index = true;
         if self.is_transferring() {
-            self.next_ready.refused_reads.extend(self.reads.abort_all());
+            self.next_ready.refused_reads.extend(self.pending_reads.abort_all());
             self.raft.drop_messages(MessageType::MsgReadIndexResp);
         }
     }
@@ -33,7 +33,7 @@ impl<M: Machine> Group<M> {
     /// Raises the minimum read index to the end of the log, if [`Self::fence_reads`] requested that. Call this after
     /// all queued proposals have been appended.
     pub(super) fn advance_read_fence(&mut self) {
-        if std::mem::take(&mut self.read_fence.needs_advance) {
+        if std::mem::take(&mut self.read_fence.must_raise_read_index) {
             self.read_fence.read_index_min = self.raft.raft_log.last_index();
         }
     }

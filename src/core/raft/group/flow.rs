@@ -25,15 +25,15 @@ const CATCH_UP_LOG_RETENTION_FACTOR: u64 = 16;
 
 /// The leader's flow control state for one follower.
 #[derive(Clone, Copy, Default, PartialEq)]
-pub(super) struct FollowerFlow {
+pub(super) struct FollowerFlowControl {
     /// The follower's share of its store's send window, in bytes. Zero until a share has been assigned.
-    window_share: u64,
+    send_window_share_bytes: u64,
     /// The follower's match index at the last tick, and the log's byte offset at that index.
-    last_matched: (u64, u64),
+    last_match_index_and_offset: (u64, u64),
     /// The last tick at which the follower's match index had advanced.
     last_progress_tick: Option<u64>,
     /// The index of the last entry that was sent over the bulk channel.
-    last_bulk_index: u64,
+    last_bulk_sent_index: u64,
     /// The last tick at which replication to the follower was resumed because it accepted a probe (an append without
     /// entries). Used to resume at most once per tick.
     last_resume_tick: Option<u64>,
@@ -42,11 +42,11 @@ pub(super) struct FollowerFlow {
 impl<M: Machine> Group<M> {
     /// Returns how many bytes may be sent after entry `sent` to a follower in the replicate state, or `None` if its
     /// share of the window is full.
-    fn send_credit(&self, id: u64, progress: &Progress, sent: u64) -> Option<u64> {
-        let share = self.peers.flow(id).map(|flow| flow.window_share).filter(|share| *share > 0);
+    fn send_budget_bytes(&self, id: u64, progress: &Progress, sent: u64) -> Option<u64> {
+        let share = self.peers.flow_control(id).map(|flow| flow.send_window_share_bytes).filter(|share| *share > 0);
         let log = self.raft.store();
         let share = share.unwrap_or(SEND_WINDOW_MIN.get());
-        let in_flight = log.offset(sent).saturating_sub(log.offset(progress.matched));
+        let in_flight = log.entry_end_byte_offset(sent).saturating_sub(log.entry_end_byte_offset(progress.matched));
         // Limit each message to half of the follower's share of the send window, so that one message can be in transit
         // while the previous one is being acknowledged.
         (in_flight == 0 || in_flight < share).then(|| (share - in_flight).min(share / 2))
@@ -54,10 +54,10 @@ impl<M: Machine> Group<M> {
 
     /// Returns how many bytes to read from disk for the followers whose next entry is `from`, or `None` if their
     /// windows are full.
-    pub(super) fn fetch_credit(&self, from: u64) -> Option<u64> {
+    pub(super) fn log_fetch_budget_bytes(&self, from: u64) -> Option<u64> {
         planted!(SendAllAppends, return Some(u64::MAX));
         let credit = |(id, progress): (&u64, &Progress)| match progress.state {
-            ProgressState::Replicate => self.send_credit(*id, progress, from - 1),
+            ProgressState::Replicate => self.send_budget_bytes(*id, progress, from - 1),
             _ => Some(0),
         };
         let waiting = self.raft.prs().iter().filter(|(_, progress)| progress.next_idx == from);
@@ -69,7 +69,7 @@ impl<M: Machine> Group<M> {
     /// Applies flow control to an outgoing append, and may strip its entries. Returns `None` if the append must be
     /// withheld, and otherwise whether it uses the bulk channel.
     pub(super) fn throttle_append(&mut self, append: &mut Message) -> Option<bool> {
-        planted!(SendAllAppends, return Some(append.compute_size() as usize > BULK_BYTES.get()));
+        planted!(SendAllAppends, return Some(append.compute_size() as usize > BULK_MESSAGE_THRESHOLD_BYTES.get()));
         let is_current = self.is_leader() && append.term == self.raft.term;
         let Some(progress) = self.raft.prs().get(append.to).filter(|_| is_current) else { return Some(false) };
         let bytes = append.entries.iter().map(entry_bytes).sum::<u64>();
@@ -79,14 +79,14 @@ impl<M: Machine> Group<M> {
                 probe!(Raft, "a probe leaves without its long entries");
                 append.entries.clear();
             }
-            self.peers.flow_mut(append.to).last_bulk_index = 0;
+            self.peers.flow_control_mut(append.to).last_bulk_sent_index = 0;
             return Some(false);
         }
         if append.index >= progress.next_idx {
             // An earlier append was withheld, so the follower would reject this one.
             return None;
         }
-        if bytes > 0 && append.index > matched && self.send_credit(append.to, progress, append.index).is_none() {
+        if bytes > 0 && append.index > matched && self.send_budget_bytes(append.to, progress, append.index).is_none() {
             probe!(Raft, "an append waits for the window of its follower");
             self.raft.rewind_append(append.to, append.index);
             return None;
@@ -94,11 +94,11 @@ impl<M: Machine> Group<M> {
         let last = append.index + append.entries.len() as u64;
         // Catch-up traffic uses the bulk channel, so that it does not delay the heartbeats of other shards.
         let is_long =
-            bytes > BULK_BYTES.get() as u64 || bytes > PROBE_BYTES_MAX.get() && last <= self.apply_state.applied;
-        let is_bulk = is_long || self.peers.flow(append.to).is_some_and(|flow| flow.last_bulk_index > matched);
+            bytes > BULK_MESSAGE_THRESHOLD_BYTES.get() as u64 || bytes > PROBE_BYTES_MAX.get() && last <= self.apply_state.applied;
+        let is_bulk = is_long || self.peers.flow_control(append.to).is_some_and(|flow| flow.last_bulk_sent_index > matched);
         if is_bulk {
-            let flow = self.peers.flow_mut(append.to);
-            flow.last_bulk_index = flow.last_bulk_index.max(last);
+            let flow = self.peers.flow_control_mut(append.to);
+            flow.last_bulk_sent_index = flow.last_bulk_sent_index.max(last);
         }
         Some(is_bulk)
     }
@@ -110,8 +110,8 @@ impl<M: Machine> Group<M> {
             return;
         }
         // Resume at most once per tick. Otherwise a follower that drops its entries would be sent them in a tight loop.
-        if self.peers.flow_mut(id).last_resume_tick.replace(self.ticks) != Some(self.ticks) {
-            self.raft.end_probe(id, index);
+        if self.peers.flow_control_mut(id).last_resume_tick.replace(self.ticks) != Some(self.ticks) {
+            self.raft.switch_to_replicate_state(id, index);
         }
     }
 
@@ -123,13 +123,13 @@ impl<M: Machine> Group<M> {
         let log = self.raft.store();
         for (id, progress) in raft.prs().iter().filter(|(id, _)| **id != raft.id) {
             let Some(peer) = machine.peer(ReplicaId(*id)) else { continue };
-            let flow = self.peers.flow_mut(*id);
-            let offset = log.offset(progress.matched);
-            let has_gained = flow.last_matched.0 > 0 && progress.matched > flow.last_matched.0;
-            let acknowledged = if has_gained { offset.saturating_sub(flow.last_matched.1) } else { 0 };
+            let flow = self.peers.flow_control_mut(*id);
+            let offset = log.entry_end_byte_offset(progress.matched);
+            let has_gained = flow.last_match_index_and_offset.0 > 0 && progress.matched > flow.last_match_index_and_offset.0;
+            let acknowledged = if has_gained { offset.saturating_sub(flow.last_match_index_and_offset.1) } else { 0 };
             flow.last_progress_tick = has_gained.then_some(self.ticks).or(flow.last_progress_tick);
-            flow.last_matched = (progress.matched, offset);
-            flow.window_share = windows.share(peer.store, acknowledged, progress.matched < log.last());
+            flow.last_match_index_and_offset = (progress.matched, offset);
+            flow.send_window_share_bytes = windows.allot_window_share(peer.store, acknowledged, progress.matched < log.last_entry_index());
         }
     }
 
@@ -137,7 +137,7 @@ impl<M: Machine> Group<M> {
     pub(super) fn is_catching_up(&self, id: u64, progress: &Progress) -> bool {
         let log = self.raft.store();
         let timeout_ticks = CATCH_UP_ELECTION_TIMEOUTS * self.config.election_ticks as u64;
-        let gained_at = self.peers.flow(id).and_then(|flow| flow.last_progress_tick);
+        let gained_at = self.peers.flow_control(id).and_then(|flow| flow.last_progress_tick);
         gained_at.is_some_and(|tick| self.ticks < tick + timeout_ticks)
             && progress.matched >= log.truncated_index()
             && log.bytes() <= CATCH_UP_LOG_RETENTION_FACTOR * self.config.compact_bytes
@@ -152,7 +152,7 @@ impl<M: Machine> Group<M> {
         let is_full = |(id, progress): &(&u64, &Progress)| {
             let sent = progress.next_idx - 1;
             let waits = **id != self.raft.id && progress.state == ProgressState::Replicate && sent > progress.matched;
-            waits && sent < self.raft.raft_log.last_index() && self.send_credit(**id, progress, sent).is_none()
+            waits && sent < self.raft.raft_log.last_index() && self.send_budget_bytes(**id, progress, sent).is_none()
         };
         let mut full: Vec<u64> = self.raft.prs().iter().filter(is_full).map(|(id, _)| *id).collect();
         // Sort for determinism, because raft-rs keeps its followers in a hash map.

@@ -62,7 +62,7 @@ impl<M: Machine> Group<M> {
                 {
                     probe!(Fencing, "a follower finds that its log has forked");
                     self.log_fork_check.diverged_at_index = Some(index);
-                    self.leave();
+                    self.leave_group();
                 }
             }
             _ => {}
@@ -83,7 +83,7 @@ impl<M: Machine> Group<M> {
     /// of its leader's term, which proves that it shares that leader's history. Every read index is at or after such an
     /// entry, so this rule delays only a replica whose log has diverged.
     #[inline]
-    pub(super) fn readable_index(&self) -> u64 {
+    pub(super) fn servable_read_index_max(&self) -> u64 {
         planted!(IgnoreDivergedLog, return self.apply_state.applied);
         if self.apply_state.applied_term == self.raft.term || self.is_leader() { self.apply_state.applied } else { 0 }
     }

@@ -25,8 +25,8 @@ impl RecentHashes {
 
 impl<M: Machine> Group<M> {
     /// Returns recent applied indexes, each with the hash of the state machine at that index.
-    pub(crate) fn hashes(&self) -> Vec<(u64, u64)> {
+    pub(crate) fn recent_state_hashes(&self) -> Vec<(u64, u64)> {
         let current = self.machine.as_ref().map(|machine| (self.apply_state.applied, machine.data_hash()));
-        current.into_iter().chain(self.hashes.0).filter(|(index, _)| *index > 0).collect()
+        current.into_iter().chain(self.recent_state_hashes.0).filter(|(index, _)| *index > 0).collect()
     }
 }

@@ -9,17 +9,17 @@ use crate::probe::probe;
 
 /// Tracks the growth of a leader's log over recent ticks.
 #[derive(Default)]
-pub(super) struct LogGrowth {
+pub(super) struct LogGrowthTracker {
     /// The last log index and the time at each of the last two ticks, oldest first.
-    recent_samples: [(u64, Instant); 2],
+    last_index_samples: [(u64, Instant); 2],
     /// The last tick at which the log had grown.
     last_growth_tick: Option<u64>,
 }
 
-impl LogGrowth {
+impl LogGrowthTracker {
     /// Resets the timestamps when the group wakes, so that the time spent quiesced does not count as follower latency.
     pub fn reset_timers(&mut self, now: Instant) {
-        for (_, time) in &mut self.recent_samples {
+        for (_, time) in &mut self.last_index_samples {
             *time = now;
         }
     }
@@ -29,14 +29,14 @@ impl<M: Machine> Group<M> {
     /// Drops the heartbeats that the raft-rs tick just produced, if recent appends make them redundant.
     pub(super) fn suppress_heartbeats(&mut self) {
         if !self.is_leader() {
-            self.log_growth = LogGrowth::default();
+            self.log_growth = LogGrowthTracker::default();
             return;
         }
         let now = self.now();
         let raft = &self.raft;
-        let [(earlier, began), (known, _)] = self.log_growth.recent_samples;
+        let [(earlier, began), (known, _)] = self.log_growth.last_index_samples;
         let last = raft.raft_log.last_index();
-        self.log_growth.recent_samples = [self.log_growth.recent_samples[1], (last, now)];
+        self.log_growth.last_index_samples = [self.log_growth.last_index_samples[1], (last, now)];
         self.log_growth.last_growth_tick =
             (last > known && known > 0).then_some(self.ticks).or(self.log_growth.last_growth_tick);
         let grace = (self.config.election_ticks / 2).saturating_sub(self.config.heartbeat_ticks) as u64;
@@ -51,7 +51,7 @@ impl<M: Machine> Group<M> {
         }
         if known > earlier && earlier > 0 {
             for (id, _) in followers() {
-                self.peers.set_round_latency(*id, now.since(began));
+                self.peers.set_heartbeat_round_trip(*id, now.since(began));
             }
             self.quorum_check.last_round_at = self.quorum_check.last_round_at.max(began);
         }

@@ -61,13 +61,13 @@ impl<M: Machine> Group<M> {
         let state = self.raft.state;
         assert!(self.is_leader() || proposals == 0, "{shard}: {proposals} proposals are pending on a follower");
         let may_read = matches!(state, StateRole::Leader | StateRole::Follower);
-        assert!(may_read || self.reads.len() == 0, "{shard}: reads are pending on a {state:?}");
+        assert!(may_read || self.pending_reads.len() == 0, "{shard}: reads are pending on a {state:?}");
         let next = self.proposals.first_pending_index();
         assert!(
             next.is_none_or(|next| next > self.apply_state.applied),
             "{shard}: the proposal at {next:?} is still pending after its index was applied"
         );
-        let needs_ticks = || proposals > 0 || self.reads.need_ticks(committed);
+        let needs_ticks = || proposals > 0 || self.pending_reads.need_ticks(committed);
         assert!(
             !self.is_quiesced() || !needs_ticks(),
             "{shard}: {} requests are pending in a quiesced group",

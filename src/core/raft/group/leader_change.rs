@@ -36,7 +36,7 @@ pub(super) struct LeaderChange {
 /// Methods for the old leader.
 impl LeaderChange {
     #[inline]
-    pub fn pending(&self) -> Option<PendingTransfer> {
+    pub fn pending_transfer(&self) -> Option<PendingTransfer> {
         self.pending
     }
 

@@ -123,7 +123,7 @@ impl<M: Machine> Group<M> {
     /// Transfers leadership to `replica`, if it is a reachable voter.
     pub fn transfer_leadership(&mut self, replica: ReplicaId) {
         let may_lead = self.apply_state.voters.contains(&replica.0) && !self.peers.is_unreachable(replica.0);
-        if self.is_leader() && may_lead && !self.is_silent(replica.0) {
+        if self.is_leader() && may_lead && !self.is_peer_unresponsive(replica.0) {
             self.begin_transfer(replica);
         }
     }
@@ -142,7 +142,7 @@ impl<M: Machine> Group<M> {
 
     /// Passes a pending leadership transfer to raft-rs once all proposals have completed.
     pub(super) fn start_pending_transfer(&mut self) {
-        let Some(PendingTransfer { to, deadline }) = self.leader_change.pending() else { return };
+        let Some(PendingTransfer { to, deadline }) = self.leader_change.pending_transfer() else { return };
         if !self.is_leader() || self.ticks >= deadline {
             self.leader_change.clear_transfer();
             return;
@@ -183,13 +183,13 @@ impl<M: Machine> Group<M> {
             .apply_state
             .voters
             .iter()
-            .filter(|id| **id != own && !self.is_slow(**id) && !self.peers.is_unreachable(**id));
+            .filter(|id| **id != own && !self.is_peer_slow(**id) && !self.peers.is_unreachable(**id));
         let progress = |id: &u64| {
             let raft::Progress { recent_active, matched, .. } = *self.raft.prs().get(*id)?;
             // raft-rs clears `recent_active` for all followers once per election timeout, so also accept a follower
             // that is not silent.
-            (recent_active || matched > 0 && !self.is_silent(*id))
-                .then(|| (recent_active, matched, self.peers.heard_at(*id).filter(|_| !recent_active)))
+            (recent_active || matched > 0 && !self.is_peer_unresponsive(*id))
+                .then(|| (recent_active, matched, self.peers.last_message_tick(*id).filter(|_| !recent_active)))
         };
         if let Some((_, best)) = others.filter_map(|id| Some((progress(id)?, *id))).max() {
             self.begin_transfer(ReplicaId(best));
@@ -213,7 +213,7 @@ impl<M: Machine> Group<M> {
 
     /// Returns whether a leadership transfer is pending or in progress.
     pub(super) fn is_transferring(&self) -> bool {
-        self.leader_change.pending().is_some() || self.raft.lead_transferee.is_some()
+        self.leader_change.pending_transfer().is_some() || self.raft.lead_transferee.is_some()
     }
 
     /// Steps down if this leader has applied its own removal, which an earlier leader may have proposed. Returns the
@@ -239,8 +239,8 @@ impl<M: Machine> Group<M> {
         (self.read_fence, self.log_growth) = Default::default();
         probe!(Raft, self.proposals.first_pending_index().is_some(), "a leader steps down with undecided writes");
         self.proposals.abort_all(&mut self.next_ready.outcomes);
-        probe!(Raft, self.reads.len() > 0, "role or term change while reads wait");
-        self.next_ready.refused_reads.extend(self.reads.abort_all());
+        probe!(Raft, self.pending_reads.len() > 0, "role or term change while reads wait");
+        self.next_ready.refused_reads.extend(self.pending_reads.abort_all());
         if self.is_leader() {
             let shard = self.shard;
             let replica = self.apply_state.replica;

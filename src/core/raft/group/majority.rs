@@ -19,14 +19,14 @@ impl<M: Machine> Group<M> {
     /// On a leader: returns whether `leaving` can be removed safely, because a majority of the other voters is
     /// responsive and caught up.
     pub(crate) fn may_remove(&self, leaving: ReplicaId) -> bool {
-        let caught_up = self.status().caught_up;
+        let caught_up = self.status().caught_up_replicas;
         keeps_live_majority(&self.voters(), leaving, |voter| caught_up.contains(&voter))
     }
 
     /// On a leader: returns whether the group keeps a live quorum if `stopping` shuts down but remains a member.
     pub(crate) fn has_live_quorum_without(&self, stopping: ReplicaId) -> bool {
         let voters = self.voters();
-        let caught_up = self.status().caught_up;
+        let caught_up = self.status().caught_up_replicas;
         let live = voters.iter().filter(|voter| **voter != stopping && caught_up.contains(voter)).count();
         2 * live > voters.len()
     }

@@ -18,7 +18,7 @@ impl<M: Machine> Group<M> {
         let had_left = std::mem::take(&mut self.has_left_group);
         self.step(snapshot);
         if had_left {
-            self.leave();
+            self.leave_group();
         }
     }
 
@@ -53,7 +53,7 @@ impl<M: Machine> Group<M> {
             kind == MessageType::MsgAppend && inner.term > self.raft.term && self.is_leader(),
             "a leader learns of its successor from an append"
         );
-        self.record_round_latency(&inner);
+        self.record_heartbeat_round_trip(&inner);
         if kind == MessageType::MsgAppend {
             self.replicated_index_hint = inner.reject_hint;
             if self.apply_queue.drops_new_entries() {
@@ -73,7 +73,7 @@ impl<M: Machine> Group<M> {
                 !self.raft.commit_to_current_term(),
                 "a follower's ReadIndex reaches a leader before its first commit"
             );
-            inner.entries[0].data = self.reads.unique_follower_context(&inner.entries[0].data);
+            inner.entries[0].data = self.pending_reads.unique_follower_context(&inner.entries[0].data);
         }
         let log = &self.raft.raft_log;
         match kind {
@@ -112,7 +112,7 @@ impl<M: Machine> Group<M> {
     fn remember_sender(&mut self, from: Peer) {
         self.has_new_follower |= self.peers.mark_reachable(from.replica.0);
         if self.raft.prs().get(from.replica.0).is_some() {
-            let was_silent = self.is_leader() && self.is_silent(from.replica.0);
+            let was_silent = self.is_leader() && self.is_peer_unresponsive(from.replica.0);
             self.has_new_follower |= was_silent;
             self.peers.record_message(from.replica.0, self.ticks, was_silent);
         }
@@ -175,7 +175,7 @@ impl<M: Machine> Group<M> {
                     let Some(bulk) = self.throttle_append(&mut message) else { continue };
                     // raft-rs does not use `reject_hint` in appends, so it carries the index that all replicas have.
                     message.reject_hint = self.fully_replicated_index();
-                    to.extend(self.to_outgoing(&message).map(|outgoing| Outgoing { bulk, ..outgoing }));
+                    to.extend(self.to_outgoing(&message).map(|outgoing| Outgoing { uses_bulk_channel: bulk, ..outgoing }));
                     continue;
                 }
                 MessageType::MsgReadIndexResp => {
@@ -183,7 +183,7 @@ impl<M: Machine> Group<M> {
                         to.extend(self.to_outgoing(&message));
                         continue;
                     });
-                    message.entries[0].data = Reads::follower_context(&message.entries[0].data);
+                    message.entries[0].data = PendingReads::original_follower_context(&message.entries[0].data);
                     let Some(response) = self.apply_read_fence(message) else { continue };
                     message = response;
                 }
@@ -217,7 +217,7 @@ impl<M: Machine> Group<M> {
         // Include the shard's key range if the receiving store may not have a replica yet. That store creates the
         // replica only if the range is not in use there.
         let may_create = is_snapshot || self.has_acknowledged_nothing(ReplicaId(message.to)) || is_vote_request(kind);
-        let bulk = bytes.len() > BULK_BYTES.get() || is_snapshot;
+        let bulk = bytes.len() > BULK_MESSAGE_THRESHOLD_BYTES.get() || is_snapshot;
         let machine = self.machine.as_ref();
         let epoch = machine.map_or(Epoch::NONE, M::epoch);
         let range = machine.filter(|_| may_create).and_then(M::range).cloned();
@@ -232,7 +232,7 @@ impl<M: Machine> Group<M> {
             _ => None,
         };
         let message = RaftMessage { shard: self.shard, from, to, epoch, range, quiesce_index, message: bytes.into() };
-        Some(Outgoing { message, bulk, is_snapshot })
+        Some(Outgoing { message, uses_bulk_channel: bulk, is_snapshot })
     }
 
     /// On a leader: returns whether `replica` has not acknowledged any entry yet.

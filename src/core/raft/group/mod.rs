@@ -53,7 +53,7 @@ use super::{
     ApplyState, GroupConfig, Machine, MemberChange, Outcome, Refused, RowAccess,
     log::{FetchRequest, Log},
     node::{APPLY_BYTES_MAX, Node},
-    pending::{Proposals, Reads, Token},
+    pending::{Proposals, PendingReads, Token},
 };
 use crate::{
     engine::{Batch, BlockingMode, CacheMiss, EngineError, Table, View, group_key, log_key_array},
@@ -66,13 +66,13 @@ use crate::{
 
 /// The size in bytes above which a message is sent over the separate channel for bulk data, so that it does not
 /// delay heartbeats.
-const BULK_BYTES: Threshold<usize> = threshold!("bulk-message-bytes", 256 << 10);
+const BULK_MESSAGE_THRESHOLD_BYTES: Threshold<usize> = threshold!("bulk-message-bytes", 256 << 10);
 /// The maximum number of commands per entry that may read a row without replacing it.
-const ENTRY_ROW_READS_MAX: Threshold<u32> = threshold!("entry-row-reads", 32);
+const READING_COMMANDS_PER_ENTRY_MAX: Threshold<u32> = threshold!("entry-row-reads", 32);
 /// The maximum number of remembered senders that are not in the shard's descriptor.
 const UNKNOWN_SENDERS_MAX: Threshold<usize> = threshold!("unknown-senders", 64);
 /// The number of election timeouts without progress after which a snapshot is considered lost and is resent.
-const SNAPSHOT_TIMEOUT_FACTOR: usize = 4;
+const SNAPSHOT_STALL_ELECTION_TIMEOUTS: usize = 4;
 /// Messages that are more than this many terms ahead are dropped, because no replica can have missed so many elections.
 const TERMS_AHEAD_MAX: u64 = 1 << 32;
 
@@ -82,7 +82,7 @@ pub struct Outgoing {
     /// The encoded raft-rs message, with its sender and receiver.
     pub message: RaftMessage,
     /// Whether to send the message over the separate channel for bulk data, so that it does not delay heartbeats.
-    pub bulk: bool,
+    pub uses_bulk_channel: bool,
     /// Whether the message announces a snapshot. If so, the caller of [`Group::ready`] must read the snapshot's rows
     /// from the engine view underlying the batch that it passed in, so that they match the snapshot's index.
     pub is_snapshot: bool,
@@ -103,7 +103,7 @@ pub struct GroupReady<R, E> {
     /// the batch is committed. If there are events, the results must wait for the commit.
     pub outcomes: Vec<(Token, Outcome<R>)>,
     /// Reads that can now be served from the engine view (read snapshot) underlying the batch.
-    pub reads: Vec<Token>,
+    pub ready_reads: Vec<Token>,
     /// Reads that were rejected.
     pub refused_reads: Vec<Token>,
     /// Events for the store, to be handled in the same batch.
@@ -122,7 +122,7 @@ pub struct TimestampedEntry {
     /// The term of the entry.
     pub term: u64,
     /// Whether the entry is the last one covered by an installed snapshot.
-    pub is_snapshot: bool,
+    pub is_from_snapshot: bool,
 }
 
 impl<R, E> Default for GroupReady<R, E> {
@@ -131,7 +131,7 @@ impl<R, E> Default for GroupReady<R, E> {
             send_before_commit: Vec::new(),
             send_after_commit: Vec::new(),
             outcomes: Vec::new(),
-            reads: Vec::new(),
+            ready_reads: Vec::new(),
             refused_reads: Vec::new(),
             events: Vec::new(),
             last_timestamped_entry: None,
@@ -142,7 +142,7 @@ impl<R, E> Default for GroupReady<R, E> {
 
 /// The state of a replica, for heartbeats and administrators.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Status {
+pub struct ReplicaStatus {
     /// Whether this replica is the leader.
     pub is_leader: bool,
     /// The replica's current term.
@@ -152,10 +152,10 @@ pub struct Status {
     /// Last applied index.
     pub applied: u64,
     /// On a leader: the replicas that respond promptly, were heard from recently, and need no compacted entries.
-    pub caught_up: Vec<ReplicaId>,
+    pub caught_up_replicas: Vec<ReplicaId>,
     /// On a leader: the replicas that have not responded for an election timeout, and for how long. The time counts
     /// from this leader's election at the earliest.
-    pub silent: Vec<(ReplicaId, Duration)>,
+    pub unresponsive_replicas: Vec<(ReplicaId, Duration)>,
 }
 
 /// A replica of a raft group, with the state machine that its log drives.
@@ -172,10 +172,10 @@ pub struct Group<M: Machine> {
     /// The term and role as of the last call of [`Self::handle_role_change`].
     last_term_and_role: (u64, StateRole),
     proposals: Proposals,
-    reads: Reads,
+    pending_reads: PendingReads,
     apply_queue: ApplyQueue,
     log_prefetch: LogPrefetch,
-    hashes: RecentHashes,
+    recent_state_hashes: RecentHashes,
     /// The size in bytes to which the next call of [`Self::ready`] must compact the log, to meet the store's budget for
     /// all its raft logs. `u64::MAX` means no limit.
     log_bytes_max: u64,
@@ -195,7 +195,7 @@ pub struct Group<M: Machine> {
     role_changed_at: u64,
     leader_change: LeaderChange,
     /// The maximum bytes of entries that one ready cycle reads from disk for a lagging follower.
-    read_bytes_max: u64,
+    log_read_bytes_max: u64,
     /// Whether this replica is a [`witness`]: it votes and appends entries, but does not apply them, because that would
     /// hit a corrupt page.
     is_witness: bool,
@@ -217,7 +217,7 @@ pub struct Group<M: Machine> {
     first_received_index: u64,
     /// The epoch, leader and term as of the last call of [`Self::take_route_changed`].
     reported_leadership: Option<(Epoch, ReplicaId, u64)>,
-    log_growth: heartbeat_suppression::LogGrowth,
+    log_growth: heartbeat_suppression::LogGrowthTracker,
     peers: Peers,
     read_fence: ReadFence,
     log_fork_check: fork::LogForkCheck,
@@ -263,7 +263,7 @@ impl<M: Machine> Group<M> {
 
     /// Limits the bytes of log entries that the next call of [`Self::ready`] reads from disk for a lagging follower.
     pub fn limit_log_reads(&mut self, bytes: u64) {
-        self.read_bytes_max = bytes;
+        self.log_read_bytes_max = bytes;
     }
 
     /// Limits the bytes of existing rows that the next call of [`Self::ready`] reads while applying entries. The last
@@ -294,7 +294,7 @@ impl<M: Machine> Group<M> {
 
     /// Returns the number of pending proposals and reads.
     pub fn pending_count(&self) -> usize {
-        self.proposals.len() + self.reads.len()
+        self.proposals.len() + self.pending_reads.len()
     }
 
     /// Returns the number of pending proposals and reads, plus the results that the next call of [`Self::ready`] has
@@ -316,7 +316,7 @@ impl<M: Machine> Group<M> {
     ) -> Result<Group<M>, EngineError> {
         let apply_state = ApplyState::read(view, shard)?
             .ok_or_else(|| EngineError::CorruptRow(format!("{shard}: the apply state is missing")))?;
-        let machine = if apply_state.is_initialised() { Some(M::open(&apply_state.machine, view)?) } else { None };
+        let machine = if apply_state.is_initialised() { Some(M::open(&apply_state.machine_metadata, view)?) } else { None };
         planted!(ApplyTwice if apply_state.applied > apply_state.truncated_index, let apply_state = ApplyState { applied: apply_state.applied - 1, ..apply_state });
         let log = Log::open(shard, &apply_state, view)?;
         // A data directory that is opened for the first time cannot have been restored from a disk snapshot.
@@ -345,10 +345,10 @@ impl<M: Machine> Group<M> {
             election_timeout_ticks,
             last_term_and_role,
             proposals: Proposals::default(),
-            reads: Reads::default(),
+            pending_reads: PendingReads::default(),
             apply_queue: ApplyQueue::new(),
             log_prefetch: LogPrefetch::Idle,
-            hashes: RecentHashes::default(),
+            recent_state_hashes: RecentHashes::default(),
             log_bytes_max: u64::MAX,
             pending_ready: None,
             next_ready,
@@ -357,7 +357,7 @@ impl<M: Machine> Group<M> {
             now: None,
             role_changed_at: ticks,
             leader_change: LeaderChange::default(),
-            read_bytes_max: u64::MAX,
+            log_read_bytes_max: u64::MAX,
             is_witness: false,
             replicated_index_hint: 0,
             reported_commit: 0,
@@ -365,7 +365,7 @@ impl<M: Machine> Group<M> {
             append_arrivals: Default::default(),
             first_received_index: u64::MAX,
             reported_leadership: None,
-            log_growth: heartbeat_suppression::LogGrowth::default(),
+            log_growth: heartbeat_suppression::LogGrowthTracker::default(),
             peers: Peers::default(),
             read_fence: ReadFence::default(),
             log_fork_check: fork::LogForkCheck::default(),
@@ -393,7 +393,7 @@ impl<M: Machine> Group<M> {
     }
 
     /// Sets whether the simulator observes this group. If not, trace events omit the details that only its checks need.
-    pub(crate) fn set_has_observer(&mut self, has_observer: bool) {
+    pub(crate) fn set_observed_by_simulator(&mut self, has_observer: bool) {
         self.is_observed_by_simulator = has_observer;
     }
 
@@ -404,10 +404,10 @@ impl<M: Machine> Group<M> {
 
     /// Returns the shard whose key range the next committed entry would take over, as in a merge. The replica applies
     /// nothing until the store calls [`Self::grant_range_claim`].
-    pub(crate) fn pending_range_claim(&self) -> Option<&Shard> {
+    pub(crate) fn shard_awaiting_free_range(&self) -> Option<&Shard> {
         // Ignore a waiting merge entry if raft-rs has just accepted a snapshot. The snapshot covers that entry, and the
         // snapshot's rows already occupy the merged key range.
-        self.apply_queue.pending_range_takeover().filter(|_| self.raft.snap().is_none())
+        self.apply_queue.shard_awaiting_free_range().filter(|_| self.raft.snap().is_none())
     }
 
     /// Allows the next call of [`Self::ready`] to apply the entry that takes over the key range of
@@ -417,7 +417,7 @@ impl<M: Machine> Group<M> {
     }
 
     /// Returns whether this replica has [stopped participating](Self::leave) in its group.
-    pub(crate) fn has_left(&self) -> bool {
+    pub(crate) fn has_left_group(&self) -> bool {
         self.has_left_group
     }
 
@@ -449,15 +449,15 @@ impl<M: Machine> Group<M> {
     }
 
     /// Returns the current status of this replica.
-    pub fn status(&self) -> Status {
+    pub fn status(&self) -> ReplicaStatus {
         let raft = &self.raft;
-        let mut status = Status {
+        let mut status = ReplicaStatus {
             is_leader: self.is_leader(),
             term: raft.term,
             leader: ReplicaId(raft.leader_id),
             applied: self.apply_state.applied,
-            caught_up: Vec::new(),
-            silent: Vec::new(),
+            caught_up_replicas: Vec::new(),
+            unresponsive_replicas: Vec::new(),
         };
         if status.is_leader {
             let last = raft.raft_log.last_index();
@@ -467,14 +467,14 @@ impl<M: Machine> Group<M> {
             for id in ids {
                 let progress = raft.prs().get(id).expect("the id comes from the progress tracker");
                 let silent = self.silent_ticks(id);
-                let is_silent = self.is_silent(id);
+                let is_silent = self.is_peer_unresponsive(id);
                 let has_retained_entries =
                     progress.matched >= kept_from && progress.state != raft::ProgressState::Snapshot;
-                let is_responsive = !is_silent && !self.is_slow(id) && !self.peers.is_unreachable(id);
+                let is_responsive = !is_silent && !self.is_peer_slow(id) && !self.peers.is_unreachable(id);
                 if id == raft.id || has_retained_entries && is_responsive {
-                    status.caught_up.push(ReplicaId(id));
+                    status.caught_up_replicas.push(ReplicaId(id));
                 } else if is_silent {
-                    status.silent.push((ReplicaId(id), self.config.tick * silent as u32));
+                    status.unresponsive_replicas.push((ReplicaId(id), self.config.tick * silent as u32));
                 }
             }
         }
@@ -486,7 +486,7 @@ impl<M: Machine> Group<M> {
     pub fn tick(&mut self, now: Instant, ticks: u64, lost: &BTreeSet<StoreId>) {
         self.ticks = ticks;
         if self.now.replace(now).is_none() {
-            self.reads.reset_timers(now);
+            self.pending_reads.reset_timers(now);
         }
         self.expire_direct_rounds();
         if self.quiescence.is_quiesced || self.has_left_group || self.witness_skips_tick() {

@@ -11,22 +11,22 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use super::flow::FollowerFlow;
+use super::flow::FollowerFlowControl;
 
 #[derive(Clone, Copy, Default, PartialEq)]
 struct PeerState {
     /// The tick at which the peer's last message arrived.
-    heard_at: Option<u64>,
+    last_message_tick: Option<u64>,
     /// The tick at which the peer was first heard from again after being silent.
     silence_ended_at: Option<u64>,
     /// Whether the peer's store was reported unreachable since its last message.
     is_unreachable: bool,
     /// Whether the peer's store had stopped responding when the group quiesced. If so, the peer keeps counting as
     /// silent during quiescence.
-    was_lost_at_quiesce: bool,
+    was_absent_when_quiesced: bool,
     /// The time that the peer took to respond to its last heartbeat round.
-    round_latency: Option<Duration>,
-    flow: FollowerFlow,
+    heartbeat_round_trip: Option<Duration>,
+    flow_control: FollowerFlowControl,
     /// While the peer is receiving a snapshot: the ticks since the transfer last made progress.
     snapshot_idle_ticks: Option<usize>,
     /// If the peer is receiving a snapshot or did so recently: the tick until which the log retains the entries after
@@ -66,19 +66,19 @@ impl Peers {
     /// Resets round latencies and flow control after the role or term has changed.
     pub fn on_role_change(&mut self) {
         for peer in self.all() {
-            (peer.round_latency, peer.flow) = (None, FollowerFlow::default());
+            (peer.heartbeat_round_trip, peer.flow_control) = (None, FollowerFlowControl::default());
         }
     }
 
     /// Updates the peers after a membership change at tick `now`. New members count as just heard from.
     pub fn on_membership_change(&mut self, members: &BTreeSet<u64>, now: u64) {
         for (_, removed) in self.0.iter_mut().filter(|(id, _)| !members.contains(id)) {
-            let PeerState { is_unreachable, was_lost_at_quiesce, snapshot_idle_ticks, .. } = *removed;
-            *removed = PeerState { is_unreachable, was_lost_at_quiesce, snapshot_idle_ticks, ..PeerState::default() };
+            let PeerState { is_unreachable, was_absent_when_quiesced: was_lost_at_quiesce, snapshot_idle_ticks, .. } = *removed;
+            *removed = PeerState { is_unreachable, was_absent_when_quiesced: was_lost_at_quiesce, snapshot_idle_ticks, ..PeerState::default() };
         }
         self.0.retain(|(_, peer)| *peer != PeerState::default());
         for id in members {
-            self.entry(*id).heard_at.get_or_insert(now);
+            self.entry(*id).last_message_tick.get_or_insert(now);
         }
     }
 }
@@ -89,15 +89,15 @@ impl Peers {
     #[inline]
     pub fn record_message(&mut self, id: u64, now: u64, was_silent: bool) {
         let peer = self.entry(id);
-        peer.heard_at = Some(now);
+        peer.last_message_tick = Some(now);
         if was_silent {
             peer.silence_ended_at = Some(now);
         }
     }
 
     #[inline]
-    pub fn heard_at(&self, id: u64) -> Option<u64> {
-        self.get(id)?.heard_at
+    pub fn last_message_tick(&self, id: u64) -> Option<u64> {
+        self.get(id)?.last_message_tick
     }
 
     pub fn silence_ended_at(&self, id: u64) -> Option<u64> {
@@ -121,36 +121,36 @@ impl Peers {
     /// Records the replicas whose stores have stopped responding (`absent`) at the moment when the group quiesces.
     pub fn quiesce(&mut self, absent: &BTreeSet<u64>) {
         for peer in self.all() {
-            peer.was_lost_at_quiesce = false;
+            peer.was_absent_when_quiesced = false;
         }
         for id in absent {
-            self.entry(*id).was_lost_at_quiesce = true;
+            self.entry(*id).was_absent_when_quiesced = true;
         }
     }
 
-    pub fn was_lost_at_quiesce(&self, id: u64) -> bool {
-        self.get(id).is_some_and(|peer| peer.was_lost_at_quiesce)
+    pub fn was_absent_when_quiesced(&self, id: u64) -> bool {
+        self.get(id).is_some_and(|peer| peer.was_absent_when_quiesced)
     }
 
     /// Treats the peers as just heard from when the group wakes at tick `now`, because they had no reason to send
     /// anything while it was quiesced. Peers whose stores had already stopped responding before are excluded.
-    pub fn wake(&mut self, now: u64) {
-        for peer in self.all().filter(|peer| !peer.was_lost_at_quiesce && peer.heard_at.is_some()) {
-            peer.heard_at = Some(now);
+    pub fn reset_last_message_ticks(&mut self, now: u64) {
+        for peer in self.all().filter(|peer| !peer.was_absent_when_quiesced && peer.last_message_tick.is_some()) {
+            peer.last_message_tick = Some(now);
         }
     }
 
-    pub fn round_latency(&self, id: u64) -> Option<Duration> {
-        self.get(id)?.round_latency
+    pub fn heartbeat_round_trip(&self, id: u64) -> Option<Duration> {
+        self.get(id)?.heartbeat_round_trip
     }
 
-    pub fn set_round_latency(&mut self, id: u64, took: Duration) {
-        self.entry(id).round_latency = Some(took);
+    pub fn set_heartbeat_round_trip(&mut self, id: u64, took: Duration) {
+        self.entry(id).heartbeat_round_trip = Some(took);
     }
 
-    pub fn clear_round_latencies(&mut self) {
+    pub fn clear_heartbeat_round_trips(&mut self) {
         for peer in self.all() {
-            peer.round_latency = None;
+            peer.heartbeat_round_trip = None;
         }
     }
 }
@@ -158,12 +158,12 @@ impl Peers {
 /// Flow control and snapshot transfers.
 impl Peers {
     #[inline]
-    pub fn flow(&self, id: u64) -> Option<&FollowerFlow> {
-        self.get(id).map(|peer| &peer.flow)
+    pub fn flow_control(&self, id: u64) -> Option<&FollowerFlowControl> {
+        self.get(id).map(|peer| &peer.flow_control)
     }
 
-    pub fn flow_mut(&mut self, id: u64) -> &mut FollowerFlow {
-        &mut self.entry(id).flow
+    pub fn flow_control_mut(&mut self, id: u64) -> &mut FollowerFlowControl {
+        &mut self.entry(id).flow_control
     }
 
     pub fn begin_snapshot(&mut self, id: u64) {
@@ -171,7 +171,7 @@ impl Peers {
     }
 
     /// Records progress of the snapshot transfer to `id`.
-    pub fn advance_snapshot(&mut self, id: u64) {
+    pub fn record_snapshot_progress(&mut self, id: u64) {
         if let Some(PeerState { snapshot_idle_ticks: Some(ticks), .. }) = self.get_mut(id) {
             *ticks = 0;
         }

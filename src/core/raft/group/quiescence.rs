@@ -51,9 +51,9 @@ impl<M: Machine> Group<M> {
         if !self.quiescence.is_quiesced {
             return;
         }
-        self.peers.wake(self.ticks);
+        self.peers.reset_last_message_ticks(self.ticks);
         self.quiescence.is_quiesced = false;
-        self.reads.reset_timers(self.now());
+        self.pending_reads.reset_timers(self.now());
         self.log_growth.reset_timers(self.now());
         if self.is_leader() {
             self.raft.postpone_quorum_check();
@@ -93,7 +93,7 @@ impl<M: Machine> Group<M> {
         let absent = self.replicas_on(lost);
         planted!(StayUnreachableWhenQuiesced, let absent = {
             let members = self.raft.prs().iter().map(|(id, _)| *id);
-            members.filter(|id| self.peers.was_lost_at_quiesce(*id)).chain(absent).collect()
+            members.filter(|id| self.peers.was_absent_when_quiesced(*id)).chain(absent).collect()
         });
         self.peers.quiesce(&absent);
         probe!(Raft, !absent.is_empty(), "a group goes quiet without a replica whose store is lost");
@@ -113,7 +113,7 @@ impl<M: Machine> Group<M> {
         let is_done =
             raft.raft_log.committed == last && self.apply_state.applied == last && self.apply_queue.len() == 0;
         let has_no_reads =
-            self.reads.len() == self.reads.direct_read_count() && self.reads.oldest_round_start().is_none();
+            self.pending_reads.len() == self.pending_reads.direct_read_count() && self.pending_reads.oldest_round_started_at().is_none();
         let is_idle = self.proposals.len() == 0 && has_no_reads && raft.lead_transferee.is_none();
         let is_member = self.machine.as_ref().is_some_and(|machine| machine.peer(self.apply_state.replica).is_some());
         if !is_done || !is_idle || !is_member || !self.snapshots_without_content.is_empty() {
@@ -127,9 +127,9 @@ impl<M: Machine> Group<M> {
             voters += usize::from(is_voter);
             let is_absent = absent.contains(id) && !self.is_new_learner(ReplicaId(*id));
             // A broken connection would drop the final heartbeat, and the followers would then elect another leader.
-            let is_reached = !self.is_silent(*id) && !self.peers.is_unreachable(*id);
+            let is_reached = !self.is_peer_unresponsive(*id) && !self.peers.is_unreachable(*id);
             let has_all = progress.matched == last && progress.state != raft::ProgressState::Snapshot;
-            let is_complete = has_all && !is_absent && is_reached && !self.is_slow(*id);
+            let is_complete = has_all && !is_absent && is_reached && !self.is_peer_slow(*id);
             if !is_complete && !is_absent {
                 return false;
             }
@@ -147,11 +147,11 @@ impl<M: Machine> Group<M> {
     /// Returns the number of ticks since the leader last heard from `id`. While the group is quiesced no messages are
     /// expected, so the result is zero unless the replica's store had already stopped responding.
     pub(super) fn silent_ticks(&self, id: u64) -> u64 {
-        let heard = self.peers.heard_at(id).unwrap_or(0).max(self.role_changed_at);
-        if self.quiescence.is_quiesced && !self.peers.was_lost_at_quiesce(id) { 0 } else { self.ticks - heard }
+        let heard = self.peers.last_message_tick(id).unwrap_or(0).max(self.role_changed_at);
+        if self.quiescence.is_quiesced && !self.peers.was_absent_when_quiesced(id) { 0 } else { self.ticks - heard }
     }
 
-    pub(super) fn is_silent(&self, id: u64) -> bool {
+    pub(super) fn is_peer_unresponsive(&self, id: u64) -> bool {
         self.silent_ticks(id) > self.config.election_ticks as u64
     }
 
@@ -165,7 +165,7 @@ impl<M: Machine> Group<M> {
         if self.quiescence.is_quiesced {
             // Reject the remaining reads. The leader has responded to every request that it received, and without ticks
             // they would never time out.
-            self.next_ready.refused_reads.extend(self.reads.abort_all_but_direct());
+            self.next_ready.refused_reads.extend(self.pending_reads.abort_all_but_direct());
         }
     }
 }

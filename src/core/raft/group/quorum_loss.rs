@@ -10,12 +10,12 @@ impl<M: Machine> Group<M> {
     /// Leaving is necessary because a membership change in the log could give the replica a quorum among the survivors,
     /// and it would then lead them instead of the recovered group.
     pub fn leave_and_commit_whole_log(&mut self) {
-        self.leave();
+        self.leave_group();
         self.raft.force_commit_all();
     }
 
     /// Stops participating in the group. The replica ignores messages and does not campaign until it is reopened.
-    pub fn leave(&mut self) {
+    pub fn leave_group(&mut self) {
         self.raft.step_down();
         self.has_left_group = true;
         self.handle_role_change();

@@ -21,7 +21,7 @@ impl<M: Machine> Group<M> {
             probe!(Raft, "a write reaches a leader that hands over");
             return Err(Refused::Transferring);
         }
-        if self.proposals.len() >= self.config.proposals_max {
+        if self.proposals.len() >= self.config.pending_proposals_max {
             return Err(Refused::Overloaded);
         }
         let encoded = encode(command);
@@ -32,7 +32,7 @@ impl<M: Machine> Group<M> {
         match M::membership_change(command) {
             Some(change) => self.propose_membership(token, change, encoded),
             None => {
-                self.proposals.queued.push((token, encoded, row_access));
+                self.proposals.awaiting_append.push((token, encoded, row_access));
                 Ok(())
             }
         }
@@ -45,8 +45,8 @@ impl<M: Machine> Group<M> {
             return Err(Refused::ChangePending);
         }
         let (change_type, replica) = match change {
-            MemberChange::Put(peer) if peer.role == PeerRole::Voter => (ConfChangeType::AddNode, peer.replica),
-            MemberChange::Put(peer) => (ConfChangeType::AddLearnerNode, peer.replica),
+            MemberChange::AddOrUpdate(peer) if peer.role == PeerRole::Voter => (ConfChangeType::AddNode, peer.replica),
+            MemberChange::AddOrUpdate(peer) => (ConfChangeType::AddLearnerNode, peer.replica),
             MemberChange::Remove(replica) if replica == self.apply_state.replica => {
                 return Err(Refused::LeaderRemovesItself);
             }
@@ -60,7 +60,7 @@ impl<M: Machine> Group<M> {
         let context = encode(&vec![Bytes::from(encoded)]);
         self.flush_proposals();
         self.raft.propose_conf_change(context, change).map_err(|_| Refused::Overloaded)?;
-        self.record_appended(vec![token]);
+        self.record_appended_proposals(vec![token]);
         Ok(())
     }
 
@@ -77,21 +77,21 @@ impl<M: Machine> Group<M> {
     }
 
     fn has_reads_or_other_work(&self) -> bool {
-        self.reads.has_ready(self.readable_index()) || self.has_non_read_work()
+        self.pending_reads.has_ready(self.servable_read_index_max()) || self.has_non_read_work()
     }
 
     /// Takes the reads that can be served, as a fast path that replaces [`Self::ready`]. Returns `None` if the group
     /// has other work too.
     pub(crate) fn take_reads_if_idle(&mut self) -> Option<Vec<Token>> {
         let has_only_reads = self.pending_ready.is_none() && !self.has_non_read_work();
-        has_only_reads.then(|| self.reads.take_ready(self.readable_index()))
+        has_only_reads.then(|| self.pending_reads.take_ready(self.servable_read_index_max()))
     }
 
     fn has_non_read_work(&self) -> bool {
         self.raft.has_ready()
             || self.apply_queue.has_work() && !self.witness_skips_apply()
             || self.is_compaction_requested()
-            || !self.proposals.queued.is_empty()
+            || !self.proposals.awaiting_append.is_empty()
             || self.can_start_read_index()
             || self.raft.store().has_fetch_requests()
             || !self.snapshots_without_content.is_empty()
@@ -122,14 +122,14 @@ impl<M: Machine> Group<M> {
                 state.index > applied_in_view && !self.is_leader(),
                 "a follower's read index is ahead of what it has applied"
             );
-            self.reads.confirm(&state.request_ctx, state.index.max(self.read_fence.read_index_min));
+            self.pending_reads.confirm(&state.request_ctx, state.index.max(self.read_fence.read_index_min));
         }
         probe!(
             Raft,
-            !ready.snapshot().is_empty() && self.reads.has_ready(applied_in_view),
+            !ready.snapshot().is_empty() && self.pending_reads.has_ready(applied_in_view),
             "a confirmed read waits while a snapshot is installed"
         );
-        out.reads.extend(self.reads.take_ready(self.readable_index()));
+        out.ready_reads.extend(self.pending_reads.take_ready(self.servable_read_index_max()));
         // raft-rs lets a leader send messages before the batch commits. But a sole voter becomes leader before its own
         // vote is durable, and after a crash it could lead the same term again. Its first messages must therefore wait.
         let is_vote_durable = ready.hs().is_none_or(|hard| hard.term == self.raft.store().term_and_vote().0);
@@ -152,7 +152,7 @@ impl<M: Machine> Group<M> {
             out.last_timestamped_entry = Some(TimestampedEntry {
                 index: self.apply_state.applied,
                 term: self.apply_state.applied_term,
-                is_snapshot: true,
+                is_from_snapshot: true,
             });
         }
         if self.is_observed_by_simulator && (!ready.entries().is_empty() || !ready.snapshot().is_empty()) {
@@ -259,7 +259,7 @@ impl<M: Machine> Group<M> {
     /// Packs the queued commands into entries of at most `batch_bytes_max` bytes, or of one larger command. A command
     /// that may copy a large row into memory is the last one in its entry, so that applying can pause after it.
     fn flush_proposals(&mut self) {
-        let mut queued = std::mem::take(&mut self.proposals.queued).into_iter().peekable();
+        let mut queued = std::mem::take(&mut self.proposals.awaiting_append).into_iter().peekable();
         while queued.peek().is_some() {
             let mut tokens = Vec::new();
             let mut commands = Vec::new();
@@ -267,7 +267,7 @@ impl<M: Machine> Group<M> {
             let mut reads = 0;
             while let Some((token, command, row_access)) = queued.next_if(|(_, command, row_access)| {
                 bytes == 0
-                    || bytes + command.len() as u64 <= self.config.batch_bytes_max
+                    || bytes + command.len() as u64 <= self.config.proposal_batch_bytes_max
                         && *row_access != RowAccess::ImportsShardRows
             }) {
                 bytes += command.len() as u64;
@@ -275,13 +275,13 @@ impl<M: Machine> Group<M> {
                 commands.push(Bytes::from(command));
                 reads += u32::from(row_access == RowAccess::Reads);
                 if matches!(row_access, RowAccess::CopiesOldValue | RowAccess::ImportsShardRows)
-                    || reads == ENTRY_ROW_READS_MAX.get()
+                    || reads == READING_COMMANDS_PER_ENTRY_MAX.get()
                 {
                     break;
                 }
             }
             match self.raft.propose(encode(&commands)) {
-                Ok(()) => self.record_appended(tokens),
+                Ok(()) => self.record_appended_proposals(tokens),
                 Err(_) => {
                     let refused = tokens.into_iter().map(|token| (token, Outcome::Refused(Refused::Overloaded)));
                     self.next_ready.outcomes.extend(refused);
@@ -290,7 +290,7 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    fn record_appended(&mut self, tokens: Vec<Token>) {
+    fn record_appended_proposals(&mut self, tokens: Vec<Token>) {
         let index = self.raft.raft_log.last_index();
         self.proposals.record_appended(index, self.raft.term, tokens);
     }
@@ -300,8 +300,8 @@ impl<M: Machine> Group<M> {
         for request in self.raft.mut_store().take_fetch_requests() {
             // Skip a follower whose flow control window is full. When it next acknowledges an append, raft-rs requests
             // the entries again.
-            let Some(credit) = self.fetch_credit(request.from) else { continue };
-            let bytes_max = self.read_bytes_max.min(credit);
+            let Some(credit) = self.log_fetch_budget_bytes(request.first_index) else { continue };
+            let bytes_max = self.log_read_bytes_max.min(credit);
             let mode = self.take_log_blocking_mode();
             match mode.run(|| self.raft.mut_store().read(&request, bytes_max, view)) {
                 Ok(()) => self.raft.on_entries_fetched(request.context),

@@ -25,7 +25,7 @@ const FOLLOWER_READ_TIMEOUT_DIVISOR: u32 = 4;
 
 /// The number of election timeouts for which a previously silent replica must be back before leadership is transferred
 /// to it.
-const PEER_STABLE_ELECTION_TIMEOUTS: u64 = 3;
+const TRANSFER_COOLDOWN_ELECTION_TIMEOUTS: u64 = 3;
 
 /// The state of a leader's periodic quorum check.
 #[derive(Default)]
@@ -34,7 +34,7 @@ pub(super) struct QuorumCheck {
     pub last_round_at: Instant,
     /// Whether this replica has stepped down, because a quorum responded to its heartbeats too slowly, since the last
     /// call of [`Group::take_stepped_down_flag`].
-    pub stepped_down: bool,
+    pub stepped_down_on_timeout: bool,
 }
 
 impl<M: Machine> Group<M> {
@@ -49,8 +49,8 @@ impl<M: Machine> Group<M> {
 
     /// Returns whether replica `id` took longer than an election timeout to respond to the last round of heartbeats,
     /// which makes it unfit to lead.
-    pub(super) fn is_slow(&self, id: u64) -> bool {
-        self.peers.round_latency(id).is_some_and(|took| took > self.election_timeout())
+    pub(super) fn is_peer_slow(&self, id: u64) -> bool {
+        self.peers.heartbeat_round_trip(id).is_some_and(|took| took > self.election_timeout())
     }
 
     /// Transfers leadership like [`Self::transfer_leadership`], unless `to` was silent until recently. Its links may be
@@ -58,7 +58,7 @@ impl<M: Machine> Group<M> {
     pub fn transfer_leadership_if_stable(&mut self, to: ReplicaId) {
         // Wake first, because a quiesced group does not count ticks.
         self.wake();
-        let steady_ticks = PEER_STABLE_ELECTION_TIMEOUTS * self.config.election_ticks as u64;
+        let steady_ticks = TRANSFER_COOLDOWN_ELECTION_TIMEOUTS * self.config.election_ticks as u64;
         if self.peers.silence_ended_at(to.0).is_none_or(|at| self.ticks >= at + steady_ticks) {
             self.transfer_leadership(to);
         }
@@ -66,7 +66,7 @@ impl<M: Machine> Group<M> {
 
     /// Returns whether this replica has stepped down because of slow heartbeat rounds since the last call.
     pub fn take_stepped_down_flag(&mut self) -> bool {
-        std::mem::take(&mut self.quorum_check.stepped_down)
+        std::mem::take(&mut self.quorum_check.stepped_down_on_timeout)
     }
 
     /// Wakes a quiesced leader, and makes it start a heartbeat round on the next tick.
@@ -89,7 +89,7 @@ impl<M: Machine> Group<M> {
         if !may_read {
             return Err(Refused::NotLeader);
         }
-        if self.reads.len() >= self.config.reads_max {
+        if self.pending_reads.len() >= self.config.pending_reads_max {
             return Err(Refused::Overloaded);
         }
         probe!(
@@ -99,13 +99,13 @@ impl<M: Machine> Group<M> {
         );
         probe!(
             Raft,
-            !self.is_leader() && self.reads.oldest_round_start().is_some(),
+            !self.is_leader() && self.pending_reads.oldest_round_started_at().is_some(),
             "a read reaches a follower whose earlier ReadIndex is under way"
         );
         probe!(Raft, self.raft.lead_transferee.is_some(), "a read reaches a leader that hands over");
-        self.reads.queued.push(token);
-        planted!(JoinReadIndex if !self.is_leader(), if let Some((_, tokens)) = self.reads.in_flight.values_mut().next_back() {
-            tokens.append(&mut self.reads.queued);
+        self.pending_reads.queued.push(token);
+        planted!(JoinReadIndex if !self.is_leader(), if let Some((_, tokens)) = self.pending_reads.in_flight.values_mut().next_back() {
+            tokens.append(&mut self.pending_reads.queued);
         });
         Ok(())
     }
@@ -116,12 +116,12 @@ impl<M: Machine> Group<M> {
         if self.is_witness {
             return Err(Refused::NotLeader);
         }
-        if self.reads.len() >= self.config.reads_max {
+        if self.pending_reads.len() >= self.config.pending_reads_max {
             return Err(Refused::Overloaded);
         }
         // Confirm the read with a read index of zero. Every replica has applied that index, so the next ready cycle
         // returns the read, even if this replica is a candidate.
-        self.reads.confirm_one(token, 0, self.now());
+        self.pending_reads.confirm_one(token, 0, self.now());
         Ok(())
     }
 
@@ -129,24 +129,24 @@ impl<M: Machine> Group<M> {
     /// already arrived for them.
     pub fn unconfirmed_reads(&self, context: &[u8]) -> &[Token] {
         let has_index = self.raft.read_states.iter().any(|state| state.request_ctx == context);
-        if has_index { &[] } else { self.reads.reads_in_round(context) }
+        if has_index { &[] } else { self.pending_reads.reads_in_round(context) }
     }
 
     /// Returns whether a ReadIndex round can start for the queued reads. A leader must have committed an entry of its
     /// term, or raft-rs silently drops the request. A follower keeps only one request in flight, so that the next one
     /// batches all reads that arrive in the meantime.
     pub(super) fn can_start_read_index(&self) -> bool {
-        if self.reads.queued.is_empty() {
+        if self.pending_reads.queued.is_empty() {
             return false;
         }
         let has_committed = self.raft.commit_to_current_term();
         planted!(ReadIndexBeforeFirstCommit, let has_committed = true);
-        if self.is_leader() { has_committed } else { self.reads.oldest_round_start().is_none() }
+        if self.is_leader() { has_committed } else { self.pending_reads.oldest_round_started_at().is_none() }
     }
 
     pub(super) fn flush_reads(&mut self) {
-        planted!(ReadWithoutQuorum if self.is_leader(), self.next_ready.reads.append(&mut self.reads.queued));
-        planted!(ReadWithoutLeader if !self.is_leader(), self.next_ready.reads.append(&mut self.reads.queued));
+        planted!(ReadWithoutQuorum if self.is_leader(), self.next_ready.ready_reads.append(&mut self.pending_reads.queued));
+        planted!(ReadWithoutLeader if !self.is_leader(), self.next_ready.ready_reads.append(&mut self.pending_reads.queued));
         if self.can_start_read_index() {
             self.start_read_index_round();
         }
@@ -159,21 +159,21 @@ impl<M: Machine> Group<M> {
         if self.apply_state.voters == [self.apply_state.replica.0] {
             // A sole voter sends no heartbeats for a round, so reset the measured latencies. Otherwise a learner that
             // was slow once would count as slow forever, and never be promoted.
-            self.peers.clear_round_latencies();
+            self.peers.clear_heartbeat_round_trips();
         }
-        let context = self.reads.start_round(self.apply_state.replica.0, self.incarnation.0, self.now());
+        let context = self.pending_reads.start_round(self.apply_state.replica.0, self.incarnation.0, self.now());
         self.raft.read_index(context);
     }
 
     /// Records the sender's latency if `message` is the response to a heartbeat round.
-    pub(super) fn record_round_latency(&mut self, message: &Message) {
+    pub(super) fn record_heartbeat_round_trip(&mut self, message: &Message) {
         let is_response = message.get_msg_type() == MessageType::MsgHeartbeatResponse && self.is_leader();
         let is_current = is_response && message.term == self.raft.term;
-        let started_at = Reads::round_start_time(self.apply_state.replica.0, self.incarnation.0, &message.context)
+        let started_at = PendingReads::round_started_at(self.apply_state.replica.0, self.incarnation.0, &message.context)
             .filter(|_| is_current);
         if let Some(started_at) = started_at {
-            self.peers.set_round_latency(message.from, self.now().since(started_at));
-            if self.is_slow(message.from) {
+            self.peers.set_heartbeat_round_trip(message.from, self.now().since(started_at));
+            if self.is_peer_slow(message.from) {
                 // The sender responded slowly, and counts as slow until it responds quickly to a later heartbeat round.
                 // The group may already have quiesced, because a quorum of faster replicas completed this round. Resume
                 // ticking, so that another round starts.
@@ -193,14 +193,14 @@ impl<M: Machine> Group<M> {
         }
         let now = self.now();
         let timeout = self.election_timeout();
-        let oldest = self.reads.oldest_round_start();
+        let oldest = self.pending_reads.oldest_round_started_at();
         if oldest.is_some_and(|started_at| now.since(started_at) > timeout * 2) {
             let shard = self.shard;
             let replica = self.apply_state.replica;
             let term = self.raft.term;
             self.next_ready.trace_events.push(TraceEvent::SteppedDown { shard, replica, term });
             probe!(Raft, "a leader gives up since its rounds are answered too late");
-            self.quorum_check.stepped_down = true;
+            self.quorum_check.stepped_down_on_timeout = true;
             return self.raft.step_down();
         }
         if oldest.is_none() && now.since(self.quorum_check.last_round_at) >= timeout {
@@ -212,9 +212,9 @@ impl<M: Machine> Group<M> {
     /// index. The router then sends the reads to the leader.
     fn refuse_timed_out_reads(&mut self) {
         let timeout = self.election_timeout() / FOLLOWER_READ_TIMEOUT_DIVISOR;
-        if self.reads.oldest_pending_start().is_some_and(|started_at| self.now().since(started_at) > timeout) {
+        if self.pending_reads.oldest_pending_started_at().is_some_and(|started_at| self.now().since(started_at) > timeout) {
             probe!(Raft, "a follower refuses reads that have waited too long");
-            self.next_ready.refused_reads.extend(self.reads.abort_all());
+            self.next_ready.refused_reads.extend(self.pending_reads.abort_all());
         }
     }
 }

@@ -22,7 +22,7 @@ pub enum SnapshotVerdict {
 }
 
 /// Returns the metadata of the snapshot in `message`.
-fn metadata(message: &Message) -> &SnapshotMetadata {
+fn snapshot_metadata(message: &Message) -> &SnapshotMetadata {
     message.get_snapshot().get_metadata()
 }
 
@@ -41,14 +41,14 @@ impl<M: Machine> Group<M> {
 
     /// Returns the index of the snapshot in `message`, or 0 if the message cannot be decoded.
     pub fn snapshot_index(message: &RaftMessage) -> u64 {
-        Message::parse_from_bytes(&message.message).map_or(0, |message| metadata(&message).index)
+        Message::parse_from_bytes(&message.message).map_or(0, |message| snapshot_metadata(&message).index)
     }
 
     /// Decides whether this replica should install the snapshot in `message`. raft-rs installs exactly those that are
     /// [`SnapshotVerdict::Needed`].
     pub fn check_snapshot(&self, message: &RaftMessage) -> SnapshotVerdict {
         let Ok(message) = Message::parse_from_bytes(&message.message) else { return SnapshotVerdict::Outdated };
-        let metadata = metadata(&message);
+        let metadata = snapshot_metadata(&message);
         let raft = &self.raft;
         let conf = metadata.get_conf_state();
         let is_member = conf.voters.contains(&raft.id) || conf.learners.contains(&raft.id);
@@ -78,7 +78,7 @@ impl<M: Machine> Group<M> {
 
     /// Records progress of the snapshot transfer to `replica`, which resets its timeout.
     pub fn on_snapshot_progress(&mut self, replica: ReplicaId) {
-        self.peers.advance_snapshot(replica.0);
+        self.peers.record_snapshot_progress(replica.0);
     }
 
     /// Reports that the snapshot transfer to `replica` has succeeded or failed.
@@ -94,7 +94,7 @@ impl<M: Machine> Group<M> {
     /// Fails snapshot transfers that have stopped making progress, so that they are retried. raft-rs would wait forever
     /// for a lost snapshot.
     pub(super) fn retry_snapshots(&mut self) {
-        let lost = self.peers.tick_snapshots(SNAPSHOT_TIMEOUT_FACTOR * self.config.election_ticks);
+        let lost = self.peers.tick_snapshots(SNAPSHOT_STALL_ELECTION_TIMEOUTS * self.config.election_ticks);
         probe!(Snapshots, !lost.is_empty(), "a leader gives up a snapshot without progress");
         lost.into_iter().for_each(|id| self.on_snapshot_finished(ReplicaId(id), false));
         if !self.is_leader() {
@@ -115,7 +115,7 @@ impl<M: Machine> Group<M> {
         let row = ApplyState::read(view, self.shard)?.filter(|row| row.is_initialised());
         let row =
             row.ok_or_else(|| EngineError::CorruptRow(format!("{}: the leader has no apply state", self.shard)))?;
-        let snapshot = snapshot(&row, encode(&(row.rolling_hash, M::snapshot(&row.machine, view)?)));
+        let snapshot = snapshot(&row, encode(&(row.rolling_hash, M::snapshot(&row.machine_metadata, view)?)));
         for mut message in placeholders.into_iter().filter(|message| message.term == self.raft.term) {
             message.set_snapshot(snapshot.clone());
             self.peers.begin_snapshot(message.to);
@@ -157,7 +157,7 @@ impl<M: Machine> Group<M> {
         self.apply_state.truncated_term = metadata.term;
         planted!(ForgetSnapshotTerm, self.apply_state.truncated_term = old_term);
         self.apply_state.set_conf_state(&conf);
-        self.apply_state.machine = machine.encode_metadata().into();
+        self.apply_state.machine_metadata = machine.encode_metadata().into();
         self.apply_state.write(self.shard, batch);
         self.raft.mut_store().reset_to_snapshot(metadata.index, metadata.term, conf, batch);
         out.trace_events.push(TraceEvent::SnapshotInstalled {

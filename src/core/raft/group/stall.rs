@@ -23,7 +23,7 @@ impl<M: Machine> Group<M> {
     /// Makes the next call of [`Self::ready`] retry the entry that needs a corrupt value, because the value may have
     /// been repaired.
     pub(crate) fn retry_stalled(&mut self) {
-        self.apply_queue.allow_stall_retry();
+        self.apply_queue.allow_stalled_entry_retry();
     }
 
     /// Skips the entry that needs a corrupt value by installing a snapshot. Called when no repair is possible, because

@@ -9,10 +9,10 @@ use super::*;
 
 /// The log size in bytes above which a witness (a replica that avoids a corrupt page by not applying entries) tries to
 /// apply after all, because unapplied entries stay in memory.
-const UNAPPLIED_BYTES_MAX: u64 = 256 << 20;
+const WITNESS_LOG_BYTES_MAX: u64 = 256 << 20;
 /// The factor by which a witness (a replica that does not apply entries) slows its election timer. Other replicas
 /// should win, because a leader has to apply entries.
-const ELECTION_SLOWDOWN: u64 = 4;
+const WITNESS_ELECTION_TIMEOUT_FACTOR: u64 = 4;
 
 impl<M: Machine> Group<M> {
     /// Makes this replica a witness, which votes and appends but does not apply, until it is reopened.
@@ -27,9 +27,9 @@ impl<M: Machine> Group<M> {
     /// replica can be elected.
     #[inline]
     pub(super) fn witness_skips_apply(&self) -> bool {
-        planted!(WitnessServesReads if self.reads.len() > 0, return false);
+        planted!(WitnessServesReads if self.pending_reads.len() > 0, return false);
         let must_try = || self.has_left_group || self.is_leader() && self.raft.commit_to_current_term();
-        self.is_witness && !must_try() && self.raft.store().bytes() <= UNAPPLIED_BYTES_MAX
+        self.is_witness && !must_try() && self.raft.store().bytes() <= WITNESS_LOG_BYTES_MAX
     }
 
     /// Returns whether this replica skips the tick because it is a witness (it does not apply entries), so that other
@@ -37,6 +37,6 @@ impl<M: Machine> Group<M> {
     /// votes, and slowly from then on.
     pub(super) fn witness_skips_tick(&self) -> bool {
         let is_due = || !self.is_leader() && self.raft.election_elapsed >= self.config.election_ticks;
-        self.is_witness && is_due() && !self.ticks.is_multiple_of(ELECTION_SLOWDOWN)
+        self.is_witness && is_due() && !self.ticks.is_multiple_of(WITNESS_ELECTION_TIMEOUT_FACTOR)
     }
 }

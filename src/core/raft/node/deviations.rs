@@ -45,7 +45,7 @@ use crate::{planted, raft::INITIAL_LOG_INDEX};
 /// The number of terms that a replica skips if its data directory may have been restored from a disk snapshot. The
 /// voters' snapshots may be taken at different times, and this exceeds the number of elections that a group holds in
 /// between.
-const TERMS_SKIPPED: u64 = 1024;
+const TERMS_SKIPPED_AFTER_RESTORE: u64 = 1024;
 
 /// Timers. Safety does not depend on them, because no read relies on a leader lease.
 impl Node {
@@ -94,7 +94,7 @@ impl Node {
             return;
         }
         assert!(raft.vote == raft.id && raft.store().term_and_vote().0 < raft.term);
-        raft.term += TERMS_SKIPPED - 1;
+        raft.term += TERMS_SKIPPED_AFTER_RESTORE - 1;
         let term = raft.term;
         for request in raft.msgs.iter_mut().filter(|message| message.get_msg_type() == MessageType::MsgRequestVote) {
             request.term = term;
@@ -107,7 +107,7 @@ impl Node {
     pub(super) fn skip_terms_if_sole_voter(&mut self) {
         if self.must_skip_terms_after_restore && self.prs().is_singleton() && !self.is_leader() {
             self.must_skip_terms_after_restore = false;
-            let term = self.term + TERMS_SKIPPED - 1;
+            let term = self.term + TERMS_SKIPPED_AFTER_RESTORE - 1;
             self.raw.raft.become_follower(term, INVALID_ID);
         }
     }
@@ -194,7 +194,7 @@ impl Node {
 
     /// Switches a follower that accepted an empty probe to the replicate state. raft-rs leaves the probe state only
     /// when a new entry is acknowledged, but the probe has served its purpose: the logs match at `index`.
-    pub fn end_probe(&mut self, id: u64, index: u64) {
+    pub fn switch_to_replicate_state(&mut self, id: u64, index: u64) {
         assert!(self.is_leader() && self.is_probing_at_matched_index(id, index));
         self.raw.raft.mut_prs().get_mut(id).expect("the follower has a progress entry").become_replicate();
         self.raw.raft.send_append(id);

@@ -18,9 +18,9 @@ mod tests;
 
 use serde::{Deserialize, Serialize};
 
-use self::table::{ENTRIES_MAX, Entry, SessionKey};
+use self::table::{SESSION_ENTRIES_MAX, SessionWatermark, SessionKey};
 pub(super) use self::{
-    rows::{erase, shards},
+    rows::{delete_session_rows, shards_with_session_rows},
     table::SessionTable,
 };
 use crate::{
@@ -28,7 +28,7 @@ use crate::{
     planted,
     probe::probe,
     types::ShardId,
-    wire::{ConditionResult, Sequence, StaleSequenceNumber},
+    wire::{ConditionResult, SessionSequence, StaleSequenceNumber},
 };
 
 /// The minimum interval in milliseconds at which writes trigger a search for idle sessions.
@@ -40,34 +40,34 @@ const PRUNE_INTERVAL_MILLIS: u64 = 60_000;
 pub(super) struct SessionSummary {
     entry_count: u32,
     /// The sum of the entries' hashes, which makes the entries part of the state that replicas compare.
-    hash: u64,
+    entry_hash_sum: u64,
     /// Sequence numbers up to this one are rejected for all users, because sessions that the shard no longer tracks may
     /// have used them.
-    stale_number_max: u64,
+    stale_sequence_number_max: u64,
     /// The highest sequence number that was ever executed.
-    highest_number: u64,
+    highest_sequence_number: u64,
     /// The shard's service time (its clock minus outages) when idle sessions were last removed.
     pruned_at: u64,
     /// Whether an authenticated user has written in a session. Until then, an anonymous write need not scan other
     /// users' entries.
-    has_users: bool,
+    has_authenticated_sessions: bool,
 }
 
 impl SessionSummary {
     pub fn has_session_writes(&self) -> bool {
-        self.highest_number > 0
+        self.highest_sequence_number > 0
     }
 
     /// Returns the stored result if the write with this `hash` is a retry, `None` if it should be executed, or
     /// [`StaleNumber`] if its sequence number may have been used.
-    pub fn find(
+    pub fn find_earlier_result(
         &self,
         shard: ShardId,
-        sequence: Sequence,
+        sequence: SessionSequence,
         hash: [u8; 16],
         batch: &Batch,
     ) -> Result<Result<Option<ConditionResult>, StaleSequenceNumber>, EngineError> {
-        let entries = self.applicable_entries(shard, sequence, batch)?;
+        let entries = self.matching_session_entries(shard, sequence, batch)?;
         planted!(ForgetWriteIds, let entries = Vec::new());
         if let Some((_, result)) = entries.iter().filter_map(|entry| entry.result).find(|(known, _)| *known == hash) {
             probe!(Retries, "a retry in a session meets the result of its first try");
@@ -76,7 +76,7 @@ impl SessionSummary {
         // Reject sequence numbers that any expired session has reached, even if this session has not expired here.
         // Another shard may have executed a later write of this session, expired the session, and then been merged into
         // this shard.
-        let used = entries.iter().map(|entry| entry.number).fold(self.stale_number_max, u64::max);
+        let used = entries.iter().map(|entry| entry.last_sequence_number).fold(self.stale_sequence_number_max, u64::max);
         if sequence.number <= used {
             probe!(Retries, "a shard refuses an old number of a session");
             return Ok(Err(StaleSequenceNumber { next: used.saturating_add(1) }));
@@ -90,24 +90,24 @@ impl SessionSummary {
     /// Nodes learn of the cluster's first user at different times, so one attempt of a write may be anonymous and the
     /// next authenticated, or the reverse. An anonymous caller has all permissions, so it may share every user's
     /// sessions.
-    fn applicable_entries(&self, shard: ShardId, sequence: Sequence, batch: &Batch) -> Result<Vec<Entry>, EngineError> {
+    fn matching_session_entries(&self, shard: ShardId, sequence: SessionSequence, batch: &Batch) -> Result<Vec<SessionWatermark>, EngineError> {
         let own = SessionKey::from_sequence(sequence);
         let anonymous = SessionKey::from_sequence(sequence.anonymous());
         planted!(RetryAsOtherUser, {
-            return Ok(rows::get(shard, own, batch)?
+            return Ok(rows::read_session_entry(shard, own, batch)?
                 .into_iter()
-                .chain(rows::get(shard, own.expired_sessions_key(), batch)?)
+                .chain(rows::read_session_entry(shard, own.expired_sessions_key(), batch)?)
                 .collect());
         });
         let mut entries = Vec::new();
         for (own, anonymous) in [(own, anonymous), (own.expired_sessions_key(), anonymous.expired_sessions_key())] {
             if own != anonymous {
-                entries.extend(rows::get(shard, own, batch)?);
-                entries.extend(rows::get(shard, anonymous, batch)?);
-            } else if self.has_users {
-                entries.extend(rows::get_for_all_users(shard, own, batch)?);
+                entries.extend(rows::read_session_entry(shard, own, batch)?);
+                entries.extend(rows::read_session_entry(shard, anonymous, batch)?);
+            } else if self.has_authenticated_sessions {
+                entries.extend(rows::read_entries_for_all_users(shard, own, batch)?);
             } else {
-                entries.extend(rows::get(shard, own, batch)?);
+                entries.extend(rows::read_session_entry(shard, own, batch)?);
             }
         }
         Ok(entries)
@@ -118,35 +118,35 @@ impl SessionSummary {
     pub fn record(
         &mut self,
         shard: ShardId,
-        sequence: Sequence,
+        sequence: SessionSequence,
         result: ([u8; 16], ConditionResult),
         time: u64,
         batch: &mut Batch,
     ) -> Result<Option<[u8; 16]>, EngineError> {
         let owner = SessionKey::from_sequence(sequence);
-        let last = rows::get(shard, owner, batch)?;
+        let last = rows::read_session_entry(shard, owner, batch)?;
         // Keep a newer entry. A transaction is recorded when it releases its locks, which happens after it has
         // responded, so the session's next write may have been recorded first.
-        if last.is_some_and(|last| last.number >= sequence.number) {
+        if last.is_some_and(|last| last.last_sequence_number >= sequence.number) {
             return Ok(None);
         }
-        self.highest_number = self.highest_number.max(sequence.number);
-        self.has_users |= sequence != sequence.anonymous();
+        self.highest_sequence_number = self.highest_sequence_number.max(sequence.number);
+        self.has_authenticated_sessions |= sequence != sequence.anonymous();
         self.replace_entry(
             shard,
             owner,
             last,
-            Some(Entry { number: sequence.number, time, result: Some(result) }),
+            Some(SessionWatermark { last_sequence_number: sequence.number, last_change_millis: time, result: Some(result) }),
             batch,
         );
-        if self.entry_count >= ENTRIES_MAX || time >= self.pruned_at.saturating_add(PRUNE_INTERVAL_MILLIS) {
+        if self.entry_count >= SESSION_ENTRIES_MAX || time >= self.pruned_at.saturating_add(PRUNE_INTERVAL_MILLIS) {
             self.add_and_prune(shard, SessionTable::default(), time, batch)?;
         }
         Ok(last.and_then(|last| last.result).map(|(hash, _)| hash))
     }
 
     /// Adds the client sessions of a shard that is merged into this one.
-    pub fn absorb(
+    pub fn import_merged_shard_sessions(
         &mut self,
         shard: ShardId,
         other: SessionSummary,
@@ -158,49 +158,49 @@ impl SessionSummary {
             return Ok(());
         }
         probe!(Retries, "a merge carries client sessions");
-        self.stale_number_max = self.stale_number_max.max(other.stale_number_max);
-        self.highest_number = self.highest_number.max(other.highest_number);
-        self.has_users |= other.has_users;
+        self.stale_sequence_number_max = self.stale_sequence_number_max.max(other.stale_sequence_number_max);
+        self.highest_sequence_number = self.highest_sequence_number.max(other.highest_sequence_number);
+        self.has_authenticated_sessions |= other.has_authenticated_sessions;
         self.add_and_prune(shard, table, time, batch)
     }
 
     /// Returns the summary for a shard that keeps none of these sessions, but rejects all their sequence numbers.
-    pub fn all_expired(self) -> SessionSummary {
+    pub fn with_all_sessions_expired(self) -> SessionSummary {
         SessionSummary {
-            stale_number_max: self.highest_number,
-            highest_number: self.highest_number,
+            stale_sequence_number_max: self.highest_sequence_number,
+            highest_sequence_number: self.highest_sequence_number,
             ..SessionSummary::default()
         }
     }
 
     /// Returns whether the entry count and checksum in this summary match `table`.
     pub fn matches_table(&self, table: &SessionTable) -> bool {
-        let hash = table.0.iter().map(|(owner, entry)| rows::hash(*owner, *entry)).fold(0, u64::wrapping_add);
-        hash == self.hash && table.0.len() == self.entry_count as usize
+        let hash = table.0.iter().map(|(owner, entry)| rows::session_entry_hash(*owner, *entry)).fold(0, u64::wrapping_add);
+        hash == self.entry_hash_sum && table.0.len() == self.entry_count as usize
     }
 
     /// Reads all of the shard's session entries, and verifies them against this summary.
-    pub fn load(&self, shard: ShardId, batch: &Batch) -> Result<SessionTable, EngineError> {
+    pub fn load_sessions(&self, shard: ShardId, batch: &Batch) -> Result<SessionTable, EngineError> {
         let table = if self.has_session_writes() { rows::load(shard, batch)? } else { SessionTable::default() };
-        self.check(shard, &table)?;
+        self.verify_table_checksum(shard, &table)?;
         Ok(table)
     }
 
     /// Writes the client sessions in `table`, which arrived with a raft snapshot or a split, as the replica's rows.
     /// Fails if they do not match this summary.
     pub fn install(&self, shard: ShardId, table: SessionTable, batch: &mut Batch) -> Result<(), EngineError> {
-        self.check(shard, &table)?;
+        self.verify_table_checksum(shard, &table)?;
         if self.has_session_writes() {
             probe!(Retries, "a split or a snapshot carries client sessions");
-            erase(shard, batch)?;
+            delete_session_rows(shard, batch)?;
         }
         for (owner, entry) in table.0 {
-            rows::put(shard, owner, Some(entry), batch);
+            rows::write_session_entry(shard, owner, Some(entry), batch);
         }
         Ok(())
     }
 
-    fn check(&self, shard: ShardId, table: &SessionTable) -> Result<(), EngineError> {
+    fn verify_table_checksum(&self, shard: ShardId, table: &SessionTable) -> Result<(), EngineError> {
         if self.matches_table(table) {
             return Ok(());
         }
@@ -214,14 +214,14 @@ impl SessionSummary {
         time: u64,
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
-        let mut old = self.load(shard, batch)?;
+        let mut old = self.load_sessions(shard, batch)?;
         let mut new = old.clone();
         for (owner, entry) in added.0 {
             // Replace the entry's time with this shard's current time. The old value was measured on the clock of the
             // shard that was merged into this one.
-            new.insert_if_higher(owner, Entry { time, ..entry });
+            new.insert_if_higher(owner, SessionWatermark { last_change_millis: time, ..entry });
         }
-        self.stale_number_max = self.stale_number_max.max(new.prune(time));
+        self.stale_sequence_number_max = self.stale_sequence_number_max.max(new.prune(time));
         self.pruned_at = time;
         for (owner, entry) in new.0 {
             self.replace_entry(shard, owner, old.0.remove(&owner), Some(entry), batch);
@@ -237,16 +237,16 @@ impl SessionSummary {
         &mut self,
         shard: ShardId,
         owner: SessionKey,
-        old: Option<Entry>,
-        new: Option<Entry>,
+        old: Option<SessionWatermark>,
+        new: Option<SessionWatermark>,
         batch: &mut Batch,
     ) {
         if old == new {
             return;
         }
-        let hash = |entry: Option<Entry>| entry.map_or(0, |entry| rows::hash(owner, entry));
-        self.hash = self.hash.wrapping_sub(hash(old)).wrapping_add(hash(new));
+        let hash = |entry: Option<SessionWatermark>| entry.map_or(0, |entry| rows::session_entry_hash(owner, entry));
+        self.entry_hash_sum = self.entry_hash_sum.wrapping_sub(hash(old)).wrapping_add(hash(new));
         self.entry_count = self.entry_count + u32::from(new.is_some()) - u32::from(old.is_some());
-        rows::put(shard, owner, new, batch);
+        rows::write_session_entry(shard, owner, new, batch);
     }
 }

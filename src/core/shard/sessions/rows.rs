@@ -3,7 +3,7 @@
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::table::{Entry, SessionKey, SessionTable};
+use super::table::{SessionWatermark, SessionKey, SessionTable};
 use crate::{
     engine::{Batch, EngineError, Table, View},
     types::ShardId,
@@ -12,14 +12,14 @@ use crate::{
 
 /// The key prefix of session rows, followed by shard, session and user. The rows are in [`Table::Meta`], which exists
 /// in every storage format.
-const PREFIX: &[u8] = b"session/";
+const SESSION_KEY_PREFIX: &[u8] = b"session/";
 
-fn key(shard: ShardId, owner: SessionKey) -> Vec<u8> {
-    [PREFIX, [shard.0, owner.session, owner.user].map(u64::to_be_bytes).as_flattened()].concat()
+fn session_row_key(shard: ShardId, owner: SessionKey) -> Vec<u8> {
+    [SESSION_KEY_PREFIX, [shard.0, owner.session, owner.user].map(u64::to_be_bytes).as_flattened()].concat()
 }
 
 fn parse(key: &[u8]) -> Result<(ShardId, SessionKey), EngineError> {
-    let Some((&[shard, session, user], [])) = key.strip_prefix(PREFIX).map(<[u8]>::as_chunks) else {
+    let Some((&[shard, session, user], [])) = key.strip_prefix(SESSION_KEY_PREFIX).map(<[u8]>::as_chunks) else {
         return Err(EngineError::CorruptRow(format!(
             "the key of a client session has an invalid length of {} bytes",
             key.len()
@@ -30,32 +30,32 @@ fn parse(key: &[u8]) -> Result<(ShardId, SessionKey), EngineError> {
 }
 
 /// Returns the inclusive start key and exclusive end key of a shard's session rows.
-fn bounds(shard: ShardId) -> [Vec<u8>; 2] {
-    let last = key(shard, SessionKey { user: u64::MAX, session: u64::MAX });
-    [key(shard, SessionKey { user: 0, session: 0 }), [&last[..], &[0]].concat()]
+fn session_row_key_range(shard: ShardId) -> [Vec<u8>; 2] {
+    let last = session_row_key(shard, SessionKey { user: u64::MAX, session: u64::MAX });
+    [session_row_key(shard, SessionKey { user: 0, session: 0 }), [&last[..], &[0]].concat()]
 }
 
-pub(super) fn hash(owner: SessionKey, entry: Entry) -> u64 {
+pub(super) fn session_entry_hash(owner: SessionKey, entry: SessionWatermark) -> u64 {
     xxh3_64(&encode(&(owner, entry)))
 }
 
-pub(super) fn get(shard: ShardId, owner: SessionKey, batch: &Batch) -> Result<Option<Entry>, EngineError> {
-    Ok(batch.get(Table::Meta, &key(shard, owner))?.map(|row| decode(&row)).transpose()?)
+pub(super) fn read_session_entry(shard: ShardId, owner: SessionKey, batch: &Batch) -> Result<Option<SessionWatermark>, EngineError> {
+    Ok(batch.get(Table::Meta, &session_row_key(shard, owner))?.map(|row| decode(&row)).transpose()?)
 }
 
 /// Returns the entries of all users that have the same session id as `owner`.
-pub(super) fn get_for_all_users(shard: ShardId, owner: SessionKey, batch: &Batch) -> Result<Vec<Entry>, EngineError> {
-    let [start, mut end] = [0, u64::MAX].map(|user| key(shard, SessionKey { user, ..owner }));
+pub(super) fn read_entries_for_all_users(shard: ShardId, owner: SessionKey, batch: &Batch) -> Result<Vec<SessionWatermark>, EngineError> {
+    let [start, mut end] = [0, u64::MAX].map(|user| session_row_key(shard, SessionKey { user, ..owner }));
     end.push(0);
     batch.scan(Table::Meta, &start, &end)?.map(|row| Ok(decode(&row?.1)?)).collect()
 }
 
-pub(super) fn put(shard: ShardId, owner: SessionKey, entry: Option<Entry>, batch: &mut Batch) {
-    batch.write(Table::Meta, &key(shard, owner), entry.map(|entry| encode(&entry).into()));
+pub(super) fn write_session_entry(shard: ShardId, owner: SessionKey, entry: Option<SessionWatermark>, batch: &mut Batch) {
+    batch.write(Table::Meta, &session_row_key(shard, owner), entry.map(|entry| encode(&entry).into()));
 }
 
 pub(super) fn load(shard: ShardId, batch: &Batch) -> Result<SessionTable, EngineError> {
-    let [start, end] = bounds(shard);
+    let [start, end] = session_row_key_range(shard);
     let mut table = SessionTable::default();
     for row in batch.scan(Table::Meta, &start, &end)? {
         let (key, row) = row?;
@@ -65,8 +65,8 @@ pub(super) fn load(shard: ShardId, batch: &Batch) -> Result<SessionTable, Engine
 }
 
 /// Deletes all session rows of a replica. The rows are not decoded, so that this also works for a corrupt replica.
-pub(in crate::shard) fn erase(shard: ShardId, batch: &mut Batch) -> Result<(), EngineError> {
-    let [start, end] = bounds(shard);
+pub(in crate::shard) fn delete_session_rows(shard: ShardId, batch: &mut Batch) -> Result<(), EngineError> {
+    let [start, end] = session_row_key_range(shard);
     let rows: Vec<_> = batch.scan(Table::Meta, &start, &end)?.collect::<Result<_, _>>()?;
     for (key, _) in rows {
         batch.delete(Table::Meta, key);
@@ -75,9 +75,9 @@ pub(in crate::shard) fn erase(shard: ShardId, batch: &mut Batch) -> Result<(), E
 }
 
 /// Returns the shards that have session rows, in ascending order.
-pub(in crate::shard) fn shards(view: &View) -> Result<Vec<ShardId>, EngineError> {
+pub(in crate::shard) fn shards_with_session_rows(view: &View) -> Result<Vec<ShardId>, EngineError> {
     let mut shards = Vec::new();
-    for row in view.scan(Table::Meta, PREFIX, &bounds(ShardId(u64::MAX))[1])? {
+    for row in view.scan(Table::Meta, SESSION_KEY_PREFIX, &session_row_key_range(ShardId(u64::MAX))[1])? {
         let (shard, _) = parse(&row?.0)?;
         if shards.last() != Some(&shard) {
             shards.push(shard);

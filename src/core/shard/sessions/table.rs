@@ -5,13 +5,13 @@ use std::{cmp::Reverse, collections::BTreeMap};
 
 use serde::{Deserialize, Serialize};
 
-use crate::wire::{ConditionResult, Sequence};
+use crate::wire::{ConditionResult, SessionSequence};
 
 /// A client session expires after this many milliseconds without a write, not counting outages of the shard.
 pub(super) const IDLE_TIMEOUT_MILLIS: u64 = 10 * 60_000;
 /// The number of session entries that triggers pruning. A merge sends all entries, of about 60 bytes each, in one
 /// message with the shard's rows, and that message must fit into a network frame.
-pub(super) const ENTRIES_MAX: u32 = 4096;
+pub(super) const SESSION_ENTRIES_MAX: u32 = 4096;
 /// The maximum number of sessions left after pruning. The gap to [`ENTRIES_MAX`] amortizes pruning over many writes.
 pub(super) const SESSIONS_KEPT: usize = 3072;
 /// The maximum number of per-user floors left after pruning. A floor is the highest sequence number of a user's expired
@@ -28,7 +28,7 @@ pub(super) struct SessionKey {
 }
 
 impl SessionKey {
-    pub fn from_sequence(sequence: Sequence) -> SessionKey {
+    pub fn from_sequence(sequence: SessionSequence) -> SessionKey {
         SessionKey { user: sequence.user, session: sequence.session.get() }
     }
 
@@ -41,11 +41,11 @@ impl SessionKey {
 
 /// The last write of a session, or a user's floor: the highest sequence number of that user's expired sessions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Entry {
+pub(super) struct SessionWatermark {
     /// The highest used sequence number. Writes with numbers up to this one are no longer executed.
-    pub number: u64,
+    pub last_sequence_number: u64,
     /// The shard's service time (its clock minus outages) when the entry last changed.
-    pub time: u64,
+    pub last_change_millis: u64,
     /// The hash of the write's id, and the write's result. `None` if the entry only holds the highest sequence number
     /// of a user's expired sessions.
     pub result: Option<([u8; 16], ConditionResult)>,
@@ -54,7 +54,7 @@ pub(super) struct Entry {
 /// The last write of each client session in a shard, and for each user the highest sequence number of their expired
 /// sessions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::shard) struct SessionTable(pub(super) BTreeMap<SessionKey, Entry>);
+pub(in crate::shard) struct SessionTable(pub(super) BTreeMap<SessionKey, SessionWatermark>);
 
 impl SessionTable {
     pub fn is_empty(&self) -> bool {
@@ -62,9 +62,9 @@ impl SessionTable {
     }
 
     /// Inserts `entry`, unless the existing entry of `owner` has an equal or higher sequence number.
-    pub(super) fn insert_if_higher(&mut self, owner: SessionKey, entry: Entry) {
+    pub(super) fn insert_if_higher(&mut self, owner: SessionKey, entry: SessionWatermark) {
         let kept = self.0.entry(owner).or_insert(entry);
-        if kept.number < entry.number {
+        if kept.last_sequence_number < entry.last_sequence_number {
             *kept = entry;
         }
     }
@@ -78,8 +78,8 @@ impl SessionTable {
         for (owner, entry) in self.newest_first(|owner| owner != owner.expired_sessions_key()) {
             let rank: &mut usize = count_by_user.entry(owner.user).or_default();
             *rank += 1;
-            let is_idle = entry.time.saturating_add(IDLE_TIMEOUT_MILLIS) < time;
-            sessions.push((is_idle, *rank, owner, entry.number));
+            let is_idle = entry.last_change_millis.saturating_add(IDLE_TIMEOUT_MILLIS) < time;
+            sessions.push((is_idle, *rank, owner, entry.last_sequence_number));
         }
         // Order the sessions so that every user's newest session comes first, then every user's second newest, and so
         // on. Eviction removes from the end, so a user who opens many sessions evicts only their own.
@@ -87,7 +87,7 @@ impl SessionTable {
         for (index, (is_idle, _, owner, number)) in sessions.into_iter().enumerate() {
             if is_idle || index >= SESSIONS_KEPT {
                 self.0.remove(&owner);
-                self.insert_if_higher(owner.expired_sessions_key(), Entry { number, time, result: None });
+                self.insert_if_higher(owner.expired_sessions_key(), SessionWatermark { last_sequence_number: number, last_change_millis: time, result: None });
             }
         }
         let mut shared_floor = 0;
@@ -95,15 +95,15 @@ impl SessionTable {
             self.newest_first(|owner| owner == owner.expired_sessions_key()).into_iter().skip(USER_SEQUENCE_FLOORS_KEPT)
         {
             self.0.remove(&owner);
-            shared_floor = shared_floor.max(entry.number);
+            shared_floor = shared_floor.max(entry.last_sequence_number);
         }
-        assert!(self.0.len() < ENTRIES_MAX as usize, "the session table is still full after pruning");
+        assert!(self.0.len() < SESSION_ENTRIES_MAX as usize, "the session table is still full after pruning");
         shared_floor
     }
 
-    fn newest_first(&self, is_wanted: fn(SessionKey) -> bool) -> Vec<(SessionKey, Entry)> {
+    fn newest_first(&self, is_wanted: fn(SessionKey) -> bool) -> Vec<(SessionKey, SessionWatermark)> {
         let mut entries: Vec<_> = self.0.clone().into_iter().filter(|(owner, _)| is_wanted(*owner)).collect();
-        entries.sort_by_key(|(_, entry)| Reverse((entry.time, entry.number)));
+        entries.sort_by_key(|(_, entry)| Reverse((entry.last_change_millis, entry.last_sequence_number)));
         entries
     }
 }

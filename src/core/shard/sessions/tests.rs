@@ -19,13 +19,13 @@ struct Shard {
 impl Shard {
     fn find_earlier_result(
         &self,
-        sequence: Sequence,
+        sequence: SessionSequence,
         batch: &Batch,
     ) -> Result<Option<ConditionResult>, StaleSequenceNumber> {
-        self.sessions.find(self.id, sequence, WriteId::in_session(sequence, &()).bytes(), batch).unwrap()
+        self.sessions.find_earlier_result(self.id, sequence, WriteId::in_session(sequence, &()).bytes(), batch).unwrap()
     }
 
-    fn record(&mut self, sequence: Sequence, time: u64, batch: &mut Batch) {
+    fn record(&mut self, sequence: SessionSequence, time: u64, batch: &mut Batch) {
         let hash = WriteId::in_session(sequence, &()).bytes();
         self.sessions.record(self.id, sequence, (hash, DONE), time, batch).unwrap();
     }
@@ -56,20 +56,20 @@ fn no_number_is_executed_twice_across_expiry_splits_and_merges() {
             let (key, session, number) = sent[sent.len().saturating_sub(1 + rng.below(8) as usize)];
             // Any attempt may come through a node that does not know of any user yet.
             let user = if seed % 2 == 1 && rng.chance(0.5) { "" } else { "user" };
-            let sequence = Sequence::new(user, &[session], number);
+            let sequence = SessionSequence::new(user, &[session], number);
             let (&first, shard) = by_first_key.range_mut(..=key).next_back().unwrap();
             match rng.below(8) {
                 0 => time += rng.below(2 * IDLE_TIMEOUT_MILLIS),
                 1 if first < key => {
                     let right = Shard { id: ShardId(step), ..*shard };
-                    right.sessions.install(right.id, shard.sessions.load(shard.id, batch).unwrap(), batch).unwrap();
+                    right.sessions.install(right.id, shard.sessions.load_sessions(shard.id, batch).unwrap(), batch).unwrap();
                     by_first_key.insert(key, right);
                 }
                 1 if first > 0 => {
                     let right = by_first_key.remove(&first).unwrap();
-                    let table = right.sessions.load(right.id, batch).unwrap();
+                    let table = right.sessions.load_sessions(right.id, batch).unwrap();
                     let (_, left) = by_first_key.range_mut(..key).next_back().unwrap();
-                    left.sessions.absorb(left.id, right.sessions, table, time, batch).unwrap();
+                    left.sessions.import_merged_shard_sessions(left.id, right.sessions, table, time, batch).unwrap();
                 }
                 _ if locks.contains_key(&key) => shard.record(locks.remove(&key).unwrap(), time, batch),
                 _ => match shard.find_earlier_result(sequence, batch) {
@@ -82,7 +82,7 @@ fn no_number_is_executed_twice_across_expiry_splits_and_merges() {
                         retries += 1;
                     }
                     Err(StaleSequenceNumber { next }) => {
-                        assert_eq!(shard.find_earlier_result(Sequence { number: next, ..sequence }, batch), Ok(None));
+                        assert_eq!(shard.find_earlier_result(SessionSequence { number: next, ..sequence }, batch), Ok(None));
                         refusals += 1;
                     }
                 },
@@ -97,18 +97,18 @@ fn a_flood_of_sessions_expires_only_those_of_its_user() {
     let engine = engine();
     let batch = &mut Batch::new(engine.view());
     let mut shard = Shard::default();
-    let modest = Sequence::new("modest", &1_u64.to_be_bytes(), 1);
+    let modest = SessionSequence::new("modest", &1_u64.to_be_bytes(), 1);
     shard.record(modest, 1, batch);
-    let greedy = |number: u64| Sequence::new("greedy", &number.to_be_bytes(), number);
-    let last = u64::from(ENTRIES_MAX) + 10;
+    let greedy = |number: u64| SessionSequence::new("greedy", &number.to_be_bytes(), number);
+    let last = u64::from(SESSION_ENTRIES_MAX) + 10;
     for number in 1..=last {
         shard.record(greedy(number), 2, batch);
-        assert!(shard.sessions.entry_count < ENTRIES_MAX);
+        assert!(shard.sessions.entry_count < SESSION_ENTRIES_MAX);
     }
     assert!(shard.find_earlier_result(greedy(1), batch).is_err());
     assert_eq!(shard.find_earlier_result(greedy(last - SESSIONS_KEPT as u64), batch), Ok(Some(DONE)));
     assert_eq!(shard.find_earlier_result(modest, batch), Ok(Some(DONE)));
-    assert_eq!(shard.find_earlier_result(Sequence::new("modest", b"new", 1), batch), Ok(None));
+    assert_eq!(shard.find_earlier_result(SessionSequence::new("modest", b"new", 1), batch), Ok(None));
 }
 
 #[test]
@@ -116,7 +116,7 @@ fn used_sequence_numbers_stay_rejected_after_their_user_is_evicted() {
     let engine = engine();
     let batch = &mut Batch::new(engine.view());
     let mut shard = Shard::default();
-    let of_user = |number: u64| Sequence::new(&number.to_string(), b"session", number);
+    let of_user = |number: u64| SessionSequence::new(&number.to_string(), b"session", number);
     for number in 1..1000 {
         shard.record(of_user(number), 1, batch);
     }

@@ -26,13 +26,13 @@ use crate::{
 
 /// Tracks the replicas of a store that are the left shard of a merge in progress.
 #[derive(Default)]
-pub struct Absorptions {
+pub struct MergeTargets {
     /// The shards whose replica is about to absorb its right neighbour in a merge, and is waiting for this store to
     /// free the neighbour's key range. Each maps to the neighbour for which a trace event was last emitted, if any.
     shards_awaiting_free_range: BTreeMap<ShardId, Option<ShardId>>,
 }
 
-impl Absorptions {
+impl MergeTargets {
     pub fn len(&self) -> usize {
         self.shards_awaiting_free_range.len()
     }
@@ -46,7 +46,7 @@ impl Absorptions {
     /// Returns the shards whose replicas are still waiting for the keys of a merge, and stops tracking the others.
     pub fn waiting_shards(&mut self, replicas: &Replicas) -> Vec<ShardId> {
         self.shards_awaiting_free_range
-            .retain(|shard, _| replicas.group(*shard).is_some_and(|group| group.pending_range_claim().is_some()));
+            .retain(|shard, _| replicas.group(*shard).is_some_and(|group| group.shard_awaiting_free_range().is_some()));
         self.shards_awaiting_free_range.keys().copied().collect()
     }
 
@@ -84,7 +84,7 @@ impl Replica {
 
     /// Returns whether all members of the shard have applied the merge that resulted in the descriptor `merged`. The
     /// first call starts tracking the epochs in their messages.
-    pub fn have_all_members_merged(&mut self, merged: &Shard, leader: StoreId) -> bool {
+    pub fn have_all_members_applied_merge(&mut self, merged: &Shard, leader: StoreId) -> bool {
         let Shard { epoch, peers, .. } = merged;
         let versions = self.member_epoch_versions.get_or_insert_default();
         let has_applied = |replica: &ReplicaId| versions.get(replica).is_some_and(|version| *version >= epoch.version);
@@ -97,7 +97,7 @@ impl Replica {
 /// Decides whether a replica may take over the keys of a merged shard, and which replicas must be destroyed first.
 pub struct MergeRangeClaimChecker<'a> {
     pub replicas: &'a Replicas,
-    pub keys: &'a KeySpace,
+    pub key_space: &'a KeySpace,
     pub quorum_loss_recoveries: &'a QuorumLossRecoveries,
 }
 
@@ -109,17 +109,17 @@ impl MergeRangeClaimChecker<'_> {
         let group = self.replicas.active(shard)?;
         let is_planned = |right: &&Shard| {
             let mut targets = self.quorum_loss_recoveries.targets();
-            let own = self.keys.range_of(shard);
+            let own = self.key_space.range_of(shard);
             targets
                 .any(|target| own.is_some_and(|own| target.range.overlaps(own)) && target.range.overlaps(&right.range))
         };
-        group.pending_range_claim().filter(|right| !group.has_left() || is_planned(right))
+        group.shard_awaiting_free_range().filter(|right| !group.has_left_group() || is_planned(right))
     }
 
     /// Returns whether a recovery must stop applying the log of `shard`, because the next entry is a merge that Prophet
     /// did not plan for.
-    pub fn stops_before_merge(&self, shard: ShardId) -> bool {
-        self.replicas.active(shard).is_some_and(|group| group.pending_range_claim().is_some())
+    pub fn is_at_unplanned_merge(&self, shard: ShardId) -> bool {
+        self.replicas.active(shard).is_some_and(|group| group.shard_awaiting_free_range().is_some())
             && self.awaited_merge_source(shard).is_none()
     }
 
@@ -129,7 +129,7 @@ impl MergeRangeClaimChecker<'_> {
         let version = |owner: ShardId| match self.replicas.state(owner)? {
             ReplicaState::Serving(open) => Some(open.group.machine()?.shard().epoch.version),
             ReplicaState::Quarantined(quarantined) if !quarantined.is_removed && !quarantined.replica.is_none() => {
-                Some(quarantined.version)
+                Some(quarantined.epoch_version)
             }
             _ => None,
         };
@@ -138,7 +138,7 @@ impl MergeRangeClaimChecker<'_> {
             planted!(MergeDestroysNewerReplica, return true);
             version <= right.epoch.version
         };
-        let mut owners = self.keys.shards_in(&right.range);
+        let mut owners = self.key_space.shards_in(&right.range);
         owners
             .retain(|owner| version(*owner).is_some_and(is_old) && !self.quorum_loss_recoveries.needs_rows_of(*owner));
         owners
@@ -146,7 +146,7 @@ impl MergeRangeClaimChecker<'_> {
 
     pub fn is_merged_range_free(&self, shard: ShardId, right: &Shard) -> bool {
         planted!(MergeOverLiveReplica, return true);
-        self.keys.is_free(shard, &right.range) && self.keys.orphaned_ranges.are_superseded_by(&right.range, right.epoch)
+        self.key_space.is_range_free(shard, &right.range) && self.key_space.orphaned_ranges.are_superseded_by(&right.range, right.epoch)
     }
 }
 

@@ -38,17 +38,17 @@ impl Store {
             // node.
             let range = self.replicas.descriptor(shard).map(|shard| &shard.range);
             if let Some((key, _)) = range
-                .and_then(|range| self.disk.corruption.values_in(range).max_by_key(|(_, repair_state)| *repair_state))
+                .and_then(|range| self.disk_state.corruption.values_in(range).max_by_key(|(_, repair_state)| *repair_state))
             {
-                let refusal = self.disk.corruption.refusal(key);
+                let refusal = self.disk_state.corruption.refusal(key);
                 self.jobs.splits.abort(shard, refusal, &mut self.cx);
                 continue;
             }
-            let scanned = self.jobs.splits.view_of(shard).unwrap_or(view).clone();
+            let scanned = self.jobs.splits.scanned_view_of(shard).unwrap_or(view).clone();
             let end = range.map(|range| range.end.clone()).unwrap_or_default();
             let rows = (&scanned, &end[..], split::SCAN_BYTES_PER_CYCLE.get());
             let advance = || self.jobs.splits.advance(&mut self.replicas[shard], view, &mut budget, &mut self.cx);
-            match self.jobs.readers.try_background_work(BackgroundWork::Splits, rows, advance).map(Option::flatten) {
+            match self.jobs.background_reads.try_background_work(BackgroundWork::Splits, rows, advance).map(Option::flatten) {
                 Ok(Some(command)) => {
                     let token = self.propose(shard, &command, Proposer::Split);
                     self.jobs.splits.on_proposed(shard, token, &mut self.cx);
@@ -56,7 +56,7 @@ impl Store {
                 Ok(None) => {}
                 Err(EngineError::CorruptRow(reason)) => self.quarantine(shard, reason),
                 Err(EngineError::CorruptValue(key)) => {
-                    self.jobs.splits.abort(shard, self.disk.corruption.refusal(&key), &mut self.cx);
+                    self.jobs.splits.abort(shard, self.disk_state.corruption.refusal(&key), &mut self.cx);
                 }
                 Err(error) => return Err(error),
             }
@@ -78,19 +78,19 @@ impl Store {
         let shard = right.shard().clone();
         probe!(
             SplitsAndMerges,
-            !is_leader && self.cx.waiting.count_of(left.id) > 0,
+            !is_leader && self.cx.pending_requests.count_of(left.id) > 0,
             "a follower applies a split while reads wait"
         );
         // Abort any incoming snapshot from before the split. It is stale, and reserves the keys of both halves.
         planted!(KeepSnapshotOverSplit, let left_id = shard.id);
-        self.jobs.incoming_snapshots.abort(left_id, &mut self.cx.keys);
+        self.jobs.incoming_snapshots.abort(left_id, &mut self.cx.key_space);
         planted!(KeepSnapshotOverSplit, let left_id = left.id);
-        self.cx.keys.set_owner(left.id, &left.range);
+        self.cx.key_space.set_owner(left.id, &left.range);
         self.replicas[left.id].idle = None;
         let kept = left.range.clone();
         self.cx.out.trace_events.push(TraceEvent::Split { replica, left, right: shard.clone(), is_leader });
-        let local_replica = shard.peer_on(self.cx.id).map(|peer| peer.replica);
-        let was_proposed_here = self.jobs.splits.take_is_proposed_locally(shard.id);
+        let local_replica = shard.peer_on(self.cx.store_id).map(|peer| peer.replica);
+        let was_proposed_here = self.jobs.splits.take_locally_proposed_flag(shard.id);
         let newer = |id| self.replicas.group(shard.id).is_some_and(|group| group.replica() > id);
         let is_quarantined = self.replicas.quarantined(shard.id).is_some();
         let Some(replica) =
@@ -98,7 +98,7 @@ impl Store {
         else {
             // The local replica of the shard that this split creates was already destroyed, or is quarantined without
             // data. No replica will own the rows of the right half, so release them.
-            self.replicas[left_id].histories.split(&kept, None);
+            self.replicas[left_id].change_histories.split(&kept, None);
             let rows = OrphanedRange::new(
                 self.replicas.group(left_id).expect("replica exists after applying a split"),
                 &right,
@@ -121,12 +121,12 @@ impl Store {
         };
         let parent = &mut self.replicas[left_id];
         let clock = parent.ttl.clock;
-        let histories = parent.histories.split(&kept, Some(&shard));
-        self.jobs.history_budget.charge_inherited(shard.id, &histories);
+        let histories = parent.change_histories.split(&kept, Some(&shard));
+        self.jobs.history_budget.charge_split_histories(shard.id, &histories);
         let created = self.create_with_data(shard, first_leader);
         created.ttl.clock = clock.or(created.ttl.clock);
         if histories.for_watches.is_some() {
-            created.histories = histories;
+            created.change_histories = histories;
         }
         Ok(())
     }
@@ -135,7 +135,7 @@ impl Store {
     #[inline]
     pub(in crate::store) fn is_merging(&self, shard: ShardId) -> bool {
         let is_frozen = || self.replicas.group(shard).and_then(Group::machine).is_some_and(KvMachine::is_frozen);
-        self.jobs.merges.has(shard) || self.jobs.shards_with_range_work.contains(&shard) && is_frozen()
+        self.jobs.merges.is_merging(shard) || self.jobs.shards_with_range_work.contains(&shard) && is_frozen()
     }
 
     /// Advances the merge jobs that are ready to read their rows. `view` must contain everything that the raft groups
@@ -152,7 +152,7 @@ impl Store {
             let time = leader.map(|replica| replica.ttl.time_at(self.cx.now));
             let end = self.replicas.descriptor(shard).map_or(&[][..], |shard| &shard.range.end);
             let advance = || self.jobs.merges.advance(shard, time, view, &mut budget, &self.replicas, &mut self.cx);
-            match self.jobs.readers.try_background_work(
+            match self.jobs.background_reads.try_background_work(
                 BackgroundWork::Merges,
                 (view, end, FrozenShard::BYTES_MAX),
                 advance,
@@ -188,17 +188,17 @@ impl Store {
         let epoch = Epoch { version: frozen.epoch.version, ..Epoch::MERGED };
         for peer in frozen.peers {
             let removal = RemovalNotice { shard, replica: peer.replica, epoch };
-            match peer.store == self.cx.id {
+            match peer.store == self.cx.store_id {
                 true => self.on_removal_from_peer(removal),
                 false => self.cx.out.send_before_commit.push(Send::ReplicaRemovedNotice { to: peer.store, removal }),
             }
         }
     }
 
-    pub(in crate::store) fn merge_key_arbiter(&self) -> MergeRangeClaimChecker<'_> {
+    pub(in crate::store) fn merge_range_claim_checker(&self) -> MergeRangeClaimChecker<'_> {
         MergeRangeClaimChecker {
             replicas: &self.replicas,
-            keys: &self.cx.keys,
+            key_space: &self.cx.key_space,
             quorum_loss_recoveries: &self.jobs.recoveries,
         }
     }
@@ -207,22 +207,22 @@ impl Store {
     /// same write batch.
     pub(in crate::store) fn free_ranges_for_merges(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
         let mut budget = Budget::with_bytes(self.cx.config.snapshot_chunk_bytes);
-        for shard in self.jobs.absorptions.waiting_shards(&self.replicas) {
-            let Some(right) = self.merge_key_arbiter().awaited_merge_source(shard).cloned() else { continue };
-            let owners = self.merge_key_arbiter().replicas_to_destroy_for(&right);
+        for shard in self.jobs.merge_targets.waiting_shards(&self.replicas) {
+            let Some(right) = self.merge_range_claim_checker().awaited_merge_source(shard).cloned() else { continue };
+            let owners = self.merge_range_claim_checker().replicas_to_destroy_for(&right);
             probe!(SplitsAndMerges, !owners.is_empty(), "a store destroys the replica of a shard that is merged");
-            self.jobs.absorptions.trace_wait_for_merged_keys(shard, &right, &mut self.cx.out);
+            self.jobs.merge_targets.trace_wait_for_merged_keys(shard, &right, &mut self.cx.out);
             owners.into_iter().for_each(|owner| self.mark_removed(owner, Some(right.range.clone())));
-            for owner in self.jobs.incoming_snapshots.older_overlapping(&right) {
-                self.jobs.incoming_snapshots.abort(owner, &mut self.cx.keys);
+            for owner in self.jobs.incoming_snapshots.older_overlapping_shards(&right) {
+                self.jobs.incoming_snapshots.abort(owner, &mut self.cx.key_space);
             }
-            if !self.merge_key_arbiter().is_merged_range_free(shard, &right) {
+            if !self.merge_range_claim_checker().is_merged_range_free(shard, &right) {
                 continue;
             }
             // Rows that former replicas left in the merged range are deleted directly below. Do not register their
             // range as garbage, or the merge would also have to wait for the garbage collector.
-            if !self.cx.keys.orphaned_ranges.take(&right.range, None, batch).is_empty() {
-                self.cx.keys.garbage.add_unowned(right.id, batch);
+            if !self.cx.key_space.orphaned_ranges.take_range(&right.range, None, batch).is_empty() {
+                self.cx.key_space.garbage.schedule_unowned_row_sweep(right.id, batch);
             }
             // Delete any rows left in the merged range, for example by a destroyed replica whose key range was
             // unreadable. Usually there are none, so this blocks on the disk for only one lookup.
@@ -241,14 +241,14 @@ impl Store {
         let group = self.replicas.group(left.id).expect("replica exists after applying a merge");
         let replica = group.replica();
         let is_leader = group.is_leader();
-        self.cx.keys.set_owner(left.id, &left.range);
+        self.cx.key_space.set_owner(left.id, &left.range);
         let merged = &mut self.replicas[left.id];
-        merged.histories.merge(&right.range.start, revision);
+        merged.change_histories.record_shard_merge(&right.range.start, revision);
         self.jobs.ttls.scan_from(merged, &right.range.start, &self.cx);
         // A merge changes the shard's stats, which normally counts as activity. Forget the old stats, so that the shard
         // stays idle and can be merged again.
         if let Some(idle) = &mut merged.idle {
-            idle.stats = None;
+            idle.last_seen_stats = None;
         }
         self.cx.out.trace_events.push(TraceEvent::Merged { replica, left, right, is_leader });
     }
@@ -258,7 +258,7 @@ impl Store {
     fn confirm_merge(&mut self, shard: ShardId) {
         let replica = &mut self.replicas[shard];
         let Some(merged) = replica.machine_if_leader().map(KvMachine::shard).cloned() else { return };
-        if replica.have_all_members_merged(&merged, self.cx.id) && !self.jobs.consistent_snapshots.is_paused() {
+        if replica.have_all_members_applied_merge(&merged, self.cx.store_id) && !self.jobs.consistent_snapshots.is_paused() {
             replica.member_epoch_versions = None;
             self.propose(shard, &Command::ConfirmMerge { epoch_version: merged.epoch.version }, Proposer::ConfirmMerge);
         } else {
@@ -268,16 +268,16 @@ impl Store {
 
     /// Starts the split or merge that Prophet ordered, unless the order is stale. There is no response: later
     /// heartbeats show the effect.
-    pub(in crate::store) fn execute_boundary_order(
+    pub(in crate::store) fn start_split_or_merge(
         &mut self,
-        SplitOrMergeCommand { shard, version, split_key }: SplitOrMergeCommand,
+        SplitOrMergeCommand { shard, epoch_version: version, split_key }: SplitOrMergeCommand,
     ) {
         let machine = self.replicas.machine_if_leader(shard).filter(|machine| machine.shard().epoch.version == version);
         let Some(machine) = machine.filter(|machine| !machine.has_pending_range_work()) else { return };
-        if self.jobs.merges.has(shard) || self.jobs.splits.has(shard) {
+        if self.jobs.merges.is_merging(shard) || self.jobs.splits.is_splitting(shard) {
             return;
         }
-        let is_idle = self.replicas[shard].idle.is_none_or(|idle| idle.stats == Some(machine.stats()));
+        let is_idle = self.replicas[shard].idle.is_none_or(|idle| idle.last_seen_stats == Some(machine.stats()));
         match split_key {
             Some(key) if machine.shard().range.contains(&key) => {
                 drop(self.jobs.splits.split_at(None, &self.replicas[shard], key, false, &mut self.cx))

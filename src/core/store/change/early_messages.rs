@@ -20,10 +20,10 @@ use crate::{
 /// The maximum number of messages buffered for one replica.
 const MESSAGES_PER_REPLICA_MAX: Threshold<usize> = threshold!("early-messages", 8);
 /// The maximum number of not yet created replicas for which messages are buffered.
-const MISSING_REPLICAS_MAX: Threshold<usize> = threshold!("missing-replicas", 1024);
+const AWAITED_REPLICAS_MAX: Threshold<usize> = threshold!("missing-replicas", 1024);
 /// The maximum size of a buffered append, in bytes. A new leader's first append holds only an empty entry. Larger
 /// appends are dropped and resent.
-const APPEND_BYTES_MAX: usize = 1 << 10;
+const BUFFERED_APPEND_BYTES_MAX: usize = 1 << 10;
 
 /// Raft messages for replicas that do not exist yet, by shard.
 #[derive(Default)]
@@ -36,13 +36,13 @@ pub fn message_type(message: &RaftMessage) -> Option<MessageType> {
 
 /// Returns whether a message is small enough to be a new leader's first append.
 pub fn could_be_first_append(message: &RaftMessage) -> bool {
-    message.message.len() <= APPEND_BYTES_MAX
+    message.message.len() <= BUFFERED_APPEND_BYTES_MAX
 }
 
 impl EarlyMessages {
     /// Buffers a message, replacing any earlier one of the same sender and type.
     pub fn buffer(&mut self, message: RaftMessage) {
-        if !self.0.contains_key(&message.shard) && self.0.len() >= MISSING_REPLICAS_MAX.get() {
+        if !self.0.contains_key(&message.shard) && self.0.len() >= AWAITED_REPLICAS_MAX.get() {
             self.0.pop_first();
         }
         let buffered = self.0.entry(message.shard).or_default();
@@ -90,11 +90,11 @@ mod tests {
     #[test]
     fn memory_is_bounded() {
         let mut buffered = EarlyMessages::default();
-        for shard in 0..2 * MISSING_REPLICAS_MAX.get() as u64 {
+        for shard in 0..2 * AWAITED_REPLICAS_MAX.get() as u64 {
             (0..2 * MESSAGES_PER_REPLICA_MAX.get() as u64)
                 .for_each(|from| buffered.buffer(message(shard, from, MessageType::MsgRequestVote, 5)));
         }
-        assert_eq!(buffered.0.len(), MISSING_REPLICAS_MAX.get());
+        assert_eq!(buffered.0.len(), AWAITED_REPLICAS_MAX.get());
         assert!(buffered.0.values().all(|messages| messages.len() == MESSAGES_PER_REPLICA_MAX.get()));
     }
 }

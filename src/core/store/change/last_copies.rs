@@ -14,7 +14,7 @@ use crate::{
         context::Context,
         lifecycle::replica::Replicas,
         panic_guard::catch_replica_fault,
-        readers::{Readers, job::BackgroundWork},
+        readers::{ReadJobScheduler, job::BackgroundWork},
     },
     types::{Instant, ShardId},
     wire::OperatorCommand,
@@ -24,11 +24,11 @@ use crate::{
 struct LastCopyCheck {
     conf_ver: u64,
     /// Prophet's removal order, and the time at which it was last received.
-    order: (OperatorCommand, Instant),
-    progress: CheckProgress,
+    removal_command: (OperatorCommand, Instant),
+    progress: LastCopyCheckProgress,
 }
 
-enum CheckProgress {
+enum LastCopyCheckProgress {
     /// The scan continues at this key.
     ResumeAt(Vec<u8>),
     /// The scan hit a corrupt value at this key, and resumes when Prophet repeats the order.
@@ -47,23 +47,23 @@ impl LastCopyChecks {
     pub fn may_remove_voter(&mut self, order: OperatorCommand, now: Instant) -> bool {
         let OperatorCommand { shard, conf_ver, .. } = order;
         let progress = match self.0.remove(&shard).filter(|check| check.conf_ver == conf_ver) {
-            Some(LastCopyCheck { progress: CheckProgress::Done, .. }) => return true,
+            Some(LastCopyCheck { progress: LastCopyCheckProgress::Done, .. }) => return true,
             Some(LastCopyCheck {
-                progress: CheckProgress::ResumeAt(key) | CheckProgress::PausedAtKey(key), ..
-            }) => CheckProgress::ResumeAt(key),
-            None => CheckProgress::ResumeAt(Vec::new()),
+                progress: LastCopyCheckProgress::ResumeAt(key) | LastCopyCheckProgress::PausedAtKey(key), ..
+            }) => LastCopyCheckProgress::ResumeAt(key),
+            None => LastCopyCheckProgress::ResumeAt(Vec::new()),
         };
-        self.0.insert(shard, LastCopyCheck { conf_ver, order: (order, now), progress });
+        self.0.insert(shard, LastCopyCheck { conf_ver, removal_command: (order, now), progress });
         false
     }
 
     /// Continues the scans that verify the leader's rows before a replica is removed, within one ready cycle's budget.
     /// Returns Prophet's removal order for each scan that has just finished. An order that was last received over a
     /// tick ago is omitted, because Prophet may have cancelled it.
-    pub fn work(
+    pub fn continue_scans(
         &mut self,
         view: &View,
-        readers: &mut Readers,
+        readers: &mut ReadJobScheduler,
         replicas: &Replicas,
         cx: &Context,
     ) -> Result<Vec<OperatorCommand>, EngineError> {
@@ -71,34 +71,34 @@ impl LastCopyChecks {
         self.0.retain(|shard, _| replicas.machine_if_leader(*shard).is_some());
         let mut budget = Budget::with_bytes(cx.config.snapshot_chunk_bytes);
         for (shard, check) in &mut self.0 {
-            let CheckProgress::ResumeAt(from) = &check.progress else { continue };
+            let LastCopyCheckProgress::ResumeAt(from) = &check.progress else { continue };
             let range = &replicas.descriptor(*shard).expect("leader has a descriptor").range;
             let from = from.max(&range.start);
             let read = || {
                 if !range.contains(from) {
-                    return Ok(CheckProgress::Done);
+                    return Ok(LastCopyCheckProgress::Done);
                 }
                 for row in view.scan(Table::Data, from, &range.end)? {
                     let (key, row) = row?;
                     if budget.is_exhausted() {
-                        return Ok(CheckProgress::ResumeAt(key));
+                        return Ok(LastCopyCheckProgress::ResumeAt(key));
                     }
                     budget.charge_row(key.len() + row.len());
                 }
                 probe!(Corruption, "a leader has read all its rows before a replica goes without a successor");
-                Ok(CheckProgress::Done)
+                Ok(LastCopyCheckProgress::Done)
             };
             let rows = (view, &range.end[..], cx.config.snapshot_chunk_bytes);
             check.progress =
                 match readers.try_background_work(BackgroundWork::LastCopyChecks, rows, || catch_replica_fault(read)) {
                     Ok(None) => break,
                     Ok(Some(Ok(progress))) => progress,
-                    Ok(Some(Err(_))) => CheckProgress::PausedAtKey(from.clone()),
-                    Err(EngineError::CorruptValue(key)) => CheckProgress::PausedAtKey(key.into()),
+                    Ok(Some(Err(_))) => LastCopyCheckProgress::PausedAtKey(from.clone()),
+                    Err(EngineError::CorruptValue(key)) => LastCopyCheckProgress::PausedAtKey(key.into()),
                     Err(error) => return Err(error),
                 };
-            let (order, received_at) = check.order;
-            if matches!(check.progress, CheckProgress::Done) && cx.now.since(received_at) < cx.config.group.tick {
+            let (order, received_at) = check.removal_command;
+            if matches!(check.progress, LastCopyCheckProgress::Done) && cx.now.since(received_at) < cx.config.group.tick {
                 ready_orders.push(order);
             }
         }
@@ -107,9 +107,9 @@ impl LastCopyChecks {
 
     /// Returns whether a scan can continue in the next ready cycle.
     #[inline]
-    pub fn has_work(&self, readers: &Readers) -> bool {
+    pub fn has_work(&self, readers: &ReadJobScheduler) -> bool {
         !self.0.is_empty()
-            && !readers.is_prefetching(BackgroundWork::LastCopyChecks)
-            && self.0.values().any(|check| matches!(check.progress, CheckProgress::ResumeAt(_)))
+            && !readers.is_waiting_for_prefetch(BackgroundWork::LastCopyChecks)
+            && self.0.values().any(|check| matches!(check.progress, LastCopyCheckProgress::ResumeAt(_)))
     }
 }

@@ -37,10 +37,10 @@ use crate::{
 impl Store {
     /// Schedules the creation of the first replica of a new shard, as ordered by Prophet. The order is idempotent.
     pub(in crate::store) fn create_first_replica(&mut self, shard: Shard) {
-        let free = self.cx.keys.range_of(shard.id).is_none() && self.cx.keys.is_free(shard.id, &shard.range);
-        let is_new = shard.peer_on(self.cx.id).is_some_and(|peer| !self.was_destroyed(shard.id, peer.replica));
+        let free = self.cx.key_space.range_of(shard.id).is_none() && self.cx.key_space.is_range_free(shard.id, &shard.range);
+        let is_new = shard.peer_on(self.cx.store_id).is_some_and(|peer| !self.was_destroyed(shard.id, peer.replica));
         if free && is_new {
-            self.lifecycle.pending_creations.push(PendingCreation::FirstOfNewShard(shard));
+            self.replica_lifecycle.pending_creations.push(PendingCreation::FirstReplicaOfShard(shard));
         }
     }
 
@@ -49,17 +49,17 @@ impl Store {
     pub(in crate::store) fn admit_message(&mut self, message: &RaftMessage) -> bool {
         let shard = message.shard;
         self.record_contact(message.from.store);
-        if message.to.store != self.cx.id || self.predates_last_restore(message.to.replica) {
+        if message.to.store != self.cx.store_id || self.predates_last_restore(message.to.replica) {
             return false;
         }
         if self.was_destroyed(shard, message.to.replica) {
             probe!(Membership, "a message arrives for a destroyed replica");
-            self.trace_stale(shard, StaleMessage::ForDestroyedReplica);
+            self.trace_stale_message(shard, StaleMessage::ForDestroyedReplica);
             return false;
         }
         if self.reject_removed_sender(message) {
             probe!(Membership, "a removed replica sends a message");
-            self.trace_stale(shard, StaleMessage::Removed);
+            self.trace_stale_message(shard, StaleMessage::Removed);
             return false;
         }
         if let Some(replica) = self.replicas.get_mut(shard)
@@ -71,7 +71,7 @@ impl Store {
             return true;
         }
         match self.replicas.state(shard) {
-            None | Some(ReplicaState::Creating(_)) => self.message_for_absent_replica(message),
+            None | Some(ReplicaState::Creating(_)) => self.handle_message_for_absent_replica(message),
             Some(ours) if is_superseded(ours, message) => {
                 let copied = message.range.clone().or_else(|| self.range_of_peer(shard, message.epoch));
                 self.mark_removed(shard, copied);
@@ -88,9 +88,9 @@ impl Store {
     /// parent shard's replica may have installed a later snapshot, and then never applies the split. Voting with an
     /// empty log is safe, since the replica has never acknowledged an entry. Messages for destroyed replicas never get
     /// here, because of their tombstones.
-    fn message_for_absent_replica(&mut self, message: &RaftMessage) {
+    fn handle_message_for_absent_replica(&mut self, message: &RaftMessage) {
         let RaftMessage { shard, to, epoch, .. } = *message;
-        let is_range_free = message.range.as_ref().is_some_and(|range| self.cx.keys.is_free(shard, range));
+        let is_range_free = message.range.as_ref().is_some_and(|range| self.cx.key_space.is_range_free(shard, range));
         let creation = PendingCreation::AwaitingSnapshot { shard, replica: to.replica, first_conf_ver: epoch.conf_ver };
         // A new leader's first append may arrive before this store has applied the split, or while it is creating the
         // replica.
@@ -106,7 +106,7 @@ impl Store {
         match kind {
             Some(MessageType::MsgAppend) if is_too_early => self.buffer_early_message(message.clone()),
             Some(MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot) if is_range_free => {
-                self.lifecycle.pending_creations.push(creation);
+                self.replica_lifecycle.pending_creations.push(creation);
             }
             // Do not create a voter: Prophet is planning the shard's recovery based on the report that this store has
             // no replica.
@@ -116,7 +116,7 @@ impl Store {
                 planted!(LoseVoteOnSplit, let is_range_free = true);
                 planted!(CandidateCreatesNoVoter, let is_range_free = false);
                 if is_range_free {
-                    self.lifecycle.pending_creations.push(creation);
+                    self.replica_lifecycle.pending_creations.push(creation);
                 }
                 self.buffer_early_message(message.clone());
             }
@@ -125,9 +125,9 @@ impl Store {
     }
 
     fn buffer_early_message(&mut self, message: RaftMessage) {
-        self.trace_stale(message.shard, StaleMessage::ReplicaNotCreatedYet);
+        self.trace_stale_message(message.shard, StaleMessage::ReplicaNotCreatedYet);
         probe!(Membership, "a message arrives before the split that creates its replica");
-        self.lifecycle.early_messages.buffer(message);
+        self.replica_lifecycle.early_messages.buffer(message);
     }
 
     /// Returns the key range of a peer that has `shard` at `epoch`. The range is known only if the local replica has
@@ -208,8 +208,8 @@ impl Store {
     /// local replica occupies keys that another shard needs: its own shard may have been merged away, which only
     /// Prophet can tell.
     pub(in crate::store) fn check_membership_soon(&mut self) {
-        self.reports.timers.membership_check =
-            self.reports.timers.membership_check.min(self.cx.now + self.shard_heartbeat_interval());
+        self.reporting_state.timers.next_membership_check_at =
+            self.reporting_state.timers.next_membership_check_at.min(self.cx.now + self.shard_heartbeat_interval());
     }
 
     /// Periodically checks with Prophet that the local replicas are still members of their shards.
@@ -218,14 +218,14 @@ impl Store {
     /// otherwise. So are the leaders of frozen shards, and quiesced leaders, which contact no follower and would not
     /// notice that the group has moved on without them.
     pub(in crate::store) fn check_membership(&mut self, now: Instant) {
-        if now < self.reports.timers.membership_check {
+        if now < self.reporting_state.timers.next_membership_check_at {
             return;
         }
-        self.reports.timers.membership_check = now + self.cx.config.membership_check_interval;
+        self.reporting_state.timers.next_membership_check_at = now + self.cx.config.membership_check_interval;
         let all = self
             .replicas
             .groups()
-            .filter(|(shard, group)| !group.is_leader() || group.is_quiesced() || self.jobs.merges.has(*shard));
+            .filter(|(shard, group)| !group.is_leader() || group.is_quiesced() || self.jobs.merges.is_merging(*shard));
         let queries =
             all.map(|(shard, group)| MembershipQuery { shard, replica: group.replica(), conf_ver: group.conf_ver() });
         let queries: Vec<_> = queries.chain(self.replicas.quarantined_member_queries()).collect();

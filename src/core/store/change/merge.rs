@@ -22,7 +22,7 @@ use crate::{
         budget::Budget,
         context::Context,
         lifecycle::replica::Replicas,
-        readers::{Readers, job::BackgroundWork},
+        readers::{ReadJobScheduler, job::BackgroundWork},
         route,
     },
     threshold::{Threshold, threshold},
@@ -37,11 +37,11 @@ pub const MERGE_BYTES_PER_CYCLE: Threshold<u64> = threshold!("merge-slice-bytes"
 const ROW_OVERHEAD_BYTES: usize = 8;
 /// How long a merge that an administrator requested may hold back new writes while pending ones drain, before the shard
 /// is frozen.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+const WRITE_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The timeout for the node's response to [`Send::Absorb`], after which the response is considered lost.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The delay before a frozen shard's request to be absorbed is sent to its left neighbour again.
-const RETRY_DELAY: Duration = Duration::from_millis(300);
+const ABSORB_RETRY_DELAY: Duration = Duration::from_millis(300);
 
 enum MergeStage {
     /// The store's next ready cycle checks that the shard is small enough to merge.
@@ -49,7 +49,7 @@ enum MergeStage {
     /// Waiting for the outcome of the `Freeze` proposal with this token.
     Freezing(u64),
     /// The store's next ready cycle sends the frozen shard to its left neighbour.
-    Sending,
+    SendingFrozenShard,
     /// The frozen shard's rows were sent to its left neighbour, whose response is pending.
     AwaitingResponse,
     /// Waiting for the retry delay before sending again.
@@ -60,7 +60,7 @@ enum MergeStage {
 struct MergeJob {
     stage: MergeStage,
     /// The time at which the current stage began.
-    since: Instant,
+    stage_started_at: Instant,
     /// The shard's last known state machine. The job keeps a copy because the local replica may be destroyed before the
     /// job finishes.
     machine: KvMachine,
@@ -93,7 +93,7 @@ impl Merges {
         self.jobs.len()
     }
 
-    pub fn has(&self, shard: ShardId) -> bool {
+    pub fn is_merging(&self, shard: ShardId) -> bool {
         self.jobs.contains_key(&shard)
     }
 
@@ -125,15 +125,15 @@ impl Merges {
 
     /// Starts the merge of a shard that this store leads, or resumes a merge that an earlier leader began.
     pub fn begin(&mut self, shard: ShardId, ticket: Option<Ticket>, replicas: &Replicas, cx: &Context) {
-        let Some(machine) = replicas.machine_if_leader(shard).filter(|_| !self.has(shard)).cloned() else { return };
+        let Some(machine) = replicas.machine_if_leader(shard).filter(|_| !self.is_merging(shard)).cloned() else { return };
         probe!(SplitsAndMerges, machine.is_frozen(), "a leader goes on with a merge that another one has begun");
-        let stage = if machine.is_frozen() { MergeStage::Sending } else { MergeStage::CheckingSize };
-        self.jobs.insert(shard, MergeJob { stage, since: cx.now, machine, absorbed_at: None, ticket });
+        let stage = if machine.is_frozen() { MergeStage::SendingFrozenShard } else { MergeStage::CheckingSize };
+        self.jobs.insert(shard, MergeJob { stage, stage_started_at: cx.now, machine, absorbed_at: None, ticket });
     }
 
     fn set_stage(&mut self, shard: ShardId, stage: MergeStage, now: Instant) {
         if let Some(job) = self.jobs.get_mut(&shard) {
-            (job.stage, job.since) = (stage, now);
+            (job.stage, job.stage_started_at) = (stage, now);
         }
     }
 
@@ -164,7 +164,7 @@ impl Merges {
         };
         let runnable = self.jobs.iter().filter(move |(shard, job)| match job.stage {
             MergeStage::CheckingSize => !are_writes_paused && (job.ticket.is_none() || !has_writes(**shard)),
-            MergeStage::Sending => true,
+            MergeStage::SendingFrozenShard => true,
             MergeStage::Freezing(_) | MergeStage::AwaitingResponse | MergeStage::BackingOff => false,
         });
         runnable.map(|(shard, _)| *shard)
@@ -183,12 +183,12 @@ impl Merges {
     ) -> Result<MergeAction, EngineError> {
         let job = &self.jobs[&shard];
         assert!(
-            matches!(job.stage, MergeStage::CheckingSize | MergeStage::Sending),
+            matches!(job.stage, MergeStage::CheckingSize | MergeStage::SendingFrozenShard),
             "{shard}: merge job is not runnable"
         );
         if job.absorbed_at.is_some() {
             let right = FrozenShard { encoded_state_machine: job.machine.encode_metadata().into(), rows: Vec::new() };
-            self.send_frozen(shard, right, true, cx);
+            self.send_absorb_request(shard, right, true, cx);
             return Ok(MergeAction::Done);
         }
         let version = job.machine.shard().epoch.version;
@@ -199,7 +199,7 @@ impl Merges {
             return Ok(MergeAction::Done);
         };
         let is_pinned =
-            || machine.is_start_key_pinned() || cx.waiting.ops_of(shard).any(|op| matches!(op, Op::Split { .. }));
+            || machine.is_start_key_pinned() || cx.pending_requests.ops_of(shard).any(|op| matches!(op, Op::Split { .. }));
         let must_keep_boundary = !machine.is_frozen() && job.ticket.is_none() && is_pinned();
         planted!(MergePinned, let must_keep_boundary = false);
         if must_keep_boundary {
@@ -221,13 +221,13 @@ impl Merges {
             return Ok(MergeAction::Done);
         };
         let mut copy = machine.clone().pack_sessions(view)?;
-        copy.advance_frozen(time);
+        copy.advance_clock_while_frozen(time);
         let right = FrozenShard { encoded_state_machine: copy.encode_metadata().into(), rows };
         if KvMachine::from_frozen(&right).is_none() {
             return Err(EngineError::CorruptRow(format!("the rows of {shard} do not match its checksum")));
         }
         self.jobs.get_mut(&shard).expect("merge job exists").machine = machine;
-        self.send_frozen(shard, right, false, cx);
+        self.send_absorb_request(shard, right, false, cx);
         Ok(MergeAction::Done)
     }
 
@@ -240,21 +240,21 @@ impl Merges {
         }
     }
 
-    fn send_frozen(&mut self, shard: ShardId, right: FrozenShard, is_status_check: bool, cx: &mut Context) {
+    fn send_absorb_request(&mut self, shard: ShardId, right: FrozenShard, is_status_check: bool, cx: &mut Context) {
         assert!(self.jobs[&shard].machine.is_frozen(), "{shard} is sent to its neighbour before it is frozen");
         let start = Bytes::from(self.jobs[&shard].machine.shard().range.start.clone());
-        cx.out.send_before_commit.push(Send::Absorb { shard, start, right: Box::new(right), is_status_check });
+        cx.out.send_before_commit.push(Send::AbsorbRequest { shard, start, right: Box::new(right), is_status_check });
         self.set_stage(shard, MergeStage::AwaitingResponse, cx.now);
     }
 
     /// Handles the outcome of a `Freeze` proposal.
-    pub fn on_outcome(&mut self, shard: ShardId, token: u64, outcome: &Outcome<Reply>, cx: &mut Context) {
+    pub fn on_proposal_outcome(&mut self, shard: ShardId, token: u64, outcome: &Outcome<Reply>, cx: &mut Context) {
         let is_awaited = |job: &MergeJob| matches!(job.stage, MergeStage::Freezing(own) if own == token);
         if !self.jobs.get(&shard).is_some_and(is_awaited) {
             return;
         }
         match outcome {
-            Outcome::Applied(Reply::Done) => self.set_stage(shard, MergeStage::Sending, cx.now),
+            Outcome::Applied(Reply::Done) => self.set_stage(shard, MergeStage::SendingFrozenShard, cx.now),
             Outcome::Unknown => self.abort(shard, "has lost its leader", &mut cx.out),
             _ => {
                 self.set_stage(shard, MergeStage::CheckingSize, cx.now);
@@ -292,12 +292,12 @@ impl Merges {
         let mut timed_out = Vec::new();
         for (shard, job) in &mut self.jobs {
             let is_orphan = job.absorbed_at.is_some_and(|since| cx.now.since(since) > RESPONSE_TIMEOUT);
-            match (&job.stage, cx.now.since(job.since)) {
+            match (&job.stage, cx.now.since(job.stage_started_at)) {
                 _ if is_orphan && replicas.group(*shard).is_none_or(|group| !group.is_leader()) => {
                     timed_out.push(*shard)
                 }
-                (MergeStage::BackingOff, age) if age >= RETRY_DELAY => job.stage = MergeStage::Sending,
-                (MergeStage::CheckingSize, age) if age > DRAIN_TIMEOUT => timed_out.push(*shard),
+                (MergeStage::BackingOff, age) if age >= ABSORB_RETRY_DELAY => job.stage = MergeStage::SendingFrozenShard,
+                (MergeStage::CheckingSize, age) if age > WRITE_DRAIN_TIMEOUT => timed_out.push(*shard),
                 (MergeStage::Freezing(_), _) if replicas.group(*shard).is_none() => timed_out.push(*shard),
                 (MergeStage::AwaitingResponse, age) if age > RESPONSE_TIMEOUT => timed_out.push(*shard),
                 _ => {}
@@ -308,9 +308,9 @@ impl Merges {
 
     /// Returns whether a merge job can advance in the next ready cycle.
     #[inline]
-    pub fn has_work(&self, replicas: &Replicas, readers: &Readers, are_writes_paused: bool) -> bool {
+    pub fn has_work(&self, replicas: &Replicas, readers: &ReadJobScheduler, are_writes_paused: bool) -> bool {
         self.runnable_shards(replicas, are_writes_paused).next().is_some()
-            && !readers.is_prefetching(BackgroundWork::Merges)
+            && !readers.is_waiting_for_prefetch(BackgroundWork::Merges)
     }
 }
 

@@ -16,7 +16,7 @@ impl Store {
     /// Executes Prophet's orders. More are likely to follow, so the store polls for orders at every tick for a while.
     pub(in crate::store) fn execute_orders(&mut self, orders: Vec<OperatorCommand>) {
         if !orders.is_empty() {
-            self.reports.timers.poll_every_tick_until = self.cx.now + self.shard_heartbeat_interval() * 2;
+            self.reporting_state.timers.fast_order_polling_until = self.cx.now + self.shard_heartbeat_interval() * 2;
         }
         orders.into_iter().for_each(|order| self.execute_order(order));
     }
@@ -26,7 +26,7 @@ impl Store {
         // Defer Prophet's order while a consistent snapshot has paused writes. A shard that gets a new log entry or a
         // new leader during the pause is excluded from the snapshot, so otherwise every snapshot attempt would fail
         // during a rebalance.
-        if self.jobs.consistent_snapshots.defer_order(order) {
+        if self.jobs.consistent_snapshots.defer_operator_command(order) {
             return;
         }
         let OperatorCommand { shard, conf_ver, step } = order;
@@ -35,7 +35,7 @@ impl Store {
         planted!(ExecuteStaleOperator, let conf_ver = current.unwrap_or(conf_ver));
         let Some(current) = current.filter(|current| *current == conf_ver) else {
             probe!(Membership, "an order of Prophet arrives for an older membership");
-            return self.trace_stale(shard, StaleMessage::OutdatedOperatorStep);
+            return self.trace_stale_message(shard, StaleMessage::OutdatedOperatorStep);
         };
         if !group.is_leader() {
             return;
@@ -62,7 +62,7 @@ impl Store {
 }
 
 fn execute_step(group: &mut Group<KvMachine>, token: u64, conf_ver: u64, step: ShardStep) {
-    let caught_up = group.status().caught_up;
+    let caught_up = group.status().caught_up_replicas;
     match step {
         ShardStep::PutPeer(peer) if peer.role == PeerRole::Voter && !caught_up.contains(&peer.replica) => {}
         ShardStep::PutPeer(peer) => {

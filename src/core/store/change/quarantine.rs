@@ -32,7 +32,7 @@ use crate::{
     shard::KvMachine,
     store::{
         Store,
-        lifecycle::replica::{Quarantined, Replicas},
+        lifecycle::replica::{QuarantinedReplica, Replicas},
     },
     types::{KeyRange, ReplicaId, Shard, ShardId, StoreId},
     wire::MembershipQuery,
@@ -49,25 +49,25 @@ impl Store {
     /// Quarantines a replica that could not be opened.
     pub(in crate::store) fn quarantine_unopened(&mut self, shard: ShardId, reason: String, view: &View) {
         let row = ApplyState::read(view, shard).ok().flatten();
-        let descriptor = row.as_ref().and_then(|row| descriptor(shard, row));
+        let descriptor = row.as_ref().and_then(|row| decode_shard_descriptor(shard, row));
         let range = descriptor.as_ref().map(|shard| &shard.range);
-        let is_free = |range: &&KeyRange| self.cx.keys.is_free(shard, range);
+        let is_free = |range: &&KeyRange| self.cx.key_space.is_range_free(shard, range);
         if let Some(range) = range.filter(is_free) {
-            self.cx.keys.set_owner(shard, range);
+            self.cx.key_space.set_owner(shard, range);
         }
         let (replica, first_conf_ver) = row.map_or((ReplicaId::NONE, 0), |row| (row.replica, row.conf_ver_at_creation));
         let version = descriptor.as_ref().map_or(0, |shard| shard.epoch.version);
         let peers = descriptor.map(|shard| shard.peers).unwrap_or_default();
         let quarantined =
-            Quarantined { reason, replica, first_conf_ver, version, peers, stage_id: None, is_removed: false };
+            QuarantinedReplica { reason, replica, first_conf_ver, epoch_version: version, peers, snapshot_staging_id: None, is_removed: false };
         self.enter_quarantine(shard, quarantined);
     }
 
     /// Schedules an immediate heartbeat to Prophet and a status update, after the set of quarantined replicas has
     /// changed.
     pub(in crate::store) fn on_quarantine_changed(&mut self) {
-        self.reports.status.mark_quarantine_changed();
-        self.reports.timers.store_heartbeat = self.cx.now;
+        self.reporting_state.status.mark_quarantine_changed();
+        self.reporting_state.timers.next_store_heartbeat_at = self.cx.now;
     }
 }
 
@@ -86,7 +86,7 @@ impl Replicas {
 
     /// Returns the shards that are quarantined here and also have a replica on `store`.
     pub fn quarantined_shared_with(&self, store: StoreId) -> Vec<ShardId> {
-        let shared = |quarantined: &Quarantined| quarantined.peers.iter().any(|peer| peer.store == store);
+        let shared = |quarantined: &QuarantinedReplica| quarantined.peers.iter().any(|peer| peer.store == store);
         let all = self.all_quarantined().filter(|(_, quarantined)| shared(quarantined));
         all.map(|(shard, _)| shard).take(REPORTED_QUARANTINED_REPLICAS_MAX).collect()
     }
@@ -108,7 +108,7 @@ impl Replicas {
 }
 
 /// Returns the shard descriptor in `row`, if it can be decoded and belongs to `shard`.
-fn descriptor(shard: ShardId, row: &ApplyState) -> Option<Shard> {
-    let machine = row.is_initialised().then(|| KvMachine::decode(&row.machine).ok())??;
+fn decode_shard_descriptor(shard: ShardId, row: &ApplyState) -> Option<Shard> {
+    let machine = row.is_initialised().then(|| KvMachine::decode(&row.machine_metadata).ok())??;
     Some(machine.shard().clone()).filter(|found| found.id == shard)
 }

@@ -24,19 +24,19 @@ use crate::{
         lifecycle::replica::{Replica, StateKind},
     },
     types::{Epoch, Instant, KeyRange, ReplicaId, Shard, ShardId, TraceEvent},
-    wire::{LeaderlessReplica, RaftMessage, Recovery},
+    wire::{LeaderlessReplica, RaftMessage, ShardRecoveryCommand},
 };
 
 /// A shard is considered alive for this many election timeouts after a message from its leader.
-const LIVE_SHARD_ELECTION_TIMEOUTS: u32 = 2;
+const SHARD_LIVENESS_ELECTION_TIMEOUTS: u32 = 2;
 /// The maximum number of live shards without a local replica that are tracked.
-const LIVE_SHARDS_MAX: usize = 1024;
+const TRACKED_LIVE_SHARDS_MAX: usize = 1024;
 
 /// The state of a store's recoveries from quorum loss.
 #[derive(Default)]
 pub struct QuorumLossRecoveries {
     /// Recoveries that are waiting for their source replica to apply its log, by source shard.
-    pending: BTreeMap<ShardId, Recovery>,
+    pending_by_source_shard: BTreeMap<ShardId, ShardRecoveryCommand>,
     /// Shards that the next ready cycle rebuilds from an orphaned range (rows kept from a former replica), each with
     /// the id of that former replica.
     orphan_recoveries: Vec<(ReplicaId, Shard)>,
@@ -49,7 +49,7 @@ pub struct QuorumLossRecoveries {
 
 impl QuorumLossRecoveries {
     pub fn len(&self) -> usize {
-        self.pending.len()
+        self.pending_by_source_shard.len()
     }
 
     pub fn has_pending_orphan_recoveries(&self) -> bool {
@@ -58,12 +58,12 @@ impl QuorumLossRecoveries {
 
     /// Returns whether a pending recovery needs the rows of `shard`.
     pub fn needs_rows_of(&self, shard: ShardId) -> bool {
-        self.pending.contains_key(&shard)
+        self.pending_by_source_shard.contains_key(&shard)
     }
 
     /// Returns the shards that the pending recoveries will create.
     pub fn targets(&self) -> impl Iterator<Item = &Shard> {
-        self.pending.values().flat_map(|recovery| &recovery.new_shards)
+        self.pending_by_source_shard.values().flat_map(|recovery| &recovery.new_shards)
     }
 
     pub fn shards_without_quorum(&self) -> &[ShardId] {
@@ -78,9 +78,9 @@ impl QuorumLossRecoveries {
     /// Records that a shard without a local replica has a live leader, so that no recovery takes its keys.
     pub fn record_live_leader(&mut self, message: &RaftMessage, now: Instant, config: &StoreConfig) {
         let group = &config.group;
-        let live_period = group.tick * group.election_ticks as u32 * LIVE_SHARD_ELECTION_TIMEOUTS;
+        let live_period = group.tick * group.election_ticks as u32 * SHARD_LIVENESS_ELECTION_TIMEOUTS;
         self.live_shards.retain(|_, (_, until)| now < *until);
-        if let Some(range) = message.range.clone().filter(|_| self.live_shards.len() < LIVE_SHARDS_MAX) {
+        if let Some(range) = message.range.clone().filter(|_| self.live_shards.len() < TRACKED_LIVE_SHARDS_MAX) {
             self.live_shards.insert(message.shard, (range, now + live_period));
         }
     }
@@ -88,7 +88,7 @@ impl QuorumLossRecoveries {
     /// Returns a shard that has a live leader, and that overlaps one of the shards which `recovery` would create. Only
     /// shards without a replica on this store are checked, because a recovery never takes the keys of another local
     /// replica.
-    fn conflicting_live_shard(&self, recovery: &Recovery, now: Instant) -> Option<ShardId> {
+    fn conflicting_live_shard(&self, recovery: &ShardRecoveryCommand, now: Instant) -> Option<ShardId> {
         let is_wanted = |range: &KeyRange| recovery.new_shards.iter().any(|target| target.range.overlaps(range));
         self.live_shards.iter().find(|(_, (range, until))| now < *until && is_wanted(range)).map(|(shard, _)| *shard)
     }
@@ -104,8 +104,8 @@ impl Store {
 
     /// Returns the local replicas that have data but know no leader, and the local learners of the shards that Prophet
     /// is trying to recover.
-    pub(in crate::store) fn leaderless(&self) -> Vec<LeaderlessReplica> {
-        self.leaderless_or_matching(|_| false)
+    pub(in crate::store) fn leaderless_replicas(&self) -> Vec<LeaderlessReplica> {
+        self.leaderless_or_matching_replicas(|_| false)
     }
 
     /// Returns the replicas that Prophet must know about to plan a recovery. These are the leaderless ones, and the
@@ -113,10 +113,10 @@ impl Store {
     pub(in crate::store) fn recovery_candidates(&self) -> Vec<LeaderlessReplica> {
         let is_recovery_planned = !self.jobs.recoveries.shards_without_quorum().is_empty();
         planted!(RecoveryIgnoresLaggingFollower, let is_recovery_planned = false);
-        self.leaderless_or_matching(|shard| is_recovery_planned && has_missed_range_change(&self.replicas[shard]))
+        self.leaderless_or_matching_replicas(|shard| is_recovery_planned && has_missed_range_change(&self.replicas[shard]))
     }
 
-    fn leaderless_or_matching(&self, is_wanted: impl Fn(ShardId) -> bool) -> Vec<LeaderlessReplica> {
+    fn leaderless_or_matching_replicas(&self, is_wanted: impl Fn(ShardId) -> bool) -> Vec<LeaderlessReplica> {
         let serving =
             self.replicas.groups().filter(|(shard, _)| !self.replicas.is_in_state(*shard, StateKind::Installing));
         let is_sought =
@@ -124,16 +124,16 @@ impl Store {
         let is_reported = |shard, group| self.is_leaderless(group) || is_sought(shard, group) || is_wanted(shard);
         let found = serving.filter(|(shard, group)| is_reported(*shard, group)).filter_map(|(_, group)| {
             let shard = group.machine()?.shard().clone();
-            Some(LeaderlessReplica { replica: group.replica(), shard, log_end: group.last_log_position() })
+            Some(LeaderlessReplica { replica: group.replica(), shard, last_log_term_and_index: group.last_log_position() })
         });
-        found.take(LeaderlessReplica::MAX).collect()
+        found.take(LeaderlessReplica::PER_HEARTBEAT_MAX).collect()
     }
 
     /// Returns whether the replica of `shard` has data, is about to receive some, or is in a state in which that cannot
     /// be determined.
     pub(in crate::store) fn has_data(&self, shard: ShardId) -> bool {
         match self.replicas.active(shard) {
-            Some(group) => group.machine().is_some() || self.jobs.incoming_snapshots.has(shard),
+            Some(group) => group.machine().is_some() || self.jobs.incoming_snapshots.is_receiving(shard),
             None => self.replicas.get(shard).is_some(),
         }
     }
@@ -146,7 +146,7 @@ impl Store {
     }
 
     /// Starts the recovery that Prophet ordered. The order is idempotent.
-    pub(in crate::store) fn recover(&mut self, recovery: Recovery) {
+    pub(in crate::store) fn recover(&mut self, recovery: ShardRecoveryCommand) {
         let live_shard = self.jobs.recoveries.conflicting_live_shard(&recovery, self.cx.now);
         planted!(RecoverOverLiveShard, let live_shard = None);
         if let Some(live_shard) = live_shard {
@@ -154,14 +154,14 @@ impl Store {
             return;
         }
         if recovery.replica.is_none() {
-            let mut holders = recovery.new_shards.iter().flat_map(|target| self.cx.keys.shards_in(&target.range));
+            let mut holders = recovery.new_shards.iter().flat_map(|target| self.cx.key_space.shards_in(&target.range));
             if let Some(holder) = holders.find(|holder| *holder != recovery.shard) {
                 log::warn!(shard = %recovery.shard, %holder, "recovery is blocked: another replica on this store holds its keys");
             }
             return recovery.new_shards.into_iter().for_each(|shard| self.create_first_replica(shard));
         }
         let has_orphan =
-            |target: &&Shard| self.cx.keys.orphaned_ranges.at_start_of(&target.range, recovery.replica).is_some();
+            |target: &&Shard| self.cx.key_space.orphaned_ranges.find_containing_start_of(&target.range, recovery.replica).is_some();
         let targets: Vec<_> = recovery.new_shards.iter().filter(has_orphan).cloned().collect();
         if !targets.is_empty() {
             return self
@@ -187,12 +187,12 @@ impl Store {
             self.with_group(shard, Group::leave_and_commit_whole_log);
             self.mark_dirty(shard);
         }
-        self.jobs.recoveries.pending.insert(recovery.shard, recovery);
+        self.jobs.recoveries.pending_by_source_shard.insert(recovery.shard, recovery);
     }
 
     /// Returns whether the replica of `shard` provides data for `recovery`: it is the replica that Prophet chose, or
     /// was created by a split in that replica's log.
-    fn is_recovery_source(&self, shard: ShardId, recovery: &Recovery) -> bool {
+    fn is_recovery_source(&self, shard: ShardId, recovery: &ShardRecoveryCommand) -> bool {
         let Some(group) = self.replicas.active(shard) else { return false };
         let Some(machine) = group.machine() else { return false };
         let is_older = |target: &Shard| machine.shard().epoch.quorum_losses() < target.epoch.quorum_losses();
@@ -207,14 +207,14 @@ impl Store {
         for (replica, target) in std::mem::take(&mut self.jobs.recoveries.orphan_recoveries) {
             self.recover_from_orphaned_range(replica, target, batch)?;
         }
-        for (id, recovery) in self.jobs.recoveries.pending.clone() {
+        for (id, recovery) in self.jobs.recoveries.pending_by_source_shard.clone() {
             if self.replicas.quarantined(id).is_some() {
                 // Abandon the recovery. Prophet will choose another replica.
-                self.jobs.recoveries.pending.remove(&id);
+                self.jobs.recoveries.pending_by_source_shard.remove(&id);
                 continue;
             }
             let is_unfinished = |shard: ShardId| match self.replicas.active(shard) {
-                Some(group) => !group.has_applied_all() && !self.merge_key_arbiter().stops_before_merge(shard),
+                Some(group) => !group.has_applied_all() && !self.merge_range_claim_checker().is_at_unplanned_merge(shard),
                 None => self.replicas.get(shard).is_some(),
             };
             // Wait for replicas that are being created: a split in the log may have produced shards that Prophet does
@@ -223,10 +223,10 @@ impl Store {
             if is_splitting || recovery.new_shards.iter().map(|target| target.id).chain([id]).any(is_unfinished) {
                 continue;
             }
-            self.jobs.recoveries.pending.remove(&id);
+            self.jobs.recoveries.pending_by_source_shard.remove(&id);
             let mut by_source: BTreeMap<ShardId, Vec<Shard>> = BTreeMap::new();
             for target in &recovery.new_shards {
-                let holder = self.cx.keys.shards_in(&target.range).first().copied();
+                let holder = self.cx.key_space.shards_in(&target.range).first().copied();
                 if let Some(source) = holder.filter(|holder| self.is_recovery_source(*holder, &recovery)) {
                     by_source.entry(source).or_default().push(target.clone());
                 }
@@ -244,13 +244,13 @@ impl Store {
         let replica = shard.peers[0].replica;
         let is_older = self.replicas.active(shard.id).is_some_and(|old| old.replica() < replica);
         let is_in_the_way = is_older && self.replicas.is_in_state(shard.id, StateKind::AwaitingSnapshot);
-        if is_in_the_way && shard.epoch.quorum_losses() > 0 && self.cx.keys.is_free(shard.id, &shard.range) {
+        if is_in_the_way && shard.epoch.quorum_losses() > 0 && self.cx.key_space.is_range_free(shard.id, &shard.range) {
             self.cx.out.trace_events.push(TraceEvent::DescriptorChanged {
                 replica,
                 shard: shard.clone(),
                 voters: Some(vec![replica]),
             });
-            let erased = self.erase(shard.id, batch);
+            let erased = self.erase_raft_state(shard.id, batch);
             self.write_tombstone(erased, batch);
         }
     }
@@ -262,16 +262,16 @@ impl Store {
         shards: Vec<Shard>,
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
-        let erased = self.erase(source, batch);
+        let erased = self.erase_raft_state(source, batch);
         let old = erased.group().expect("source replica is active");
         erase_sessions(source, batch)?;
         let rows = OrphanedRange::new(old, old.machine().expect("source replica has data"));
-        self.cx.keys.release(source);
+        self.cx.key_space.release(source);
         for rest in rows.range().subtract(shards.iter().map(|shard| shard.range.clone()).collect()) {
             self.discard_or_orphan_rows(&rows.narrowed_to(rest), None, batch);
         }
         for target in shards {
-            self.create_successor(&rows, old.term_and_applied_index(), target, batch)?;
+            self.create_recovered_replica(&rows, old.term_and_applied_index(), target, batch)?;
         }
         self.write_tombstone(erased, batch);
         Ok(())
@@ -285,27 +285,27 @@ impl Store {
         target: Shard,
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
-        let Some(orphan) = self.cx.keys.orphaned_ranges.at_start_of(&target.range, replica) else { return Ok(()) };
+        let Some(orphan) = self.cx.key_space.orphaned_ranges.find_containing_start_of(&target.range, replica) else { return Ok(()) };
         let shared = orphan.range().intersection(&target.range).expect("orphaned range contains the start key");
         let is_id_free =
             self.replicas.get(target.id).is_none() || self.replicas.is_in_state(target.id, StateKind::AwaitingSnapshot);
-        if !is_id_free || !self.cx.keys.is_unused(&shared) || self.was_destroyed(target.id, target.peers[0].replica) {
+        if !is_id_free || !self.cx.key_space.is_unused(&shared) || self.was_destroyed(target.id, target.peers[0].replica) {
             return Ok(());
         }
         probe!(Recovery, "a shard goes on with the rows that a store has kept of a former replica");
-        for rows in self.cx.keys.orphaned_ranges.take(&shared, Some(replica), batch) {
+        for rows in self.cx.key_space.orphaned_ranges.take_range(&shared, Some(replica), batch) {
             self.cx
                 .out
                 .trace_events
-                .push(TraceEvent::RecoveryForced { range: shared.clone(), epoch: rows.report.shard.epoch });
-            self.create_successor(&rows, rows.report.log_end, target.clone(), batch)?;
+                .push(TraceEvent::RecoveryForced { range: shared.clone(), epoch: rows.former_replica.shard.epoch });
+            self.create_recovered_replica(&rows, rows.former_replica.last_log_term_and_index, target.clone(), batch)?;
         }
         Ok(())
     }
 
     /// Creates the only replica of the target shard, over the part of `rows` that lies in its range. `end` is the last
     /// term and index of the raft group that held the rows.
-    fn create_successor(
+    fn create_recovered_replica(
         &mut self,
         rows: &OrphanedRange,
         end: (u64, u64),
@@ -331,7 +331,7 @@ impl Store {
         });
         // Replace any replica of the target shard that already exists here without data.
         if self.replicas.active(id).is_some() {
-            let erased = self.erase(id, batch);
+            let erased = self.erase_raft_state(id, batch);
             self.write_tombstone(erased, batch);
         }
         let successor = KvMachine::new(shard.clone(), stats).with_clock_from(machine).with_txn_fence_from(machine);
@@ -343,7 +343,7 @@ impl Store {
         });
         Group::write_recovered_group(end, id, peer, &successor, batch);
         self.create_with_data(shard, None);
-        invariant!(successor.time() >= machine.time(), "{id}: recovery moved the shard time backwards");
+        invariant!(successor.shard_time_millis() >= machine.shard_time_millis(), "{id}: recovery moved the shard time backwards");
         log::warn!(shard = %id, "recovered a shard that lost its majority from the data on this store");
         probe!(Recovery, "a shard that lost its majority goes on with the data of one replica");
         Ok(())

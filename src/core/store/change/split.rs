@@ -27,7 +27,7 @@ use crate::{
         budget::Budget,
         context::Context,
         lifecycle::replica::{Replica, Replicas},
-        readers::{Readers, job::BackgroundWork},
+        readers::{ReadJobScheduler, job::BackgroundWork},
         route,
     },
     threshold::{Threshold, threshold},
@@ -38,7 +38,7 @@ use crate::{
 /// The bytes of rows that all split jobs together read per ready cycle.
 pub const SCAN_BYTES_PER_CYCLE: Threshold<u64> = threshold!("split-slice-bytes", 256 << 10);
 /// The maximum number of concurrent split jobs. Further oversized shards wait.
-const JOBS_MAX: Threshold<usize> = threshold!("split-jobs", 64);
+const SPLIT_JOBS_MAX: Threshold<usize> = threshold!("split-jobs", 64);
 /// A split job is dropped if it waits longer than this for Prophet or for a proposal.
 const STAGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delay before a failed split is retried.
@@ -49,7 +49,7 @@ type SplitIds = (ShardId, Vec<ReplicaId>);
 
 enum SplitStage {
     /// Scanning the shard for a split key near the middle of its data.
-    Searching(Option<SplitScan>),
+    FindingSplitKey(Option<SplitScan>),
     /// Prophet or a bulk load supplied the split key. The store's next ready cycle moves it, if necessary, to a key at
     /// which a split is allowed.
     KeyChosen,
@@ -74,13 +74,13 @@ struct SplitJob {
     key: Option<Bytes>,
     stage: SplitStage,
     /// The time from which [`STAGE_TIMEOUT`] counts.
-    since: Instant,
+    stage_timer_started_at: Instant,
     /// The administrator's request to respond to, or `None` for an automatic split by size or load.
     ticket: Option<Ticket>,
     /// Whether the new boundary is pinned, so that it is never merged away automatically, however small the shards are.
-    is_pinned: bool,
+    is_boundary_pinned: bool,
     /// The token of the proposal whose outcome the job is waiting for.
-    proposal: Option<u64>,
+    pending_proposal_token: Option<u64>,
 }
 
 impl SplitJob {
@@ -88,7 +88,7 @@ impl SplitJob {
     fn is_runnable(&self) -> bool {
         matches!(
             self.stage,
-            SplitStage::Searching(_) | SplitStage::KeyChosen | SplitStage::IdsAllocated(_) | SplitStage::Counting(..)
+            SplitStage::FindingSplitKey(_) | SplitStage::KeyChosen | SplitStage::IdsAllocated(_) | SplitStage::Counting(..)
         )
     }
 }
@@ -108,7 +108,7 @@ struct SplitScan {
 #[derive(PartialEq)]
 enum ScanProgress {
     /// The ready cycle's budget is exhausted, and rows may remain.
-    More,
+    BudgetExhausted,
     /// The scan stopped because it found this split key.
     FoundSplitKey(Vec<u8>),
     /// The scan has reached the end of its range.
@@ -116,7 +116,7 @@ enum ScanProgress {
 }
 
 /// A scan's stop condition. It is called with each client key, and returns a split boundary to stop the scan there.
-type StopCondition<'a> = &'a dyn Fn(&SplitScan, &[u8]) -> Result<Option<Vec<u8>>, EngineError>;
+type ScanStopCondition<'a> = &'a dyn Fn(&SplitScan, &[u8]) -> Result<Option<Vec<u8>>, EngineError>;
 
 impl SplitScan {
     fn new(view: &View, range: KeyRange) -> SplitScan {
@@ -124,7 +124,7 @@ impl SplitScan {
     }
 
     /// Reads rows until `stop` returns a boundary, the budget is exhausted, or the range ends.
-    fn read(&mut self, budget: &mut Budget, stop: StopCondition) -> Result<ScanProgress, EngineError> {
+    fn read(&mut self, budget: &mut Budget, stop: ScanStopCondition) -> Result<ScanProgress, EngineError> {
         let mut counted = None;
         let progress = self.read_rows(budget, stop, &mut counted);
         // Resume after the last counted key, even if this call failed on an uncached row.
@@ -139,11 +139,11 @@ impl SplitScan {
     fn read_rows(
         &mut self,
         budget: &mut Budget,
-        stop: StopCondition,
+        stop: ScanStopCondition,
         counted: &mut Option<Vec<u8>>,
     ) -> Result<ScanProgress, EngineError> {
         for row in RowHeader::scan(&self.view, &self.range.start, &self.range.end)? {
-            let (key, RowHeader { row, stats, bytes }) = row?;
+            let (key, RowHeader { row_without_value: row, stats, encoded_row_bytes: bytes }) = row?;
             // Never split at an internal row, such as a transaction's primary lock. Each transaction creates a new
             // primary lock, so splitting at them would produce empty shards endlessly.
             if !row.is_hidden_from_clients(&key) {
@@ -158,7 +158,7 @@ impl SplitScan {
             budget.charge_row(key.len() + bytes);
             *counted = Some(key);
             if budget.is_exhausted() {
-                return Ok(ScanProgress::More);
+                return Ok(ScanProgress::BudgetExhausted);
             }
         }
         Ok(ScanProgress::Finished)
@@ -182,12 +182,12 @@ impl Splits {
     /// created yet.
     pub fn len(&self) -> usize {
         self.jobs.len()
-            + self.jobs.values().filter(|job| job.proposal.is_some()).count()
+            + self.jobs.values().filter(|job| job.pending_proposal_token.is_some()).count()
             + self.new_shards_proposed_locally.len()
     }
 
     /// Returns whether `shard` is being split.
-    pub fn has(&self, shard: ShardId) -> bool {
+    pub fn is_splitting(&self, shard: ShardId) -> bool {
         self.jobs.contains_key(&shard)
     }
 
@@ -195,13 +195,13 @@ impl Splits {
     pub fn tick(&mut self, is_merging: impl Fn(ShardId) -> bool, replicas: &Replicas, cx: &mut Context) {
         let now = cx.now;
         self.retry_at.retain(|_, until| *until > now);
-        let late = |job: &SplitJob| !job.is_runnable() && now.since(job.since) > STAGE_TIMEOUT;
+        let late = |job: &SplitJob| !job.is_runnable() && now.since(job.stage_timer_started_at) > STAGE_TIMEOUT;
         let late: Vec<_> = self.jobs.iter().filter(|(_, job)| late(job)).map(|(shard, _)| *shard).collect();
         for shard in late {
             self.abort(shard, Refusal::unavailable("the split was not done in time".into()), cx);
         }
         for replica in replicas.iter().filter(|replica| replica.is_leader()) {
-            if self.jobs.len() >= JOBS_MAX.get() {
+            if self.jobs.len() >= SPLIT_JOBS_MAX.get() {
                 break;
             }
             let shard = replica.shard;
@@ -216,10 +216,10 @@ impl Splits {
                 continue;
             }
             let epoch = machine.shard().epoch;
-            let stage = SplitStage::Searching(None);
+            let stage = SplitStage::FindingSplitKey(None);
             self.jobs.insert(
                 shard,
-                SplitJob { epoch, key: None, stage, since: now, ticket: None, is_pinned: false, proposal: None },
+                SplitJob { epoch, key: None, stage, stage_timer_started_at: now, ticket: None, is_boundary_pinned: false, pending_proposal_token: None },
             );
         }
     }
@@ -261,7 +261,7 @@ impl Splits {
         let epoch = *epoch;
         let since = cx.now;
         let stage = if is_pinned { SplitStage::AwaitingIds } else { SplitStage::KeyChosen };
-        let job = SplitJob { epoch, key: Some(key), stage, since, ticket, is_pinned, proposal: None };
+        let job = SplitJob { epoch, key: Some(key), stage, stage_timer_started_at: since, ticket, is_boundary_pinned: is_pinned, pending_proposal_token: None };
         self.jobs.insert(shard, job);
         Ok(())
     }
@@ -293,24 +293,24 @@ impl Splits {
             matches!(job.stage, SplitStage::Preparing(_) | SplitStage::Splitting(_)),
             "{shard}: split job is not in a proposing stage"
         );
-        assert!(job.proposal.is_none(), "{shard}: split job already has a pending proposal");
-        job.proposal = token;
+        assert!(job.pending_proposal_token.is_none(), "{shard}: split job already has a pending proposal");
+        job.pending_proposal_token = token;
     }
 
     /// Handles the outcome of a `PrepareSplit` or `Split` proposal.
-    pub fn on_outcome(&mut self, shard: ShardId, token: u64, outcome: &Outcome<Reply>, cx: &mut Context) {
+    pub fn on_proposal_outcome(&mut self, shard: ShardId, token: u64, outcome: &Outcome<Reply>, cx: &mut Context) {
         // A late outcome of a dropped job must not advance the shard's next job.
-        let Some(job) = self.jobs.get_mut(&shard).filter(|job| job.proposal == Some(token)) else { return };
-        job.proposal = None;
+        let Some(job) = self.jobs.get_mut(&shard).filter(|job| job.pending_proposal_token == Some(token)) else { return };
+        job.pending_proposal_token = None;
         let stage = std::mem::replace(&mut job.stage, SplitStage::AwaitingIds);
         match (stage, outcome) {
             (SplitStage::Preparing(ids), Outcome::Applied(Reply::SplitPrepared)) => {
-                (job.stage, job.since) = (SplitStage::Counting(ids, None), cx.now);
+                (job.stage, job.stage_timer_started_at) = (SplitStage::Counting(ids, None), cx.now);
             }
             (SplitStage::Splitting(new), Outcome::Applied(Reply::DescriptorChanged(_))) => {
                 self.new_shards_proposed_locally.insert(new);
                 let ticket = self.jobs.remove(&shard).and_then(|job| job.ticket);
-                let reply = DataReply::Done(OpResult::Written(Written::DONE));
+                let reply = DataReply::Done(OpResult::Written(Written::APPLIED));
                 cx.out.send_after_commit.extend(ticket.map(|ticket| Send::Reply { ticket, reply }));
             }
             (_, Outcome::Unknown) => {
@@ -329,7 +329,7 @@ impl Splits {
         self.retry_at.insert(shard, cx.now + RETRY_DELAY);
         // Report an unknown outcome if `Split` is already proposed, because it may still be applied.
         let reply = match job.stage {
-            SplitStage::Splitting(_) if job.proposal.is_some() => {
+            SplitStage::Splitting(_) if job.pending_proposal_token.is_some() => {
                 DataReply::Unknown("timed out waiting for the split to commit; it may still be applied".into())
             }
             _ => DataReply::Refused(refusal),
@@ -343,9 +343,9 @@ impl Splits {
     }
 
     /// Returns the view that the split job of `shard` is scanning, if it has started a scan.
-    pub fn view_of(&self, shard: ShardId) -> Option<&View> {
+    pub fn scanned_view_of(&self, shard: ShardId) -> Option<&View> {
         match &self.jobs.get(&shard)?.stage {
-            SplitStage::Searching(Some(scan)) | SplitStage::Counting(_, Some((scan, _))) => Some(&scan.view),
+            SplitStage::FindingSplitKey(Some(scan)) | SplitStage::Counting(_, Some((scan, _))) => Some(&scan.view),
             _ => None,
         }
     }
@@ -372,12 +372,12 @@ impl Splits {
             job.stage = SplitStage::Preparing(ids.clone());
             return Ok(Some(command));
         }
-        self.search(replica, view, budget, cx)?;
-        self.count_left_half(shard, view, budget, cx)
+        self.find_split_key(replica, view, budget, cx)?;
+        self.count_rows_before_split_key(shard, view, budget, cx)
     }
 
     /// Determines the split key, and then requests ids from Prophet.
-    fn search(
+    fn find_split_key(
         &mut self,
         replica: &mut Replica,
         view: &View,
@@ -391,14 +391,14 @@ impl Splits {
         let job = self.jobs.get_mut(&shard).expect("split job exists");
         let boundary = match &mut job.stage {
             SplitStage::KeyChosen => valid_split_key(view, range, job.key.as_ref().expect("split key is set"))?,
-            SplitStage::Searching(scan) => {
+            SplitStage::FindingSplitKey(scan) => {
                 let scan = scan.get_or_insert_with(|| SplitScan::new(view, range.clone()));
                 let stop = |scan: &SplitScan, key: &[u8]| {
                     let has_half = scan.key_count > 0 && scan.stats.bytes >= machine.bytes() / 2;
                     if has_half { valid_split_key(&scan.view, range, key) } else { Ok(None) }
                 };
                 let boundary = match scan.read(budget, &stop)? {
-                    ScanProgress::More => return Ok(()),
+                    ScanProgress::BudgetExhausted => return Ok(()),
                     ScanProgress::FoundSplitKey(boundary) => Some(boundary),
                     ScanProgress::Finished if scan.key_count < 2 => None,
                     ScanProgress::Finished => valid_split_key(&scan.view, range, &scan.last_key)?,
@@ -416,13 +416,13 @@ impl Splits {
             self.abort(shard, Refusal::invalid(reason.into()), cx);
             return Ok(());
         };
-        (job.key, job.stage, job.since) = (Some(boundary.into()), SplitStage::AwaitingIds, cx.now);
+        (job.key, job.stage, job.stage_timer_started_at) = (Some(boundary.into()), SplitStage::AwaitingIds, cx.now);
         cx.out.send_before_commit.push(Send::RequestSplitIds { shard, replicas: peer_count });
         Ok(())
     }
 
     /// Counts the rows left of the split key within `budget`, and returns the `Split` command once all are counted.
-    fn count_left_half(
+    fn count_rows_before_split_key(
         &mut self,
         shard: ShardId,
         view: &View,
@@ -433,7 +433,7 @@ impl Splits {
         let SplitStage::Counting(ids, scan) = &mut job.stage else { return Ok(None) };
         if scan.is_none() {
             let Some(row) = ApplyState::read(view, shard)? else { return Ok(None) };
-            let machine = KvMachine::decode(&row.machine)?;
+            let machine = KvMachine::decode(&row.machine_metadata)?;
             // The `PrepareSplit` command is committed, but `view` may be too old to show its effect. In that case, try
             // again later.
             let Some(ours) = machine.prepared_split().filter(|preparation| preparation.shard == ids.0) else {
@@ -443,25 +443,25 @@ impl Splits {
             *scan = Some((SplitScan::new(view, left), ours.left_delta));
         }
         let (scan, changed) = scan.as_mut().expect("scan was just created");
-        if scan.read(budget, &|_, _| Ok(None))? == ScanProgress::More {
+        if scan.read(budget, &|_, _| Ok(None))? == ScanProgress::BudgetExhausted {
             return Ok(None);
         }
         let (left, epoch, (new, replicas)) = (scan.stats.minus(*changed), job.epoch, ids.clone());
         planted!(CountChangesTwice, let left = scan.stats);
-        (job.stage, job.since) = (SplitStage::Splitting(new), cx.now);
-        let is_pinned = job.is_pinned;
+        (job.stage, job.stage_timer_started_at) = (SplitStage::Splitting(new), cx.now);
+        let is_pinned = job.is_boundary_pinned;
         cx.out.trace_events.push(TraceEvent::SplitProposed { shard });
         Ok(Some(Command::Split { epoch, shard: new, replicas, left, is_pinned }))
     }
 
     /// Returns whether this store proposed the split that creates the shard `new`. Returns true only once per split.
-    pub fn take_is_proposed_locally(&mut self, new: ShardId) -> bool {
+    pub fn take_locally_proposed_flag(&mut self, new: ShardId) -> bool {
         self.new_shards_proposed_locally.remove(&new)
     }
 
     /// Returns whether a split job can advance in the next ready cycle, provided that writes are not paused.
     #[inline]
-    pub fn has_work(&self, readers: &Readers) -> bool {
-        self.jobs.values().any(SplitJob::is_runnable) && !readers.is_prefetching(BackgroundWork::Splits)
+    pub fn has_work(&self, readers: &ReadJobScheduler) -> bool {
+        self.jobs.values().any(SplitJob::is_runnable) && !readers.is_waiting_for_prefetch(BackgroundWork::Splits)
     }
 }

@@ -26,10 +26,10 @@ pub fn scan_skipping_corruption(
     open: &mut dyn FnMut() -> Result<View, EngineError>,
     mut emit: impl FnMut(ScanItem),
 ) -> Result<View, EngineError> {
-    let mut reader = GapReader { view, open };
+    let mut reader = GapReader { view, reopen_view: open };
     let mut from = Vec::new();
     while reader.scan(&mut from, &mut emit).is_err() {
-        reader.view = (reader.open)()?;
+        reader.view = (reader.reopen_view)()?;
         let after_gap = reader.first_key_after_gap(&from)?;
         emit(ScanItem::Gap(from, after_gap.clone().unwrap_or_default()));
         let Some(after_gap) = after_gap else { break };
@@ -40,7 +40,7 @@ pub fn scan_skipping_corruption(
 
 struct GapReader<'a> {
     view: View,
-    open: &'a mut dyn FnMut() -> Result<View, EngineError>,
+    reopen_view: &'a mut dyn FnMut() -> Result<View, EngineError>,
 }
 
 impl GapReader<'_> {
@@ -63,7 +63,7 @@ impl GapReader<'_> {
         let first = self.view.scan(Table::Data, key, &[]).and_then(|mut rows| rows.next().transpose());
         let can_begin = matches!(first, Ok(_) | Err(EngineError::CorruptValue(_)));
         if !can_begin {
-            self.view = (self.open)()?;
+            self.view = (self.reopen_view)()?;
         }
         Ok(can_begin)
     }

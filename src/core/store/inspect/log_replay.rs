@@ -45,14 +45,14 @@ pub fn find_row_in_log(
     let Some(row) = ApplyState::read(view, shard)?.filter(ApplyState::is_initialised) else {
         return Ok(LogSearchResult::Missing { blocked_by });
     };
-    let mut machine = KvMachine::open(&row.machine, view)?;
+    let mut machine = KvMachine::open(&row.machine_metadata, view)?;
     let mut batch = Batch::new(view.clone());
     batch.begin_undo_scope();
     for command in raft::unapplied_commands(shard, view)? {
         let command = format6::decode::<Command>(&command)?;
         let has_key = match &command {
             Command::Write(write, _) => write.key == key,
-            Command::Txn(..) | Command::Expire { .. } => true,
+            Command::Txn(..) | Command::RemoveExpired { .. } => true,
             // Skip all other commands. They write no values, and they depend on the shard's stats, which may be wrong
             // because this replay skips commands.
             _ => continue,

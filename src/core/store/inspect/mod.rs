@@ -12,7 +12,7 @@ pub mod rescue;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    keyspace::{garbage::Garbage, orphaned_ranges::OrphanedRanges, ranges::Ranges},
+    keyspace::{garbage::Garbage, orphaned_ranges::OrphanedRanges, ranges::ReplicaRangeIndex},
     lifecycle::replica::SnapshotInstallRecord,
 };
 use crate::{
@@ -24,25 +24,25 @@ use crate::{
 };
 
 /// The maximum number of inconsistencies that are described. Further ones are only counted.
-const DESCRIBED_FAULTS_MAX: usize = 20;
+const DESCRIBED_INCONSISTENCIES_MAX: usize = 20;
 
 /// The result of [`inspect`]: counts of replicas and rows, and the inconsistencies found.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Inspection {
     /// The number of replicas with data.
-    pub replicas: u64,
+    pub replicas_with_data: u64,
     /// The number of replicas that are waiting for their first snapshot.
-    pub awaiting_snapshot: u64,
+    pub replicas_awaiting_snapshot: u64,
     /// The number of replicas that are installing a snapshot. Their rows are counted but not verified.
     pub installing_replicas: u64,
     /// The number of rows in the ranges of replicas that are installing a snapshot.
     pub rows_being_installed: u64,
     /// The number of shards with a tombstone.
-    pub tombstones: u64,
+    pub shard_tombstone_count: u64,
     /// The number of rows that belong to a replica with data.
-    pub rows: u64,
+    pub replica_row_count: u64,
     /// The total size of the keys and values that belong to replicas, in bytes.
-    pub bytes: u64,
+    pub key_value_bytes: u64,
     /// The number of ranges of destroyed replicas that still have to be deleted.
     pub garbage_ranges: u64,
     /// The number of rows in ranges that still have to be deleted.
@@ -52,17 +52,17 @@ pub struct Inspection {
     /// The number of rows that lie in no known range. Any such row is an inconsistency.
     pub unowned_rows: u64,
     /// Descriptions of the first inconsistencies found.
-    pub faults: Vec<String>,
+    pub inconsistencies: Vec<String>,
     /// The number of further inconsistencies, which `faults` does not describe.
-    pub faults_omitted: u64,
+    pub inconsistencies_omitted: u64,
 }
 
 impl Inspection {
-    fn record_fault(&mut self, description: String) {
-        if self.faults.len() < DESCRIBED_FAULTS_MAX {
-            self.faults.push(description);
+    fn record_inconsistency(&mut self, description: String) {
+        if self.inconsistencies.len() < DESCRIBED_INCONSISTENCIES_MAX {
+            self.inconsistencies.push(description);
         } else {
-            self.faults_omitted += 1;
+            self.inconsistencies_omitted += 1;
         }
     }
 }
@@ -81,8 +81,8 @@ pub(super) enum RangeOwner {
 
 /// Checks all rows of `view` for consistency with the replicas' metadata.
 pub fn inspect(view: &View) -> Result<Inspection, EngineError> {
-    let mut inspection = Inspection { tombstones: count(view, Table::Tombstone)?, ..Inspection::default() };
-    let owners = owners(view, &mut inspection)?;
+    let mut inspection = Inspection { shard_tombstone_count: count_rows(view, Table::Tombstone)?, ..Inspection::default() };
+    let owners = collect_range_owners(view, &mut inspection)?;
     inspect_rows(view, &owners, &mut inspection)?;
     inspect_logs(view, &mut inspection)?;
     inspect_sessions(view, &mut inspection)?;
@@ -98,7 +98,7 @@ fn inspect_sessions(view: &View, inspection: &mut Inspection) -> Result<(), Engi
         match decode_machine(shard, &row) {
             Ok(Some(machine)) if machine.has_sessions() => {
                 if let Err(error) = machine.pack_sessions(view) {
-                    inspection.record_fault(error.to_string());
+                    inspection.record_inconsistency(error.to_string());
                 }
             }
             Ok(_) => continue,
@@ -108,19 +108,19 @@ fn inspect_sessions(view: &View, inspection: &mut Inspection) -> Result<(), Engi
         unowned.remove(&shard);
     }
     for shard in unowned {
-        inspection.record_fault(format!("client sessions of {shard} belong to no replica"));
+        inspection.record_inconsistency(format!("client sessions of {shard} belong to no replica"));
     }
     Ok(())
 }
 
-fn count(view: &View, table: Table) -> Result<u64, EngineError> {
+fn count_rows(view: &View, table: Table) -> Result<u64, EngineError> {
     view.scan(table, &[], &[])?.try_fold(0, |sum, row| row.map(|_| sum + 1))
 }
 
 /// Returns all key ranges that have an owner, in key order. Counts the owners and records inconsistencies in
 /// `inspection`.
-pub(super) fn owners(view: &View, inspection: &mut Inspection) -> Result<Vec<(KeyRange, RangeOwner)>, EngineError> {
-    let mut held = Ranges::default();
+pub(super) fn collect_range_owners(view: &View, inspection: &mut Inspection) -> Result<Vec<(KeyRange, RangeOwner)>, EngineError> {
+    let mut held = ReplicaRangeIndex::default();
     let mut owners = BTreeMap::new();
     for row in view.scan(Table::Group, &[], &[])? {
         let (key, row) = row?;
@@ -128,7 +128,7 @@ pub(super) fn owners(view: &View, inspection: &mut Inspection) -> Result<Vec<(Ke
         let Ok(installing) =
             view.get(Table::Install, &key)?.map(|row| decode::<SnapshotInstallRecord>(&row)).transpose()
         else {
-            inspection.record_fault(format!("the installation record of {shard} cannot be decoded"));
+            inspection.record_inconsistency(format!("the installation record of {shard} cannot be decoded"));
             continue;
         };
         let (range, owner) = match (decode_machine(shard, &row), installing) {
@@ -144,21 +144,21 @@ pub(super) fn owners(view: &View, inspection: &mut Inspection) -> Result<Vec<(Ke
                 None => continue,
             },
             (Ok(None), None) => {
-                inspection.awaiting_snapshot += 1;
+                inspection.replicas_awaiting_snapshot += 1;
                 continue;
             }
             (Err(error), _) => {
-                inspection.record_fault(format!("the replica of {shard} cannot be read: {error}"));
+                inspection.record_inconsistency(format!("the replica of {shard} cannot be read: {error}"));
                 continue;
             }
         };
         if let Some(other) = held.overlapping(&range).next() {
-            inspection.record_fault(format!("{shard} {range:?} overlaps {other}"));
+            inspection.record_inconsistency(format!("{shard} {range:?} overlaps {other}"));
             continue;
         }
         match owner {
             RangeOwner::Installing => inspection.installing_replicas += 1,
-            _ => inspection.replicas += 1,
+            _ => inspection.replicas_with_data += 1,
         }
         held.set(shard, &range);
         owners.insert(range.start.clone(), (range, owner));
@@ -168,7 +168,7 @@ pub(super) fn owners(view: &View, inspection: &mut Inspection) -> Result<Vec<(Ke
     for range in garbage.ranges() {
         inspection.garbage_ranges += 1;
         if let Some(other) = held.overlapping(range).next() {
-            inspection.record_fault(format!("garbage range {range:?} overlaps {other}"));
+            inspection.record_inconsistency(format!("garbage range {range:?} overlaps {other}"));
             continue;
         }
         owners.insert(range.start.clone(), (range.clone(), RangeOwner::Garbage));
@@ -181,7 +181,7 @@ pub(super) fn owners(view: &View, inspection: &mut Inspection) -> Result<Vec<(Ke
         let replica =
             owners.values().find(|(held, owner)| matches!(owner, RangeOwner::Replica(..)) && held.overlaps(range));
         if let Some((held, _)) = replica {
-            inspection.record_fault(format!("orphaned range {range:?} overlaps the replica with range {held:?}"));
+            inspection.record_inconsistency(format!("orphaned range {range:?} overlaps the replica with range {held:?}"));
         }
         let parts = range.subtract(owned.clone()).into_iter();
         owners.extend(parts.map(|part| (part.start.clone(), (part, RangeOwner::Orphaned))));
@@ -200,7 +200,7 @@ fn decode_machine(shard: ShardId, row: &[u8]) -> Result<Option<KvMachine>, Engin
     if !row.is_initialised() {
         return Ok(None);
     }
-    let machine = KvMachine::decode(&row.machine)?;
+    let machine = KvMachine::decode(&row.machine_metadata)?;
     if machine.shard().id != shard {
         return Err(EngineError::CorruptRow(format!("its metadata belongs to {}", machine.shard().id)));
     }
@@ -228,7 +228,7 @@ fn inspect_rows(
             match row? {
                 (key, Some(value)) => stats = stats.plus(ShardStats::from_row(&key, &value)),
                 (key, None) => {
-                    inspection.record_fault(EngineError::CorruptValue(key.into()).to_string());
+                    inspection.record_inconsistency(EngineError::CorruptValue(key.into()).to_string());
                     is_readable = false;
                 }
             }
@@ -238,18 +238,18 @@ fn inspect_rows(
             RangeOwner::Orphaned => inspection.orphaned_range_rows += count,
             RangeOwner::Installing => inspection.rows_being_installed += count,
             RangeOwner::Replica(shard, counted) => {
-                inspection.rows += count;
-                inspection.bytes += stats.bytes;
+                inspection.replica_row_count += count;
+                inspection.key_value_bytes += stats.bytes;
                 if is_readable && stats != *counted {
                     inspection
-                        .record_fault(format!("{shard} {range:?} has counted {counted:?}, and its rows are {stats:?}"));
+                        .record_inconsistency(format!("{shard} {range:?} has counted {counted:?}, and its rows are {stats:?}"));
                 }
             }
         }
     }
     count_unowned_rows(&mut rows, inspection, |_| true)?;
     if inspection.unowned_rows > 0 {
-        inspection.record_fault(format!("{} rows lie in no replica's range", inspection.unowned_rows));
+        inspection.record_inconsistency(format!("{} rows lie in no replica's range", inspection.unowned_rows));
     }
     Ok(())
 }
@@ -263,7 +263,7 @@ fn count_unowned_rows<V>(
     while let Some(row) = rows.next_if(|row| row.as_ref().map_or(true, |(key, _)| is_before(key))) {
         let (key, _) = row?;
         if inspection.unowned_rows == 0 {
-            inspection.record_fault(format!("the row {} lies in no replica's range", abbreviate_key(&key)));
+            inspection.record_inconsistency(format!("the row {} lies in no replica's range", abbreviate_key(&key)));
         }
         inspection.unowned_rows += 1;
     }
@@ -277,7 +277,7 @@ fn inspect_logs(view: &View, inspection: &mut Inspection) -> Result<(), EngineEr
     let here = shards(Table::Group)?;
     for (table, description) in [(Table::Log, "a log"), (Table::Hard, "a vote")] {
         for shard in shards(table)?.difference(&here) {
-            inspection.record_fault(format!("found {description} of {shard}, but no replica"));
+            inspection.record_inconsistency(format!("found {description} of {shard}, but no replica"));
         }
     }
     Ok(())

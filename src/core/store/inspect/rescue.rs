@@ -7,14 +7,14 @@ use bytes::Bytes;
 use super::{
     Inspection, RangeOwner,
     gaps::{ScanItem, scan_skipping_corruption},
-    owners,
+    collect_range_owners,
 };
 use crate::{
     engine::{EngineError, Table, View, shard_of},
     migrate::format6,
     raft::{self, ApplyState},
     shard::{Command, KvMachine, Row, VersionedValue},
-    wire::{Change, Edit, Settlements, Step, TxnOp, Write, decode},
+    wire::{Change, Edit, KeysToUnlock, Step, TxnOp, Write, decode},
 };
 
 /// The TTL of a rescued row.
@@ -57,15 +57,15 @@ pub fn rescue_past_corrupt_pages(
     mut emit: impl FnMut(RescuedItem),
 ) -> Result<(), EngineError> {
     let view = &open()?;
-    let owners = owners(view, &mut Inspection::default())?;
+    let owners = collect_range_owners(view, &mut Inspection::default())?;
     let mut committed = Vec::new();
     let mut deleting = Vec::new();
     // Each replica's TTL clock reading and the corresponding Unix time, for computing the remaining TTLs.
     let mut times = BTreeMap::new();
     for row in view.scan(Table::Group, &[], &[])? {
-        let machine = decode::<ApplyState>(&row?.1).and_then(|group| KvMachine::decode(&group.machine));
+        let machine = decode::<ApplyState>(&row?.1).and_then(|group| KvMachine::decode(&group.machine_metadata));
         let Ok(machine) = machine else { continue };
-        times.insert(machine.shard().id, (machine.time(), machine.unix_millis_upper_bound(machine.time())));
+        times.insert(machine.shard().id, (machine.shard_time_millis(), machine.unix_millis_upper_bound(machine.shard_time_millis())));
         if machine.has_deleted_ranges() {
             deleting.push(machine);
         }
@@ -84,7 +84,7 @@ pub fn rescue_past_corrupt_pages(
             return;
         }
         let Row { content, lock, .. } = row;
-        committed.extend(lock.and_then(|lock| lock.effects).into_iter().flat_map(writes_of));
+        committed.extend(lock.and_then(|lock| lock.unapplied_writes).into_iter().flat_map(writes_of));
         let Some(VersionedValue { value, expiry, .. }) = content else { return };
         while remaining_owners.next_if(|(range, _)| !range.end.is_empty() && range.end <= key).is_some() {}
         match remaining_owners.peek().filter(|(range, _)| range.contains(&key)) {
@@ -142,11 +142,11 @@ pub fn rescue_past_corrupt_pages(
     Ok(())
 }
 
-fn writes_of(settlements: Settlements) -> impl Iterator<Item = RescuedItem> {
+fn writes_of(settlements: KeysToUnlock) -> impl Iterator<Item = RescuedItem> {
     settlements.into_iter().filter_map(|(key, effect)| match effect?.change? {
         Change::Put(value, _) => Some(RescuedItem::UnappliedWrite(key, Some(value))),
         Change::Remove => Some(RescuedItem::UnappliedWrite(key, None)),
-        Change::Keep(_) => None,
+        Change::KeepValue(_) => None,
     })
 }
 

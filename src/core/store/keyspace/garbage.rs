@@ -17,7 +17,7 @@ use crate::{
     engine::{Batch, EngineError, Table, View},
     planted,
     store::budget::{Budget, delete_within_budget},
-    stored::garbage::{GarbageOrigin, key, parse_key},
+    stored::garbage::{GarbageOrigin, encode_garbage_key, parse_garbage_key},
     types::{KeyRange, ReplicaId, ShardId},
     wire::{decode, encode},
 };
@@ -41,7 +41,7 @@ pub struct Garbage {
     sweep_cursor: Option<(GarbageId, Vec<u8>)>,
     /// The remaining time, in ticks, for which rows without an owner are kept before they are deleted. It runs down
     /// `SNAPSHOT_WAIT_GRACE_FACTOR` times faster when no replica is waiting for a snapshot.
-    grace_ticks: u64,
+    grace_period_ticks_left: u64,
 }
 
 impl Garbage {
@@ -52,14 +52,14 @@ impl Garbage {
             let (key, value) = row?;
             let corrupt = || EngineError::CorruptRow(format!("invalid key {key:?} in the garbage table"));
             let range = if value.is_empty() { None } else { Some(decode(&value)?) };
-            ranges.insert(parse_key(&key).ok_or_else(corrupt)?, range);
+            ranges.insert(parse_garbage_key(&key).ok_or_else(corrupt)?, range);
         }
-        Ok(Garbage { ranges, sweep_cursor: None, grace_ticks: 0 })
+        Ok(Garbage { ranges, sweep_cursor: None, grace_period_ticks_left: 0 })
     }
 
     /// Marks the rows of `range` as garbage, in the batch in which they lose their owner.
     pub fn add(&mut self, shard: ShardId, replica: ReplicaId, range: KeyRange, batch: &mut Batch) {
-        batch.put(Table::Garbage, key(shard, GarbageOrigin::Replica(replica)), encode(&range).into());
+        batch.put(Table::Garbage, encode_garbage_key(shard, GarbageOrigin::Replica(replica)), encode(&range).into());
         self.ranges.insert((shard, GarbageOrigin::Replica(replica)), Some(range));
     }
 
@@ -68,13 +68,13 @@ impl Garbage {
     /// release it then runs.
     pub fn mark_snapshot_unfinished(shard: ShardId, range: &KeyRange, batch: &mut Batch) {
         planted!(KeepUnfinishedRows, return);
-        batch.put(Table::Garbage, key(shard, GarbageOrigin::UnfinishedSnapshot), encode(range).into());
+        batch.put(Table::Garbage, encode_garbage_key(shard, GarbageOrigin::UnfinishedSnapshot), encode(range).into());
     }
 
     /// Clears the mark of [`Self::mark_snapshot_unfinished`], in the batch that records the installation of the
     /// completed snapshot.
     pub fn mark_snapshot_finished(shard: ShardId, batch: &mut Batch) {
-        batch.delete(Table::Garbage, key(shard, GarbageOrigin::UnfinishedSnapshot));
+        batch.delete(Table::Garbage, encode_garbage_key(shard, GarbageOrigin::UnfinishedSnapshot));
     }
 
     /// Schedules the rows that an aborted snapshot of `shard` wrote into `range` for deletion.
@@ -103,7 +103,7 @@ impl Garbage {
     }
 
     fn add_without_range(&mut self, shard: ShardId, origin: GarbageOrigin, batch: &mut Batch) {
-        batch.put(Table::Garbage, key(shard, origin), Bytes::new());
+        batch.put(Table::Garbage, encode_garbage_key(shard, origin), Bytes::new());
         self.ranges.insert((shard, origin), None);
     }
 
@@ -111,14 +111,14 @@ impl Garbage {
     /// that it never applied. The rows stay on disk without blocking their keys, because the leader of the split-off
     /// shard may need them to repair a value before it can send its own snapshot.
     pub fn add_with_grace_period(&mut self, shard: ShardId, election_ticks: u64, batch: &mut Batch) {
-        self.add_unowned(shard, batch);
+        self.schedule_unowned_row_sweep(shard, batch);
         self.restart_grace_period(election_ticks);
     }
 
     /// Records that some rows of `shard` lose their owner in this batch, without occupying their key range. They are
     /// deleted by the next sweep of all unowned keys.
-    pub fn add_unowned(&mut self, shard: ShardId, batch: &mut Batch) {
-        self.add_without_range(shard, GarbageOrigin::Spared, batch);
+    pub fn schedule_unowned_row_sweep(&mut self, shard: ShardId, batch: &mut Batch) {
+        self.add_without_range(shard, GarbageOrigin::Unowned, batch);
         // Restart any sweep in progress, since it may already have passed these rows.
         self.sweep_cursor = None;
     }
@@ -132,28 +132,28 @@ impl Garbage {
     /// Restarts the grace period, if the deletion of any unowned rows is being deferred. After this node restarts, the
     /// other nodes may need that time to start too.
     pub fn restart_grace_period(&mut self, election_ticks: u64) {
-        if self.ranges.keys().any(|(_, origin)| *origin == GarbageOrigin::Spared) {
-            self.grace_ticks = GRACE_PERIOD_ELECTION_TIMEOUTS * SNAPSHOT_WAIT_GRACE_FACTOR * election_ticks;
+        if self.ranges.keys().any(|(_, origin)| *origin == GarbageOrigin::Unowned) {
+            self.grace_period_ticks_left = GRACE_PERIOD_ELECTION_TIMEOUTS * SNAPSHOT_WAIT_GRACE_FACTOR * election_ticks;
         }
     }
 
     /// Returns whether `shard` has given up rows whose deletion is deferred until the next sweep of all keys without an
     /// owner, for example by installing a snapshot from after a split.
     pub fn has_deferred_rows(&self, shard: ShardId) -> bool {
-        self.ranges.contains_key(&(shard, GarbageOrigin::Spared))
+        self.ranges.contains_key(&(shard, GarbageOrigin::Unowned))
     }
 
     pub fn is_in_grace_period(&self) -> bool {
-        self.grace_ticks > 0
+        self.grace_period_ticks_left > 0
     }
 
     pub fn end_grace_period(&mut self) {
-        self.grace_ticks = 0;
+        self.grace_period_ticks_left = 0;
     }
 
-    pub fn tick(&mut self, is_data_awaited: bool) {
-        self.grace_ticks =
-            self.grace_ticks.saturating_sub(if is_data_awaited { 1 } else { SNAPSHOT_WAIT_GRACE_FACTOR });
+    pub fn tick_grace_period(&mut self, is_data_awaited: bool) {
+        self.grace_period_ticks_left =
+            self.grace_period_ticks_left.saturating_sub(if is_data_awaited { 1 } else { SNAPSHOT_WAIT_GRACE_FACTOR });
     }
 
     /// Returns the garbage ranges whose bounds are known.
@@ -201,7 +201,7 @@ impl Garbage {
         self.sweep_cursor = None;
         self.ranges.remove(&owner);
         planted!(OverlappedDestroy, return Ok(()));
-        batch.delete(Table::Garbage, key(owner.0, owner.1));
+        batch.delete(Table::Garbage, encode_garbage_key(owner.0, owner.1));
         Ok(())
     }
 }

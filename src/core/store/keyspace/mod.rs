@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use self::{
     garbage::Garbage,
     orphaned_ranges::{OrphanedRange, OrphanedRanges},
-    ranges::Ranges,
+    ranges::ReplicaRangeIndex,
 };
 use super::{Store, budget::Budget};
 use crate::{
@@ -31,8 +31,8 @@ use crate::{
 
 /// Tracks which replica, incoming snapshot, garbage range or orphaned range owns each key on a store.
 pub struct KeySpace {
-    replica_ranges: Ranges,
-    reserved: BTreeMap<ShardId, KeyRange>,
+    replica_ranges: ReplicaRangeIndex,
+    reserved_ranges: BTreeMap<ShardId, KeyRange>,
     pub garbage: Garbage,
     pub orphaned_ranges: OrphanedRanges,
     /// Keys for which the store keeps rows of a former replica, and that Prophet has reported as served by another
@@ -45,8 +45,8 @@ impl KeySpace {
     /// replica registers its own range later, when it is opened.
     pub fn open(view: &View) -> Result<KeySpace, EngineError> {
         Ok(KeySpace {
-            replica_ranges: Ranges::default(),
-            reserved: BTreeMap::new(),
+            replica_ranges: ReplicaRangeIndex::default(),
+            reserved_ranges: BTreeMap::new(),
             garbage: Garbage::open(view)?,
             orphaned_ranges: OrphanedRanges::open(view)?,
             orphans_served_elsewhere: Vec::new(),
@@ -54,16 +54,16 @@ impl KeySpace {
     }
 
     /// Returns whether `shard` may take `range`: it overlaps no garbage, and no replica or snapshot of another shard.
-    pub fn is_free(&self, shard: ShardId, range: &KeyRange) -> bool {
+    pub fn is_range_free(&self, shard: ShardId, range: &KeyRange) -> bool {
         self.replica_ranges.overlapping(range).all(|other| other == shard)
             && !self.garbage.overlaps(range)
-            && !self.reserved.iter().any(|(other, reserved)| *other != shard && reserved.overlaps(range))
+            && !self.reserved_ranges.iter().any(|(other, reserved)| *other != shard && reserved.overlaps(range))
     }
 
     /// Registers the replica of `shard` as the owner of `range`, replacing its previous range. Panics if the range is
     /// not free.
     pub fn set_owner(&mut self, shard: ShardId, range: &KeyRange) {
-        assert!(self.is_free(shard, range), "{shard} {range:?} overlaps the keys of another owner");
+        assert!(self.is_range_free(shard, range), "{shard} {range:?} overlaps the keys of another owner");
         self.replica_ranges.set(shard, range);
     }
 
@@ -73,14 +73,14 @@ impl KeySpace {
     }
 
     /// Marks the rows of `range`, which belonged to `replica`, as garbage in this batch.
-    pub fn discard(&mut self, shard: ShardId, replica: ReplicaId, range: KeyRange, batch: &mut Batch) {
+    pub fn mark_as_garbage(&mut self, shard: ShardId, replica: ReplicaId, range: KeyRange, batch: &mut Batch) {
         let holder = self.replica_ranges.overlapping(&range).next();
         assert!(holder.is_none(), "{shard} {range:?} is marked as garbage, but {holder:?} holds some of these keys");
         // Do not delete the range as a whole if it overlaps an orphaned range, whose rows may be the last copy. That
         // happens if a replica is quarantined while it installs a snapshot from after a split: the split-off rows are
         // already orphaned, but the replica still holds their keys.
         if self.orphaned_ranges.overlapping(&range).next().is_some() || self.garbage.has_range_of(shard, replica) {
-            self.garbage.add_unowned(shard, batch);
+            self.garbage.schedule_unowned_row_sweep(shard, batch);
         } else {
             self.garbage.add(shard, replica, range, batch);
         }
@@ -89,15 +89,15 @@ impl KeySpace {
     /// Marks the rows that were kept from former replicas within `range` as garbage, in this batch. If `replica` is
     /// given, only the rows that it left behind are affected.
     pub fn drop_orphaned_ranges(&mut self, range: &KeyRange, replica: Option<ReplicaId>, batch: &mut Batch) {
-        for part in self.orphaned_ranges.take(range, replica, batch) {
-            let LeaderlessReplica { replica, shard, .. } = part.report;
+        for part in self.orphaned_ranges.take_range(range, replica, batch) {
+            let LeaderlessReplica { replica, shard, .. } = part.former_replica;
             // Registering the range as garbage gets its rows deleted immediately, and keeps new replicas out of the
             // range until then. Do that only if nothing else uses the keys, and no unowned rows are being kept for a
             // grace period. Otherwise, leave the rows to the later sweep of all keys without an owner.
             if self.is_unused(&shard.range) && !self.garbage.is_in_grace_period() {
-                self.discard(shard.id, replica, shard.range, batch);
+                self.mark_as_garbage(shard.id, replica, shard.range, batch);
             } else {
-                self.garbage.add_unowned(shard.id, batch);
+                self.garbage.schedule_unowned_row_sweep(shard.id, batch);
             }
         }
     }
@@ -106,7 +106,7 @@ impl KeySpace {
     pub fn is_unused(&self, range: &KeyRange) -> bool {
         self.replica_ranges.overlapping(range).next().is_none()
             && !self.garbage.overlaps(range)
-            && !self.reserved.values().any(|reserved| reserved.overlaps(range))
+            && !self.reserved_ranges.values().any(|reserved| reserved.overlaps(range))
     }
 
     /// Returns the key range that the replica of `shard` holds, if it is known.
@@ -121,33 +121,33 @@ impl KeySpace {
 
     /// Reserves `range` for an incoming snapshot of `shard`. Panics if the range is not free.
     pub fn reserve(&mut self, shard: ShardId, range: KeyRange) {
-        assert!(self.is_free(shard, &range), "{shard} {range:?} overlaps the keys of another owner");
-        self.reserved.insert(shard, range);
+        assert!(self.is_range_free(shard, &range), "{shard} {range:?} overlaps the keys of another owner");
+        self.reserved_ranges.insert(shard, range);
     }
 
-    pub fn end_reservation(&mut self, shard: ShardId) {
-        self.reserved.remove(&shard);
+    pub fn release_reserved_range(&mut self, shard: ShardId) {
+        self.reserved_ranges.remove(&shard);
     }
 
     /// Ends the key reservation for the incoming snapshot of `shard`, and makes the shard's replica the owner of the
     /// reserved range, since rows of the snapshot may already be there.
     pub fn convert_reservation_to_ownership(&mut self, shard: ShardId) {
-        let Some(range) = self.reserved.remove(&shard) else { return };
+        let Some(range) = self.reserved_ranges.remove(&shard) else { return };
         if self.replica_ranges.get(shard).is_some_and(|held| !held.covers(&range)) {
             self.replica_ranges.set(shard, &range);
         }
     }
 
     /// Returns the shards that have a key range reserved for a snapshot.
-    pub fn reserved(&self) -> impl ExactSizeIterator<Item = ShardId> {
-        self.reserved.keys().copied()
+    pub fn shards_with_reserved_ranges(&self) -> impl ExactSizeIterator<Item = ShardId> {
+        self.reserved_ranges.keys().copied()
     }
 
     /// Returns the key ranges that are not held by a replica, reserved for a snapshot, or part of an orphaned range.
-    pub fn unowned(&self) -> Vec<KeyRange> {
+    pub fn unowned_ranges(&self) -> Vec<KeyRange> {
         let all = KeyRange::all();
         let held = self.replica_ranges.overlapping_ranges(&all).map(|(range, _)| range);
-        all.subtract(held.chain(self.reserved.values()).chain(self.orphaned_ranges.ranges()).cloned().collect())
+        all.subtract(held.chain(self.reserved_ranges.values()).chain(self.orphaned_ranges.ranges()).cloned().collect())
     }
 }
 
@@ -164,7 +164,7 @@ impl Store {
         planted!(DeleteRowsOfMissedSplit, let copied = Some(rows.range()));
         self.keep_as_orphaned(rows, copied, batch);
         if let Some(range) = copied.and_then(|copied| copied.intersection(rows.range())) {
-            self.cx.keys.discard(rows.report.shard.id, rows.report.replica, range, batch);
+            self.cx.key_space.mark_as_garbage(rows.former_replica.shard.id, rows.former_replica.replica, range, batch);
         }
     }
 
@@ -173,19 +173,19 @@ impl Store {
     pub(super) fn keep_as_orphaned(&mut self, rows: &OrphanedRange, copied: Option<&KeyRange>, batch: &mut Batch) {
         for range in rows.range().subtract(Vec::from_iter(copied.cloned())) {
             probe!(Membership, "a store keeps rows of which it knows no other copy");
-            log::info!(shard = %rows.report.shard.id, ?range, "keeping the rows of a former replica until their keys are served elsewhere");
+            log::info!(shard = %rows.former_replica.shard.id, ?range, "keeping the rows of a former replica until their keys are served elsewhere");
             self.cx.out.trace_events.push(TraceEvent::OrphanedRangeKept { range: range.clone() });
-            self.cx.keys.orphaned_ranges.add(rows.narrowed_to(range), batch);
-            self.reports.timers.store_heartbeat = self.cx.now;
+            self.cx.key_space.orphaned_ranges.add(rows.narrowed_to(range), batch);
+            self.reporting_state.timers.next_store_heartbeat_at = self.cx.now;
         }
     }
 
     /// Drops the rows kept from former replicas, wherever Prophet has reported that another replica serves their keys.
     pub(super) fn drop_orphans_served_elsewhere(&mut self, batch: &mut Batch) {
-        for OrphanedKeysServedElsewhere { replica, range } in std::mem::take(&mut self.cx.keys.orphans_served_elsewhere)
+        for OrphanedKeysServedElsewhere { replica, range } in std::mem::take(&mut self.cx.key_space.orphans_served_elsewhere)
         {
-            read_trace::report(|| ReadTrace::OrphanedRangeDropped(range.clone()));
-            self.cx.keys.drop_orphaned_ranges(&range, Some(replica), batch);
+            read_trace::report_read_trace(|| ReadTrace::OrphanedRangeDropped(range.clone()));
+            self.cx.key_space.drop_orphaned_ranges(&range, Some(replica), batch);
         }
     }
 
@@ -196,20 +196,20 @@ impl Store {
     /// while a snapshot has keys reserved: the sweep would skip those keys, and old rows would remain if the snapshot
     /// were aborted.
     pub(super) fn can_sweep_garbage(&self) -> bool {
-        let is_due = || self.cx.keys.reserved().len() == 0 && !self.cx.keys.garbage.is_in_grace_period();
-        self.cx.keys.garbage.ranges().next().is_some() || self.has_unowned_rows() && is_due()
+        let is_due = || self.cx.key_space.shards_with_reserved_ranges().len() == 0 && !self.cx.key_space.garbage.is_in_grace_period();
+        self.cx.key_space.garbage.ranges().next().is_some() || self.has_unowned_rows() && is_due()
     }
 
     /// Returns whether unowned keys may still have rows that a sweep will delete.
     pub(super) fn has_unowned_rows(&self) -> bool {
-        let are_known = || self.replicas.all_quarantined().all(|(shard, _)| self.cx.keys.range_of(shard).is_some());
-        self.cx.keys.garbage.unknown_bounds_range_count() > 0 && are_known()
+        let are_known = || self.replicas.all_quarantined().all(|(shard, _)| self.cx.key_space.range_of(shard).is_some());
+        self.cx.key_space.garbage.unknown_bounds_range_count() > 0 && are_known()
     }
 
-    pub(super) fn tick_garbage(&mut self) {
-        self.cx.keys.garbage.tick(self.replicas.awaits_data());
+    pub(super) fn tick_garbage_grace_period(&mut self) {
+        self.cx.key_space.garbage.tick_grace_period(self.replicas.awaits_data());
         if self.is_disk_full() {
-            self.cx.keys.garbage.end_grace_period();
+            self.cx.key_space.garbage.end_grace_period();
         }
     }
 
@@ -219,12 +219,12 @@ impl Store {
             return Ok(());
         }
         let mut budget = Budget::with_bytes(self.cx.config.snapshot_chunk_bytes);
-        let unowned = if self.cx.keys.garbage.has_only_unknown_ranges() { self.cx.keys.unowned() } else { Vec::new() };
+        let unowned = if self.cx.key_space.garbage.has_only_unknown_ranges() { self.cx.key_space.unowned_ranges() } else { Vec::new() };
         let rows = (&batch.view().clone(), &[][..], self.cx.config.snapshot_chunk_bytes);
         self.jobs
-            .readers
-            .try_background_work(BackgroundWork::Garbage, rows, || {
-                self.cx.keys.garbage.sweep(unowned, batch, &mut budget)
+            .background_reads
+            .try_background_work(BackgroundWork::GarbageDeletion, rows, || {
+                self.cx.key_space.garbage.sweep(unowned, batch, &mut budget)
             })
             .map(drop)
     }

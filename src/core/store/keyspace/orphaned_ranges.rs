@@ -27,13 +27,13 @@ use crate::{
 
 /// The key prefix under which each [`OrphanedRange`] is stored in [`Table::Meta`]. That table is used because every
 /// file format has it. The range's start key follows the prefix.
-const PREFIX: &[u8] = b"remnant/";
+const ORPHANED_RANGE_PREFIX: &[u8] = b"remnant/";
 
 /// A key range whose rows a former replica left behind, and that may be the last copy.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct OrphanedRange {
     /// The former replica's id, descriptor and log position, as reported to Prophet.
-    pub report: LeaderlessReplica,
+    pub former_replica: LeaderlessReplica,
     /// The former replica's encoded state machine. A recovery carries over its counters and range tombstones.
     pub encoded_machine: Bytes,
 }
@@ -44,21 +44,21 @@ impl OrphanedRange {
         let report = LeaderlessReplica {
             replica: group.replica(),
             shard: machine.shard().clone(),
-            log_end: group.last_applied_position(),
+            last_log_term_and_index: group.last_applied_position(),
         };
-        OrphanedRange { report, encoded_machine: machine.encode_metadata().into() }
+        OrphanedRange { former_replica: report, encoded_machine: machine.encode_metadata().into() }
     }
 
     pub fn range(&self) -> &KeyRange {
-        &self.report.shard.range
+        &self.former_replica.shard.range
     }
 
     /// Returns a copy that is narrowed to `range`. Panics unless `range` lies within this range.
     pub fn narrowed_to(&self, range: KeyRange) -> OrphanedRange {
         assert!(self.range().covers(&range), "{range:?} is outside the orphaned range {:?}", self.range());
-        let shard = Shard { range, ..self.report.shard.clone() };
+        let shard = Shard { range, ..self.former_replica.shard.clone() };
         OrphanedRange {
-            report: LeaderlessReplica { shard, ..self.report },
+            former_replica: LeaderlessReplica { shard, ..self.former_replica },
             encoded_machine: self.encoded_machine.clone(),
         }
     }
@@ -74,7 +74,7 @@ impl OrphanedRanges {
     /// Loads the persisted orphaned ranges from `view`.
     pub fn open(view: &View) -> Result<OrphanedRanges, EngineError> {
         let mut by_start = BTreeMap::new();
-        for row in view.scan(Table::Meta, PREFIX, &KeyRange::of_prefix(PREFIX).end)? {
+        for row in view.scan(Table::Meta, ORPHANED_RANGE_PREFIX, &KeyRange::of_prefix(ORPHANED_RANGE_PREFIX).end)? {
             let orphan: OrphanedRange = decode(&row?.1)?;
             by_start.insert(orphan.range().start.clone(), orphan);
         }
@@ -96,8 +96,8 @@ impl OrphanedRanges {
 
     /// Returns descriptions of the first [`LeaderlessReplica::MAX`] orphaned ranges, for Prophet and for
     /// administrators.
-    pub fn reports(&self) -> Vec<LeaderlessReplica> {
-        self.by_start.values().take(LeaderlessReplica::MAX).map(|orphan| orphan.report.clone()).collect()
+    pub fn range_reports(&self) -> Vec<LeaderlessReplica> {
+        self.by_start.values().take(LeaderlessReplica::PER_HEARTBEAT_MAX).map(|orphan| orphan.former_replica.clone()).collect()
     }
 
     /// Returns the orphaned ranges that overlap `range`, in key order.
@@ -110,32 +110,32 @@ impl OrphanedRanges {
     }
 
     /// Returns the orphaned range that contains the start of `range`, if `replica` left it behind.
-    pub fn at_start_of<'a>(&'a self, range: &'a KeyRange, replica: ReplicaId) -> Option<&'a OrphanedRange> {
+    pub fn find_containing_start_of<'a>(&'a self, range: &'a KeyRange, replica: ReplicaId) -> Option<&'a OrphanedRange> {
         let first = self.overlapping(range).next()?;
-        (first.report.replica == replica && first.range().contains(&range.start)).then_some(first)
+        (first.former_replica.replica == replica && first.range().contains(&range.start)).then_some(first)
     }
 
     /// Returns whether the rows of a shard at `epoch` may replace all orphaned rows within `range`.
     pub fn are_superseded_by(&self, range: &KeyRange, epoch: Epoch) -> bool {
-        self.overlapping(range).all(|orphan| epoch.supersedes_rows_of(orphan.report.shard.epoch))
+        self.overlapping(range).all(|orphan| epoch.supersedes_rows_of(orphan.former_replica.shard.epoch))
     }
 
     pub fn add(&mut self, orphan: OrphanedRange, batch: &mut Batch) {
         let range = orphan.range();
         assert!(self.overlapping(range).next().is_none(), "orphaned range {range:?} overlaps another one");
-        batch.put(Table::Meta, [PREFIX, &range.start].concat(), encode(&orphan).into());
+        batch.put(Table::Meta, [ORPHANED_RANGE_PREFIX, &range.start].concat(), encode(&orphan).into());
         self.by_start.insert(range.start.clone(), orphan);
     }
 
     /// Removes the keys of `range` from the orphaned ranges, and returns the removed parts. If `replica` is given, only
     /// its ranges are affected. The caller must give the rows a new owner in the same batch.
     #[must_use]
-    pub fn take(&mut self, range: &KeyRange, replica: Option<ReplicaId>, batch: &mut Batch) -> Vec<OrphanedRange> {
-        let is_selected = |orphan: &&OrphanedRange| replica.is_none_or(|replica| orphan.report.replica == replica);
+    pub fn take_range(&mut self, range: &KeyRange, replica: Option<ReplicaId>, batch: &mut Batch) -> Vec<OrphanedRange> {
+        let is_selected = |orphan: &&OrphanedRange| replica.is_none_or(|replica| orphan.former_replica.replica == replica);
         let mut removed = Vec::new();
         for whole in self.overlapping(range).filter(is_selected).cloned().collect::<Vec<_>>() {
             self.by_start.remove(&whole.range().start);
-            batch.delete(Table::Meta, [PREFIX, &whole.range().start].concat());
+            batch.delete(Table::Meta, [ORPHANED_RANGE_PREFIX, &whole.range().start].concat());
             for rest in whole.range().subtract(vec![range.clone()]) {
                 self.add(whole.narrowed_to(rest), batch);
             }
@@ -147,5 +147,5 @@ impl OrphanedRanges {
 
 /// Returns descriptions of the orphaned ranges in `view`. See [`OrphanedRanges::reports`].
 pub fn stored_orphaned_ranges(view: &View) -> Result<Vec<LeaderlessReplica>, EngineError> {
-    Ok(OrphanedRanges::open(view)?.reports())
+    Ok(OrphanedRanges::open(view)?.range_reports())
 }

@@ -5,18 +5,18 @@
 use std::{collections::BTreeMap, ops::Bound};
 
 use crate::{
-    store::by_shard::ByShard,
+    store::by_shard::ShardMap,
     types::{KeyRange, ShardId},
 };
 
 /// The non-overlapping key ranges of a store's replicas, indexed by start key and by shard.
 #[derive(Default)]
-pub struct Ranges {
+pub struct ReplicaRangeIndex {
     by_start: BTreeMap<Vec<u8>, (KeyRange, ShardId)>,
-    by_shard: ByShard<KeyRange>,
+    by_shard: ShardMap<KeyRange>,
 }
 
-impl Ranges {
+impl ReplicaRangeIndex {
     /// Sets the range of `shard`, replacing its previous one. Panics if `range` overlaps another shard.
     pub fn set(&mut self, shard: ShardId, range: &KeyRange) {
         self.remove(shard);
@@ -69,7 +69,7 @@ mod tests {
 
     #[test]
     fn lookups_follow_range_updates() {
-        let mut ranges = Ranges::default();
+        let mut ranges = ReplicaRangeIndex::default();
         ranges.set(ShardId(1), &range("", "m"));
         ranges.set(ShardId(2), &range("p", ""));
         assert_eq!(ranges.find(b"a"), Some(ShardId(1)));
@@ -86,7 +86,7 @@ mod tests {
     #[test]
     #[should_panic(expected = "overlaps")]
     fn overlapping_ranges_panic() {
-        let mut ranges = Ranges::default();
+        let mut ranges = ReplicaRangeIndex::default();
         ranges.set(ShardId(1), &range("", "m"));
         ranges.set(ShardId(2), &range("l", ""));
     }

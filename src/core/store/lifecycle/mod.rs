@@ -33,7 +33,7 @@ pub mod replica;
 use std::collections::{BTreeMap, BTreeSet};
 
 use self::replica::{
-    CreatingReplica, FirstLeader, OpenReplica, Quarantined, Replica, ReplicaState, SnapshotInstallRecord, StateKind,
+    CreatingReplica, FirstLeader, OpenReplica, QuarantinedReplica, Replica, ReplicaState, SnapshotInstallRecord, StateKind,
 };
 use super::{
     Store,
@@ -65,7 +65,7 @@ pub(super) struct Lifecycle {
 /// A replica that the next batch will create.
 pub(super) enum PendingCreation {
     /// The first replica of a new shard. The shard starts empty, so the replica needs no snapshot.
-    FirstOfNewShard(Shard),
+    FirstReplicaOfShard(Shard),
     /// A replica that joins an existing shard, and has no data until its first snapshot.
     AwaitingSnapshot {
         shard: ShardId,
@@ -87,26 +87,26 @@ enum RetireReason {
 /// Replica creation.
 impl Store {
     /// Writes the replicas whose creation was requested since the last ready cycle into `batch`.
-    pub(super) fn write_creations(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
-        for creation in std::mem::take(&mut self.lifecycle.pending_creations) {
-            if let PendingCreation::FirstOfNewShard(shard) = &creation {
+    pub(super) fn write_pending_replicas(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
+        for creation in std::mem::take(&mut self.replica_lifecycle.pending_creations) {
+            if let PendingCreation::FirstReplicaOfShard(shard) = &creation {
                 // Do not create the replica until leftover rows are deleted, or the new, empty shard would serve them
                 // as its own. Prophet will repeat its order to create the replica.
-                self.cx.keys.drop_orphaned_ranges(&shard.range, None, batch);
+                self.cx.key_space.drop_orphaned_ranges(&shard.range, None, batch);
                 if self.has_unowned_rows() {
-                    self.cx.keys.garbage.end_grace_period();
+                    self.cx.key_space.garbage.end_grace_period();
                     continue;
                 }
                 self.destroy_stale_empty_replica(shard, batch);
             }
             match creation {
-                PendingCreation::FirstOfNewShard(Shard { id, .. })
+                PendingCreation::FirstReplicaOfShard(Shard { id, .. })
                 | PendingCreation::AwaitingSnapshot { shard: id, .. }
                     if self.replicas.get(id).is_some() => {}
                 // Another replica or a snapshot has taken the key range since the creation was ordered.
-                PendingCreation::FirstOfNewShard(shard) if !self.cx.keys.is_free(shard.id, &shard.range) => {}
-                PendingCreation::FirstOfNewShard(shard) => {
-                    let replica = shard.peer_on(self.cx.id).expect("shard has a peer on this store").replica;
+                PendingCreation::FirstReplicaOfShard(shard) if !self.cx.key_space.is_range_free(shard.id, &shard.range) => {}
+                PendingCreation::FirstReplicaOfShard(shard) => {
+                    let replica = shard.peer_on(self.cx.store_id).expect("shard has a peer on this store").replica;
                     // The boundaries of a cluster's initial shards come from `initial-split-keys`. Pin them, so that
                     // they are never merged away automatically.
                     let is_pinned = shard.epoch == Epoch::FIRST && !shard.range.start.is_empty();
@@ -130,8 +130,8 @@ impl Store {
     /// replica of the shard that is awaiting a snapshot; that replica's persisted vote is kept.
     pub(super) fn create_with_data(&mut self, shard: Shard, first_leader: Option<FirstLeader>) -> &mut Replica {
         let id = shard.id;
-        self.jobs.incoming_snapshots.abort(id, &mut self.cx.keys);
-        self.cx.keys.set_owner(id, &shard.range);
+        self.jobs.incoming_snapshots.abort(id, &mut self.cx.key_space);
+        self.cx.key_space.set_owner(id, &shard.range);
         let state = ReplicaState::Creating(Box::new(CreatingReplica { shard: Some(shard), first_leader }));
         if self.replicas.get(id).is_some() {
             self.replicas.set_state(id, state);
@@ -148,7 +148,7 @@ impl Store {
                 unreachable!("replica is indexed as Creating")
             };
             let first_leader = creating.first_leader;
-            let early = self.lifecycle.early_messages.take(shard);
+            let early = self.replica_lifecycle.early_messages.take(shard);
             self.open_replica(shard, view)?;
             self.with_group(shard, |group| {
                 let replica = group.replica();
@@ -178,10 +178,10 @@ impl Store {
         let config = self.cx.config.group.clone();
         let rng = self.cx.rng.fork();
         let opened = catch_replica_fault(|| {
-            let mut group = Group::<KvMachine>::open(shard, incarnation, config, rng, self.peers.liveness.ticks, view)?;
+            let mut group = Group::<KvMachine>::open(shard, incarnation, config, rng, self.peers.liveness.ticks_since_start, view)?;
             invariant!(!self.was_destroyed(shard, group.replica()), "{shard}: reopened a destroyed replica");
             if self.predates_last_restore(group.replica()) {
-                group.leave();
+                group.leave_group();
             } else {
                 group.campaign_if_sole_voter();
             }
@@ -194,7 +194,7 @@ impl Store {
                 return Ok(());
             }
         }
-        self.replicas[shard].open_clock(self.cx.now);
+        self.replicas[shard].init_ttl_clock(self.cx.now);
         self.mark_dirty(shard);
         Ok(())
     }
@@ -205,11 +205,11 @@ impl Store {
         let Some(machine) = open.group.machine() else { return Ok(ReplicaState::AwaitingSnapshot(open)) };
         let replica = open.group.replica();
         let descriptor = machine.shard().clone();
-        if !self.cx.keys.is_free(shard, &descriptor.range) {
+        if !self.cx.key_space.is_range_free(shard, &descriptor.range) {
             return Err(ReplicaFault(format!("its keys {:?} belong to another replica as well", descriptor.range)));
         }
-        self.cx.keys.set_owner(shard, &descriptor.range);
-        self.replicas[shard].histories.open(machine.revision(), self.jobs.history_budget.is_backup_active());
+        self.cx.key_space.set_owner(shard, &descriptor.range);
+        self.replicas[shard].change_histories.open(machine.revision(), self.jobs.history_budget.is_backup_active());
         // The replica may have applied its own removal before the store stopped.
         let is_member = descriptor.peer(replica).is_some();
         self.cx.out.trace_events.push(TraceEvent::DescriptorChanged {
@@ -219,7 +219,7 @@ impl Store {
         });
         probe!(
             Membership,
-            self.cx.keys.garbage.ranges().next().is_some(),
+            self.cx.key_space.garbage.ranges().next().is_some(),
             "a replica is opened while rows of a destroyed one are still swept"
         );
         Ok(if is_member || self.predates_last_restore(replica) {
@@ -233,14 +233,14 @@ impl Store {
 /// Snapshot installation and quarantine.
 impl Store {
     /// Moves the replica of `shard` to the `Installing` state, in which a snapshot replaces its data.
-    pub(super) fn begin_install(&mut self, shard: ShardId, installing: SnapshotInstallRecord) {
-        self.replicas.change_active(shard, |open| ReplicaState::Installing(open, Box::new(installing)));
+    pub(super) fn begin_snapshot_install(&mut self, shard: ShardId, installing: SnapshotInstallRecord) {
+        self.replicas.transition_active_replica(shard, |open| ReplicaState::Installing(open, Box::new(installing)));
         self.jobs.watch_polls.mark_dirty(shard);
     }
 
     /// Moves the replica of `shard` back to `Serving` once all rows of its snapshot are in place, so that the raft
     /// group can receive the snapshot message.
-    pub(super) fn finish_install(&mut self, shard: ShardId) -> SnapshotInstallRecord {
+    pub(super) fn finish_snapshot_install(&mut self, shard: ShardId) -> SnapshotInstallRecord {
         let ReplicaState::Installing(open, installing) = self.replicas.take_state(shard) else {
             panic!("{shard}: no snapshot is being installed");
         };
@@ -251,21 +251,21 @@ impl Store {
     /// Quarantines the replica of `shard`, recording `reason`. Does nothing if the replica has no raft group.
     pub(super) fn quarantine(&mut self, shard: ShardId, reason: String) {
         let Some(group) = self.replicas.group(shard) else { return };
-        let quarantined = Quarantined {
+        let quarantined = QuarantinedReplica {
             reason,
             replica: group.replica(),
             first_conf_ver: group.conf_ver_at_creation(),
-            version: group.machine().map_or(0, |machine| machine.shard().epoch.version),
+            epoch_version: group.machine().map_or(0, |machine| machine.shard().epoch.version),
             peers: self.replicas.descriptor(shard).map(|shard| shard.peers.clone()).unwrap_or_default(),
-            stage_id: self.replicas.installing_mut(shard).map(|installing| installing.stage_id),
+            snapshot_staging_id: self.replicas.installing_mut(shard).map(|installing| installing.snapshot_staging_id),
             is_removed: self.replicas.is_in_state(shard, StateKind::Removing),
         };
         self.enter_quarantine(shard, quarantined);
     }
 
     /// [Retires](Self::retire) the replica of `shard`, and leaves an empty one in the `Quarantined` state in its place.
-    pub(super) fn enter_quarantine(&mut self, shard: ShardId, quarantined: Quarantined) {
-        let Quarantined { reason, replica, .. } = &quarantined;
+    pub(super) fn enter_quarantine(&mut self, shard: ShardId, quarantined: QuarantinedReplica) {
+        let QuarantinedReplica { reason, replica, .. } = &quarantined;
         log::error!(%shard, %replica, reason, "a replica is quarantined: it is out of service and is to be replaced");
         if replica.is_none() {
             log::error!(
@@ -291,7 +291,7 @@ impl Store {
             quarantined.is_removed = true;
             return;
         }
-        self.replicas.change_active(shard, |open| ReplicaState::Removing(open, copied.map(Box::new)));
+        self.replicas.transition_active_replica(shard, |open| ReplicaState::Removing(open, copied.map(Box::new)));
     }
 
     /// Destroys the replicas that are marked as removed.
@@ -304,13 +304,13 @@ impl Store {
                 must_keep
                     || self.replicas.group(shard).map(Group::replica).is_some_and(|replica| {
                         let is_new = !self.was_destroyed(shard, replica);
-                        self.lifecycle.min_replica_ids.insert(shard, ReplicaId(replica.0 + 1));
+                        self.replica_lifecycle.min_replica_ids.insert(shard, ReplicaId(replica.0 + 1));
                         is_new
                     })
             });
             let is_quarantined = self.replicas.is_in_state(shard, StateKind::Quarantined);
             if must_keep && !is_quarantined {
-                self.replicas.change_active(shard, |open| match open.group.machine() {
+                self.replicas.transition_active_replica(shard, |open| match open.group.machine() {
                     Some(_) => ReplicaState::Serving(open),
                     None => ReplicaState::AwaitingSnapshot(open),
                 });
@@ -327,9 +327,9 @@ impl Store {
     /// Deletes the raft state of an active replica, but not its rows. The caller must pass the returned replica to
     /// [`Self::write_tombstone`] in the same batch.
     #[must_use]
-    pub(super) fn erase(&mut self, shard: ShardId, batch: &mut Batch) -> Replica {
+    pub(super) fn erase_raft_state(&mut self, shard: ShardId, batch: &mut Batch) -> Replica {
         let replica = self.replicas.remove(shard);
-        let Some(group) = replica.active() else { panic!("{shard}: its replica is erased, but is not active") };
+        let Some(group) = replica.active_group() else { panic!("{shard}: its replica is erased, but is not active") };
         group.erase(batch);
         replica
     }
@@ -342,7 +342,7 @@ impl Store {
             panic!("{shard}: its replica is not being removed");
         };
         open.group.erase(batch);
-        self.cx.keys.release(shard);
+        self.cx.key_space.release(shard);
         if let Some(machine) = open.group.machine() {
             self.discard_or_orphan_rows(&OrphanedRange::new(&open.group, machine), copied.as_deref(), batch);
         }
@@ -357,15 +357,15 @@ impl Store {
         let ReplicaState::Quarantined(quarantined) = erased.state() else {
             panic!("{shard}: its replica is not quarantined");
         };
-        let Quarantined { replica, stage_id, .. } = **quarantined;
+        let QuarantinedReplica { replica, snapshot_staging_id: stage_id, .. } = **quarantined;
         assert!(!replica.is_none(), "{shard}: a replica with an unknown id is destroyed");
         Group::<KvMachine>::erase_unopened(shard, batch)?;
         batch.delete(Table::Install, group_key(shard));
-        stage_id.into_iter().for_each(|stage| self.jobs.incoming_snapshots.discard(stage));
-        self.cx.keys.convert_reservation_to_ownership(shard);
-        match self.cx.keys.release(shard) {
-            Some(range) => self.cx.keys.discard(shard, replica, range, batch),
-            None => self.cx.keys.garbage.add_unknown_range(shard, replica, batch),
+        stage_id.into_iter().for_each(|stage| self.jobs.incoming_snapshots.discard_staged_rows(stage));
+        self.cx.key_space.convert_reservation_to_ownership(shard);
+        match self.cx.key_space.release(shard) {
+            Some(range) => self.cx.key_space.mark_as_garbage(shard, replica, range, batch),
+            None => self.cx.key_space.garbage.add_unknown_range(shard, replica, batch),
         }
         self.on_quarantine_changed();
         Ok(erased)
@@ -378,7 +378,7 @@ impl Store {
         let replica = erased.id();
         let min_next = ReplicaId(replica.0 + 1);
         batch.put(Table::Tombstone, group_key(shard), min_next.0.to_be_bytes().to_vec().into());
-        self.lifecycle.min_replica_ids.insert(shard, min_next);
+        self.replica_lifecycle.min_replica_ids.insert(shard, min_next);
         self.retire(erased, RetireReason::Removed);
         log::info!(%shard, %replica, "destroyed a replica that was removed from its shard");
         self.cx.out.trace_events.push(TraceEvent::ReplicaDestroyed { shard, replica });
@@ -389,7 +389,7 @@ impl Store {
             let (key, value) = row?;
             let number = |bytes: &[u8]| bytes.try_into().map(u64::from_be_bytes);
             let corrupt = |_| EngineError::CorruptRow(format!("invalid row {key:?} in the tombstone table"));
-            self.lifecycle
+            self.replica_lifecycle
                 .min_replica_ids
                 .insert(ShardId(number(&key).map_err(corrupt)?), ReplicaId(number(&value).map_err(corrupt)?));
         }
@@ -399,7 +399,7 @@ impl Store {
     /// Returns whether `replica`, or a newer replica of `shard`, was destroyed on this store.
     pub(super) fn was_destroyed(&self, shard: ShardId, replica: ReplicaId) -> bool {
         planted!(RecreateDestroyedReplica, return false);
-        self.lifecycle.min_replica_ids.get(&shard).is_some_and(|min_next| replica < *min_next)
+        self.replica_lifecycle.min_replica_ids.get(&shard).is_some_and(|min_next| replica < *min_next)
     }
 
     /// Releases everything that the store holds for a replica that was destroyed or quarantined, and responds to the
@@ -409,10 +409,10 @@ impl Store {
     /// shard may already have another entry in the store: a quarantined replica, or a successor from a recovery.
     fn retire(&mut self, mut replica: Replica, reason: RetireReason) {
         let shard = replica.shard;
-        self.reports.status.mark_dirty(shard);
-        self.lifecycle.early_messages.take(shard);
+        self.reporting_state.status.mark_dirty(shard);
+        self.replica_lifecycle.early_messages.take(shard);
         self.cx.proposal_tokens.remove_shard(shard);
-        self.jobs.incoming_snapshots.abort(shard, &mut self.cx.keys);
+        self.jobs.incoming_snapshots.abort(shard, &mut self.cx.key_space);
         self.jobs.outgoing_snapshots.remove_shard(shard);
         self.jobs.splits.abort(shard, Refusal::unavailable(format!("the replica of {shard} is gone")), &mut self.cx);
         self.jobs.ttls.remove_shard(shard);
@@ -423,7 +423,7 @@ impl Store {
             RetireReason::Removed => "the replica was removed from its shard",
             RetireReason::Quarantined => "the replica was quarantined",
         };
-        for token in self.cx.waiting.tokens_of(shard) {
+        for token in self.cx.pending_requests.tokens_of(shard) {
             probe!(Membership, "a replica is destroyed or quarantined while requests wait");
             self.fail_as_unknown(token, message);
         }

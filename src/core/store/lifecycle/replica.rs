@@ -13,8 +13,8 @@ use crate::{
     raft::{Group, Refused},
     shard::{KvMachine, ShardStats},
     store::{
-        by_shard::ByShard,
-        history::{AppendedChanges, Histories},
+        by_shard::ShardMap,
+        history::{AppendedChanges, ChangeHistories},
         requests::lock_queues::ShardLockQueues,
         route,
         ttl::state::ShardTtl,
@@ -38,7 +38,7 @@ pub struct Replica {
     pub shard: ShardId,
     state: ReplicaState,
     pub ttl: ShardTtl,
-    pub histories: Histories,
+    pub change_histories: ChangeHistories,
     /// The known locks and the requests that wait for them. Only a leader has any.
     pub locks: Option<ShardLockQueues>,
     /// The shard's stats at the time when a split failed because the shard has only one key. No further split by size
@@ -59,7 +59,7 @@ pub struct Replica {
 pub struct IdlePeriod {
     /// The shard's stats when they were last checked. A merge resets this to `None`, so that the change in stats from
     /// the absorbed rows does not count as activity.
-    pub stats: Option<ShardStats>,
+    pub last_seen_stats: Option<ShardStats>,
     pub since: Instant,
 }
 
@@ -76,7 +76,7 @@ pub enum ReplicaState {
     /// A snapshot is replacing the replica's data. The replica handles no ticks, messages or requests meanwhile.
     Installing(Box<OpenReplica>, Box<SnapshotInstallRecord>),
     /// The replica is corrupt, or failed an assertion. It does nothing until it is destroyed or the store restarts.
-    Quarantined(Box<Quarantined>),
+    Quarantined(Box<QuarantinedReplica>),
     /// The replica was removed from its shard. It stays active until the end of a ready cycle, and is then destroyed.
     /// The key range, if any, is the part of its data that is known to have another copy and may be deleted.
     Removing(Box<OpenReplica>, Option<Box<KeyRange>>),
@@ -114,12 +114,12 @@ pub struct SnapshotInstallRecord {
     pub header: RaftMessage,
     pub id: SnapshotId,
     /// The id under which the snapshot's rows are stored in the staging table.
-    pub stage_id: u64,
+    pub snapshot_staging_id: u64,
     /// Whether all old rows of the replica have been deleted.
     pub has_deleted_old_rows: bool,
     /// The key ranges that still have to be cleared: the replica's old range, and the snapshot's range.
     #[serde(skip)]
-    pub to_clear: Vec<KeyRange>,
+    pub ranges_to_clear: Vec<KeyRange>,
     /// The key of the next row to move from the staging table to the data table. `None` starts at the first remaining
     /// one.
     #[serde(skip)]
@@ -127,7 +127,7 @@ pub struct SnapshotInstallRecord {
 }
 
 /// A replica that was taken out of service because of corruption or a failed assertion.
-pub struct Quarantined {
+pub struct QuarantinedReplica {
     /// The reason for the quarantine, for logs and status reports.
     pub reason: String,
     /// The replica id, or zero if the replica's metadata is unreadable.
@@ -136,11 +136,11 @@ pub struct Quarantined {
     /// higher one.
     pub first_conf_ver: u64,
     /// The epoch version of the replica's key range, or zero if unknown.
-    pub version: u64,
+    pub epoch_version: u64,
     /// The members of the shard, or empty if they are unknown.
     pub peers: Vec<Peer>,
     /// The staging id of the snapshot's rows, if the quarantine interrupted an installation.
-    pub stage_id: Option<u64>,
+    pub snapshot_staging_id: Option<u64>,
     /// Whether the replica was removed from its shard. If so, the next ready cycle destroys it.
     pub is_removed: bool,
 }
@@ -170,7 +170,7 @@ impl Replica {
             shard,
             state,
             ttl: ShardTtl::default(),
-            histories: Histories::default(),
+            change_histories: ChangeHistories::default(),
             locks: None,
             stats_when_unsplittable: None,
             idle: None,
@@ -197,7 +197,7 @@ impl Replica {
     }
 
     /// Returns the replica's raft group, unless it has none or is installing a snapshot.
-    pub fn active(&self) -> Option<&Group<KvMachine>> {
+    pub fn active_group(&self) -> Option<&Group<KvMachine>> {
         self.group().filter(|_| !matches!(self.state, ReplicaState::Installing(..)))
     }
 
@@ -217,7 +217,7 @@ impl Replica {
 
     /// Returns the replica's state machine, if the replica is active and leads its shard.
     pub fn machine_if_leader(&self) -> Option<&KvMachine> {
-        self.active().filter(|group| group.is_leader()).and_then(Group::machine)
+        self.active_group().filter(|group| group.is_leader()).and_then(Group::machine)
     }
 
     /// Returns whether the replica's raft group is the leader of its shard.
@@ -229,7 +229,7 @@ impl Replica {
     /// and backups. Returns `None` if there were none.
     pub fn record_changes(&mut self) -> Option<AppendedChanges> {
         let changes = self.state.active_mut()?.group.machine_mut()?.take_watch_events();
-        (changes.len() > 0).then(|| self.histories.append(self.shard, changes))
+        (changes.len() > 0).then(|| self.change_histories.append(self.shard, changes))
     }
 
     /// Converts the error with which the raft group rejected a request into the error for the client.
@@ -245,7 +245,7 @@ impl Replica {
 /// messages.
 #[derive(Default)]
 pub struct Replicas {
-    by_shard: ByShard<Box<Replica>>,
+    by_shard: ShardMap<Box<Replica>>,
     /// The shards in each replica state. This index saves a ready cycle from scanning all replicas.
     by_state: [BTreeSet<ShardId>; StateKind::COUNT],
 }
@@ -298,7 +298,7 @@ impl Replicas {
     }
 
     /// Moves the raft group of an active replica into the state that `next` builds.
-    pub(super) fn change_active(&mut self, shard: ShardId, next: impl FnOnce(Box<OpenReplica>) -> ReplicaState) {
+    pub(super) fn transition_active_replica(&mut self, shard: ShardId, next: impl FnOnce(Box<OpenReplica>) -> ReplicaState) {
         let open = match self.take_state(shard) {
             ReplicaState::AwaitingSnapshot(open) | ReplicaState::Serving(open) | ReplicaState::Removing(open, _) => {
                 open
@@ -348,7 +348,7 @@ impl Replicas {
     }
 
     /// Returns the number of persisted replicas, which excludes those that the current batch is creating.
-    pub fn durable_count(&self) -> usize {
+    pub fn persisted_replica_count(&self) -> usize {
         self.by_shard.len() - self.in_state(StateKind::Creating).len()
     }
 
@@ -376,7 +376,7 @@ impl Replicas {
 
     /// Returns the raft group of `shard`, if its replica is open and is not installing a snapshot.
     pub fn active(&self, shard: ShardId) -> Option<&Group<KvMachine>> {
-        self.get(shard)?.active()
+        self.get(shard)?.active_group()
     }
 
     pub fn all_active(&mut self) -> impl Iterator<Item = (ShardId, &mut OpenReplica)> {
@@ -402,14 +402,14 @@ impl Replicas {
         }
     }
 
-    pub fn quarantined(&self, shard: ShardId) -> Option<&Quarantined> {
+    pub fn quarantined(&self, shard: ShardId) -> Option<&QuarantinedReplica> {
         match self.state(shard)? {
             ReplicaState::Quarantined(quarantined) => Some(quarantined),
             _ => None,
         }
     }
 
-    pub fn quarantined_mut(&mut self, shard: ShardId) -> Option<&mut Quarantined> {
+    pub fn quarantined_mut(&mut self, shard: ShardId) -> Option<&mut QuarantinedReplica> {
         match &mut self.get_mut(shard)?.state {
             ReplicaState::Quarantined(quarantined) => Some(quarantined),
             _ => None,
@@ -417,7 +417,7 @@ impl Replicas {
     }
 
     /// Returns all quarantined replicas, ordered by shard id.
-    pub fn all_quarantined(&self) -> impl ExactSizeIterator<Item = (ShardId, &Quarantined)> {
+    pub fn all_quarantined(&self) -> impl ExactSizeIterator<Item = (ShardId, &QuarantinedReplica)> {
         let get = |shard: &ShardId| (*shard, self.quarantined(*shard).expect("it is listed as quarantined"));
         self.in_state(StateKind::Quarantined).iter().map(get)
     }

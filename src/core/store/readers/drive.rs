@@ -21,7 +21,7 @@ impl Store {
     /// Enables reader threads, so that ready cycles do not wait for the disk. The node must then run each
     /// [`Send::Read`] and [`Send::Scan`].
     pub fn enable_readers(&mut self) {
-        self.jobs.readers.enable(&self.cx.config, SCAN_BYTES_MAX.get() as u64);
+        self.jobs.background_reads.enable(&self.cx.config, SCAN_BYTES_MAX.get() as u64);
     }
 
     /// Suspends the read request `token`, whose read index is confirmed but which needs an uncached row of `view`, and
@@ -29,7 +29,7 @@ impl Store {
     /// rejected.
     pub(in crate::store) fn park_read_and_prefetch(&mut self, token: u64, miss: Box<CacheMiss>, view: &View) -> bool {
         probe!(Reads, "a read waits until its cold rows are read");
-        let request = self.cx.waiting.get(token).expect("read is pending");
+        let request = self.cx.pending_requests.get(token).expect("read is pending");
         let shard = request.shard;
         let op = request.op.clone();
         let rows = view.prefetcher();
@@ -37,16 +37,16 @@ impl Store {
         if self.with_group(shard, |group| group.park_read(token)) != Some(true) {
             return false;
         }
-        let is_first = self.cx.waiting.prefetch_count(token) == 0;
-        self.cx.waiting.record_prefetch(token);
+        let is_first = self.cx.pending_requests.prefetch_count(token) == 0;
+        self.cx.pending_requests.record_prefetch(token);
         let read = move || {
             let result = match is_first {
-                true => prefetch::request(&rows, &op, SCAN_BYTES_MAX.get()),
-                false => prefetch::request_after_miss(&rows, &op, &miss, SCAN_BYTES_MAX.get()),
+                true => prefetch::prefetch_for_read(&rows, &op, SCAN_BYTES_MAX.get()),
+                false => prefetch::prefetch_after_cache_miss(&rows, &op, &miss, SCAN_BYTES_MAX.get()),
             };
             (ReadOutput::RequestPrefetched(shard, token), result)
         };
-        self.jobs.readers.submit(ReadQueue::Requests, Some(shard), read).expiry =
+        self.jobs.background_reads.submit(ReadQueue::Requests, Some(shard), read).timeout_and_fallback =
             Some((timeout, ReadOutput::ExpiredRequest(shard, token)));
         true
     }
@@ -58,26 +58,26 @@ impl Store {
         (miss, entries): (Box<CacheMiss>, Vec<bytes::Bytes>),
         view: &View,
     ) {
-        if self.throttle_cold_entries(shard) {
+        if self.throttle_entry_prefetch(shard) {
             return;
         }
-        self.jobs.readers.entry_prefetch_ticks.insert(shard, 0);
+        self.jobs.background_reads.entry_prefetch_age_ticks.insert(shard, 0);
         // Limit the pages to prefetch to `response_bytes_max`, divided among all shards that are prefetching. A larger
         // prefetch could evict pages from the cache before they are used, and they would be read repeatedly.
         let keys_max =
-            self.cx.config.response_bytes_max as usize / PAGE_BYTES / self.jobs.readers.entry_prefetch_ticks.len();
+            self.cx.config.response_bytes_max as usize / PAGE_BYTES / self.jobs.background_reads.entry_prefetch_age_ticks.len();
         let rows = view.prefetcher();
         let read =
-            move || (ReadOutput::EntryRowsPrefetched(shard), prefetch::entries(&rows, &miss, &entries, keys_max));
-        self.jobs.readers.submit(ReadQueue::CommittedEntries, Some(shard), read);
+            move || (ReadOutput::EntryRowsPrefetched(shard), prefetch::prefetch_for_entries(&rows, &miss, &entries, keys_max));
+        self.jobs.background_reads.submit(ReadQueue::CommittedEntries, Some(shard), read);
     }
 
     /// Starts a prefetch of about `bytes` of old log entries, which a follower of `shard` needs and which are not
     /// cached.
     pub(in crate::store) fn prefetch_log(&mut self, shard: ShardId, miss: Box<CacheMiss>, bytes: u64, view: &View) {
         let rows = view.prefetcher();
-        self.jobs.readers.submit(ReadQueue::Bulk, Some(shard), move || {
-            (ReadOutput::LogEntriesPrefetched(shard), prefetch::log(&rows, &miss, bytes))
+        self.jobs.background_reads.submit(ReadQueue::Bulk, Some(shard), move || {
+            (ReadOutput::LogEntriesPrefetched(shard), prefetch::prefetch_for_raft_log(&rows, &miss, bytes))
         });
     }
 
@@ -87,16 +87,16 @@ impl Store {
         shard: ShardId,
         read: impl FnOnce() -> ReadOutput + std::marker::Send + 'static,
     ) -> Result<(), EngineError> {
-        self.jobs.readers.read_page(shard, read).map_or(Ok(()), |output| self.handle_read_output(output))
+        self.jobs.background_reads.read_page(shard, read).map_or(Ok(()), |output| self.handle_read_output(output))
     }
 
     /// Handles the result of a read job. An error is saved, and returned by the next ready cycle.
     pub(in crate::store) fn on_read_result(&mut self, ReadResult { output, shard, error }: ReadResult) {
         if matches!(output, ReadOutput::ConsistentSnapshotPage(_) | ReadOutput::ExportPage(_)) {
-            self.jobs.readers.pages_in_flight -= 1;
+            self.jobs.background_reads.pages_in_flight -= 1;
         }
         if let Some(error) = self.handle_read_output(output).err().or(error) {
-            self.jobs.readers.failure.get_or_insert(shard.into_iter().fold(error, attribute_to_shard));
+            self.jobs.background_reads.failure.get_or_insert(shard.into_iter().fold(error, attribute_to_shard));
         }
     }
 
@@ -107,28 +107,28 @@ impl Store {
                 self.cx.dirty_shards.insert(shard);
             }
             ReadOutput::ExpiredRequest(shard, token) => {
-                let was_parked = self.with_group(shard, |group| group.drop_read(token)) == Some(true);
-                if was_parked && let Some(request) = self.cx.waiting.remove(token) {
+                let was_parked = self.with_group(shard, |group| group.remove_read_awaiting_disk(token)) == Some(true);
+                if was_parked && let Some(request) = self.cx.pending_requests.remove(token) {
                     self.cx.out.reply(request.ticket, DataReply::Refused(Refusal::deadline_exceeded()));
                 }
             }
             ReadOutput::EntryRowsPrefetched(shard) => {
-                self.jobs.readers.entry_prefetch_ticks.remove(&shard);
-                self.retry_entries(shard, PrefetchOutcome::Done);
+                self.jobs.background_reads.entry_prefetch_age_ticks.remove(&shard);
+                self.resume_after_prefetch(shard, PrefetchOutcome::Done);
             }
             ReadOutput::LogEntriesPrefetched(shard) => {
                 self.with_group(shard, |group| group.retry_log_read());
                 self.cx.dirty_shards.insert(shard);
             }
             ReadOutput::BackgroundWork(kind) => {
-                self.jobs.readers.cache_misses.entry(kind).or_default().is_prefetching = false
+                self.jobs.background_reads.cache_misses.entry(kind).or_default().is_prefetching = false
             }
             ReadOutput::ConsistentSnapshotPage(read) => {
-                let page = self.jobs.consistent_snapshots.finish_page(read, &self.disk.corruption, &mut self.cx.out)?;
+                let page = self.jobs.consistent_snapshots.finish_page_read(read, &self.disk_state.corruption, &mut self.cx.out)?;
                 self.send_page(page);
             }
             ReadOutput::ExportPage(read) => {
-                let page = self.jobs.exports.finish_page(read, &self.disk.corruption)?;
+                let page = self.jobs.exports.finish_page_read(read, &self.disk_state.corruption)?;
                 self.send_page(page);
             }
             ReadOutput::Chunk(read) => {
@@ -144,15 +144,15 @@ impl Store {
     /// shards.
     pub(in crate::store) fn tick_readers(&mut self) {
         let ticks_max = self.cx.config.group.election_ticks;
-        self.jobs.readers.entry_prefetch_ticks.values_mut().for_each(|ticks| *ticks += 1);
+        self.jobs.background_reads.entry_prefetch_age_ticks.values_mut().for_each(|ticks| *ticks += 1);
         let timed_out: Vec<_> =
-            self.jobs.readers.entry_prefetch_ticks.extract_if(.., |_, ticks| *ticks > ticks_max).collect();
+            self.jobs.background_reads.entry_prefetch_age_ticks.extract_if(.., |_, ticks| *ticks > ticks_max).collect();
         for (shard, _) in timed_out {
-            self.retry_entries(shard, PrefetchOutcome::TimedOut);
+            self.resume_after_prefetch(shard, PrefetchOutcome::TimedOut);
         }
     }
 
-    pub(in crate::store) fn retry_entries(&mut self, shard: ShardId, after: PrefetchOutcome) {
+    pub(in crate::store) fn resume_after_prefetch(&mut self, shard: ShardId, after: PrefetchOutcome) {
         self.with_group(shard, |group| group.retry_after_prefetch(after));
         self.cx.dirty_shards.insert(shard);
     }
@@ -160,17 +160,17 @@ impl Store {
     /// Returns the error of a failed read job, if there is one.
     #[inline]
     pub(in crate::store) fn take_reader_error(&mut self) -> Result<(), EngineError> {
-        self.jobs.readers.failure.take().map_or(Ok(()), Err)
+        self.jobs.background_reads.failure.take().map_or(Ok(()), Err)
     }
 
     /// Hands the read jobs queued in this ready cycle to the node.
     #[inline]
-    pub(in crate::store) fn send_jobs(&mut self) {
-        if !self.jobs.readers.jobs.is_empty() {
+    pub(in crate::store) fn dispatch_read_jobs(&mut self) {
+        if !self.jobs.background_reads.jobs.is_empty() {
             self.cx
                 .out
                 .send_before_commit
-                .extend(self.jobs.readers.jobs.drain(..).map(|job| Send::Read(Box::new(job))));
+                .extend(self.jobs.background_reads.jobs.drain(..).map(|job| Send::Read(Box::new(job))));
         }
     }
 }

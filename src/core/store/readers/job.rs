@@ -7,7 +7,7 @@ use crate::{
     store::{
         panic_guard::catch_panic,
         requests::pages::{ExportPageResult, SnapshotPageResult},
-        snapshot::chunk::ChunkRead,
+        snapshot::chunk::ChunkReadResult,
     },
     types::ShardId,
 };
@@ -31,10 +31,10 @@ pub enum BackgroundWork {
     Splits,
     Merges,
     /// A new leader's scan for locks and TTLs.
-    LeaderScans,
+    LockAndTtlScans,
     /// A leader's scan of its rows before it removes a voter that may hold the last intact copy of a value.
     LastCopyChecks,
-    Garbage,
+    GarbageDeletion,
     /// The deletion of the staged rows of aborted snapshots.
     StaleStagedRows,
     SnapshotInstallations,
@@ -53,7 +53,7 @@ pub enum ReadOutput {
     BackgroundWork(BackgroundWork),
     ConsistentSnapshotPage(SnapshotPageResult),
     ExportPage(ExportPageResult),
-    Chunk(ChunkRead),
+    Chunk(ChunkReadResult),
 }
 
 type Work = Box<dyn FnOnce() -> (ReadOutput, Result<(), EngineError>) + Send>;
@@ -66,7 +66,7 @@ pub struct ReadJob {
     shard: Option<ShardId>,
     /// The remaining timeout of the client request, and the output to report if the job is queued for that long. `None`
     /// for other jobs.
-    pub(super) expiry: Option<(Duration, ReadOutput)>,
+    pub(super) timeout_and_fallback: Option<(Duration, ReadOutput)>,
     work: Work,
 }
 
@@ -80,12 +80,12 @@ pub struct ReadResult {
 
 impl ReadJob {
     pub(super) fn new(queue: ReadQueue, shard: Option<ShardId>, work: Work) -> ReadJob {
-        ReadJob { queue, shard, expiry: None, work }
+        ReadJob { queue, shard, timeout_and_fallback: None, work }
     }
 
     /// Runs the job, blocking on the disk. Skips the read if its request has timed out after `waited` in the queue.
     pub fn run(self, waited: Duration) -> Box<ReadResult> {
-        let (output, result) = match self.expiry {
+        let (output, result) = match self.timeout_and_fallback {
             // Skip expired requests. Otherwise an overloaded disk would serve only requests that have already timed
             // out.
             Some((timeout, expired_output)) if waited >= timeout => (expired_output, Ok(())),

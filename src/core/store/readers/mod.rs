@@ -33,14 +33,14 @@ use crate::{
 
 /// The maximum number of export or consistent snapshot pages that are read concurrently. The limit is lower if they
 /// would not fit into [`StoreConfig::response_bytes_max`].
-const PAGES_MAX: usize = 4;
+const CONCURRENT_PAGE_READS_MAX: usize = 4;
 /// After this many consecutive cache misses, a background task blocks on the disk instead of prefetching again.
-const CACHE_MISSES_MAX: u8 = 3;
+const CONSECUTIVE_CACHE_MISSES_MAX: u8 = 3;
 
 /// The read jobs that a store has queued or running on reader threads.
 #[derive(Default)]
-pub struct Readers {
-    is_enabled: bool,
+pub struct ReadJobScheduler {
+    uses_reader_threads: bool,
     /// Jobs that have not been handed to the node yet.
     jobs: Vec<ReadJob>,
     /// The kinds of background work whose last attempt hit an uncached row.
@@ -48,7 +48,7 @@ pub struct Readers {
     pages_in_flight: usize,
     pages_in_flight_max: usize,
     /// For each shard that is prefetching rows for its entries, the ticks since the prefetch began.
-    entry_prefetch_ticks: BTreeMap<ShardId, usize>,
+    entry_prefetch_age_ticks: BTreeMap<ShardId, usize>,
     /// The first disk error that a job has reported. The next ready cycle returns it, which makes the node exit.
     failure: Option<EngineError>,
 }
@@ -56,19 +56,19 @@ pub struct Readers {
 /// The consecutive cache misses of one kind of background work, and whether its prefetch is still in flight.
 #[derive(Default)]
 struct CacheMissState {
-    count: u8,
+    consecutive_misses: u8,
     is_prefetching: bool,
 }
 
-impl Readers {
+impl ReadJobScheduler {
     fn enable(&mut self, config: &StoreConfig, page_bytes: u64) {
-        self.is_enabled = true;
-        self.pages_in_flight_max = ((config.response_bytes_max / page_bytes) as usize).clamp(1, PAGES_MAX);
+        self.uses_reader_threads = true;
+        self.pages_in_flight_max = ((config.response_bytes_max / page_bytes) as usize).clamp(1, CONCURRENT_PAGE_READS_MAX);
     }
 
     #[inline]
-    pub fn is_enabled(&self) -> bool {
-        self.is_enabled
+    pub fn uses_reader_threads(&self) -> bool {
+        self.uses_reader_threads
     }
 
     /// Returns whether the next ready cycle has a job or an error to pass to the node.
@@ -84,20 +84,20 @@ impl Readers {
         shard: Option<ShardId>,
         read: impl FnOnce() -> (ReadOutput, Result<(), EngineError>) + Send + 'static,
     ) -> &mut ReadJob {
-        assert!(self.is_enabled, "read job submitted while reader threads are disabled");
+        assert!(self.uses_reader_threads, "read job submitted while reader threads are disabled");
         self.jobs.push_mut(ReadJob::new(queue, shard, Box::new(read)))
     }
 
     /// Returns whether another page read may start without exceeding the concurrency limit.
     #[inline]
     pub fn has_room_for_page(&self) -> bool {
-        !self.is_enabled || self.pages_in_flight < self.pages_in_flight_max
+        !self.uses_reader_threads || self.pages_in_flight < self.pages_in_flight_max
     }
 
     /// Queues a page read and returns `None`. If reader threads are disabled, reads the page inline and returns it.
     fn read_page(&mut self, shard: ShardId, read: impl FnOnce() -> ReadOutput + Send + 'static) -> Option<ReadOutput> {
         invariant!(self.has_room_for_page(), "over {} pages are read at once", self.pages_in_flight_max);
-        if !self.is_enabled {
+        if !self.uses_reader_threads {
             return Some(read());
         }
         self.pages_in_flight += 1;
@@ -107,7 +107,7 @@ impl Readers {
 
     /// Returns whether background work of this `kind` is waiting for a prefetch.
     #[inline]
-    pub fn is_prefetching(&self, kind: BackgroundWork) -> bool {
+    pub fn is_waiting_for_prefetch(&self, kind: BackgroundWork) -> bool {
         !self.cache_misses.is_empty() && self.cache_misses.get(&kind).is_some_and(|missed| missed.is_prefetching)
     }
 
@@ -124,11 +124,11 @@ impl Readers {
         (view, end, bytes): (&View, &[u8], u64),
         work: impl FnOnce() -> Result<T, EngineError>,
     ) -> Result<Option<T>, EngineError> {
-        if self.is_prefetching(kind) {
+        if self.is_waiting_for_prefetch(kind) {
             return Ok(None);
         }
-        let miss_count = self.cache_misses.remove(&kind).map_or(0, |missed| missed.count);
-        let blocking_mode = if self.is_enabled && miss_count < CACHE_MISSES_MAX {
+        let miss_count = self.cache_misses.remove(&kind).map_or(0, |missed| missed.consecutive_misses);
+        let blocking_mode = if self.uses_reader_threads && miss_count < CONSECUTIVE_CACHE_MISSES_MAX {
             BlockingMode::NonBlocking
         } else {
             BlockingMode::Blocking
@@ -138,7 +138,7 @@ impl Readers {
             result => return result.map(Some),
         };
         probe!(Overload, "a slice of background work waits until its cold rows are read");
-        self.cache_misses.insert(kind, CacheMissState { count: miss_count + 1, is_prefetching: true });
+        self.cache_misses.insert(kind, CacheMissState { consecutive_misses: miss_count + 1, is_prefetching: true });
         let rows = view.prefetcher();
         let end = end.to_vec();
         self.submit(ReadQueue::Bulk, None, move || {

@@ -7,44 +7,44 @@ use super::job::{BackgroundWork, ignore_non_fatal};
 use crate::{
     engine::{CacheMiss, EngineError, PrefetchDepth, Prefetcher, Table},
     shard::{Command, needs_old_value},
-    store::budget::BUDGET_ROWS,
+    store::budget::ROWS_PER_CYCLE_MAX,
     types::{KeyRange, Order},
     wire::{Op, RangeOp, TxnOp, decode},
 };
 
 /// The maximum number of keys that one job prefetches for entries, exceeded only to finish the last entry.
-const KEYS_MAX: usize = 512;
+const PREFETCH_KEYS_MAX: usize = 512;
 /// The bytes of rows prefetched for a command that scans a range, such as a sweep of deleted rows.
-const COMMAND_SCAN_BYTES: usize = 1 << 20;
+const RANGE_COMMAND_PREFETCH_BYTES: usize = 1 << 20;
 /// The assumed size of a short row in bytes, used to convert a byte limit into a row limit.
-const SHORT_ROW_BYTES: usize = 64;
+const ASSUMED_ROW_BYTES: usize = 64;
 
 /// Prefetches the rows for the read `op`. `page_bytes` is the maximum size of a result page.
-pub fn request(rows: &Prefetcher, op: &Op, page_bytes: usize) -> Result<(), EngineError> {
+pub fn prefetch_for_read(rows: &Prefetcher, op: &Op, page_bytes: usize) -> Result<(), EngineError> {
     let page = |range: &KeyRange, rows_max: u32, bytes_max: u32, depth| {
         // Prefetch one eighth more bytes than the page may hold, because its size limit does not count row headers.
         let bytes = page_bytes.min(bytes_max as usize);
         let limits = (rows_max as usize, bytes + bytes / 8);
-        rows.prefetch_range_in(order_of(op), Table::Data, (&range.start, &range.end), limits, depth)
+        rows.prefetch_range_in(scan_order_of(op), Table::Data, (&range.start, &range.end), limits, depth)
     };
     ignore_non_fatal(|| match op {
-        Op::Read(read) => rows.prefetch_keys(Table::Data, &[(&read.key, PrefetchDepth::Value)]),
+        Op::Read(read) => rows.prefetch_keys(Table::Data, &[(&read.key, PrefetchDepth::WholeRow)]),
         Op::Txn(op) => {
-            rows.prefetch_keys(Table::Data, &Vec::from_iter(op.keys().map(|key| (&key[..], PrefetchDepth::Value))))
+            rows.prefetch_keys(Table::Data, &Vec::from_iter(op.keys().map(|key| (&key[..], PrefetchDepth::WholeRow))))
         }
         Op::Scan { range, rows_max, bytes_max, detail, .. } => page(
             range,
             *rows_max,
             *bytes_max,
-            if detail.has_values() { PrefetchDepth::Value } else { PrefetchDepth::Header },
+            if detail.has_values() { PrefetchDepth::WholeRow } else { PrefetchDepth::Header },
         ),
         Op::Export { from, bytes_max, .. } => {
-            page(&KeyRange { start: from.to_vec(), end: Vec::new() }, u32::MAX, *bytes_max, PrefetchDepth::Value)
+            page(&KeyRange { start: from.to_vec(), end: Vec::new() }, u32::MAX, *bytes_max, PrefetchDepth::WholeRow)
         }
         Op::Range(op) => match &**op {
-            RangeOp::List { range, rows_max, bytes_max } => page(range, *rows_max, *bytes_max, PrefetchDepth::Value),
+            RangeOp::List { range, rows_max, bytes_max } => page(range, *rows_max, *bytes_max, PrefetchDepth::WholeRow),
             RangeOp::CheckUnchanged(span) => {
-                rows.prefetch_lock_and_ttl_rows((&span.range.start, &span.range.end), page_bytes / SHORT_ROW_BYTES)
+                rows.prefetch_lock_and_ttl_rows((&span.range.start, &span.range.end), page_bytes / ASSUMED_ROW_BYTES)
             }
             _ => Ok(()),
         },
@@ -54,11 +54,11 @@ pub fn request(rows: &Prefetcher, op: &Op, page_bytes: usize) -> Result<(), Engi
 
 /// Prefetches more rows for a read that still hit an uncached row after [`request`]. That happens when a scan skips
 /// deleted rows and locks, which count towards its byte limit but not its row limit.
-pub fn request_after_miss(rows: &Prefetcher, op: &Op, miss: &CacheMiss, page_bytes: usize) -> Result<(), EngineError> {
+pub fn prefetch_after_cache_miss(rows: &Prefetcher, op: &Op, miss: &CacheMiss, page_bytes: usize) -> Result<(), EngineError> {
     let depth = match op {
-        Op::Read(_) | Op::Txn(_) => return request(rows, op, page_bytes),
+        Op::Read(_) | Op::Txn(_) => return prefetch_for_read(rows, op, page_bytes),
         Op::Scan { detail, .. } if !detail.has_values() && !miss.is_in_value_log => PrefetchDepth::Header,
-        _ => PrefetchDepth::Value,
+        _ => PrefetchDepth::WholeRow,
     };
     let after_miss = KeyRange::of_key(&miss.key).end;
     let range = match (op, &miss.scan_end) {
@@ -66,21 +66,21 @@ pub fn request_after_miss(rows: &Prefetcher, op: &Op, miss: &CacheMiss, page_byt
         (_, end) => (&miss.key[..], end.as_deref().unwrap_or_default()),
     };
     ignore_non_fatal(|| {
-        rows.prefetch_range_in(order_of(op), miss.table, range, (page_bytes / SHORT_ROW_BYTES, page_bytes), depth)
+        rows.prefetch_range_in(scan_order_of(op), miss.table, range, (page_bytes / ASSUMED_ROW_BYTES, page_bytes), depth)
     })
 }
 
-fn order_of(op: &Op) -> Order {
+fn scan_order_of(op: &Op) -> Order {
     if let Op::Scan { order, .. } = op { *order } else { Order::Ascending }
 }
 
 /// Prefetches the uncached row in `miss`, and the rows that the commands in `entries` refer to, up to about `keys_max`
 /// keys.
-pub fn entries(rows: &Prefetcher, miss: &CacheMiss, entries: &[Bytes], keys_max: usize) -> Result<(), EngineError> {
+pub fn prefetch_for_entries(rows: &Prefetcher, miss: &CacheMiss, entries: &[Bytes], keys_max: usize) -> Result<(), EngineError> {
     ignore_non_fatal(|| {
         let mut wanted = Vec::new();
         for entry in entries {
-            if wanted.len() >= keys_max.clamp(1, KEYS_MAX) {
+            if wanted.len() >= keys_max.clamp(1, PREFETCH_KEYS_MAX) {
                 break;
             }
             let commands = decode::<Vec<&[u8]>>(entry).unwrap_or_default();
@@ -91,12 +91,12 @@ pub fn entries(rows: &Prefetcher, miss: &CacheMiss, entries: &[Bytes], keys_max:
             Some(end) => rows.prefetch_range(
                 miss.table,
                 (&miss.key, end),
-                (BUDGET_ROWS.get(), COMMAND_SCAN_BYTES),
+                (ROWS_PER_CYCLE_MAX.get(), RANGE_COMMAND_PREFETCH_BYTES),
                 PrefetchDepth::Header,
             )?,
             None => wanted.insert(
                 0,
-                (&miss.key, if miss.is_in_value_log { PrefetchDepth::Value } else { PrefetchDepth::Header }),
+                (&miss.key, if miss.is_in_value_log { PrefetchDepth::WholeRow } else { PrefetchDepth::Header }),
             ),
         }
         rows.prefetch_keys(Table::Data, &wanted)
@@ -106,19 +106,19 @@ pub fn entries(rows: &Prefetcher, miss: &CacheMiss, entries: &[Bytes], keys_max:
 fn add_keys(command: Command, wanted: &mut Vec<(Bytes, PrefetchDepth)>) {
     match command {
         Command::Write(write, _) => {
-            let depth = if needs_old_value(&write) { PrefetchDepth::Value } else { PrefetchDepth::Header };
+            let depth = if needs_old_value(&write) { PrefetchDepth::WholeRow } else { PrefetchDepth::Header };
             wanted.push((write.key, depth));
         }
-        Command::Txn(op, _) => wanted.extend(TxnOp::keys(&op).map(|key| (key.clone(), PrefetchDepth::Value))),
-        Command::Expire { keys, .. } => wanted.extend(keys.into_iter().map(|key| (key, PrefetchDepth::Header))),
+        Command::Txn(op, _) => wanted.extend(TxnOp::keys(&op).map(|key| (key.clone(), PrefetchDepth::WholeRow))),
+        Command::RemoveExpired { keys, .. } => wanted.extend(keys.into_iter().map(|key| (key, PrefetchDepth::Header))),
         _ => {}
     }
 }
 
 /// Prefetches about `bytes` of a raft log, starting at the uncached entry in `miss`.
-pub fn log(rows: &Prefetcher, miss: &CacheMiss, bytes: u64) -> Result<(), EngineError> {
+pub fn prefetch_for_raft_log(rows: &Prefetcher, miss: &CacheMiss, bytes: u64) -> Result<(), EngineError> {
     let range = (&miss.key[..], miss.scan_end.as_deref().unwrap_or_default());
-    ignore_non_fatal(|| rows.prefetch_range(miss.table, range, (usize::MAX, bytes as usize), PrefetchDepth::Value))
+    ignore_non_fatal(|| rows.prefetch_range(miss.table, range, (usize::MAX, bytes as usize), PrefetchDepth::WholeRow))
 }
 
 /// Prefetches the rows for one increment of background work, from the uncached row in `miss` up to `end`.
@@ -130,21 +130,21 @@ pub fn prefetch_for_background_work(
     bytes: u64,
 ) -> Result<(), EngineError> {
     let range = (&miss.key[..], miss.scan_end.as_deref().unwrap_or(end));
-    let limits = (BUDGET_ROWS.get(), bytes as usize);
+    let limits = (ROWS_PER_CYCLE_MAX.get(), bytes as usize);
     ignore_non_fatal(|| {
         match kind {
-            BackgroundWork::LeaderScans => rows.prefetch_lock_and_ttl_rows((&miss.key, end), limits.0),
+            BackgroundWork::LockAndTtlScans => rows.prefetch_lock_and_ttl_rows((&miss.key, end), limits.0),
             BackgroundWork::Merges => {
-                rows.prefetch_range(miss.table, range, (usize::MAX, limits.1), PrefetchDepth::Value)
+                rows.prefetch_range(miss.table, range, (usize::MAX, limits.1), PrefetchDepth::WholeRow)
             }
-            BackgroundWork::LastCopyChecks => rows.prefetch_range(miss.table, range, limits, PrefetchDepth::Value),
+            BackgroundWork::LastCopyChecks => rows.prefetch_range(miss.table, range, limits, PrefetchDepth::WholeRow),
             // An installation first deletes the old rows, and then moves the staged ones. Only the move needs the
             // values.
             BackgroundWork::SnapshotInstallations if miss.table == Table::Stage => {
-                rows.prefetch_range(miss.table, range, limits, PrefetchDepth::Value)
+                rows.prefetch_range(miss.table, range, limits, PrefetchDepth::WholeRow)
             }
             BackgroundWork::Splits
-            | BackgroundWork::Garbage
+            | BackgroundWork::GarbageDeletion
             | BackgroundWork::StaleStagedRows
             | BackgroundWork::SnapshotInstallations => {
                 rows.prefetch_range(miss.table, range, limits, PrefetchDepth::Header)
@@ -152,6 +152,6 @@ pub fn prefetch_for_background_work(
         }?;
         // If the cache miss was in the value log, also prefetch that row's value explicitly. The prefetch of row
         // headers above may have skipped the value log, because a header may be longer than its first byte suggests.
-        if miss.is_in_value_log { rows.prefetch_keys(miss.table, &[(&miss.key, PrefetchDepth::Value)]) } else { Ok(()) }
+        if miss.is_in_value_log { rows.prefetch_keys(miss.table, &[(&miss.key, PrefetchDepth::WholeRow)]) } else { Ok(()) }
     })
 }

@@ -36,8 +36,8 @@ use crate::{
         lifecycle::replica::{Replica, Replicas},
         panic_guard::ReplicaFault,
         pinned_view::PinnedView,
-        readers::Readers,
-        ttl::Ttls,
+        readers::ReadJobScheduler,
+        ttl::TtlScheduler,
     },
     threshold::{Threshold, threshold},
     types::{Instant, KeyRange, ShardId, TraceEvent},
@@ -48,10 +48,10 @@ use crate::{
 };
 
 /// A consistent snapshot is released after it has received no request for this long.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+const SNAPSHOT_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The idle timeout of a consistent snapshot whose coordinator has not sent the `Resume` step yet, which ends the write
 /// pause.
-const RESUME_TIMEOUT: Duration = Duration::from_secs(1);
+const PAUSED_SNAPSHOT_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// After a write pause, no new pause starts for this multiple of its length.
 const WRITE_PAUSE_COOLDOWN_FACTOR: u32 = 9;
 
@@ -68,8 +68,8 @@ struct WritePause {
     /// Whether to pin the snapshot's engine view now, without waiting any longer for this store's leaders to apply
     /// their logs.
     must_pin_view_now: bool,
-    since: Instant,
-    until: Instant,
+    started_at: Instant,
+    ends_at: Instant,
     writes: Vec<PendingDataRequest>,
     /// The latest order from Prophet for each shard, deferred until the pause ends.
     deferred_operator_commands: BTreeMap<ShardId, OperatorCommand>,
@@ -90,7 +90,7 @@ pub struct SnapshotShardView {
     revision: u64,
     /// The locked keys that the shard's leader knew of when the read view was pinned. The list may be truncated; see
     /// `more_locks_from`.
-    locked: Vec<Bytes>,
+    locked_keys: Vec<Bytes>,
     /// The key from which `locked` may be incomplete, if any.
     more_locks_from: Option<Bytes>,
 }
@@ -101,7 +101,7 @@ impl SnapshotShardView {
     }
 
     /// Returns whether this store still leads the shard, and the shard's log is unchanged since the view was pinned.
-    pub fn has_same_log(&self, replicas: &Replicas) -> bool {
+    pub fn is_log_unchanged(&self, replicas: &Replicas) -> bool {
         replicas.group(self.shard).and_then(|group| group.fully_applied_position()) == Some(self.term_and_last_index)
     }
 }
@@ -118,7 +118,7 @@ struct PinnedSnapshot {
     view: PinnedView,
     purpose: SnapshotPurpose,
     /// When this store pinned the view.
-    since: Instant,
+    pinned_at: Instant,
     /// The shards that become part of the snapshot if their raft logs do not change while writes are paused. `None`
     /// once the coordinator has sent `Resume`, after which the store confirms that it still leads them.
     candidate_shards: Option<Vec<SnapshotShardView>>,
@@ -128,7 +128,7 @@ struct PinnedSnapshot {
     shard_views: BTreeMap<Vec<u8>, SnapshotShardView>,
     /// The coordinator's `Resume` request, if it is still unanswered. It is answered once the leadership of this
     /// snapshot's shards has been confirmed.
-    ticket: Option<Ticket>,
+    resume_request_ticket: Option<Ticket>,
     /// When the last request for this snapshot arrived.
     last_request_at: Instant,
 }
@@ -143,7 +143,7 @@ impl PinnedSnapshot {
     }
 
     fn shard_ranges_reply(&self) -> ConsistentSnapshotReply {
-        ConsistentSnapshotReply::ShardViews(
+        ConsistentSnapshotReply::ShardViewRanges(
             self.shard_views.values().map(|shard_view| shard_view.range.clone()).collect(),
         )
     }
@@ -152,7 +152,7 @@ impl PinnedSnapshot {
 /// The consistent snapshots that a store holds, and its current write pause.
 #[derive(Default)]
 pub struct ConsistentSnapshots {
-    pause: Option<WritePause>,
+    write_pause: Option<WritePause>,
     /// The earliest time at which the next write pause may start.
     next_pause_allowed_at: Instant,
     /// Reserves the next write pause for an administrator: the id of that snapshot attempt, and the time until which
@@ -173,12 +173,12 @@ impl ConsistentSnapshots {
     }
 
     pub fn is_paused(&self) -> bool {
-        self.pause.is_some()
+        self.write_pause.is_some()
     }
 
     /// Defers an order from Prophet until the write pause ends. Returns false if writes are not paused.
-    pub fn defer_order(&mut self, order: OperatorCommand) -> bool {
-        let Some(pause) = &mut self.pause else { return false };
+    pub fn defer_operator_command(&mut self, order: OperatorCommand) -> bool {
+        let Some(pause) = &mut self.write_pause else { return false };
         probe!(ConsistentSnapshots, "an order of Prophet waits for a cut");
         pause.deferred_operator_commands.insert(order.shard, order);
         true
@@ -186,7 +186,7 @@ impl ConsistentSnapshots {
 
     /// Removes and returns Prophet's orders that were deferred during the write pause for the consistent snapshot `id`.
     pub fn take_deferred_operator_commands(&mut self, id: ConsistentSnapshotId) -> BTreeMap<ShardId, OperatorCommand> {
-        let pause = self.pause.as_mut().filter(|pause| pause.snapshot_id == id);
+        let pause = self.write_pause.as_mut().filter(|pause| pause.snapshot_id == id);
         pause.map(|pause| std::mem::take(&mut pause.deferred_operator_commands)).unwrap_or_default()
     }
 
@@ -194,11 +194,11 @@ impl ConsistentSnapshots {
     pub fn defer_write(&mut self, write: PendingDataRequest, waiting: &mut PendingDataRequests) {
         probe!(ConsistentSnapshots, "a write waits for a cut");
         waiting.park(&write);
-        self.pause.as_mut().expect("caller checked that writes are paused").writes.push(write);
+        self.write_pause.as_mut().expect("caller checked that writes are paused").writes.push(write);
     }
 
     pub fn paused_writes(&self) -> impl Iterator<Item = &PendingDataRequest> {
-        self.pause.iter().flat_map(|pause| &pause.writes)
+        self.write_pause.iter().flat_map(|pause| &pause.writes)
     }
 
     /// Resets the idle timeout of a consistent snapshot, because its coordinator has sent a request.
@@ -214,12 +214,12 @@ impl ConsistentSnapshots {
     }
 
     /// Builds the response to [`ConsistentSnapshotStep::ListShardRevisions`].
-    pub fn revisions(&self, id: ConsistentSnapshotId, cx: &Context) -> ConsistentSnapshotReply {
+    pub fn shard_revisions_reply(&self, id: ConsistentSnapshotId, cx: &Context) -> ConsistentSnapshotReply {
         let Some(snapshot) = self.pinned.get(&id) else { return ConsistentSnapshotReply::NotFound };
         let revisions = snapshot.shard_views.values().map(|shard_view| ShardViewRevision {
             range: shard_view.range.clone(),
             revision: shard_view.revision,
-            locked: shard_view.locked.clone(),
+            locked_keys: shard_view.locked_keys.clone(),
             more_locks_from: shard_view.more_locks_from.clone(),
         });
         let time_of = |shard_view: &SnapshotShardView| {
@@ -231,9 +231,9 @@ impl ConsistentSnapshots {
         };
         let times = Vec::from_iter(snapshot.shard_views.values().filter_map(time_of));
         if times.is_empty() {
-            return ConsistentSnapshotReply::Revisions(cx.id, cx.incarnation, revisions.collect());
+            return ConsistentSnapshotReply::Revisions(cx.store_id, cx.incarnation, revisions.collect());
         }
-        ConsistentSnapshotReply::RevisionsWithTimes(cx.id, cx.incarnation, revisions.collect(), times)
+        ConsistentSnapshotReply::RevisionsWithTimes(cx.store_id, cx.incarnation, revisions.collect(), times)
     }
 
     /// Builds the response to [`ConsistentSnapshotStep::ChangedKeys`]. Since the snapshot was taken, the replica may
@@ -252,7 +252,7 @@ impl ConsistentSnapshots {
             return ConsistentSnapshotReply::NotFound;
         };
         let replica = replicas.get(shard_view.shard);
-        let history = replica.and_then(|replica| replica.histories.for_backup.as_ref());
+        let history = replica.and_then(|replica| replica.change_histories.for_backup.as_ref());
         let machine = replica.and_then(Replica::machine).filter(|machine| machine.revision() >= shard_view.revision);
         let own = machine.and_then(|machine| machine.shard().range.intersection(range));
         let Some((own, history)) = own.zip(history) else {
@@ -286,11 +286,11 @@ impl ConsistentSnapshots {
         let copy = PinnedSnapshot {
             view: PinnedView::new(original.view.get()),
             purpose,
-            since: cx.now,
+            pinned_at: cx.now,
             candidate_shards: None,
             awaiting_leader_confirmation: BTreeMap::new(),
             shard_views: original.shard_views.clone(),
-            ticket: None,
+            resume_request_ticket: None,
             last_request_at: cx.now,
         };
         self.insert_pinned(id, copy, cx);
@@ -310,7 +310,7 @@ impl ConsistentSnapshots {
     }
 
     /// Pauses writes for a consistent snapshot that [`Self::admit`] has accepted.
-    pub fn begin_pause(
+    pub fn begin_write_pause(
         &mut self,
         ticket: Ticket,
         snapshot_id: ConsistentSnapshotId,
@@ -332,13 +332,13 @@ impl ConsistentSnapshots {
         let until = now + length;
         let writes = Vec::new();
         let orders = BTreeMap::new();
-        self.pause = Some(WritePause {
+        self.write_pause = Some(WritePause {
             snapshot_id,
             purpose,
             ticket: Some(ticket),
             must_pin_view_now: false,
-            since,
-            until,
+            started_at: since,
+            ends_at: until,
             writes,
             deferred_operator_commands: orders,
         });
@@ -347,7 +347,7 @@ impl ConsistentSnapshots {
     /// Handles the timer that fires halfway through the write pause for the consistent snapshot `id`, and again at its
     /// end. Returns whether the pause must end.
     pub fn on_pause_timer(&mut self, id: ConsistentSnapshotId, is_over: bool) -> bool {
-        let Some(pause) = self.pause.as_mut().filter(|pause| pause.snapshot_id == id) else { return false };
+        let Some(pause) = self.write_pause.as_mut().filter(|pause| pause.snapshot_id == id) else { return false };
         probe!(ConsistentSnapshots, is_over, "a store resumes its writes by itself");
         pause.must_pin_view_now = true;
         is_over
@@ -356,25 +356,25 @@ impl ConsistentSnapshots {
     /// Returns the consistent snapshot whose write pause should have ended by `now`, which means that its timer was
     /// lost.
     pub fn overdue_pause(&self, now: Instant) -> Option<ConsistentSnapshotId> {
-        self.pause.as_ref().filter(|pause| pause.until <= now).map(|pause| pause.snapshot_id)
+        self.write_pause.as_ref().filter(|pause| pause.ends_at <= now).map(|pause| pause.snapshot_id)
     }
 
     /// Ends the write pause for the consistent snapshot `id`, and returns the deferred writes.
     #[must_use]
-    pub fn end_pause(
+    pub fn end_write_pause(
         &mut self,
         id: ConsistentSnapshotId,
         now: Instant,
         out: &mut StoreReady,
     ) -> Vec<PendingDataRequest> {
-        let Some(WritePause { ticket, since, writes, .. }) = self.pause.take_if(|pause| pause.snapshot_id == id) else {
+        let Some(WritePause { ticket, started_at: since, writes, .. }) = self.write_pause.take_if(|pause| pause.snapshot_id == id) else {
             return Vec::new();
         };
         let duration = now.since(since);
         out.trace_events.push(TraceEvent::WritesResumed { since, duration });
-        self.next_pause_allowed_at = now + duration.min(RESUME_TIMEOUT) * WRITE_PAUSE_COOLDOWN_FACTOR;
+        self.next_pause_allowed_at = now + duration.min(PAUSED_SNAPSHOT_IDLE_TIMEOUT) * WRITE_PAUSE_COOLDOWN_FACTOR;
         if let Some(ticket) = ticket {
-            out.send_before_commit.push(Send::ConsistentSnapshot {
+            out.send_before_commit.push(Send::ConsistentSnapshotResponse {
                 ticket,
                 reply: ConsistentSnapshotReply::RetryLater("the pause was too short".into()),
             });
@@ -384,8 +384,8 @@ impl ConsistentSnapshots {
 
     /// Releases the view of a consistent snapshot, and fails its pending `Resume`, if any.
     pub fn release(&mut self, id: ConsistentSnapshotId, out: &mut StoreReady) {
-        if let Some(ticket) = self.pinned.remove(&id).and_then(|snapshot| snapshot.ticket) {
-            out.send_before_commit.push(Send::ConsistentSnapshot { ticket, reply: ConsistentSnapshotReply::NotFound });
+        if let Some(ticket) = self.pinned.remove(&id).and_then(|snapshot| snapshot.resume_request_ticket) {
+            out.send_before_commit.push(Send::ConsistentSnapshotResponse { ticket, reply: ConsistentSnapshotReply::NotFound });
         }
     }
 
@@ -417,7 +417,7 @@ impl ConsistentSnapshots {
         if snapshot.awaiting_leader_confirmation.is_empty() {
             return Some(snapshot.shard_ranges_reply());
         }
-        snapshot.ticket = Some(ticket);
+        snapshot.resume_request_ticket = Some(ticket);
         None
     }
 
@@ -428,16 +428,16 @@ impl ConsistentSnapshots {
             self.pinned.values_mut().find(|snapshot| snapshot.awaiting_leader_confirmation.contains_key(&token))?;
         let shard_view = snapshot.awaiting_leader_confirmation.remove(&token).filter(|_| is_confirmed);
         snapshot.shard_views.extend(shard_view.map(|shard_view| (shard_view.range.start.clone(), shard_view)));
-        let ticket = snapshot.ticket.take_if(|_| snapshot.awaiting_leader_confirmation.is_empty())?;
-        Some(Send::ConsistentSnapshot { ticket, reply: snapshot.shard_ranges_reply() })
+        let ticket = snapshot.resume_request_ticket.take_if(|_| snapshot.awaiting_leader_confirmation.is_empty())?;
+        Some(Send::ConsistentSnapshotResponse { ticket, reply: snapshot.shard_ranges_reply() })
     }
 
     /// Returns whether the view for the current write pause should be pinned now: all leaders have applied their logs,
     /// or half of the pause has elapsed.
-    pub fn is_view_due(&self, replicas: &Replicas) -> bool {
+    pub fn should_pin_view(&self, replicas: &Replicas) -> bool {
         let is_applied =
             || replicas.groups().all(|(_, group)| !group.is_leader() || group.fully_applied_position().is_some());
-        self.pause.as_ref().is_some_and(|pause| pause.ticket.is_some() && (pause.must_pin_view_now || is_applied()))
+        self.write_pause.as_ref().is_some_and(|pause| pause.ticket.is_some() && (pause.must_pin_view_now || is_applied()))
     }
 
     /// Pins `view` for the current write pause. The view must contain everything that the raft groups have applied.
@@ -447,16 +447,16 @@ impl ConsistentSnapshots {
         &mut self,
         view: &View,
         time_of: impl Fn(&Replica, Instant) -> Option<u64>,
-        ttls: &Ttls,
+        ttls: &TtlScheduler,
         replicas: &Replicas,
         cx: &mut Context,
     ) {
-        let pause = self.pause.as_mut().expect("write pause is waiting for its view");
+        let pause = self.write_pause.as_mut().expect("write pause is waiting for its view");
         let candidates = replicas.iter().filter_map(|replica| {
-            let group = replica.active()?;
+            let group = replica.active_group()?;
             let log_position = group.fully_applied_position()?;
             let machine = group.machine().filter(|machine| machine.is_serving())?;
-            let time = time_of(replica, pause.since)?.max(machine.time());
+            let time = time_of(replica, pause.started_at)?.max(machine.shard_time_millis());
             let range = &machine.shard().range;
             let mut known = replica.locked_keys(range).cloned();
             let locked = known.by_ref().take(LISTED_LOCKS_MAX.get()).collect();
@@ -472,24 +472,24 @@ impl ConsistentSnapshots {
                 ttl_clock_millis: time,
                 unix_millis: machine.unix_millis_upper_bound(time),
                 revision: machine.revision(),
-                locked,
+                locked_keys: locked,
                 more_locks_from,
             })
         });
         let snapshot = PinnedSnapshot {
             view: PinnedView::new(view),
             purpose: pause.purpose,
-            since: cx.now,
+            pinned_at: cx.now,
             candidate_shards: Some(candidates.collect()),
             awaiting_leader_confirmation: BTreeMap::new(),
             shard_views: BTreeMap::new(),
-            ticket: None,
+            resume_request_ticket: None,
             last_request_at: cx.now,
         };
         let ticket = pause.ticket.take().expect("write pause is waiting for its view");
         let id = pause.snapshot_id;
         self.insert_pinned(id, snapshot, cx);
-        cx.out.send_before_commit.push(Send::ConsistentSnapshot { ticket, reply: ConsistentSnapshotReply::Paused });
+        cx.out.send_before_commit.push(Send::ConsistentSnapshotResponse { ticket, reply: ConsistentSnapshotReply::Paused });
     }
 
     /// Queues a request for rows until the next ready cycle. Returns a rejection if the queue is full.
@@ -516,7 +516,7 @@ impl ConsistentSnapshots {
 
     /// Creates the read job for a request from [`Self::next_page_request`]. If the snapshot no longer serves the key,
     /// rejects the request and returns `None`.
-    pub fn begin_page(
+    pub fn begin_page_read(
         &self,
         request: QueuedPageRequest,
         view: Option<View>,
@@ -525,16 +525,16 @@ impl ConsistentSnapshots {
         let QueuedPageRequest { ticket, id, step } = request;
         let key = match &step {
             ConsistentSnapshotStep::CommittedWrites(owner) => &owner.primary[..],
-            ConsistentSnapshotStep::Page { range, .. }
-            | ConsistentSnapshotStep::ReversePage { range, .. }
-            | ConsistentSnapshotStep::KeysPage { range, .. }
+            ConsistentSnapshotStep::ReadPage { range, .. }
+            | ConsistentSnapshotStep::ReadReversePage { range, .. }
+            | ConsistentSnapshotStep::ReadKeysPage { range, .. }
             | ConsistentSnapshotStep::LockedKeys(range) => &range.start,
             ConsistentSnapshotStep::Rows { keys, .. } => &keys[0],
             _ => unreachable!("only steps that read rows are queued"),
         };
         let Some((shard_view, view)) = self.pinned.get(&id).and_then(|snapshot| snapshot.shard_view(key)).zip(view)
         else {
-            out.send_before_commit.push(Send::ConsistentSnapshot { ticket, reply: ConsistentSnapshotReply::NotFound });
+            out.send_before_commit.push(Send::ConsistentSnapshotResponse { ticket, reply: ConsistentSnapshotReply::NotFound });
             return None;
         };
         Some(SnapshotPageJob {
@@ -548,13 +548,13 @@ impl ConsistentSnapshots {
     }
 
     /// Builds the response from a finished page read. A corrupt row releases the consistent snapshot.
-    pub fn finish_page(
+    pub fn finish_page_read(
         &mut self,
         read: SnapshotPageResult,
         corrupt_values: &CorruptionTracker,
         out: &mut StoreReady,
     ) -> Result<PageResponse, EngineError> {
-        let SnapshotPageResult { ticket, snapshot_id, shard, reply, bytes } = read;
+        let SnapshotPageResult { ticket, snapshot_id, shard, reply, row_bytes: bytes } = read;
         let shard_view = self
             .pinned
             .get(&snapshot_id)
@@ -581,7 +581,7 @@ impl ConsistentSnapshots {
             }
             Ok(reply) => reply?,
         };
-        Ok(PageResponse { reply: Send::ConsistentSnapshot { ticket, reply }, bytes, corruption })
+        Ok(PageResponse { reply: Send::ConsistentSnapshotResponse { ticket, reply }, row_bytes: bytes, corruption })
     }
 
     /// Releases the views of all consistent snapshots.
@@ -593,7 +593,7 @@ impl ConsistentSnapshots {
     pub fn tick(&mut self, now: Instant, is_disk_full: bool, out: &mut StoreReady) {
         let expired = self.pinned.iter_mut().filter_map(|(id, snapshot)| {
             snapshot.view.tick();
-            let timeout = if snapshot.candidate_shards.is_some() { RESUME_TIMEOUT } else { IDLE_TIMEOUT };
+            let timeout = if snapshot.candidate_shards.is_some() { PAUSED_SNAPSHOT_IDLE_TIMEOUT } else { SNAPSHOT_IDLE_TIMEOUT };
             // Release a snapshot for its age only if the disk is full. Its pinned view keeps disk space from being
             // reused, but a large backup legitimately needs its snapshot for a long time.
             (snapshot.view.is_expired() && is_disk_full || now.since(snapshot.last_request_at) > timeout).then_some(*id)
@@ -603,8 +603,8 @@ impl ConsistentSnapshots {
 
     /// Returns whether the next ready cycle can read a requested page, or must pin the view for a write pause.
     #[inline]
-    pub fn has_work(&self, replicas: &Replicas, readers: &Readers) -> bool {
-        !self.page_requests.is_empty() && readers.has_room_for_page() || self.is_view_due(replicas)
+    pub fn has_work(&self, replicas: &Replicas, readers: &ReadJobScheduler) -> bool {
+        !self.page_requests.is_empty() && readers.has_room_for_page() || self.should_pin_view(replicas)
     }
 
     /// Fails the pending leadership confirmations of `shard`, whose raft group is gone.
@@ -629,7 +629,7 @@ impl ConsistentSnapshots {
     pub fn check_invariants(&self) {
         for (id, snapshot) in &self.pinned {
             invariant!(
-                snapshot.ticket.is_none() == snapshot.awaiting_leader_confirmation.is_empty(),
+                snapshot.resume_request_ticket.is_none() == snapshot.awaiting_leader_confirmation.is_empty(),
                 "consistent snapshot {id}: Resume must be pending exactly while confirmations are"
             );
         }
@@ -652,22 +652,22 @@ mod tests {
             purpose: SnapshotPurpose::User,
             ticket: Some(Ticket(7)),
             must_pin_view_now: false,
-            since: at(0),
-            until: at(10),
+            started_at: at(0),
+            ends_at: at(10),
             writes: vec![],
             deferred_operator_commands: BTreeMap::new(),
         };
-        let mut snapshots = ConsistentSnapshots { pause: Some(pause), ..ConsistentSnapshots::default() };
+        let mut snapshots = ConsistentSnapshots { write_pause: Some(pause), ..ConsistentSnapshots::default() };
         let mut out = StoreReady::default();
 
         assert!(!snapshots.on_pause_timer(other, true) && !snapshots.on_pause_timer(snapshot_id, false));
-        assert!(snapshots.end_pause(other, at(5), &mut out).is_empty() && snapshots.is_paused());
+        assert!(snapshots.end_write_pause(other, at(5), &mut out).is_empty() && snapshots.is_paused());
         assert_eq!([snapshots.overdue_pause(at(9)), snapshots.overdue_pause(at(10))], [None, Some(snapshot_id)]);
-        assert!(snapshots.end_pause(snapshot_id, at(10), &mut out).is_empty() && !snapshots.is_paused());
+        assert!(snapshots.end_write_pause(snapshot_id, at(10), &mut out).is_empty() && !snapshots.is_paused());
         assert_eq!(snapshots.next_pause_allowed_at, at(100));
         assert_matches!(
             out.send_before_commit[..],
-            [Send::ConsistentSnapshot { ticket: Ticket(7), reply: ConsistentSnapshotReply::RetryLater(_) }]
+            [Send::ConsistentSnapshotResponse { ticket: Ticket(7), reply: ConsistentSnapshotReply::RetryLater(_) }]
         );
     }
 }

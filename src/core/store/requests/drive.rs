@@ -16,31 +16,31 @@ impl Store {
     /// Restarts a request that waited for a lock or a write pause. Uses the current epoch, since the shard may have
     /// split meanwhile.
     fn restart_request(&mut self, request: PendingDataRequest) {
-        self.cx.waiting.unpark(&request);
+        self.cx.pending_requests.unpark(&request);
         let epoch_version = self.replicas.descriptor(request.shard).map_or(0, |here| here.epoch.version);
         self.begin_or_refuse(request, epoch_version);
     }
 
     /// Reports locks that have been held for too long, and restarts the requests that waited for released keys.
-    pub(in crate::store) fn work_on_locks(&mut self, view: &View) -> Result<(), EngineError> {
+    pub(in crate::store) fn process_pending_lock_work(&mut self, view: &View) -> Result<(), EngineError> {
         let mut failed = Vec::new();
         // Blocking is acceptable: these rows were written or read a moment ago, so they are likely cached.
         let reports = BlockingMode::Blocking
-            .run(|| self.jobs.locks.take_overdue(&mut self.replicas, view, self.cx.now, &mut failed))?;
+            .run(|| self.jobs.lock_scheduler.take_overdue(&mut self.replicas, view, self.cx.now, &mut failed))?;
         self.quarantine_all(failed);
         self.cx.out.send_before_commit.extend(reports);
-        while let Some((shard, key, reads)) = self.jobs.locks.next_ready_queue(&mut self.replicas, &mut self.cx) {
+        while let Some((shard, key, reads)) = self.jobs.lock_scheduler.next_ready_queue(&mut self.replicas, &mut self.cx) {
             for read in reads {
                 self.restart_request(read);
             }
             while let Some(write) = self.replicas[shard].next_queued_write(&key) {
                 let is_lock = matches!(&write.op, Op::Txn(op) if matches!(**op, TxnOp::Lock(_)));
                 let ticket = write.ticket;
-                let before = self.cx.waiting.count_of(shard);
+                let before = self.cx.pending_requests.count_of(shard);
                 self.restart_request(write);
                 // Block the key's wait queue only if the lock request was proposed to raft, rather than refused or
                 // queued for another key. Only a proposal increases the shard's count of pending requests.
-                if is_lock && self.cx.waiting.count_of(shard) > before {
+                if is_lock && self.cx.pending_requests.count_of(shard) > before {
                     self.replicas[shard].block_queue_on(&key, ticket);
                 }
             }
@@ -56,14 +56,14 @@ impl Store {
 
     #[inline]
     pub(in crate::store) fn may_read_page(&self) -> bool {
-        self.has_response_budget() && self.jobs.readers.has_room_for_page()
+        self.has_response_budget() && self.jobs.background_reads.has_room_for_page()
     }
 
     pub(in crate::store) fn send_page(&mut self, page: PageResponse) {
         if let Some((shard, reason)) = page.corruption {
             self.quarantine(shard, reason);
         }
-        self.cycle.response_bytes += page.bytes;
+        self.cycle.response_bytes += page.row_bytes;
         self.cx.out.send_before_commit.push(page.reply);
     }
 
@@ -75,10 +75,10 @@ impl Store {
     ) {
         self.jobs.consistent_snapshots.keep_alive(id, self.cx.now);
         let reply = match step {
-            ConsistentSnapshotStep::Pause(length, true) => {
+            ConsistentSnapshotStep::PauseWrites(length, true) => {
                 self.pause_for_snapshot(ticket, id, length, SnapshotPurpose::Admin)
             }
-            ConsistentSnapshotStep::Pause(length, false) => {
+            ConsistentSnapshotStep::PauseWrites(length, false) => {
                 self.pause_for_snapshot(ticket, id, length, SnapshotPurpose::User)
             }
             ConsistentSnapshotStep::PauseForSharedSnapshot(length) => {
@@ -91,23 +91,23 @@ impl Store {
                 let purpose = if is_admin { SnapshotPurpose::Admin } else { SnapshotPurpose::User };
                 Some(self.jobs.consistent_snapshots.copy_shared_snapshot(shared, id, purpose, &self.cx))
             }
-            ConsistentSnapshotStep::ResumeWrites => self.resume_after_snapshot(ticket, id),
+            ConsistentSnapshotStep::ResumeWrites => self.resume_writes_after_snapshot(ticket, id),
             ConsistentSnapshotStep::ShardViews => Some(self.jobs.consistent_snapshots.served_ranges(id)),
             ConsistentSnapshotStep::Release => {
-                self.end_pause(id);
+                self.end_write_pause(id);
                 self.jobs.consistent_snapshots.release(id, &mut self.cx.out);
                 Some(ConsistentSnapshotReply::NotFound)
             }
             ConsistentSnapshotStep::ListShardRevisions => {
                 self.jobs.history_budget.keep_for_backup(&mut self.replicas, self.cx.now);
-                Some(self.jobs.consistent_snapshots.revisions(id, &self.cx))
+                Some(self.jobs.consistent_snapshots.shard_revisions_reply(id, &self.cx))
             }
             ConsistentSnapshotStep::ChangedKeys { range, after } => {
                 Some(self.jobs.consistent_snapshots.changed_keys(id, &range, after, &self.replicas))
             }
-            ConsistentSnapshotStep::Page { .. }
-            | ConsistentSnapshotStep::ReversePage { .. }
-            | ConsistentSnapshotStep::KeysPage { .. }
+            ConsistentSnapshotStep::ReadPage { .. }
+            | ConsistentSnapshotStep::ReadReversePage { .. }
+            | ConsistentSnapshotStep::ReadKeysPage { .. }
             | ConsistentSnapshotStep::CommittedWrites(_)
             | ConsistentSnapshotStep::LockedKeys(_)
             | ConsistentSnapshotStep::Rows { .. } => {
@@ -115,7 +115,7 @@ impl Store {
             }
         };
         if let Some(reply) = reply {
-            self.cx.out.send_before_commit.push(Send::ConsistentSnapshot { ticket, reply });
+            self.cx.out.send_before_commit.push(Send::ConsistentSnapshotResponse { ticket, reply });
         }
     }
 
@@ -131,14 +131,14 @@ impl Store {
         if refusal.is_none() {
             // Propose the removal of expired keys first, since nothing is proposed during the pause.
             self.expire_before_snapshot();
-            self.jobs.consistent_snapshots.begin_pause(ticket, id, purpose, length, self.cx.now);
+            self.jobs.consistent_snapshots.begin_write_pause(ticket, id, purpose, length, self.cx.now);
         }
         refusal
     }
 
-    pub(in crate::store) fn end_pause(&mut self, id: ConsistentSnapshotId) {
+    pub(in crate::store) fn end_write_pause(&mut self, id: ConsistentSnapshotId) {
         let orders = self.jobs.consistent_snapshots.take_deferred_operator_commands(id);
-        for write in self.jobs.consistent_snapshots.end_pause(id, self.cx.now, &mut self.cx.out) {
+        for write in self.jobs.consistent_snapshots.end_write_pause(id, self.cx.now, &mut self.cx.out) {
             self.restart_request(write);
         }
         // Run Prophet's orders after the writes: an order may start a leadership transfer, during which the leader
@@ -150,7 +150,7 @@ impl Store {
 
     /// Handles the `Resume` step of a consistent snapshot, and ends its write pause. For each shard whose raft log has
     /// not changed during the pause, asks a quorum to confirm that this store is still the leader.
-    fn resume_after_snapshot(&mut self, ticket: Ticket, id: ConsistentSnapshotId) -> Option<ConsistentSnapshotReply> {
+    fn resume_writes_after_snapshot(&mut self, ticket: Ticket, id: ConsistentSnapshotId) -> Option<ConsistentSnapshotReply> {
         let Some(candidates) = self.jobs.consistent_snapshots.take_candidate_shard_views(id) else {
             return Some(ConsistentSnapshotReply::NotFound);
         };
@@ -158,7 +158,7 @@ impl Store {
         for candidate in candidates {
             let shard = candidate.shard();
             let token = self.cx.proposal_tokens.issue();
-            let is_same = candidate.has_same_log(&self.replicas);
+            let is_same = candidate.is_log_unchanged(&self.replicas);
             probe!(ConsistentSnapshots, !is_same, "the log of a shard changes during the pause of a cut");
             planted!(ConsistentSnapshotWithChangedLog, let is_same = true);
             if !is_same {
@@ -179,14 +179,14 @@ impl Store {
         }
         // Resume the paused writes only now, after checking that no shard's raft log has grown since the snapshot's
         // view was pinned. The resumed writes append to those logs, and would make that check fail.
-        self.end_pause(id);
+        self.end_write_pause(id);
         self.jobs.consistent_snapshots.await_confirmations(ticket, id, confirming)
     }
 
     /// Pins the view for a write pause if it is due, and reads requested snapshot pages. `view` must contain everything
     /// that the raft groups have applied.
     pub(in crate::store) fn work_on_consistent_snapshots(&mut self, view: &View) -> Result<(), EngineError> {
-        if self.jobs.consistent_snapshots.is_view_due(&self.replicas) {
+        if self.jobs.consistent_snapshots.should_pin_view(&self.replicas) {
             // Ignore expired keys on a full disk: they cannot be removed, and a backup must still be possible.
             let is_disk_full = self.has_no_space_for_entries();
             let ttls = &self.jobs.ttls;
@@ -201,7 +201,7 @@ impl Store {
             && let Some((request, pinned)) = self.jobs.consistent_snapshots.next_page_request()
         {
             planted!(ConsistentSnapshotReadsLatest, let pinned = Some(view.clone()));
-            if let Some(page) = self.jobs.consistent_snapshots.begin_page(request, pinned, &mut self.cx.out) {
+            if let Some(page) = self.jobs.consistent_snapshots.begin_page_read(request, pinned, &mut self.cx.out) {
                 self.read_page(page.shard(), || ReadOutput::ConsistentSnapshotPage(page.read()))?;
             }
         }

@@ -21,14 +21,14 @@ use crate::{
     shard::NotOwned,
     store::{
         Send, StoreConfig, StoreReady, Ticket, context::Context, corruption::CorruptionTracker, io::PageResponse,
-        lifecycle::replica::Replicas, pinned_view::PinnedView, readers::Readers,
+        lifecycle::replica::Replicas, pinned_view::PinnedView, readers::ReadJobScheduler,
     },
     types::{Incarnation, ShardId, StoreId},
     wire::{DataReply, OpResult, PinnedViewId, Refusal, RefusalCause},
 };
 
 /// The number of ticks without a page request after which an export's view is released. Ten seconds by default.
-const IDLE_TICKS_MAX: u64 = 100;
+const EXPORT_IDLE_TICKS_MAX: u64 = 100;
 
 /// A pending request for the next page of an export.
 struct ExportPageRequest {
@@ -38,21 +38,21 @@ struct ExportPageRequest {
 }
 
 /// An export in progress, with the view that it has pinned for its remaining pages.
-struct Export {
+struct ActiveExport {
     shard: ShardId,
     view: PinnedView,
     /// The time on the shard's TTL clock when the view was pinned, if the pages include TTLs.
     ttl_clock_millis: Option<u64>,
     /// An upper bound for the Unix time in milliseconds at which the shard's TTL clock showed `time`. See
     /// [`crate::wire::Exported::ttl_base_unix_millis`].
-    unix_millis: Option<u64>,
+    ttl_base_unix_millis: Option<u64>,
     pending_request: Option<ExportPageRequest>,
 }
 
 /// The exports in progress, keyed by the number of their view.
 #[derive(Default)]
 pub struct Exports {
-    in_progress: BTreeMap<u64, Export>,
+    in_progress: BTreeMap<u64, ActiveExport>,
     started_count: u64,
 }
 
@@ -70,7 +70,7 @@ impl Exports {
     /// Returns whether this store has pinned the view `held`. View numbers are only unique within one store, and only
     /// until it restarts.
     pub fn has_view(&self, held: PinnedViewId, cx: &Context) -> bool {
-        (held.store, held.incarnation) == (cx.id, cx.incarnation) && self.in_progress.contains_key(&held.number)
+        (held.store, held.incarnation) == (cx.store_id, cx.incarnation) && self.in_progress.contains_key(&held.number)
     }
 
     /// Finishes the first page of an export: adds its Unix timestamp, and pins `view` if more pages follow. Any other
@@ -86,10 +86,10 @@ impl Exports {
         config: &StoreConfig,
     ) -> DataReply {
         let DataReply::Done(OpResult::Exported(page)) = &mut reply else { return reply };
-        let time = page.ttls.is_some().then_some(time);
+        let time = page.ttl_millis_by_row_index.is_some().then_some(time);
         let unix_millis = time.and_then(|time| replicas.group(shard)?.machine()?.unix_millis_upper_bound(time));
         page.ttl_base_unix_millis = unix_millis;
-        if page.next.is_none() {
+        if page.next_page_cursor.is_none() {
             return reply;
         }
         if self.len() >= config.snapshots_max.div_ceil(2) {
@@ -97,7 +97,7 @@ impl Exports {
         }
         self.started_count += 1;
         let export =
-            Export { shard, view: PinnedView::new(view), ttl_clock_millis: time, unix_millis, pending_request: None };
+            ActiveExport { shard, view: PinnedView::new(view), ttl_clock_millis: time, ttl_base_unix_millis: unix_millis, pending_request: None };
         let before = self.in_progress.insert(self.started_count, export);
         assert!(before.is_none(), "duplicate export number");
         reply
@@ -137,7 +137,7 @@ impl Exports {
     }
 
     /// Creates the read job for the export that [`Self::next_page_request`] returned.
-    pub fn begin_page(&mut self, number: u64, view: View, replicas: &Replicas, cx: &Context) -> ExportPageJob {
+    pub fn begin_page_read(&mut self, number: u64, view: View, replicas: &Replicas, cx: &Context) -> ExportPageJob {
         let export = self.in_progress.get_mut(&number).expect("export has a pending page request");
         let ExportPageRequest { ticket, from, bytes_max } =
             export.pending_request.take().expect("export has a pending page request");
@@ -152,27 +152,27 @@ impl Exports {
             !replicas.group(export.shard).is_some_and(|group| group.is_leader()),
             "an export outlives the leadership of its replica"
         );
-        let held = PinnedViewId { store: cx.id, incarnation: cx.incarnation, number };
+        let held = PinnedViewId { store: cx.store_id, incarnation: cx.incarnation, number };
         ExportPageJob {
             ticket,
             view_id: held,
             shard: export.shard,
             from,
             bytes_max,
-            time: export.ttl_clock_millis,
+            ttl_clock_millis: export.ttl_clock_millis,
             view,
         }
     }
 
     /// Builds the response from a finished page read. The last page releases the export's view.
-    pub fn finish_page(
+    pub fn finish_page_read(
         &mut self,
         read: ExportPageResult,
         corrupt_values: &CorruptionTracker,
     ) -> Result<PageResponse, EngineError> {
         let ExportPageResult { ticket, pinned_view_id: held, reply } = read;
         let refused = |refusal| PageResponse {
-            bytes: 0,
+            row_bytes: 0,
             reply: Send::Reply { ticket, reply: DataReply::Refused(refusal) },
             corruption: None,
         };
@@ -194,14 +194,14 @@ impl Exports {
             }),
         };
         if let DataReply::Done(OpResult::Exported(page)) = &mut reply {
-            page.ttl_base_unix_millis = export.unix_millis;
+            page.ttl_base_unix_millis = export.ttl_base_unix_millis;
         }
         // After the last page, end the export and release its view, unless the router has requested that page again
         // while it was being read.
         if !has_more(&reply) && export.pending_request.is_none() {
             self.in_progress.remove(&held.number);
         }
-        Ok(PageResponse { bytes: response_bytes(&reply), reply: Send::Reply { ticket, reply }, corruption })
+        Ok(PageResponse { row_bytes: response_bytes(&reply), reply: Send::Reply { ticket, reply }, corruption })
     }
 
     /// Releases the views of all exports, and rejects their pending requests.
@@ -220,13 +220,13 @@ impl Exports {
     pub fn tick(&mut self) {
         self.in_progress.retain(|_, export| {
             export.view.tick();
-            export.pending_request.is_some() || !export.view.is_expired() && export.view.idle_ticks() < IDLE_TICKS_MAX
+            export.pending_request.is_some() || !export.view.is_expired() && export.view.idle_ticks() < EXPORT_IDLE_TICKS_MAX
         });
     }
 
     /// Returns whether the next ready cycle can read a requested page.
     #[inline]
-    pub fn has_work(&self, readers: &Readers) -> bool {
+    pub fn has_work(&self, readers: &ReadJobScheduler) -> bool {
         self.in_progress.values().any(|export| export.pending_request.is_some()) && readers.has_room_for_page()
     }
 
@@ -245,5 +245,5 @@ impl Exports {
 }
 
 fn has_more(reply: &DataReply) -> bool {
-    matches!(reply, DataReply::Done(OpResult::Exported(page)) if page.next.is_some())
+    matches!(reply, DataReply::Done(OpResult::Exported(page)) if page.next_page_cursor.is_some())
 }

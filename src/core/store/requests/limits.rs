@@ -18,7 +18,7 @@ pub fn check_load(op: &Op, waiting: &PendingDataRequests, config: &StoreConfig) 
     // Never reject a request that finishes a transaction or a merge. The pending requests may be waiting for the locks
     // that it releases, or for a transaction that needs the keys of the shard being merged.
     let is_exempt = matches!(op, Op::Txn(op) if op.finishes_txn())
-        || matches!(op, Op::Range(op) if matches!(**op, RangeOp::Absorb { .. }));
+        || matches!(op, Op::Range(op) if matches!(**op, RangeOp::AbsorbRightNeighbour { .. }));
     // Give small writes extra room, so that large ones cannot starve them.
     let limit = config.requests_bytes_max;
     let limit = if op.bytes() <= limit / SMALL_WRITE_SIZE_DIVISOR {

@@ -17,7 +17,7 @@ use crate::{
 pub struct KnownLock {
     pub owner: LockOwner,
     /// When this leader learned of the lock.
-    pub since: Instant,
+    pub first_seen_at: Instant,
     /// When the lock is next reported to the node as held for too long.
     pub next_overdue_report_at: Instant,
     /// Whether the release of the lock has been proposed.
@@ -46,7 +46,7 @@ impl LockQueue {
 
     /// Returns whether a new write can skip the queue: the lock's release is already proposed, and no other request is
     /// waiting.
-    pub fn can_bypass(&self) -> bool {
+    pub fn can_write_skip_queue(&self) -> bool {
         let can_bypass = self.lock.as_ref().is_some_and(|lock| lock.is_releasing) && !self.has_requests();
         probe!(Transactions, can_bypass, "a write follows the release of its key into the log");
         can_bypass
@@ -59,7 +59,7 @@ impl LockQueue {
 
 /// The term and epoch version in which a shard's wait queues are valid.
 #[derive(Clone, Copy, PartialEq)]
-pub struct Leadership {
+pub struct LockQueueLeadership {
     pub term: u64,
     /// The shard's epoch version, which changes with its range.
     pub epoch_version: u64,
@@ -67,6 +67,6 @@ pub struct Leadership {
 
 /// The queues of requests that wait for locked keys in one shard.
 pub struct ShardLockQueues {
-    pub leadership: Leadership,
+    pub leadership: LockQueueLeadership,
     pub by_key: BTreeMap<Bytes, LockQueue>,
 }

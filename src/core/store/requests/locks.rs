@@ -19,7 +19,7 @@ use std::{
 use bytes::Bytes;
 
 use super::{
-    lock_queues::{KnownLock, Leadership, LockQueue, ShardLockQueues},
+    lock_queues::{KnownLock, LockQueueLeadership, LockQueue, ShardLockQueues},
     waiting::{PendingDataRequest, WaitState},
 };
 use crate::{
@@ -34,7 +34,7 @@ use crate::{
         lifecycle::replica::{Replica, Replicas},
     },
     types::{Instant, KeyRange, ShardId},
-    wire::{DataReply, LockOwner, LockRequest, LongLock, Op, Refusal, RefusalCause, TxnId, TxnOp, TxnReply},
+    wire::{DataReply, LockOwner, LockRequest, LongHeldLock, Op, Refusal, RefusalCause, TxnId, TxnOp, TxnReply},
 };
 
 /// The age at which a lock is reported to the node, which then checks whether its transaction is still running.
@@ -56,10 +56,10 @@ impl Replica {
 
     /// Returns the term and epoch version for which lock wait queues are currently valid, or `None` if this replica
     /// does not lead or its shard is frozen for a merge.
-    fn lock_leadership(&self) -> Option<Leadership> {
+    fn leadership_for_lock_queues(&self) -> Option<LockQueueLeadership> {
         let group = self.group().filter(|group| group.is_leader())?;
         let machine = group.machine().filter(|own| !own.is_frozen())?;
-        Some(Leadership { term: group.leadership().1, epoch_version: machine.shard().epoch.version })
+        Some(LockQueueLeadership { term: group.leadership().1, epoch_version: machine.shard().epoch.version })
     }
 
     /// Returns whether `key` is in the shard's range, as this replica has applied it.
@@ -69,9 +69,9 @@ impl Replica {
 
     /// Rejects the requests that wait for keys which this replica no longer leads, after an election, a split, or the
     /// start of a merge.
-    pub fn revalidate_queues(&mut self, cx: &mut Context) {
+    pub fn prune_stale_lock_queues(&mut self, cx: &mut Context) {
         let Some(before) = self.locks.as_ref().map(|queues| queues.leadership) else { return };
-        let current = self.lock_leadership();
+        let current = self.leadership_for_lock_queues();
         if current == Some(before) {
             return;
         }
@@ -108,8 +108,8 @@ impl Replica {
 
     /// Returns the wait queue for `key`, and creates it if needed. Returns `None` unless this store leads the key.
     fn queue_or_insert(&mut self, key: Bytes, cx: &mut Context) -> Option<&mut LockQueue> {
-        self.revalidate_queues(cx);
-        let leadership = self.lock_leadership().filter(|_| self.owns_key(&key))?;
+        self.prune_stale_lock_queues(cx);
+        let leadership = self.leadership_for_lock_queues().filter(|_| self.owns_key(&key))?;
         let queues = self.locks.get_or_insert(ShardLockQueues { leadership, by_key: BTreeMap::new() });
         Some(queues.by_key.entry(key).or_default())
     }
@@ -120,7 +120,7 @@ impl Replica {
         if let Some(queue) = self.queue_or_insert(key, cx).filter(|queue| !queue.is_locked_by(Some(owner.id))) {
             queue.lock = Some(KnownLock {
                 owner: owner.clone(),
-                since: now,
+                first_seen_at: now,
                 next_overdue_report_at: now + REPORT_LOCK_OLDER_THAN,
                 is_releasing: false,
             });
@@ -136,8 +136,8 @@ impl Replica {
     pub fn check_locks(&mut self, request: &mut PendingDataRequest, cx: &mut Context) -> LockDecision {
         let Some(queues) = &self.locks else { return LockDecision::Propose };
         let is_blocked = |key: &Bytes, id| {
-            let was_dequeued = matches!(&request.wait_state, WaitState::DequeuedFrom(own) if own == key);
-            queues.by_key.get(key).is_some_and(|queue| !queue.is_locked_by(id) && !was_dequeued && !queue.can_bypass())
+            let was_dequeued = matches!(&request.wait_state, WaitState::DequeuedFromLockQueue(own) if own == key);
+            queues.by_key.get(key).is_some_and(|queue| !queue.is_locked_by(id) && !was_dequeued && !queue.can_write_skip_queue())
         };
         let blocked_key = match &mut request.op {
             Op::Write(write) => Some(&write.key).filter(|key| is_blocked(key, None)).cloned(),
@@ -189,7 +189,7 @@ impl Replica {
     /// key for just as long. If the node is alive, it resends the requests, which regain their positions because the
     /// queue is ordered by deadline.
     fn refuse_coordinator_requests(&mut self, key: &[u8], id: TxnId, cx: &mut Context) {
-        let is_overdue = |lock: &KnownLock| lock.owner.id == id && cx.now.since(lock.since) >= REPORT_LOCK_OLDER_THAN;
+        let is_overdue = |lock: &KnownLock| lock.owner.id == id && cx.now.since(lock.first_seen_at) >= REPORT_LOCK_OLDER_THAN;
         let Some(queue) = self.queue_mut(key).filter(|queue| queue.lock.as_ref().is_some_and(is_overdue)) else {
             return;
         };
@@ -215,7 +215,7 @@ impl Replica {
             queue.writes.values().all(|other| write.deadline <= other.deadline),
             "{shard}: dequeued a write ahead of one with an earlier deadline"
         );
-        Some(PendingDataRequest { wait_state: WaitState::DequeuedFrom(key.clone()), ..write })
+        Some(PendingDataRequest { wait_state: WaitState::DequeuedFromLockQueue(key.clone()), ..write })
     }
 
     /// Blocks the wait queue until the write from [`Self::next_queued_write`], which was proposed and will lock the
@@ -288,12 +288,12 @@ impl LockScheduler {
         }
         // Reject the write now if its deadline may pass before the next tick checks the queue. Otherwise the sender
         // would time out without learning that the write had no effect.
-        if !request.op.is_idempotent() && request.deadline < deadline_cutoff(cx) {
+        if !request.op.is_idempotent() && request.deadline < queued_request_deadline_cutoff(cx) {
             return Some(Send::Reply { ticket, reply: DataReply::Refused(RefusalCause::Locked.into()) });
         }
         probe!(Transactions, request.op.is_read(), "a read waits for a held key");
         probe!(Transactions, !request.op.is_read(), "a write waits for a held key");
-        cx.waiting.park(&request);
+        cx.pending_requests.park(&request);
         let queue = replica.queue_mut(&key).expect("queue was just created");
         match request.op.is_read() {
             true => queue.reads.push(request),
@@ -308,7 +308,7 @@ impl LockScheduler {
     /// Unblocks the wait queue that `request` came from, because its proposal has a result.
     #[inline]
     pub fn wake_queue_of(&mut self, replica: &mut Replica, request: &PendingDataRequest) {
-        let WaitState::DequeuedFrom(key) = &request.wait_state else { return };
+        let WaitState::DequeuedFromLockQueue(key) = &request.wait_state else { return };
         if let Some(queue) = replica.queue_mut(key).filter(|queue| queue.in_flight_lock_request == Some(request.ticket))
         {
             queue.in_flight_lock_request = None;
@@ -346,16 +346,16 @@ impl LockScheduler {
     /// Rejects queued requests shortly before their deadlines, while their senders are still waiting, and marks
     /// long-held locks for reporting.
     pub fn tick(&mut self, replicas: &mut Replicas, cx: &mut Context) {
-        let cutoff = deadline_cutoff(cx);
+        let cutoff = queued_request_deadline_cutoff(cx);
         let mut expiring = Vec::new();
         for replica in replicas.iter_mut() {
             let shard = replica.shard;
-            replica.revalidate_queues(cx);
+            replica.prune_stale_lock_queues(cx);
             replica.locks.take_if(|queues| queues.by_key.is_empty());
             let Some(queues) = &mut replica.locks else { continue };
             for (key, queue) in &mut queues.by_key {
                 assert!(
-                    queue.writes.len() + queue.reads.len() <= cx.waiting.len(),
+                    queue.writes.len() + queue.reads.len() <= cx.pending_requests.len(),
                     "{shard}: lock queue holds more requests than are pending"
                 );
                 expiring
@@ -386,7 +386,7 @@ impl LockScheduler {
     ) -> Option<(ShardId, Bytes, Vec<PendingDataRequest>)> {
         while let Some((shard, key)) = self.ready_queues.pop_first() {
             let Some(replica) = replicas.get_mut(shard) else { continue };
-            replica.revalidate_queues(cx);
+            replica.prune_stale_lock_queues(cx);
             if let Some(queue) = replica.queue_mut(&key) {
                 return Some((shard, key, std::mem::take(&mut queue.reads)));
             }
@@ -413,14 +413,14 @@ impl LockScheduler {
             let Some(replica) = replicas.get_mut(shard) else { continue };
             let Some(lock) = replica.queue_mut(&key).and_then(|queue| queue.lock.as_ref()) else { continue };
             let owner = lock.owner.clone();
-            let age = now.since(lock.since);
+            let age = now.since(lock.first_seen_at);
             match ShardView::new(view, shard).row(&key) {
                 Err(EngineError::CorruptRow(reason)) => failed.push((shard, reason)),
                 // Skip a locked key whose value is corrupt. Its lock will soon be checked again.
                 Err(EngineError::CorruptValue(_)) => {}
                 Err(error) => return Err(error),
                 Ok(Ok(row)) if row.lock().is_some_and(|lock| lock.owner == owner) => {
-                    let lock = LongLock { id: owner.id, shard, age };
+                    let lock = LongHeldLock { txn_id: owner.id, shard, age };
                     let new = OverdueTxnKeys { lock, owner: owner.clone(), keys: Vec::new() };
                     overdue.entry((shard, owner)).or_insert(new).keys.push(key);
                 }
@@ -444,7 +444,7 @@ impl LockScheduler {
             for (key, queue) in replica.lock_queues() {
                 match queue.in_flight_lock_request {
                     Some(ticket) => invariant!(
-                        cx.waiting.in_raft_groups().any(|request| request.ticket == ticket),
+                        cx.pending_requests.in_raft_groups().any(|request| request.ticket == ticket),
                         "{shard}: the queue of {key:?} waits behind a request that has its result"
                     ),
                     None => invariant!(
@@ -488,7 +488,7 @@ impl LockDecision {
 
 /// Returns the cutoff for queued requests. Those with an earlier deadline are rejected now, since the next tick could
 /// be too late.
-fn deadline_cutoff(cx: &Context) -> Instant {
+fn queued_request_deadline_cutoff(cx: &Context) -> Instant {
     cx.now + 2 * cx.config.group.tick
 }
 
@@ -510,7 +510,7 @@ fn refuse_queues(queues: impl IntoIterator<Item = (Bytes, LockQueue)>, refusal: 
 
 /// Rejects a request that was removed from a wait queue.
 fn refuse(request: PendingDataRequest, refusal: Refusal, cx: &mut Context) {
-    cx.waiting.unpark(&request);
+    cx.pending_requests.unpark(&request);
     cx.out.reply(request.ticket, DataReply::Refused(refusal));
 }
 
@@ -532,7 +532,7 @@ mod tests {
             );
         }
         let queues = ShardLockQueues {
-            leadership: Leadership { term: 1, epoch_version: 1 },
+            leadership: LockQueueLeadership { term: 1, epoch_version: 1 },
             by_key: [(key.clone(), queue)].into(),
         };
         let mut replica = Replica::new(shard, ReplicaState::Creating(Box::default()));

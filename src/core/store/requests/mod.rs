@@ -77,7 +77,7 @@ impl Store {
         let is_late = deadline <= self.cx.now;
         if is_late {
             probe!(Routing, "a request waits in a store until its sender has given up");
-            self.trace_stale(shard, StaleMessage::SenderTimedOut);
+            self.trace_stale_message(shard, StaleMessage::SenderTimedOut);
             return Err(Refusal::deadline_exceeded());
         }
         check_limits(&op, &self.cx.config)?;
@@ -115,7 +115,7 @@ impl Store {
                 !routes.is_empty() || !descriptor.range.contains(op.key()),
                 "{shard}: stale epoch error has no route"
             );
-            self.trace_stale(shard, StaleMessage::OutdatedRoute);
+            self.trace_stale_message(shard, StaleMessage::OutdatedRoute);
             return Err(RefusalCause::StaleEpoch(routes).into());
         }
         let is_removed = descriptor.peer(group.replica()).is_none();
@@ -137,15 +137,15 @@ impl Store {
             return Err(Refusal::unavailable(format!("{shard} is being merged into the shard before it")));
         }
         if let Some(key) = group.stalled_key() {
-            return Err(self.disk.corruption.refusal(key));
+            return Err(self.disk_state.corruption.refusal(key));
         }
         // Only a leader rejects for a full disk or a corrupt value. A follower redirects to its leader, which may have
         // neither problem.
         if group.is_leader() {
             self.check_disk_space(&op, descriptor)?;
-            self.disk.corruption.check_write(&op)?;
+            self.disk_state.corruption.check_write(&op)?;
         }
-        check_load(&op, &self.cx.waiting, &self.cx.config)?;
+        check_load(&op, &self.cx.pending_requests, &self.cx.config)?;
         probe!(Routing, self.replicas.active(shard).is_none(), "a request reaches a replica that installs a snapshot");
         let request = PendingDataRequest { ticket, shard, op, accepted_at: self.cx.now, deadline, wait_state };
         let accepted = match &request.op {
@@ -163,10 +163,10 @@ impl Store {
             }
             Op::Range(op) => match &**op {
                 RangeOp::Merge(key) => {
-                    let is_splitting = self.jobs.splits.has(shard);
+                    let is_splitting = self.jobs.splits.is_splitting(shard);
                     return self.jobs.merges.merge_at(ticket, shard, key, is_splitting, &self.replicas, &self.cx);
                 }
-                RangeOp::Absorb { right, confirm_only, .. } => {
+                RangeOp::AbsorbRightNeighbour { right, confirm_only, .. } => {
                     match precheck_absorb(shard, right, *confirm_only, &self.replicas) {
                         Some(reply) => {
                             self.cx.out.reply(ticket, reply);
@@ -192,15 +192,15 @@ impl Store {
         if let Some(addressed) = addressed.filter(|addressed| *addressed.range.start < *key) {
             range.start.clone_from(&addressed.range.start);
         }
-        let shards = self.cx.keys.shards_in(&range);
+        let shards = self.cx.key_space.shards_in(&range);
         let last = shards.len().saturating_sub(ROUTES_PER_REFUSAL_MAX.get());
-        shards[last..].iter().filter_map(|shard| self.replicas.route(*shard, self.cx.id)).collect()
+        shards[last..].iter().filter_map(|shard| self.replicas.route(*shard, self.cx.store_id)).collect()
     }
 
     /// Proposes a write or a transaction step, unless it has to wait for a lock or for a consistent snapshot.
     fn begin_write(&mut self, mut request: PendingDataRequest, epoch_version: u64) -> Result<(), Refused> {
         if self.jobs.consistent_snapshots.is_paused() {
-            self.jobs.consistent_snapshots.defer_write(request, &mut self.cx.waiting);
+            self.jobs.consistent_snapshots.defer_write(request, &mut self.cx.pending_requests);
             return Ok(());
         }
         let replica = &mut self.replicas[request.shard];
@@ -208,7 +208,7 @@ impl Store {
             LockDecision::Propose => return self.propose_write(request, epoch_version),
             LockDecision::Conflict => self.cx.out.reply(request.ticket, TxnReply::Conflict.into()),
             LockDecision::Wait(key) => {
-                let refusal = self.jobs.locks.enqueue(replica, request, key, &mut self.cx);
+                let refusal = self.jobs.lock_scheduler.enqueue(replica, request, key, &mut self.cx);
                 self.cx.out.send_before_commit.extend(refusal);
             }
         }
@@ -222,7 +222,7 @@ impl Store {
             "{shard}: proposed a write while a consistent snapshot has paused writes"
         );
         if matches!(op, Op::Range(_) | Op::Split { .. }) {
-            return self.propose_range(
+            return self.propose_range_command(
                 PendingDataRequest { ticket, shard, op, accepted_at, deadline, wait_state },
                 epoch_version,
             );
@@ -233,7 +233,7 @@ impl Store {
             self.propose_removal(shard, vec![(write.key.clone(), expiry)]);
         }
         let time = self.timestamp_for(shard, &op)?;
-        let proposal = ProposalContext { epoch_version, value_bytes_max: self.cx.config.value_bytes_max as u64, time };
+        let proposal = ProposalContext { epoch_version, value_bytes_max: self.cx.config.value_bytes_max as u64, shard_time_millis: time };
         let command = match op {
             Op::Write(write) => Command::Write(write, proposal),
             Op::Txn(op) => Command::Txn(op, proposal),
@@ -246,7 +246,7 @@ impl Store {
             let is_plain =
                 matches!(&command, Command::Write(write, _) if write.id.is_none_or(|id| id.is_stored_in_key_row()));
             if is_plain {
-                self.cx.out.reply(ticket, DataReply::Done(OpResult::Written(Written::DONE)));
+                self.cx.out.reply(ticket, DataReply::Done(OpResult::Written(Written::APPLIED)));
                 return Ok(());
             }
         });
@@ -256,21 +256,21 @@ impl Store {
             Command::Txn(op, _) => Op::Txn(op),
             _ => unreachable!("command is a write or a transaction"),
         };
-        self.jobs.load_meter.count(shard, &op);
-        self.cx.waiting.insert(token, PendingDataRequest { ticket, shard, op, accepted_at, deadline, wait_state });
+        self.jobs.load_meter.record_request(shard, &op);
+        self.cx.pending_requests.insert(token, PendingDataRequest { ticket, shard, op, accepted_at, deadline, wait_state });
         Ok(())
     }
 
     /// Returns the timestamp from the shard's TTL clock to put into the command for `op`, or zero if it needs none.
     fn timestamp_for(&mut self, shard: ShardId, op: &Op) -> Result<u64, Refused> {
-        if self.replicas[shard].needs_time(op) { self.time_for_proposal(shard) } else { Ok(0) }
+        if self.replicas[shard].needs_ttl_timestamp(op) { self.proposal_timestamp(shard) } else { Ok(0) }
     }
 
     fn begin_read(&mut self, request: PendingDataRequest) -> Result<(), Refused> {
         let shard = request.shard;
         let op = &request.op;
         let token = self.cx.proposal_tokens.issue();
-        let may_ask_leader = op.follower_read_since().is_some_and(|since| self.cx.cluster_version >= since);
+        let may_ask_leader = op.min_version_for_follower_read().is_some_and(|since| self.cx.cluster_version >= since);
         // Do not serve follower or local reads during a snapshot installation: they would block until it ends.
         let is_active = self.replicas.active(shard).is_some();
         let may_ask_leader = may_ask_leader && is_active;
@@ -284,17 +284,17 @@ impl Store {
         });
         accepted.unwrap_or(Err(Refused::NotLeader))?;
         self.cx.dirty_shards.insert(shard);
-        self.jobs.load_meter.count(shard, &request.op);
+        self.jobs.load_meter.record_request(shard, &request.op);
         if self.cx.traces_requests && request.wait_state != WaitState::LocalRead {
             self.cx.out.trace_events.push(TraceEvent::ReadAccepted { shard, token });
         }
-        self.cx.waiting.insert(token, request);
+        self.cx.pending_requests.insert(token, request);
         Ok(())
     }
 
     /// Fails the pending request with `token`. A read is rejected as unavailable, and a write gets an unknown outcome.
     pub(super) fn fail_as_unknown(&mut self, token: u64, reason: &str) {
-        if let Some(waiting) = self.cx.waiting.remove(token) {
+        if let Some(waiting) = self.cx.pending_requests.remove(token) {
             let reply = if waiting.op.is_read() {
                 DataReply::Refused(Refusal::unavailable(reason.into()))
             } else {
@@ -307,15 +307,15 @@ impl Store {
     /// Handles the outcome of a proposal, and returns the response if a request is waiting for it.
     pub(super) fn handle_outcome(&mut self, token: u64, outcome: Outcome<Reply>) -> Option<Send> {
         self.jobs.is_tombstone_sweep_due |= matches!(outcome, Outcome::Applied(Reply::RangeDeleted { .. }));
-        let Some(request) = self.cx.waiting.remove(token) else {
+        let Some(request) = self.cx.pending_requests.remove(token) else {
             let (shard, proposer) = self.cx.proposal_tokens.take(token)?;
             match proposer {
-                Proposer::Expiry => {
+                Proposer::KeyExpiry => {
                     self.jobs.ttls.on_removal_outcome(&mut self.replicas[shard], token, &outcome, &self.cx)
                 }
                 Proposer::ClockUpdate => self.replicas[shard].ttl.on_clock_outcome(&outcome),
-                Proposer::Split => self.jobs.splits.on_outcome(shard, token, &outcome, &mut self.cx),
-                Proposer::FreezeForMerge => self.jobs.merges.on_outcome(shard, token, &outcome, &mut self.cx),
+                Proposer::Split => self.jobs.splits.on_proposal_outcome(shard, token, &outcome, &mut self.cx),
+                Proposer::FreezeForMerge => self.jobs.merges.on_proposal_outcome(shard, token, &outcome, &mut self.cx),
                 Proposer::TombstoneSweep => self.jobs.is_tombstone_sweep_due |= matches!(outcome, Outcome::Applied(_)),
                 // Nothing to do: if the merge is still unconfirmed, the shard proposes again on a later tick.
                 Proposer::ConfirmMerge => {}
@@ -323,16 +323,16 @@ impl Store {
             return None;
         };
         let PendingDataRequest { ticket, shard, ref op, .. } = request;
-        self.jobs.locks.wake_queue_of(&mut self.replicas[shard], &request);
+        self.jobs.lock_scheduler.wake_queue_of(&mut self.replicas[shard], &request);
         let reply = match outcome {
             Outcome::Applied(Reply::Locked(key, owner)) => {
-                return self.jobs.locks.on_lock_conflict(&mut self.replicas[shard], request, key, &owner, &mut self.cx);
+                return self.jobs.lock_scheduler.on_lock_conflict(&mut self.replicas[shard], request, key, &owner, &mut self.cx);
             }
             Outcome::Applied(Reply::Transacted(transacted)) => {
                 let TxnCommandResult { mut response, released_keys, expiries } = *transacted;
                 self.add_unix_time(shard, &mut response);
                 let replica = &mut self.replicas[shard];
-                self.jobs.locks.on_txn_applied(replica, &request, &response, released_keys, &mut self.cx);
+                self.jobs.lock_scheduler.on_txn_applied(replica, &request, &response, released_keys, &mut self.cx);
                 for (key, expiry) in expiries {
                     self.jobs.ttls.record_expiry(replica, key, expiry, &self.cx);
                 }
@@ -351,7 +351,7 @@ impl Store {
                     );
                 }
                 if written.condition_result.is_applied {
-                    self.disk.corruption.record_overwrite(op.key());
+                    self.disk_state.corruption.record_overwrite(op.key());
                 }
                 DataReply::Done(OpResult::Written(written))
             }
@@ -360,7 +360,7 @@ impl Store {
                 ranges::deletion_response(op, end, is_at_boundary).into()
             }
             Outcome::Applied(Reply::RetryLater(reason)) => DataReply::Refused(Refusal::overloaded(reason)),
-            Outcome::Applied(Reply::Done) => DataReply::Done(OpResult::Written(Written::DONE)),
+            Outcome::Applied(Reply::Done) => DataReply::Done(OpResult::Written(Written::APPLIED)),
             Outcome::Applied(Reply::SplitPrepared | Reply::Expired(_)) => {
                 DataReply::Unknown("the write's log position was taken by another command".into())
             }
@@ -371,7 +371,7 @@ impl Store {
                 DataReply::Refused(Refusal::new(RefusalCause::KeyIsBusy(Some(busy)), busy.to_string()))
             }
             Outcome::Applied(Reply::StaleSequenceNumber(stale)) => {
-                DataReply::Refused(Refusal::new(RefusalCause::StaleNumber(stale), stale.to_string()))
+                DataReply::Refused(Refusal::new(RefusalCause::OutdatedSequenceNumber(stale), stale.to_string()))
             }
             Outcome::Applied(Reply::IdempotencyKeyReused) => {
                 DataReply::Refused(RefusalCause::IdempotencyKeyReused.into())
@@ -407,22 +407,22 @@ impl Store {
     ) -> Result<Option<Send>, EngineError> {
         // Leave the request in `waiting` during the read. If the read returns an error, the replica is quarantined,
         // which fails its pending requests.
-        let Some(request @ PendingDataRequest { ticket, shard, op, wait_state, .. }) = self.cx.waiting.get(token)
+        let Some(request @ PendingDataRequest { ticket, shard, op, wait_state, .. }) = self.cx.pending_requests.get(token)
         else {
             return Ok(self.jobs.consistent_snapshots.confirm_shard_view(token, true));
         };
         let ticket = *ticket;
         let shard = *shard;
         if !self.has_response_budget() {
-            self.cx.waiting.remove(token);
+            self.cx.pending_requests.remove(token);
             let reason = "too many bytes are being read at once (limits.memory-max)".into();
             return Ok(Some(Send::Reply { ticket, reply: DataReply::Refused(Refusal::overloaded(reason)) }));
         }
         // If the read below panics, the replica keeps running, because a read changes no state. The request is then
         // rejected permanently, since it would panic on another store too.
-        let leader_time = || self.cx.waiting.leader_time(token);
+        let leader_time = || self.cx.pending_requests.leader_clock_time(token);
         let is_disk_full = self.has_no_space_for_entries();
-        let times = self.jobs.ttls.read_times(&self.replicas[shard], request, leader_time, is_disk_full, self.cx.now);
+        let times = self.jobs.ttls.ttl_times_for_read(&self.replicas[shard], request, leader_time, is_disk_full, self.cx.now);
         let waited_for = if let WaitState::WaitedFor(id) = wait_state { Some(*id) } else { None };
         planted!(ReadLocallyDuringInstall, keep unguarded = ShardView::new(rows.view, shard));
         planted!(ReadLocallyDuringInstall if *wait_state == WaitState::LocalRead, let rows = {
@@ -434,22 +434,22 @@ impl Store {
         {
             return Ok(Some(scan));
         }
-        let op = &self.cx.waiting.get(token).expect("read is pending").op;
-        let export_view = self.jobs.exports.next_view_id(self.cx.id, self.cx.incarnation);
+        let op = &self.cx.pending_requests.get(token).expect("read is pending").op;
+        let export_view = self.jobs.exports.next_view_id(self.cx.store_id, self.cx.incarnation);
         let replica = &self.replicas[shard];
         let reader = ReadContext { replica, export_view, times, waited_for_txn: waited_for };
         let own = replica.group().filter(|_| is_view_current).and_then(Group::applied_machine);
         let known = own.map(|(applied, machine)| rows.with_machine(applied, machine)).transpose()?;
         // If the rows of this read were already prefetched twice, block on the disk instead of prefetching again: the
         // caches may be too small to hold all rows of a long result page.
-        let may_block = !self.jobs.readers.is_enabled() || self.cx.waiting.prefetch_count(token) >= 2;
+        let may_block = !self.jobs.background_reads.uses_reader_threads() || self.cx.pending_requests.prefetch_count(token) >= 2;
         let blocking_mode = if may_block { BlockingMode::Blocking } else { BlockingMode::NonBlocking };
         let read = catch_panic(|| blocking_mode.run(|| read(known.as_ref().unwrap_or(rows), op, &reader)))
             .unwrap_or_else(|fault| Ok(Ok(DataReply::Refused(Refusal::new(RefusalCause::Panicked, fault.0)))));
         let read = match read {
             Err(EngineError::CorruptValue(key)) => {
                 probe!(Routing, "a read meets a damaged value");
-                Ok(DataReply::Refused(self.disk.corruption.refusal(&key)))
+                Ok(DataReply::Refused(self.disk_state.corruption.refusal(&key)))
             }
             Err(EngineError::NotCached(miss)) => {
                 let is_waiting = self.park_read_and_prefetch(token, miss, rows.view);
@@ -459,11 +459,11 @@ impl Store {
         };
         if let Err(ReadBlocker::Locked(blocked)) = read {
             let (request, BlockingLock(key, owner)) =
-                (self.cx.waiting.remove(token).expect("read is pending"), *blocked);
-            return Ok(self.jobs.locks.on_lock_conflict(&mut self.replicas[shard], request, key, &owner, &mut self.cx));
+                (self.cx.pending_requests.remove(token).expect("read is pending"), *blocked);
+            return Ok(self.jobs.lock_scheduler.on_lock_conflict(&mut self.replicas[shard], request, key, &owner, &mut self.cx));
         }
         if let Err(ReadBlocker::Expired(keys)) = read {
-            let is_waiting = self.remove_and_read_again(shard, token, keys);
+            let is_waiting = self.remove_expired_and_retry_read(shard, token, keys);
             return Ok(if is_waiting { None } else { self.refuse_read(token) });
         }
         if let Err(ReadBlocker::LeaderClockUnknown) = read {
@@ -472,24 +472,24 @@ impl Store {
         probe!(
             Routing,
             matches!(read, Ok(DataReply::Done(OpResult::Found(Some(FoundValue { millis_left: Some(_), .. }), _))))
-                && self.cx.waiting.leader_time(token).is_some(),
+                && self.cx.pending_requests.leader_clock_time(token).is_some(),
             "a follower answers a read with the rest of a lifetime"
         );
         if self.cx.traces_requests
-            && let (Some(group), Ok(applied)) = (self.replicas.group(shard), rows.applied())
+            && let (Some(group), Ok(applied)) = (self.replicas.group(shard), rows.applied_index())
             && (read.is_ok() || !rows.is_frozen())
         {
             assert!(own.is_none_or(|(own, _)| own == applied), "{shard}: the view has another applied index");
             self.cx.out.trace_events.push(TraceEvent::ReadServed { shard, replica: group.replica(), token, applied });
         }
-        let PendingDataRequest { op, .. } = self.cx.waiting.remove(token).expect("read is pending");
+        let PendingDataRequest { op, .. } = self.cx.pending_requests.remove(token).expect("read is pending");
         let read = read.map(|mut reply| {
             if let (Op::Txn(op), DataReply::Done(OpResult::Txn(txn_reply))) = (&op, &mut reply)
-                && matches!(**op, TxnOp::ReadWithTime(_))
+                && matches!(**op, TxnOp::ReadWithUnixTime(_))
             {
                 self.add_unix_time(shard, txn_reply);
             }
-            let time = times.now.unwrap_or(0);
+            let time = times.ttl_clock_millis.unwrap_or(0);
             self.jobs.exports.finish_first_page(reply, shard, rows.view, time, &self.replicas, &self.cx.config)
         });
         self.cycle.response_bytes += read.as_ref().map_or(0, response_bytes);
@@ -502,7 +502,7 @@ impl Store {
 
     /// Removes a pending read that this replica cannot serve, and returns its rejection.
     pub(super) fn refuse_read(&mut self, token: u64) -> Option<Send> {
-        let Some(PendingDataRequest { ticket, shard, .. }) = self.cx.waiting.remove(token) else {
+        let Some(PendingDataRequest { ticket, shard, .. }) = self.cx.pending_requests.remove(token) else {
             return self.jobs.consistent_snapshots.confirm_shard_view(token, false);
         };
         Some(Send::Reply { ticket, reply: DataReply::Refused(self.replicas.to_refusal(shard, Refused::NotLeader)) })

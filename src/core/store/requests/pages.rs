@@ -20,10 +20,10 @@ use crate::{
 };
 
 /// The maximum number of rows with a lock, a TTL or a write id that one page examines when it searches for locks.
-const FLAGGED_ROWS_MAX: Threshold<usize> = threshold!("cut-lock-search-rows", 4096);
+const LOCK_SEARCH_ROWS_MAX: Threshold<usize> = threshold!("cut-lock-search-rows", 4096);
 
 /// The result of a read, or the panic message if it panicked.
-type PanicOr<T> = Result<Result<T, EngineError>, ReplicaFault>;
+type ResultOrPanic<T> = Result<Result<T, EngineError>, ReplicaFault>;
 
 /// A job that reads a page of rows, or a transaction's primary lock, from a consistent snapshot.
 pub struct SnapshotPageJob {
@@ -40,9 +40,9 @@ pub struct SnapshotPageResult {
     pub(super) ticket: Ticket,
     pub(super) snapshot_id: ConsistentSnapshotId,
     pub(super) shard: ShardId,
-    pub(super) reply: PanicOr<ConsistentSnapshotReply>,
+    pub(super) reply: ResultOrPanic<ConsistentSnapshotReply>,
     /// The size of the rows in the reply, in bytes.
-    pub(super) bytes: u64,
+    pub(super) row_bytes: u64,
 }
 
 impl SnapshotPageJob {
@@ -53,14 +53,14 @@ impl SnapshotPageJob {
     pub fn read(self) -> SnapshotPageResult {
         let SnapshotPageJob { ticket, snapshot_id, shard, ttl_clock_millis: time, step, view } = self;
         let mut bytes = 0;
-        let reply = catch_panic(|| read_step(&ShardView::new(&view, shard), time, &step, &mut bytes));
-        SnapshotPageResult { ticket, snapshot_id, shard, reply, bytes: bytes as u64 }
+        let reply = catch_panic(|| read_snapshot_step(&ShardView::new(&view, shard), time, &step, &mut bytes));
+        SnapshotPageResult { ticket, snapshot_id, shard, reply, row_bytes: bytes as u64 }
     }
 }
 
 /// Reads a page or a primary lock from one shard of a consistent snapshot, and reports its size in `bytes`. `time` is
 /// the time on the shard's TTL clock when the view was pinned.
-fn read_step(
+fn read_snapshot_step(
     shard: &ShardView,
     time: u64,
     step: &ConsistentSnapshotStep,
@@ -68,20 +68,20 @@ fn read_step(
 ) -> Result<ConsistentSnapshotReply, EngineError> {
     let reply = match step {
         ConsistentSnapshotStep::CommittedWrites(owner) => shard.row(&owner.primary)?.map(|row| {
-            let effects = row.lock().filter(|lock| lock.owner == *owner).and_then(|lock| lock.effects.clone());
+            let effects = row.lock().filter(|lock| lock.owner == *owner).and_then(|lock| lock.unapplied_writes.clone());
             let effects = effects.unwrap_or_default();
             *bytes = effects.iter().filter_map(|(_, effect)| Some(effect.as_ref()?.change.as_ref()?.bytes())).sum();
             ConsistentSnapshotReply::CommittedWrites(effects)
         }),
-        ConsistentSnapshotStep::Page { range, rows_max, bytes_max }
-        | ConsistentSnapshotStep::ReversePage { range, rows_max, bytes_max }
-        | ConsistentSnapshotStep::KeysPage { range, rows_max, bytes_max, .. } => {
+        ConsistentSnapshotStep::ReadPage { range, rows_max, bytes_max }
+        | ConsistentSnapshotStep::ReadReversePage { range, rows_max, bytes_max }
+        | ConsistentSnapshotStep::ReadKeysPage { range, rows_max, bytes_max, .. } => {
             let (detail, order) = match step {
-                ConsistentSnapshotStep::KeysPage { is_reverse, .. } => {
+                ConsistentSnapshotStep::ReadKeysPage { is_reverse, .. } => {
                     (ScanDetail::Keys, Order::reversed_if(*is_reverse))
                 }
                 _ => {
-                    (ScanDetail::Values, Order::reversed_if(matches!(step, ConsistentSnapshotStep::ReversePage { .. })))
+                    (ScanDetail::Values, Order::reversed_if(matches!(step, ConsistentSnapshotStep::ReadReversePage { .. })))
                 }
             };
             let bytes_max = SCAN_BYTES_MAX.get().min(*bytes_max as usize);
@@ -94,32 +94,32 @@ fn read_step(
                 has_room
             })?;
             scanned.map(|(next, end)| {
-                ConsistentSnapshotReply::Page(ConsistentSnapshotPage { rows, next, end, ttl_base_unix_ms: None })
+                ConsistentSnapshotReply::Page(ConsistentSnapshotPage { rows, next_page_cursor: next, end, ttl_base_unix_millis: None })
             })
         }
         ConsistentSnapshotStep::Rows { keys, bytes_max } => {
             let mut page =
-                ConsistentSnapshotPage { rows: Vec::new(), next: None, end: Bytes::new(), ttl_base_unix_ms: None };
+                ConsistentSnapshotPage { rows: Vec::new(), next_page_cursor: None, end: Bytes::new(), ttl_base_unix_millis: None };
             for key in keys {
                 let row = if *bytes < *bytes_max as usize { shard.row(key)?.ok() } else { None };
                 let Some(row) = row else {
-                    page.next = Some(key.clone());
+                    page.next_page_cursor = Some(key.clone());
                     break;
                 };
                 page.rows.extend(snapshot_row(key, row, time, bytes));
             }
-            if page.next.as_ref() == keys.first() { Err(NotOwned) } else { Ok(ConsistentSnapshotReply::Page(page)) }
+            if page.next_page_cursor.as_ref() == keys.first() { Err(NotOwned) } else { Ok(ConsistentSnapshotReply::Page(page)) }
         }
         ConsistentSnapshotStep::LockedKeys(range) => {
-            shard.locked_keys(range, FLAGGED_ROWS_MAX.get())?.map(|(keys, next)| {
+            shard.locked_keys(range, LOCK_SEARCH_ROWS_MAX.get())?.map(|(keys, next)| {
                 *bytes = keys.iter().map(Bytes::len).sum();
                 let rows =
-                    keys.into_iter().map(|key| ConsistentSnapshotRow { key, content: None, writer: None }).collect();
+                    keys.into_iter().map(|key| ConsistentSnapshotRow { key, value_and_ttl_millis: None, write_lock: None }).collect();
                 ConsistentSnapshotReply::Page(ConsistentSnapshotPage {
                     rows,
-                    next,
+                    next_page_cursor: next,
                     end: Bytes::new(),
-                    ttl_base_unix_ms: None,
+                    ttl_base_unix_millis: None,
                 })
             })
         }
@@ -131,7 +131,7 @@ fn read_step(
 /// Converts a row for a snapshot page, and adds its size to `bytes`. Returns `None` if the key has neither a value nor
 /// a write lock.
 fn snapshot_row(key: &Bytes, row: GuardedRow, time: u64, bytes: &mut usize) -> Option<ConsistentSnapshotRow> {
-    let PointInTimeValue { content, writer } = row.into_point_in_time_value();
+    let PointInTimeValue { content, pending_writer: writer } = row.into_point_in_time_value();
     if content.is_none() && writer.is_none() {
         return None;
     }
@@ -139,8 +139,8 @@ fn snapshot_row(key: &Bytes, row: GuardedRow, time: u64, bytes: &mut usize) -> O
     *bytes += key.len() + content.as_ref().map_or(0, |found| found.value.len());
     Some(ConsistentSnapshotRow {
         key: key.clone(),
-        content: content.map(|found| (found.value, found.millis_left)),
-        writer,
+        value_and_ttl_millis: content.map(|found| (found.value, found.millis_left)),
+        write_lock: writer,
     })
 }
 
@@ -152,14 +152,14 @@ pub struct ExportPageJob {
     pub(super) from: Bytes,
     pub(super) bytes_max: u32,
     /// The time on the shard's TTL clock when the view was pinned, if the pages include TTLs.
-    pub(super) time: Option<u64>,
+    pub(super) ttl_clock_millis: Option<u64>,
     pub(super) view: View,
 }
 
 pub struct ExportPageResult {
     pub(super) ticket: Ticket,
     pub(super) pinned_view_id: PinnedViewId,
-    pub(super) reply: PanicOr<Result<DataReply, NotOwned>>,
+    pub(super) reply: ResultOrPanic<Result<DataReply, NotOwned>>,
 }
 
 impl ExportPageJob {
@@ -168,7 +168,7 @@ impl ExportPageJob {
     }
 
     pub fn read(self) -> ExportPageResult {
-        let ExportPageJob { ticket, view_id: held, shard, from, bytes_max, time, view } = self;
+        let ExportPageJob { ticket, view_id: held, shard, from, bytes_max, ttl_clock_millis: time, view } = self;
         let reply = catch_panic(|| read_export_page(&ShardView::new(&view, shard), &from, bytes_max, held, time));
         ExportPageResult { ticket, pinned_view_id: held, reply }
     }

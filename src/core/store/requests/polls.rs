@@ -22,15 +22,15 @@ use crate::{
     shard::KvMachine,
     store::{Send, StoreReady, Ticket, context::Context, history::History, lifecycle::replica::Replicas},
     types::{Instant, KeyRange, ShardId},
-    wire::{ChangeEvent, Poll, PollOutcome, SpanUpdate},
+    wire::{ChangeEvent, WatchPoll, PollOutcome, SpanUpdate},
 };
 
 /// The maximum number of long-poll watch requests that may wait in a store.
 const WAITING_POLLS_MAX: usize = 4096;
 /// The maximum number of parts that one watch poll may have, once its key ranges are divided at shard boundaries.
-const SPAN_PARTS_MAX: usize = 4 * Poll::SPANS_MAX;
+const SPAN_PARTS_MAX: usize = 4 * WatchPoll::SPANS_MAX;
 /// The maximum time that a long-poll watch request waits for changes.
-const WAIT_MAX: Duration = Duration::from_secs(10);
+const LONG_POLL_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// The part of a watched key range (a *span*) that lies within one shard.
 struct SpanPart {
@@ -38,17 +38,17 @@ struct SpanPart {
     /// The shard's epoch version when the watch request arrived.
     epoch_version: u64,
     /// The index of the watched key range in the request's list.
-    span: u32,
+    span_index: u32,
     range: KeyRange,
     /// The watcher wants the changes after this revision.
     start_revision: u64,
     /// The revision up to which these keys are known to be unchanged since `start_revision`.
-    checked_revision: u64,
+    unchanged_until_revision: u64,
 }
 
 struct PendingPoll {
     /// The watched key ranges, divided at shard boundaries and sorted by shard.
-    parts: Vec<SpanPart>,
+    span_parts: Vec<SpanPart>,
     deadline: Instant,
     bytes_max: usize,
     allows_followers: bool,
@@ -56,20 +56,20 @@ struct PendingPoll {
 
 /// The long-poll watch requests that are waiting for changes.
 #[derive(Default)]
-pub struct Polls {
+pub struct PendingWatchPolls {
     by_ticket: BTreeMap<Ticket, PendingPoll>,
     by_shard: BTreeSet<(ShardId, Ticket)>,
     /// The shards whose waiting watch requests must be checked for new changes.
     dirty_shards: BTreeSet<ShardId>,
 }
 
-impl Polls {
+impl PendingWatchPolls {
     fn tickets_for(&self, shard: ShardId) -> impl Iterator<Item = Ticket> {
         self.by_shard.range((shard, Ticket(0))..=(shard, Ticket(u64::MAX))).map(|(_, ticket)| *ticket)
     }
 
-    fn parts(&self) -> impl Iterator<Item = (Ticket, &SpanPart)> {
-        self.by_ticket.iter().flat_map(|(ticket, poll)| poll.parts.iter().map(|part| (*ticket, part)))
+    fn span_parts_by_request(&self) -> impl Iterator<Item = (Ticket, &SpanPart)> {
+        self.by_ticket.iter().flat_map(|(ticket, poll)| poll.span_parts.iter().map(|part| (*ticket, part)))
     }
 
     /// Schedules a check of the watch requests that wait on `shard`, because its replica has had a ready cycle or was
@@ -82,63 +82,63 @@ impl Polls {
     }
 
     /// Responds to a long-poll watch request immediately, or keeps it until its keys change or its wait time expires.
-    pub fn poll(&mut self, ticket: Ticket, poll: Poll, sources: &PollSources, cx: &mut Context) {
-        let Poll { spans, wait, bytes_max, allows_followers } = poll;
+    pub fn poll(&mut self, ticket: Ticket, poll: WatchPoll, sources: &WatchPollReplicas, cx: &mut Context) {
+        let WatchPoll { spans, wait_timeout: wait, response_bytes_max: bytes_max, allows_followers } = poll;
         let mut reply = |polled| cx.out.send_before_commit.push(Send::PollResponse { ticket, polled });
         let mut parts = Vec::new();
         let mut unknown = Vec::new();
         for (span, requested) in (0..).zip(spans) {
             let mut known = Vec::new();
-            for shard in cx.keys.shards_in(&requested.range) {
-                let source = sources.source(shard, allows_followers);
-                let own = cx.keys.range_of(shard).and_then(|own| own.intersection(&requested.range));
+            for shard in cx.key_space.shards_in(&requested.range) {
+                let source = sources.machine_and_history(shard, allows_followers);
+                let own = cx.key_space.range_of(shard).and_then(|own| own.intersection(&requested.range));
                 planted!(ServeWatchBeyondRange, let own = own.filter(|_| source.is_none()));
                 let range = own.unwrap_or_else(|| requested.range.clone());
                 known.push(range.clone());
                 let Some((machine, history)) = source else {
                     unknown.push(SpanUpdate {
-                        span,
+                        span_index: span,
                         range,
-                        outcome: PollOutcome::NotServedHere(sources.replicas.route(shard, cx.id).map(Box::new)),
+                        outcome: PollOutcome::NotServedHere(sources.replicas.route(shard, cx.store_id).map(Box::new)),
                     });
                     continue;
                 };
                 if machine.is_frozen() && requested.revision >= machine.revision() {
                     // The shard is frozen for a merge, so further changes happen in its left neighbour. Omit the route,
                     // which would send the watcher's next request to this frozen shard again.
-                    unknown.push(SpanUpdate { span, range, outcome: PollOutcome::NotServedHere(None) });
+                    unknown.push(SpanUpdate { span_index: span, range, outcome: PollOutcome::NotServedHere(None) });
                     continue;
                 }
                 let epoch_version = machine.shard().epoch.version;
                 let start_revision = requested.revision;
-                for (range, is_known) in history.coverage(&range, start_revision) {
+                for (range, is_known) in history.split_by_completeness(&range, start_revision) {
                     probe!(Watches, !is_known, "a poll asks for changes that a replica has forgotten");
                     match is_known {
                         true => parts.push(SpanPart {
                             shard,
                             epoch_version,
-                            span,
+                            span_index: span,
                             range,
                             start_revision,
-                            checked_revision: start_revision,
+                            unchanged_until_revision: start_revision,
                         }),
-                        false => unknown.push(SpanUpdate { span, range, outcome: PollOutcome::Compacted }),
+                        false => unknown.push(SpanUpdate { span_index: span, range, outcome: PollOutcome::Compacted }),
                     }
                 }
             }
-            let elsewhere = |range| SpanUpdate { span, range, outcome: PollOutcome::NotServedHere(None) };
+            let elsewhere = |range| SpanUpdate { span_index: span, range, outcome: PollOutcome::NotServedHere(None) };
             unknown.extend(requested.range.subtract(known).into_iter().map(elsewhere));
-            if parts.len() + unknown.len() > SPAN_PARTS_MAX.max(sources.replicas.durable_count() + Poll::SPANS_MAX) {
+            if parts.len() + unknown.len() > SPAN_PARTS_MAX.max(sources.replicas.persisted_replica_count() + WatchPoll::SPANS_MAX) {
                 return reply(Err("the watched key ranges cover too many shards".into()));
             }
         }
         parts.sort_by_key(|part| part.shard);
-        let deadline = cx.now + wait.min(WAIT_MAX);
+        let deadline = cx.now + wait.min(LONG_POLL_WAIT_MAX);
         let bytes_max = SCAN_BYTES_MAX.get().min(bytes_max as usize);
-        let mut poll = PendingPoll { parts, deadline, bytes_max, allows_followers };
+        let mut poll = PendingPoll { span_parts: parts, deadline, bytes_max, allows_followers };
         if wait.is_zero()
             || !unknown.is_empty()
-            || !poll.parts.iter_mut().all(|part| sources.advance(part, allows_followers))
+            || !poll.span_parts.iter_mut().all(|part| sources.advance_if_unchanged(part, allows_followers))
         {
             unknown.extend(sources.collect_changes(poll));
             return reply(Ok(unknown));
@@ -146,23 +146,23 @@ impl Polls {
         if self.by_ticket.len() >= WAITING_POLLS_MAX {
             return reply(Err(format!("too many watch polls are waiting in this store ({WAITING_POLLS_MAX})")));
         }
-        self.by_shard.extend(poll.parts.iter().map(|part| (part.shard, ticket)));
+        self.by_shard.extend(poll.span_parts.iter().map(|part| (part.shard, ticket)));
         self.by_ticket.insert(ticket, poll);
     }
 
-    fn respond(&mut self, ticket: Ticket, poll: PendingPoll, sources: &PollSources, out: &mut StoreReady) {
-        poll.parts.iter().for_each(|part| _ = self.by_shard.remove(&(part.shard, ticket)));
+    fn respond(&mut self, ticket: Ticket, poll: PendingPoll, sources: &WatchPollReplicas, out: &mut StoreReady) {
+        poll.span_parts.iter().for_each(|part| _ = self.by_shard.remove(&(part.shard, ticket)));
         out.send_before_commit.push(Send::PollResponse { ticket, polled: Ok(sources.collect_changes(poll)) });
     }
 
     /// Responds to the waiting watch requests whose keys have changed.
-    pub fn respond_to_changed_polls(&mut self, sources: &PollSources, out: &mut StoreReady) {
+    pub fn respond_to_changed_polls(&mut self, sources: &WatchPollReplicas, out: &mut StoreReady) {
         while let Some(shard) = self.dirty_shards.pop_first() {
             for ticket in self.tickets_for(shard).collect::<Vec<_>>() {
                 let mut poll = self.by_ticket.remove(&ticket).expect("indexed poll exists");
-                let first = poll.parts.partition_point(|part| part.shard < shard);
-                let mut own = poll.parts[first..].iter_mut().take_while(|part| part.shard == shard);
-                match own.all(|part| sources.advance(part, poll.allows_followers)) {
+                let first = poll.span_parts.partition_point(|part| part.shard < shard);
+                let mut own = poll.span_parts[first..].iter_mut().take_while(|part| part.shard == shard);
+                match own.all(|part| sources.advance_if_unchanged(part, poll.allows_followers)) {
                     true => drop(self.by_ticket.insert(ticket, poll)),
                     false => self.respond(ticket, poll, sources, out),
                 }
@@ -171,7 +171,7 @@ impl Polls {
     }
 
     /// Responds to the watch requests whose wait time has expired.
-    pub fn tick(&mut self, now: Instant, sources: &PollSources, out: &mut StoreReady) {
+    pub fn tick(&mut self, now: Instant, sources: &WatchPollReplicas, out: &mut StoreReady) {
         let expired: Vec<_> = self.by_ticket.extract_if(.., |_, poll| poll.deadline <= now).collect();
         expired.into_iter().for_each(|(ticket, poll)| self.respond(ticket, poll, sources, out));
         assert!(self.by_ticket.len() <= WAITING_POLLS_MAX, "too many waiting polls");
@@ -184,7 +184,7 @@ impl Polls {
             "a poll waits for changes of a frozen shard"
         );
         invariant!(
-            self.parts().all(|(_, part)| self.dirty_shards.contains(&part.shard) || !sources.has_changes(part)),
+            self.span_parts_by_request().all(|(_, part)| self.dirty_shards.contains(&part.shard) || !sources.has_changes(part)),
             "poll is still waiting although its keys have changed"
         );
     }
@@ -197,53 +197,53 @@ impl Polls {
 
     /// Asserts that the index by shard lists exactly the waiting watch requests.
     pub fn check_invariants(&self) {
-        let waiting: BTreeSet<_> = self.parts().map(|(ticket, part)| (part.shard, ticket)).collect();
+        let waiting: BTreeSet<_> = self.span_parts_by_request().map(|(ticket, part)| (part.shard, ticket)).collect();
         invariant!(waiting == self.by_shard, "shard index does not match the waiting polls");
     }
 }
 
 /// The replicas from whose change histories watch requests are served.
-pub struct PollSources<'a> {
+pub struct WatchPollReplicas<'a> {
     replicas: &'a Replicas,
 
     /// An arbitrary, changing number that selects which shard of a watch request is served first, so that none starves.
     round_robin_offset: u64,
 }
 
-impl<'a> PollSources<'a> {
+impl<'a> WatchPollReplicas<'a> {
     pub fn new(replicas: &'a Replicas, rotation: u64) -> Self {
-        PollSources { replicas, round_robin_offset: rotation }
+        WatchPollReplicas { replicas, round_robin_offset: rotation }
     }
 
     /// Returns the state machine and change history of `shard`, if this replica may serve watch requests.
-    fn source(&self, shard: ShardId, allows_followers: bool) -> Option<(&KvMachine, &History)> {
+    fn machine_and_history(&self, shard: ShardId, allows_followers: bool) -> Option<(&KvMachine, &History)> {
         let replica = self.replicas.get(shard)?;
-        let group = replica.active().filter(|group| allows_followers || group.is_leader())?;
-        group.machine().zip(replica.histories.for_watches.as_ref())
+        let group = replica.active_group().filter(|group| allows_followers || group.is_leader())?;
+        group.machine().zip(replica.change_histories.for_watches.as_ref())
     }
 
     /// Returns the state machine and change history for `part`, if the shard's range is unchanged and its history is
     /// still complete.
-    fn source_of(&self, part: &SpanPart, allows_followers: bool) -> Option<(&KvMachine, &History)> {
-        self.source(part.shard, allows_followers).filter(|(machine, history)| {
+    fn machine_and_history_for(&self, part: &SpanPart, allows_followers: bool) -> Option<(&KvMachine, &History)> {
+        self.machine_and_history(part.shard, allows_followers).filter(|(machine, history)| {
             let is_known = |(_, is_known): &(KeyRange, bool)| *is_known;
             machine.shard().epoch.version == part.epoch_version
-                && history.coverage(&part.range, part.checked_revision).iter().all(is_known)
+                && history.split_by_completeness(&part.range, part.unchanged_until_revision).iter().all(is_known)
         })
     }
 
     fn has_changes(&self, part: &SpanPart) -> bool {
-        let history = self.replicas.get(part.shard).and_then(|replica| replica.histories.for_watches.as_ref());
-        history.is_some_and(|history| history.changes_after(&part.range, part.checked_revision).next().is_some())
+        let history = self.replicas.get(part.shard).and_then(|replica| replica.change_histories.for_watches.as_ref());
+        history.is_some_and(|history| history.changes_after(&part.range, part.unchanged_until_revision).next().is_some())
     }
 
     /// Advances `part` to its shard's current revision. Returns false if the request must be answered instead: the keys
     /// have changed, or this replica can no longer serve them.
-    fn advance(&self, part: &mut SpanPart, allows_followers: bool) -> bool {
-        let Some((machine, history)) = self.source_of(part, allows_followers) else { return false };
-        let is_same = history.changes_after(&part.range, part.checked_revision).next().is_none();
+    fn advance_if_unchanged(&self, part: &mut SpanPart, allows_followers: bool) -> bool {
+        let Some((machine, history)) = self.machine_and_history_for(part, allows_followers) else { return false };
+        let is_same = history.changes_after(&part.range, part.unchanged_until_revision).next().is_none();
         if is_same {
-            part.checked_revision = part.checked_revision.max(machine.revision());
+            part.unchanged_until_revision = part.unchanged_until_revision.max(machine.revision());
         }
         is_same && !machine.is_frozen()
     }
@@ -252,7 +252,7 @@ impl<'a> PollSources<'a> {
     /// changes, and the watcher learns the reason from its next request.
     fn collect_changes(
         &self,
-        PendingPoll { mut parts, bytes_max, allows_followers, .. }: PendingPoll,
+        PendingPoll { span_parts: mut parts, bytes_max, allows_followers, .. }: PendingPoll,
     ) -> Vec<SpanUpdate> {
         // Rotate which part goes first, so that a busy shard cannot use up the byte budget of the others.
         let first = self.round_robin_offset as usize % parts.len().max(1);
@@ -261,15 +261,15 @@ impl<'a> PollSources<'a> {
         let mut bytes = 0;
         for part in parts {
             let mut changes = Vec::<ChangeEvent>::new();
-            let mut revision = part.checked_revision;
-            if let Some((machine, history)) = self.source_of(&part, allows_followers) {
+            let mut revision = part.unchanged_until_revision;
+            if let Some((machine, history)) = self.machine_and_history_for(&part, allows_followers) {
                 invariant!(
                     machine.shard().range.covers(&part.range),
                     "{} served a poll for keys outside its range",
                     part.shard
                 );
                 revision = revision.max(machine.revision());
-                for change in history.changes_after(&part.range, part.checked_revision) {
+                for change in history.changes_after(&part.range, part.unchanged_until_revision) {
                     if bytes > bytes_max && changes.last().is_none_or(|last| last.revision < change.revision) {
                         revision = change.revision - 1;
                         break;
@@ -280,7 +280,7 @@ impl<'a> PollSources<'a> {
             }
             if revision > part.start_revision {
                 polled.push(SpanUpdate {
-                    span: part.span,
+                    span_index: part.span_index,
                     range: part.range,
                     outcome: PollOutcome::Changes(changes, revision),
                 });

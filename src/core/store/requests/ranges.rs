@@ -29,7 +29,7 @@ enum DeletablePrefix {
     /// No key can be deleted, since the first key of the range is locked.
     FirstKeyLocked,
     /// No key can be deleted until the leader knows the locks that were taken under earlier leaders.
-    LocksUnknown,
+    LocksNotYetScanned,
 }
 
 impl Store {
@@ -42,14 +42,14 @@ impl Store {
 
     /// Proposes a command that affects a whole key range: `DeleteRange`, `Absorb` (a merge), `RaiseGeneration` or
     /// `PinBoundary`.
-    pub(super) fn propose_range(&mut self, request: PendingDataRequest, epoch_version: u64) -> Result<(), Refused> {
+    pub(super) fn propose_range_command(&mut self, request: PendingDataRequest, epoch_version: u64) -> Result<(), Refused> {
         let ticket = request.ticket;
         let shard = request.shard;
         self.replicas.machine_if_leader(shard).ok_or(Refused::NotLeader)?;
         let op = if let Op::Range(op) = &request.op { Some(&**op) } else { None };
         let command = match op {
             None => Command::PinBoundary { epoch_version },
-            Some(RangeOp::Absorb { right, .. }) => {
+            Some(RangeOp::AbsorbRightNeighbour { right, .. }) => {
                 Command::Absorb { time: self.timestamp_for(shard, &request.op)?, right: Box::new(right.clone()) }
             }
             Some(RangeOp::Delete(range)) => match self.deletable_prefix(shard, range) {
@@ -58,10 +58,10 @@ impl Store {
                     self.cx.out.reply(ticket, RangeReply::Locked(range.start.clone().into()).into());
                     return Ok(());
                 }
-                DeletablePrefix::LocksUnknown => return Err(Refused::Overloaded),
+                DeletablePrefix::LocksNotYetScanned => return Err(Refused::Overloaded),
             },
             Some(&RangeOp::RaiseGeneration { generation, .. }) => {
-                Command::RaiseGeneration { epoch_version, generation }
+                Command::RaiseKeyVersionGeneration { epoch_version, generation }
             }
             Some(RangeOp::List { .. } | RangeOp::CheckUnchanged(_) | RangeOp::Merge(_)) => {
                 unreachable!("List, Check and Merge are not proposed here")
@@ -73,16 +73,16 @@ impl Store {
         let token = self.cx.proposal_tokens.issue();
         self.with_group(shard, |group| group.propose(token, &command)).unwrap_or(Err(Refused::NotLeader))?;
         self.cx.dirty_shards.insert(shard);
-        self.cx.waiting.insert(token, request);
+        self.cx.pending_requests.insert(token, request);
         Ok(())
     }
 
     fn deletable_prefix(&self, shard: ShardId, range: &KeyRange) -> DeletablePrefix {
         let first_unscanned = self.jobs.ttls.first_unscanned_key(&self.replicas[shard]);
         if first_unscanned.is_some_and(|first_unscanned| *first_unscanned <= *range.start) {
-            return DeletablePrefix::LocksUnknown;
+            return DeletablePrefix::LocksNotYetScanned;
         }
-        let proposed = self.cx.waiting.ops_of(shard).filter_map(|op| {
+        let proposed = self.cx.pending_requests.ops_of(shard).filter_map(|op| {
             let Op::Txn(op) = op else { return None };
             let TxnOp::Lock(lock) = &**op else { return None };
             op.keys().find(|key| range.contains(key) && **key != lock.owner.primary)

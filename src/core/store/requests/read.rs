@@ -13,7 +13,7 @@ use crate::{
     threshold::{Threshold, threshold},
     wire::{
         DataReply, ExportedPage, FoundValue, ObservedKey, Op, OpResult, PinnedViewId, RangeOp, RangeReply, Read,
-        ReadDetail, Span, TxnId, TxnOp, TxnReply,
+        ReadDetail, RevisionSpan, TxnId, TxnOp, TxnReply,
     },
 };
 
@@ -23,9 +23,9 @@ pub(in crate::store) const SCAN_BYTES_MAX: Threshold<usize> = threshold!("store-
 /// The times, in milliseconds on the shard's TTL clock, that a read needs to evaluate TTLs. The default is for a shard
 /// without TTLs.
 #[derive(Clone, Copy, Default)]
-pub struct ReadTimes {
+pub struct TtlReadTimes {
     /// The time on the leader's TTL clock at some moment during the read. `None` if a follower does not know it.
-    pub now: Option<u64>,
+    pub ttl_clock_millis: Option<u64>,
     /// The read must not return a value that expires before this time on the shard's TTL clock.
     pub expiry_cutoff: u64,
     /// An export may pin a view only if the last timestamp applied from the shard's log is at least this. An older view
@@ -38,7 +38,7 @@ pub struct ReadContext<'a> {
     pub replica: &'a Replica,
     /// The view id that an export returns to its client if it has more pages.
     pub export_view: PinnedViewId,
-    pub times: ReadTimes,
+    pub times: TtlReadTimes,
     /// The transaction whose lock the read has already waited for, if any.
     pub waited_for_txn: Option<TxnId>,
 }
@@ -60,28 +60,28 @@ pub fn read(shard: &ShardView, op: &Op, reader: &ReadContext) -> Result<Result<D
             *order,
             page_limits(*rows_max, *bytes_max),
             since,
-            (*detail, times.now.unwrap_or(0)),
+            (*detail, times.ttl_clock_millis.unwrap_or(0)),
             *is_verifiable,
         )?
         .map(DataReply::Done),
-        Op::Export { .. } if shard.time()? < times.export_shard_time_min => Err(ReadBlocker::Expired(Vec::new())),
+        Op::Export { .. } if shard.shard_time_millis()? < times.export_shard_time_min => Err(ReadBlocker::Expired(Vec::new())),
         Op::Export { from, bytes_max, wants_ttls, .. } => {
             let page =
-                read_export_page(shard, from, *bytes_max, export_view, wants_ttls.then_some(times.now.unwrap_or(0)))?;
-            page.map_err(|NotOwned| ReadBlocker::NotOwned)
+                read_export_page(shard, from, *bytes_max, export_view, wants_ttls.then_some(times.ttl_clock_millis.unwrap_or(0)))?;
+            page.map_err(|NotOwned| ReadBlocker::KeyNotInShard)
         }
         Op::Txn(op) => {
-            let (TxnOp::Read(keys) | TxnOp::ReadWithTime(keys)) = &**op else {
+            let (TxnOp::Read(keys) | TxnOp::ReadWithUnixTime(keys)) = &**op else {
                 unreachable!("only reads wait for a read index")
             };
             let Some(newest) = reader.replica.machine() else {
-                return Ok(Err(ReadBlocker::NotOwned));
+                return Ok(Err(ReadBlocker::KeyNotInShard));
             };
-            let time = times.now.unwrap_or(0).max(shard.time()?);
+            let time = times.ttl_clock_millis.unwrap_or(0).max(shard.shard_time_millis()?);
             let has_ttl =
                 |observed: &ObservedKey| observed.found.as_ref().is_some_and(|found| found.millis_left.is_some());
             match shard::read_for_txn(shard, keys, newest, (time, times.expiry_cutoff))? {
-                Ok(observed) if times.now.is_none() && observed.iter().any(has_ttl) => {
+                Ok(observed) if times.ttl_clock_millis.is_none() && observed.iter().any(has_ttl) => {
                     Err(ReadBlocker::LeaderClockUnknown)
                 }
                 observed => observed.map(|observed| TxnReply::Observed(observed).into()),
@@ -96,7 +96,7 @@ pub fn read(shard: &ShardView, op: &Op, reader: &ReadContext) -> Result<Result<D
                 unreachable!("range operation is not a read")
             };
             let limits = page_limits(*rows_max, *bytes_max);
-            shard::list_for_watch(shard, range, limits, since, times.now.unwrap_or(0).max(shard.time()?))?
+            shard::list_for_watch(shard, range, limits, since, times.ttl_clock_millis.unwrap_or(0).max(shard.shard_time_millis()?))?
                 .map(Into::into)
         }
         Op::Write(_) | Op::Split { .. } => unreachable!("only reads wait for a read index"),
@@ -106,9 +106,9 @@ pub fn read(shard: &ShardView, op: &Op, reader: &ReadContext) -> Result<Result<D
 /// Returns whether the replica's change history proves that the keys of `span` are unchanged since the span's revision.
 /// The history reflects the replica's latest state, which may be newer than the snapshot being read. Returns false if a
 /// split has moved some of the keys to another shard, because their history has moved with them.
-fn has_no_changes(span: &Span, replica: &Replica) -> bool {
+fn has_no_changes(span: &RevisionSpan, replica: &Replica) -> bool {
     let has_keys = replica.machine().is_some_and(|newest| newest.shard().range.covers(&span.range));
-    let history = replica.histories.for_watches.as_ref();
+    let history = replica.change_histories.for_watches.as_ref();
     has_keys && history.is_some_and(|history| history.has_no_changes(&span.range, span.revision))
 }
 
@@ -117,34 +117,34 @@ fn read_key(
     read: &Read,
     reader: &ReadContext,
 ) -> Result<Result<DataReply, ReadBlocker>, EngineError> {
-    let Ok(row) = shard.row(&read.key)? else { return Ok(Err(ReadBlocker::NotOwned)) };
+    let Ok(row) = shard.row(&read.key)? else { return Ok(Err(ReadBlocker::KeyNotInShard)) };
     let times = reader.times;
     let since = LinearizableReadBounds { expiry_cutoff: times.expiry_cutoff, waited_for_txn: reader.waited_for_txn };
     planted!(FollowerReadsPastLock if reader.replica.group().is_some_and(|group| !group.is_leader()), let since = {
         LinearizableReadBounds { waited_for_txn: row.lock().map(|lock| TxnId { number: u64::MAX, ..lock.owner.id }), ..since }
     });
-    let found = match row.current(since) {
+    let found = match row.linearizable_value(since) {
         CurrentValue::NotLocked(found) | CurrentValue::ValueBeforeLock(found) => found,
         CurrentValue::Locked(owner) => {
             return Ok(Err(ReadBlocker::Locked(Box::new(BlockingLock(read.key.clone(), owner)))));
         }
-        CurrentValue::Expired(expiry) => {
+        CurrentValue::ExpiredAt(expiry) => {
             return Ok(Err(ReadBlocker::Expired(vec![(Bytes::copy_from_slice(&read.key), expiry)])));
         }
     };
-    let expiry = found.as_ref().and_then(|found| found.expiry).filter(|_| read.detail == ReadDetail::Ttl);
-    let millis_left = match (expiry, times.now) {
+    let expiry = found.as_ref().and_then(|found| found.expiry).filter(|_| read.requested_fields == ReadDetail::VersionAndTtl);
+    let millis_left = match (expiry, times.ttl_clock_millis) {
         (None, _) => None,
         (Some(_), None) => return Ok(Err(ReadBlocker::LeaderClockUnknown)),
         // Compute the remaining TTL from the later of the leader's time and this replica's shard time. A follower may
         // have applied the write that set this TTL after the leader's time was sampled.
-        (Some(expiry), Some(now)) => Some(expiry.saturating_sub(now.max(shard.time()?)).max(1)),
+        (Some(expiry), Some(now)) => Some(expiry.saturating_sub(now.max(shard.shard_time_millis()?)).max(1)),
     };
     let found = found.map(|VersionedValue { version, value, .. }| {
-        let version = if read.detail >= ReadDetail::Version { version } else { 0 };
+        let version = if read.requested_fields >= ReadDetail::Version { version } else { 0 };
         FoundValue { value, version, millis_left }
     });
-    Ok(Ok(DataReply::Done(OpResult::Found(found, read.detail))))
+    Ok(Ok(DataReply::Done(OpResult::Found(found, read.requested_fields))))
 }
 
 /// Reads one page of an export from `shard`. If there are more rows, the page refers to the pinned view `held`. If
@@ -159,13 +159,13 @@ pub fn read_export_page(
     let mut ttls = Vec::new();
     let on_expiry = |row, expiry: u64| ttls.extend(time.map(|time| (row, expiry.saturating_sub(time).max(1))));
     let page = shard::export(shard, from, SCAN_BYTES_MAX.get().min(bytes_max as usize), on_expiry)?;
-    Ok(page.map(|Page { rows, next, shard_end_key: end }| {
+    Ok(page.map(|Page { rows, next_page_start: next, shard_end_key: end }| {
         let next = next.filter(|next| *next != end).map(|next| (next, held));
         DataReply::Done(OpResult::Exported(ExportedPage {
             rows,
             end,
-            next,
-            ttls: time.map(|_| ttls),
+            next_page_cursor: next,
+            ttl_millis_by_row_index: time.map(|_| ttls),
             ttl_base_unix_millis: None,
         }))
     }))

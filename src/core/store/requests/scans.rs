@@ -5,7 +5,7 @@
 //! key or corruption goes back to the store as a new request, and is then read in a ready cycle (check L).
 
 use super::{
-    read::{ReadTimes, SCAN_BYTES_MAX, page_limits},
+    read::{TtlReadTimes, SCAN_BYTES_MAX, page_limits},
     waiting::{PendingDataRequest, WaitState},
 };
 use crate::{
@@ -55,7 +55,7 @@ impl DetachedScan {
     /// Loads the rows of the page into the caches, without returning them. Blocks on the disk.
     pub fn prefetch(&self) {
         // The engine records disk errors itself, so the result can be ignored.
-        let _ = prefetch::request(&self.view.prefetcher(), &self.request.op, SCAN_BYTES_MAX.get());
+        let _ = prefetch::prefetch_for_read(&self.view.prefetcher(), &self.request.op, SCAN_BYTES_MAX.get());
     }
 }
 
@@ -77,13 +77,13 @@ impl Store {
         &mut self,
         token: u64,
         rows: &ShardView,
-        times: ReadTimes,
+        times: TtlReadTimes,
     ) -> Result<Option<Send>, EngineError> {
         let is_long = |op: &Op| matches!(op, Op::Scan { rows_max, .. } if *rows_max >= DETACH_ROWS_MIN.get());
-        let request = self.cx.waiting.get(token).filter(|request| {
+        let request = self.cx.pending_requests.get(token).filter(|request| {
             is_long(&request.op) && matches!(request.wait_state, WaitState::New | WaitState::LocalRead)
         });
-        let Some(shard) = request.map(|request| request.shard).filter(|_| self.jobs.readers.is_enabled()) else {
+        let Some(shard) = request.map(|request| request.shard).filter(|_| self.jobs.background_reads.uses_reader_threads()) else {
             return Ok(None);
         };
         let Some(group) = self.replicas.group(shard).filter(|_| rows.view.layer_count() <= MEMTABLE_LAYERS_MAX) else {
@@ -92,18 +92,18 @@ impl Store {
         let Some(epoch) = self.replicas.descriptor(shard).map(|here| here.epoch) else { return Ok(None) };
         if self.cx.traces_requests && !rows.is_frozen() {
             let replica = group.replica();
-            let applied = rows.applied()?;
+            let applied = rows.applied_index()?;
             self.cx.out.trace_events.push(TraceEvent::ReadServed { shard, replica, token, applied });
         }
         probe!(Reads, "a scan is read beside the turns of its store");
-        let PendingDataRequest { ticket, op, deadline, .. } = self.cx.waiting.remove(token).expect("scan is pending");
+        let PendingDataRequest { ticket, op, deadline, .. } = self.cx.pending_requests.remove(token).expect("scan is pending");
         let request = DataRequest::new(shard, epoch, deadline.since(self.cx.now), op);
         let scan = DetachedScan {
             ticket,
             request,
             view: rows.view.clone(),
             expiry_cutoff: times.expiry_cutoff,
-            shard_time: times.now.unwrap_or(0),
+            shard_time: times.ttl_clock_millis.unwrap_or(0),
         };
         Ok(Some(Send::Scan(Box::new(scan))))
     }
@@ -122,7 +122,7 @@ impl Store {
             op,
             accepted_at: self.cx.now,
             deadline: self.cx.now + timeout,
-            wait_state: WaitState::Rescan,
+            wait_state: WaitState::ReturnedFromDetachedScan,
         };
         self.begin_or_refuse(request, epoch.version);
     }

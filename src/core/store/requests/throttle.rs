@@ -28,7 +28,7 @@ use crate::{
 const THROTTLE_TIMEOUT_DIVISOR: u32 = 4;
 /// The maximum bytes of throttled writes released in one ready cycle, plus one write. Releasing all of them together
 /// could fill the WAL.
-const RELEASE_BYTES_MAX: Threshold<usize> = threshold!("throttle-release-bytes", 1 << 20);
+const RELEASED_BYTES_PER_CYCLE_MAX: Threshold<usize> = threshold!("throttle-release-bytes", 1 << 20);
 /// The bytes of throttled raft appends released in one ready cycle are limited to [`RELEASE_BYTES_MAX`] divided by
 /// this. The limit is lower because appends are not bounded by the clients' requests in flight, and because their data
 /// is written a second time when the entries are applied.
@@ -36,7 +36,7 @@ const THROTTLED_APPEND_BYTES_DIVISOR: usize = 8;
 
 /// The writes and raft appends that are delayed until the engine's flush catches up.
 #[derive(Default)]
-pub(in crate::store) struct Throttle {
+pub(in crate::store) struct WriteThrottle {
     lag: FlushLag,
     /// The delayed writes, each with the epoch version of its route.
     writes: Vec<(PendingDataRequest, u64)>,
@@ -47,7 +47,7 @@ pub(in crate::store) struct Throttle {
     delayed_prefetches: BTreeSet<ShardId>,
 }
 
-impl Throttle {
+impl WriteThrottle {
     pub fn writes(&self) -> impl Iterator<Item = &PendingDataRequest> {
         self.writes.iter().map(|(write, _)| write)
     }
@@ -60,17 +60,17 @@ impl Store {
         request: PendingDataRequest,
         epoch_version: u64,
     ) -> Option<PendingDataRequest> {
-        let must_wait = (self.disk.throttle.lag >= FlushLag::Late || !self.disk.throttle.writes.is_empty())
+        let must_wait = (self.disk_state.write_throttle.lag >= FlushLag::Late || !self.disk_state.write_throttle.writes.is_empty())
             && is_throttleable_write(&request.op)
             && self.replicas.group(request.shard).is_some_and(Group::is_leader)
-            && check_load(&request.op, &self.cx.waiting, &self.cx.config).is_ok();
+            && check_load(&request.op, &self.cx.pending_requests, &self.cx.config).is_ok();
         if !must_wait {
             return Some(request);
         }
         probe!(Overload, "a write waits for a late flush");
         invariant!(!matches!(&request.op, Op::Txn(op) if op.finishes_txn()), "the end of a transaction is throttled");
-        self.cx.waiting.park(&request);
-        self.disk.throttle.writes.push((request, epoch_version));
+        self.cx.pending_requests.park(&request);
+        self.disk_state.write_throttle.writes.push((request, epoch_version));
         None
     }
 
@@ -78,13 +78,13 @@ impl Store {
     /// them as out of order and resend everything.
     #[inline]
     pub(in crate::store) fn must_throttle_append(&self, has_commands: impl FnOnce() -> bool) -> bool {
-        !self.disk.throttle.appends.is_empty() || self.disk.throttle.lag == FlushLag::Overdue && has_commands()
+        !self.disk_state.write_throttle.appends.is_empty() || self.disk_state.write_throttle.lag == FlushLag::Overdue && has_commands()
     }
 
     /// Queues an append, or drops it if the queue is full, in which case the leader resends it.
     pub(in crate::store) fn throttle_append(&mut self, append: RaftMessage) {
         probe!(Overload, "an append waits for a late flush");
-        let Throttle { appends, append_bytes, .. } = &mut self.disk.throttle;
+        let WriteThrottle { appends, append_bytes, .. } = &mut self.disk_state.write_throttle;
         if appends.is_empty() || *append_bytes + bytes_of(&append) <= self.cx.config.requests_bytes_max / 2 {
             *append_bytes += bytes_of(&append);
             appends.push_back(append);
@@ -94,25 +94,25 @@ impl Store {
     /// Delays the prefetch for a follower's next entries while the memtable flush is far behind, and returns whether it
     /// did. A follower may have megabytes of committed entries that wait for uncached rows. They are already in its
     /// log, so throttling appends would not stop them from filling the memtable.
-    pub(in crate::store) fn throttle_cold_entries(&mut self, shard: ShardId) -> bool {
+    pub(in crate::store) fn throttle_entry_prefetch(&mut self, shard: ShardId) -> bool {
         let must_wait =
-            self.disk.throttle.lag == FlushLag::Overdue && !self.replicas.group(shard).is_some_and(Group::is_leader);
+            self.disk_state.write_throttle.lag == FlushLag::Overdue && !self.replicas.group(shard).is_some_and(Group::is_leader);
         if must_wait {
-            self.disk.throttle.delayed_prefetches.insert(shard);
+            self.disk_state.write_throttle.delayed_prefetches.insert(shard);
         }
         must_wait
     }
 
     fn resume_throttled_follower_work(&mut self, now: Instant) {
-        while let Some(shard) = self.disk.throttle.delayed_prefetches.pop_first() {
-            self.retry_entries(shard, PrefetchOutcome::NotStarted);
+        while let Some(shard) = self.disk_state.write_throttle.delayed_prefetches.pop_first() {
+            self.resume_after_prefetch(shard, PrefetchOutcome::NotStarted);
         }
         let mut bytes = 0;
-        while bytes <= RELEASE_BYTES_MAX.get() / THROTTLED_APPEND_BYTES_DIVISOR
-            && let Some(append) = self.disk.throttle.appends.pop_front()
+        while bytes <= RELEASED_BYTES_PER_CYCLE_MAX.get() / THROTTLED_APPEND_BYTES_DIVISOR
+            && let Some(append) = self.disk_state.write_throttle.appends.pop_front()
         {
             self.cx.now = now;
-            self.disk.throttle.append_bytes -= bytes_of(&append);
+            self.disk_state.write_throttle.append_bytes -= bytes_of(&append);
             bytes += bytes_of(&append);
             self.step_throttled_append(append);
         }
@@ -121,17 +121,17 @@ impl Store {
     /// Returns whether any writes or appends are delayed, so that [`Self::throttle_writes`] should be called again
     /// soon.
     pub fn has_throttled_writes(&self) -> bool {
-        !self.disk.throttle.writes.is_empty()
-            || !self.disk.throttle.appends.is_empty()
-            || !self.disk.throttle.delayed_prefetches.is_empty()
+        !self.disk_state.write_throttle.writes.is_empty()
+            || !self.disk_state.write_throttle.appends.is_empty()
+            || !self.disk_state.write_throttle.delayed_prefetches.is_empty()
     }
 
     /// Updates the throttle with the current flush `lag`, and releases the writes that may proceed. Returns how many
     /// were released.
     pub fn throttle_writes(&mut self, now: Instant, lag: FlushLag) -> usize {
-        self.disk.throttle.lag = lag;
-        planted!(SkipWriteThrottling, self.disk.throttle.lag = FlushLag::None);
-        if self.disk.throttle.lag < FlushLag::Overdue {
+        self.disk_state.write_throttle.lag = lag;
+        planted!(SkipWriteThrottling, self.disk_state.write_throttle.lag = FlushLag::None);
+        if self.disk_state.write_throttle.lag < FlushLag::Overdue {
             self.resume_throttled_follower_work(now);
         }
         let is_throttling = lag >= FlushLag::Late;
@@ -142,20 +142,20 @@ impl Store {
         };
         let mut bytes = 0;
         let should_release = |(write, _): &mut (PendingDataRequest, u64)| {
-            let should_release = bytes < RELEASE_BYTES_MAX.get() && is_due(write);
+            let should_release = bytes < RELEASED_BYTES_PER_CYCLE_MAX.get() && is_due(write);
             bytes += if should_release { write.op.bytes() } else { 0 };
             should_release
         };
-        let released: Vec<_> = self.disk.throttle.writes.extract_if(.., should_release).collect();
+        let released: Vec<_> = self.disk_state.write_throttle.writes.extract_if(.., should_release).collect();
         probe!(Overload, is_throttling && !released.is_empty(), "a write goes on although the flush is still late");
         invariant!(
-            !released.is_empty() || self.disk.throttle.writes().all(|write| is_throttling && now < write.deadline),
+            !released.is_empty() || self.disk_state.write_throttle.writes().all(|write| is_throttling && now < write.deadline),
             "a write is throttled without need, or until its deadline"
         );
         let count = released.len();
         for (write, epoch_version) in released {
             self.cx.now = now;
-            self.cx.waiting.unpark(&write);
+            self.cx.pending_requests.unpark(&write);
             self.begin_or_refuse(write, epoch_version);
         }
         count
@@ -190,7 +190,7 @@ mod tests {
             expires_at_ms: None,
             revision: 1,
             last_removal_revision: 0,
-            is_in_doubt: false,
+            may_be_stale: false,
             unix_time: None,
         };
         let ops = [TxnOp::Run(program.clone(), None), commit(Vec::new()), commit(vec![("other".into(), observed)])];

@@ -29,12 +29,12 @@ pub enum WaitState {
     /// A new request that has not waited.
     New,
     /// A write that has just left the wait queue of this key.
-    DequeuedFrom(Bytes),
+    DequeuedFromLockQueue(Bytes),
     /// A read that has waited for this transaction. Any other lock on the key was taken after the read began.
     WaitedFor(TxnId),
     /// A [scan that ran outside the store's loop](super::scans), and was handed back for the store to finish. It has
     /// not waited for any lock yet.
-    Rescan,
+    ReturnedFromDetachedScan,
     /// A local read, which needs no read index and has not waited. If it finds a lock, it continues as an ordinary
     /// read.
     LocalRead,
@@ -52,27 +52,27 @@ pub struct PendingDataRequests {
     bytes: usize,
     /// The number of requests that wait outside raft, in the queues for a lock, a consistent snapshot or a flush.
     /// `bytes` includes them.
-    waiting_outside_raft: usize,
+    requests_waiting_outside_raft: usize,
     /// The time on the leader's TTL clock that arrived with the read index of each follower read, by token.
-    leader_times: BTreeMap<u64, u64>,
+    leader_ttl_times_by_token: BTreeMap<u64, u64>,
     /// The number of prefetches started for each read, by token.
     prefetch_counts_by_token: BTreeMap<u64, u8>,
 }
 
 impl PendingDataRequests {
     pub fn len(&self) -> usize {
-        self.by_token.len() + self.waiting_outside_raft
+        self.by_token.len() + self.requests_waiting_outside_raft
     }
 
     /// Counts a request that waits outside raft, such as for a lock, towards the load limits, until [`Self::unpark`].
     pub fn park(&mut self, request: &PendingDataRequest) {
-        (self.waiting_outside_raft, self.bytes) =
-            (self.waiting_outside_raft + 1, self.bytes + write_bytes(&request.op));
+        (self.requests_waiting_outside_raft, self.bytes) =
+            (self.requests_waiting_outside_raft + 1, self.bytes + write_bytes(&request.op));
     }
 
     pub fn unpark(&mut self, request: &PendingDataRequest) {
-        (self.waiting_outside_raft, self.bytes) =
-            (self.waiting_outside_raft - 1, self.bytes - write_bytes(&request.op));
+        (self.requests_waiting_outside_raft, self.bytes) =
+            (self.requests_waiting_outside_raft - 1, self.bytes - write_bytes(&request.op));
     }
 
     /// Returns the total size of the pending writes in bytes.
@@ -104,10 +104,10 @@ impl PendingDataRequests {
     /// Asserts that the counters match the tracked requests, and the `parked` requests, which wait outside raft.
     pub fn check_invariants(&self, parked: Vec<&PendingDataRequest>) {
         invariant!(
-            parked.len() == self.waiting_outside_raft,
+            parked.len() == self.requests_waiting_outside_raft,
             "{} requests are parked, but the counter says {}",
             parked.len(),
-            self.waiting_outside_raft
+            self.requests_waiting_outside_raft
         );
         let bytes: usize = self.in_raft_groups().chain(parked).map(|request| write_bytes(&request.op)).sum();
         invariant!(bytes == self.bytes, "{bytes} bytes of writes are pending, but the counter says {}", self.bytes);
@@ -119,7 +119,7 @@ impl PendingDataRequests {
             self.by_shard
         );
         invariant!(
-            self.leader_times
+            self.leader_ttl_times_by_token
                 .keys()
                 .chain(self.prefetch_counts_by_token.keys())
                 .all(|token| self.by_token.contains_key(token)),
@@ -131,13 +131,13 @@ impl PendingDataRequests {
         self.by_token.get(&token)
     }
 
-    pub fn leader_time(&self, token: u64) -> Option<u64> {
-        self.leader_times.get(&token).copied()
+    pub fn leader_clock_time(&self, token: u64) -> Option<u64> {
+        self.leader_ttl_times_by_token.get(&token).copied()
     }
 
-    pub fn set_leader_time(&mut self, token: u64, time: u64) {
+    pub fn set_leader_clock_time(&mut self, token: u64, time: u64) {
         if self.by_token.contains_key(&token) {
-            self.leader_times.insert(token, time);
+            self.leader_ttl_times_by_token.insert(token, time);
         }
     }
 
@@ -159,8 +159,8 @@ impl PendingDataRequests {
 
     pub fn remove(&mut self, token: u64) -> Option<PendingDataRequest> {
         let waiting = self.by_token.remove(&token)?;
-        if !self.leader_times.is_empty() {
-            self.leader_times.remove(&token);
+        if !self.leader_ttl_times_by_token.is_empty() {
+            self.leader_ttl_times_by_token.remove(&token);
         }
         if !self.prefetch_counts_by_token.is_empty() {
             self.prefetch_counts_by_token.remove(&token);

@@ -19,8 +19,8 @@ pub struct ChunkJob {
 }
 
 /// The result of a [`ChunkJob`].
-pub struct ChunkRead {
-    pub id: SnapshotId,
+pub struct ChunkReadResult {
+    pub snapshot_id: SnapshotId,
     /// The chunk that was read. The inner error reports a corrupt row or a panic, for which the replica is quarantined.
     pub chunk: Result<Result<Chunk, ReplicaFault>, EngineError>,
 }
@@ -35,14 +35,14 @@ pub struct Chunk {
 }
 
 impl ChunkJob {
-    pub fn read(self) -> ChunkRead {
+    pub fn read(self) -> ChunkReadResult {
         let ChunkJob { id, number, header, range, bytes_max, view } = self;
         let chunk = catch_replica_fault(|| {
             let (rows, next_key) = read(&view, &range, bytes_max)?;
             let message = Box::new(SnapshotChunk::new(id, number, next_key.is_none(), header, &rows));
             Ok(Chunk { message, bytes_max, next_key })
         });
-        ChunkRead { id, chunk }
+        ChunkReadResult { snapshot_id: id, chunk }
     }
 }
 

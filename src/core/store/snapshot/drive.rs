@@ -28,7 +28,7 @@ use crate::{
 
 impl Store {
     /// Ends an outgoing snapshot, and reports its result to raft.
-    pub(in crate::store) fn end_snapshot(&mut self, (shard, replica): (ShardId, ReplicaId), has_arrived: bool) {
+    pub(in crate::store) fn finish_outgoing_snapshot(&mut self, (shard, replica): (ShardId, ReplicaId), has_arrived: bool) {
         self.jobs.outgoing_snapshots.end(shard, replica);
         self.with_group(shard, |group| group.on_snapshot_finished(replica, has_arrived));
         self.mark_dirty(shard);
@@ -40,7 +40,7 @@ impl Store {
         let replica = ack.replica.replica;
         match self.jobs.outgoing_snapshots.acknowledge(&ack, &mut self.peers.send_windows) {
             Some(AckOutcome::ChunksAcked) => _ = self.with_group(shard, |group| group.on_snapshot_progress(replica)),
-            Some(AckOutcome::Finished { has_arrived }) => self.end_snapshot((shard, replica), has_arrived),
+            Some(AckOutcome::Finished { has_arrived }) => self.finish_outgoing_snapshot((shard, replica), has_arrived),
             None => {}
         }
     }
@@ -48,11 +48,11 @@ impl Store {
     /// Handles an incoming snapshot chunk, rejecting it if the disk is full or the replica is quarantined.
     pub(in crate::store) fn step_chunk(&mut self, chunk: SnapshotChunk) {
         // Skip the space check during an installation: chunks that arrive then only poll for its progress.
-        let has_space = self.replicas.is_in_state(chunk.head.shard, StateKind::Installing)
-            || self.has_space_for_snapshot(&chunk.head);
-        if has_space && self.admit_message(&chunk.head) {
+        let has_space = self.replicas.is_in_state(chunk.raft_message.shard, StateKind::Installing)
+            || self.has_space_for_snapshot(&chunk.raft_message);
+        if has_space && self.admit_message(&chunk.raft_message) {
             self.receive_chunk(chunk);
-        } else if !has_space || self.replicas.quarantined(chunk.head.shard).is_some() {
+        } else if !has_space || self.replicas.quarantined(chunk.raft_message.shard).is_some() {
             // Reject explicitly, or the sender would wait until its timeout.
             respond(&chunk, SnapshotState::Refused, &mut self.cx.out);
         }
@@ -60,24 +60,24 @@ impl Store {
 
     /// Handles a snapshot chunk for a replica that exists on this store.
     fn receive_chunk(&mut self, chunk: SnapshotChunk) {
-        let shard = chunk.head.shard;
+        let shard = chunk.raft_message.shard;
         if let Some(SnapshotInstallRecord { header, id, .. }) = self.replicas.installing_mut(shard) {
             // The replica is installing a snapshot. Keep acknowledging chunks of that snapshot: without a response, the
             // sender would start a newer one, which would take just as long to install.
-            if (*id, header.from) == (chunk.id, chunk.head.from) {
+            if (*id, header.from) == (chunk.id, chunk.raft_message.from) {
                 planted!(InstallSilently, return);
                 probe!(Snapshots, "the sender of a snapshot hears that its installation goes on");
-                respond(&chunk, SnapshotState::Staged(chunk.number.saturating_add(1)), &mut self.cx.out);
+                respond(&chunk, SnapshotState::ChunksStaged(chunk.number.saturating_add(1)), &mut self.cx.out);
             }
             return;
         }
-        match self.with_group(shard, |group| group.check_snapshot(&chunk.head)) {
+        match self.with_group(shard, |group| group.check_snapshot(&chunk.raft_message)) {
             Some(SnapshotVerdict::Needed) => {}
             Some(SnapshotVerdict::Redundant) => return respond(&chunk, SnapshotState::Done, &mut self.cx.out),
             Some(SnapshotVerdict::Outdated) | None => return respond(&chunk, SnapshotState::Refused, &mut self.cx.out),
         }
         if let Err(SnapshotRejected) =
-            self.jobs.incoming_snapshots.accept_chunk(chunk, &mut self.cx.keys, &mut self.cx.out)
+            self.jobs.incoming_snapshots.accept_chunk(chunk, &mut self.cx.key_space, &mut self.cx.out)
         {
             self.check_membership_soon();
         }
@@ -100,9 +100,9 @@ impl Store {
                 Err(fault) => self.quarantine(shard, fault.0),
             }
         }
-        if self.jobs.incoming_snapshots.has_stale_rows() {
+        if self.jobs.incoming_snapshots.has_staged_rows_to_delete() {
             let rows = (&batch.view().clone(), &[][..], self.cx.config.snapshot_chunk_bytes);
-            self.jobs.readers.try_background_work(BackgroundWork::StaleStagedRows, rows, || {
+            self.jobs.background_reads.try_background_work(BackgroundWork::StaleStagedRows, rows, || {
                 self.jobs.incoming_snapshots.delete_stale_staged_rows(batch, &mut budget)
             })?;
         }
@@ -123,15 +123,15 @@ impl Store {
                 self.quarantine(shard, "the installation record cannot be decoded".into());
                 continue;
             };
-            stages.insert(installing.stage_id);
-            installing.header.range.iter().for_each(|range| self.cx.keys.reserve(shard, range.clone()));
+            stages.insert(installing.snapshot_staging_id);
+            installing.header.range.iter().for_each(|range| self.cx.key_space.reserve(shard, range.clone()));
             if self.replicas.group(shard).is_some() {
-                let ranges = ranges_to_clear(&installing.header, &self.replicas, &self.cx.keys.garbage);
-                installing.to_clear = if installing.has_deleted_old_rows { Vec::new() } else { ranges };
+                let ranges = ranges_to_clear(&installing.header, &self.replicas, &self.cx.key_space.garbage);
+                installing.ranges_to_clear = if installing.has_deleted_old_rows { Vec::new() } else { ranges };
                 probe!(Snapshots, "a start goes on with an interrupted installation");
-                self.begin_install(shard, installing);
+                self.begin_snapshot_install(shard, installing);
             } else if let Some(quarantined) = self.replicas.quarantined_mut(shard) {
-                quarantined.stage_id = Some(installing.stage_id);
+                quarantined.snapshot_staging_id = Some(installing.snapshot_staging_id);
             }
         }
         Ok(stages)
@@ -143,16 +143,16 @@ impl Store {
         let shard = incoming.header.shard;
         let range = incoming.header.range.clone().expect("snapshot header has a range");
         let may_install = is_intact(&incoming, batch.view())?
-            && self.cx.keys.orphaned_ranges.are_superseded_by(&range, incoming.header.epoch)
+            && self.cx.key_space.orphaned_ranges.are_superseded_by(&range, incoming.header.epoch)
             && self.with_group(shard, |group| group.check_snapshot(&incoming.header)) == Some(SnapshotVerdict::Needed)
             && !self.replicas.is_in_state(shard, StateKind::Removing);
         if !may_install {
             probe!(Snapshots, "a snapshot is not needed any more when its last chunk is staged");
-            self.jobs.incoming_snapshots.clean_up_aborted(&incoming, &mut self.cx.keys);
+            self.jobs.incoming_snapshots.clean_up_aborted(&incoming, &mut self.cx.key_space);
             self.cx.out.send_after_commit.push(ack(&incoming.header, incoming.id, SnapshotState::Refused));
             return Ok(false);
         }
-        self.cx.keys.drop_orphaned_ranges(&range, None, batch);
+        self.cx.key_space.drop_orphaned_ranges(&range, None, batch);
         if replica_missed_split(&incoming.header, &self.replicas) {
             self.keep_split_off_rows(shard, &range, batch);
         }
@@ -164,20 +164,20 @@ impl Store {
             Garbage::mark_snapshot_finished(shard, batch);
             Vec::new()
         } else {
-            ranges_to_clear(&header, &self.replicas, &self.cx.keys.garbage)
+            ranges_to_clear(&header, &self.replicas, &self.cx.key_space.garbage)
         };
         let installing =
-            SnapshotInstallRecord { header, id, stage_id, has_deleted_old_rows: is_in_place, to_clear, next_key: None };
+            SnapshotInstallRecord { header, id, snapshot_staging_id: stage_id, has_deleted_old_rows: is_in_place, ranges_to_clear: to_clear, next_key: None };
         installing.write(batch);
         let replica = installing.header.to.replica;
         let index = Group::<KvMachine>::snapshot_index(&installing.header);
         probe!(
             Snapshots,
-            self.cx.waiting.count_of(shard) > 0,
+            self.cx.pending_requests.count_of(shard) > 0,
             "a snapshot begins to replace the rows while reads wait"
         );
         self.cx.out.trace_events.push(TraceEvent::InstallingSnapshot { shard, replica, index });
-        self.begin_install(shard, installing);
+        self.begin_snapshot_install(shard, installing);
         Ok(true)
     }
 
@@ -187,7 +187,7 @@ impl Store {
         // Defer the deletion of the split-off rows to a later sweep of all keys without an owner. If such a sweep is
         // already in progress for this shard, it restarts, so that it covers these rows too.
         probe!(Snapshots, "a replica that skips a split spares the rows of the other half");
-        self.cx.keys.garbage.add_with_grace_period(shard, self.cx.config.group.election_ticks as u64, batch);
+        self.cx.key_space.garbage.add_with_grace_period(shard, self.cx.config.group.election_ticks as u64, batch);
         planted!(DeleteRowsOfSkippedSplit, return);
         let group = self.replicas.group(shard).expect("replica is open after checking the snapshot");
         let rows = OrphanedRange::new(group, group.machine().expect("only a replica with data skips a split"));
@@ -209,15 +209,15 @@ impl Store {
             }
             let installing = self.replicas.installing_mut(shard).expect("it is listed as installing");
             let rows = (&batch.view().clone(), &[][..], self.cx.config.snapshot_chunk_bytes);
-            let work = || catch_replica_fault(|| installing.advance(batch, &mut budget));
-            match self.jobs.readers.try_background_work(BackgroundWork::SnapshotInstallations, rows, work)? {
+            let work = || catch_replica_fault(|| installing.advance_install(batch, &mut budget));
+            match self.jobs.background_reads.try_background_work(BackgroundWork::SnapshotInstallations, rows, work)? {
                 Some(Ok(true)) => in_place.push(shard),
                 Some(Ok(false)) | None => {}
                 Some(Err(fault)) => failed.push((shard, fault.0)),
             }
         }
         self.quarantine_all(failed);
-        let installed: Vec<_> = in_place.into_iter().map(|shard| self.finish_install(shard)).collect();
+        let installed: Vec<_> = in_place.into_iter().map(|shard| self.finish_snapshot_install(shard)).collect();
         for installing in &installed {
             let header = installing.header.clone();
             let shard = header.shard;
@@ -233,16 +233,16 @@ impl Store {
     /// A replica that was quarantined while raft processed the snapshot has the new rows but its old metadata. Its
     /// record in `Table::Install` is kept, so that the installation resumes when the replica is reopened.
     pub(in crate::store) fn acknowledge_installed(&mut self, installed: Vec<SnapshotInstallRecord>, batch: &mut Batch) {
-        for SnapshotInstallRecord { header, id, stage_id, .. } in installed {
+        for SnapshotInstallRecord { header, id, snapshot_staging_id: stage_id, .. } in installed {
             if let Some(quarantined) = self.replicas.quarantined_mut(header.shard) {
-                quarantined.stage_id = Some(stage_id);
+                quarantined.snapshot_staging_id = Some(stage_id);
                 continue;
             }
             log::info!(shard = %header.shard, from = %header.from.store, "a snapshot is installed");
-            self.cx.keys.end_reservation(header.shard);
+            self.cx.key_space.release_reserved_range(header.shard);
             let replica = &mut self.replicas[header.shard];
             if let Some(revision) = replica.machine().map(KvMachine::revision) {
-                replica.histories.reset(revision, self.jobs.history_budget.is_backup_active());
+                replica.change_histories.reset(revision, self.jobs.history_budget.is_backup_active());
             }
             batch.delete(Table::Install, group_key(header.shard));
             self.cx.out.send_after_commit.push(ack(&header, id, SnapshotState::Done));

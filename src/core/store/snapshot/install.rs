@@ -16,7 +16,7 @@ use bytes::Bytes;
 
 use super::receive::IncomingSnapshot;
 use crate::{
-    engine::{Batch, EngineError, Table, View, group_key, stage_key},
+    engine::{Batch, EngineError, Table, View, group_key, staged_row_key},
     log, planted,
     raft::Group,
     shard::KvMachine,
@@ -41,15 +41,15 @@ impl SnapshotInstallRecord {
     }
 
     /// Deletes old rows and moves staged rows until the budget is exhausted. Returns true once all rows are in place.
-    pub(super) fn advance(&mut self, batch: &mut Batch, budget: &mut Budget) -> Result<bool, EngineError> {
-        planted!(KeepOldRows, self.to_clear.clear());
-        while let Some(range) = self.to_clear.first_mut().filter(|_| !budget.is_exhausted()) {
+    pub(super) fn advance_install(&mut self, batch: &mut Batch, budget: &mut Budget) -> Result<bool, EngineError> {
+        planted!(KeepOldRows, self.ranges_to_clear.clear());
+        while let Some(range) = self.ranges_to_clear.first_mut().filter(|_| !budget.is_exhausted()) {
             match delete_within_budget(Table::Data, &range.start, &range.end, batch, budget)? {
                 Some(next) => range.start = next,
-                None => drop(self.to_clear.remove(0)),
+                None => drop(self.ranges_to_clear.remove(0)),
             }
         }
-        if !self.to_clear.is_empty() {
+        if !self.ranges_to_clear.is_empty() {
             return Ok(false);
         }
         planted!(ClearSnapshotRowsTwice, self.has_deleted_old_rows = true);
@@ -63,8 +63,8 @@ impl SnapshotInstallRecord {
     /// Moves staged rows into the data table, as many as `budget` allows. Returns true once none are left.
     fn move_staged_rows(&mut self, batch: &mut Batch, budget: &mut Budget) -> Result<bool, EngineError> {
         assert!(self.has_deleted_old_rows, "moving snapshot rows before the old rows are deleted");
-        let first = stage_key(self.stage_id, &[]);
-        let end = stage_key(self.stage_id + 1, &[]);
+        let first = staged_row_key(self.snapshot_staging_id, &[]);
+        let end = staged_row_key(self.snapshot_staging_id + 1, &[]);
         let range = self.header.range.as_ref().expect("snapshot header has a range");
         let staged = batch.scan(Table::Stage, self.next_key.as_ref().unwrap_or(&first), &end)?;
         let (rows, rest) = read_within_budget(staged, Bytes::len, budget)?;
@@ -104,7 +104,7 @@ pub fn is_intact(incoming: &IncomingSnapshot, view: &View) -> Result<bool, Engin
     let senders_machine = catch_replica_fault(|| Group::<KvMachine>::snapshot_machine(header, view))?;
     let is_same = |machine: &KvMachine| {
         let Shard { id, range, .. } = machine.shard();
-        machine.stats() == incoming.stats && *id == shard && Some(range) == header.range.as_ref()
+        machine.stats() == incoming.received_row_stats && *id == shard && Some(range) == header.range.as_ref()
     };
     if !senders_machine.as_ref().is_ok_and(is_same) {
         let error = senders_machine.err().map(|fault| fault.0);

@@ -16,7 +16,7 @@ use protobuf::Message as _;
 use raft::eraftpb::Message;
 
 use crate::{
-    engine::{Batch, BlockingMode, EngineError, Table, View, stage_key},
+    engine::{Batch, BlockingMode, EngineError, Table, View, staged_row_key},
     invariant::invariant,
     log, planted,
     probe::probe,
@@ -54,9 +54,9 @@ pub struct IncomingSnapshot {
     pub bypasses_staging: bool,
     next_chunk: u32,
     /// Received chunks that are not written yet, by chunk number, from `next_chunk` on.
-    buffered: BTreeMap<u32, SnapshotChunk>,
+    buffered_chunks: BTreeMap<u32, SnapshotChunk>,
     /// The stats of all rows staged so far, to be verified against the sender's.
-    pub stats: ShardStats,
+    pub received_row_stats: ShardStats,
     idle_ticks: u64,
     /// The size of the largest chunk so far, in bytes. The timeout grows with it, since such a chunk takes long on a
     /// slow link.
@@ -65,12 +65,12 @@ pub struct IncomingSnapshot {
 
 impl IncomingSnapshot {
     fn is_same_snapshot(&self, chunk: &SnapshotChunk) -> bool {
-        self.id == chunk.id && self.header.from == chunk.head.from
+        self.id == chunk.id && self.header.from == chunk.raft_message.from
     }
 
     /// Returns whether `chunk` belongs to a newer snapshot: one from a later term, or a later one from the same leader.
     fn is_older_than(&self, chunk: &SnapshotChunk) -> bool {
-        (self.term, self.id) < (term(&chunk.head), chunk.id)
+        (self.term, self.id) < (term(&chunk.raft_message), chunk.id)
     }
 
     /// Buffers a chunk, which may arrive out of order. Drops it if it is already staged or too far ahead.
@@ -78,12 +78,12 @@ impl IncomingSnapshot {
         (self.idle_ticks, self.largest_chunk_bytes) = (0, self.largest_chunk_bytes.max(chunk.bytes()));
         if chunk.number.checked_sub(self.next_chunk).is_some_and(|ahead| ahead < BUFFERED_CHUNKS_MAX.get()) {
             probe!(Snapshots, chunk.number > self.next_chunk, "a chunk of a snapshot overtakes an earlier one");
-            self.buffered.insert(chunk.number, chunk);
+            self.buffered_chunks.insert(chunk.number, chunk);
         }
     }
 
     fn has_next(&self) -> bool {
-        self.buffered.contains_key(&self.next_chunk)
+        self.buffered_chunks.contains_key(&self.next_chunk)
     }
 }
 
@@ -97,7 +97,7 @@ pub fn ack(header: &RaftMessage, id: SnapshotId, state: SnapshotState) -> Send {
 
 /// Acknowledges or rejects `chunk` with `state`, without waiting for the batch to commit.
 pub fn respond(chunk: &SnapshotChunk, state: SnapshotState, out: &mut StoreReady) {
-    out.send_before_commit.push(ack(&chunk.head, chunk.id, state));
+    out.send_before_commit.push(ack(&chunk.raft_message, chunk.id, state));
 }
 
 /// The error for a rejected snapshot: another owner has its keys, or too many snapshots are being received.
@@ -108,11 +108,11 @@ pub struct SnapshotRejected;
 pub struct IncomingSnapshots {
     by_shard: BTreeMap<ShardId, IncomingSnapshot>,
     /// The staging ids whose rows are no longer needed, each with the key at which to resume deleting.
-    stale_stages: BTreeMap<u64, Vec<u8>>,
+    stale_stage_cursors: BTreeMap<u64, Vec<u8>>,
     last_stage_id: u64,
     /// The last shard whose chunks were staged. Staging resumes after it, round-robin, because a sender aborts a
     /// snapshot that makes no progress.
-    last_served: ShardId,
+    last_staged_shard: ShardId,
 }
 
 impl IncomingSnapshots {
@@ -122,13 +122,13 @@ impl IncomingSnapshots {
     }
 
     /// Returns whether a snapshot of `shard` is being received.
-    pub fn has(&self, shard: ShardId) -> bool {
+    pub fn is_receiving(&self, shard: ShardId) -> bool {
         self.by_shard.contains_key(&shard)
     }
 
     /// Returns the shards for which this store is receiving a snapshot that overlaps the key range of `right`, and
     /// whose epoch version is not newer than that of `right`.
-    pub fn older_overlapping(&self, right: &Shard) -> Vec<ShardId> {
+    pub fn older_overlapping_shards(&self, right: &Shard) -> Vec<ShardId> {
         let is_older = |header: &RaftMessage| {
             let is_within = header.range.as_ref().is_some_and(|range| range.overlaps(&right.range));
             is_within && header.epoch.version <= right.epoch.version
@@ -141,7 +141,7 @@ impl IncomingSnapshots {
     pub fn open(view: &View, installing: &BTreeSet<u64>) -> Result<IncomingSnapshots, EngineError> {
         let mut snapshots = IncomingSnapshots::default();
         while let Some(row) =
-            view.scan_previews(Table::Stage, &stage_key(snapshots.last_stage_id + 1, &[]), &[])?.next()
+            view.scan_previews(Table::Stage, &staged_row_key(snapshots.last_stage_id + 1, &[]), &[])?.next()
         {
             let (key, _) = row?;
             let number = key.first_chunk().map(|bytes| u64::from_be_bytes(*bytes));
@@ -149,7 +149,7 @@ impl IncomingSnapshots {
                 .ok_or_else(|| EngineError::CorruptRow(format!("invalid key {key:?} in the snapshot staging table")))?;
             if !installing.contains(&snapshots.last_stage_id) {
                 probe!(Snapshots, "a start finds rows of a snapshot that was arriving");
-                snapshots.discard(snapshots.last_stage_id);
+                snapshots.discard_staged_rows(snapshots.last_stage_id);
             }
         }
         snapshots.last_stage_id = snapshots.last_stage_id.max(installing.last().copied().unwrap_or(0));
@@ -162,13 +162,13 @@ impl IncomingSnapshots {
     }
 
     /// Returns whether [`Self::delete_stale_staged_rows`] has rows to delete.
-    pub fn has_stale_rows(&self) -> bool {
-        !self.stale_stages.is_empty()
+    pub fn has_staged_rows_to_delete(&self) -> bool {
+        !self.stale_stage_cursors.is_empty()
     }
 
     /// Schedules the rows with the staging id `stage` for deletion.
-    pub fn discard(&mut self, stage: u64) {
-        self.stale_stages.insert(stage, stage_key(stage, &[]));
+    pub fn discard_staged_rows(&mut self, stage: u64) {
+        self.stale_stage_cursors.insert(stage, staged_row_key(stage, &[]));
     }
 
     /// Accepts a chunk of a snapshot that its replica needs. The first chunk of a newer snapshot replaces the one in
@@ -179,14 +179,14 @@ impl IncomingSnapshots {
         keys: &mut KeySpace,
         out: &mut StoreReady,
     ) -> Result<(), SnapshotRejected> {
-        match self.by_shard.get_mut(&chunk.head.shard) {
+        match self.by_shard.get_mut(&chunk.raft_message.shard) {
             Some(current) if current.is_same_snapshot(&chunk) => {
                 if chunk.number < current.next_chunk {
                     probe!(Snapshots, "a chunk of a snapshot arrives again");
                     out.send_before_commit.push(ack(
                         &current.header,
                         current.id,
-                        SnapshotState::Staged(current.next_chunk),
+                        SnapshotState::ChunksStaged(current.next_chunk),
                     ));
                 }
                 current.buffer_chunk(chunk);
@@ -204,11 +204,11 @@ impl IncomingSnapshots {
         keys: &mut KeySpace,
         out: &mut StoreReady,
     ) -> Result<(), SnapshotRejected> {
-        probe!(Snapshots, self.has(chunk.head.shard), "a later snapshot replaces one that is arriving");
-        let shard = chunk.head.shard;
+        probe!(Snapshots, self.is_receiving(chunk.raft_message.shard), "a later snapshot replaces one that is arriving");
+        let shard = chunk.raft_message.shard;
         self.abort(shard, keys);
-        let Some(range) = chunk.head.range.clone() else { return Ok(()) };
-        if !keys.is_free(shard, &range) || self.by_shard.len() >= INCOMING_SNAPSHOTS_MAX.get() {
+        let Some(range) = chunk.raft_message.range.clone() else { return Ok(()) };
+        if !keys.is_range_free(shard, &range) || self.by_shard.len() >= INCOMING_SNAPSHOTS_MAX.get() {
             probe!(Snapshots, "a snapshot is refused since another replica still has its keys");
             respond(&chunk, SnapshotState::Refused, out);
             return Err(SnapshotRejected);
@@ -216,19 +216,19 @@ impl IncomingSnapshots {
         keys.reserve(shard, range);
         self.last_stage_id += 1;
         let incoming = IncomingSnapshot {
-            header: chunk.head.clone(),
+            header: chunk.raft_message.clone(),
             id: chunk.id,
-            term: term(&chunk.head),
+            term: term(&chunk.raft_message),
             stage_id: self.last_stage_id,
             bypasses_staging: false,
             next_chunk: 0,
-            buffered: BTreeMap::from([(0, chunk)]),
-            stats: ShardStats::default(),
+            buffered_chunks: BTreeMap::from([(0, chunk)]),
+            received_row_stats: ShardStats::default(),
             idle_ticks: 0,
             largest_chunk_bytes: 0,
         };
         assert!(
-            !self.stale_stages.contains_key(&incoming.stage_id),
+            !self.stale_stage_cursors.contains_key(&incoming.stage_id),
             "{shard}: new staging id is scheduled for deletion"
         );
         self.by_shard.insert(shard, incoming);
@@ -251,10 +251,10 @@ impl IncomingSnapshots {
                 probe!(Snapshots, "a snapshot is given up after it has written rows in place");
                 keys.garbage.add_aborted_snapshot(shard, range);
             }
-            None => self.discard(incoming.stage_id),
+            None => self.discard_staged_rows(incoming.stage_id),
         }
         planted!(KeepRangeOfAbortedSnapshot, return);
-        keys.end_reservation(shard);
+        keys.release_reserved_range(shard);
     }
 
     /// Aborts the snapshots whose senders have timed out.
@@ -276,7 +276,7 @@ impl IncomingSnapshots {
     pub fn shards_with_ready_chunks(&self) -> Vec<ShardId> {
         let have_chunks = self.by_shard.iter().filter(|(_, incoming)| incoming.has_next());
         let mut shards: Vec<_> = have_chunks.map(|(shard, _)| *shard).collect();
-        shards.sort_by_key(|shard| *shard <= self.last_served);
+        shards.sort_by_key(|shard| *shard <= self.last_staged_shard);
         shards
     }
 
@@ -291,30 +291,30 @@ impl IncomingSnapshots {
         cx: &mut Context,
     ) -> Result<Option<IncomingSnapshot>, ReplicaFault> {
         while !budget.is_exhausted() {
-            self.last_served = shard;
+            self.last_staged_shard = shard;
             let incoming = self.by_shard.get_mut(&shard).expect("incoming snapshot exists");
-            let Some(chunk) = incoming.buffered.remove(&incoming.next_chunk) else { break };
+            let Some(chunk) = incoming.buffered_chunks.remove(&incoming.next_chunk) else { break };
             invariant!(
                 chunk.number == incoming.next_chunk && incoming.is_same_snapshot(&chunk),
                 "{shard}: staged a chunk out of order or from another snapshot"
             );
             invariant!(
-                cx.keys.reserved().any(|own| own == shard),
+                cx.key_space.shards_with_reserved_ranges().any(|own| own == shard),
                 "{shard}: rows are staged for keys that are not reserved"
             );
             let has_data = replicas.descriptor(shard).is_some();
             if let Err(error) = catch_panic(|| stage(incoming, &chunk, has_data, batch, budget))? {
                 log::warn!(%shard, %error, "aborted an incoming snapshot");
-                self.abort(shard, &mut cx.keys);
-                cx.out.send_after_commit.push(ack(&chunk.head, chunk.id, SnapshotState::Refused));
+                self.abort(shard, &mut cx.key_space);
+                cx.out.send_after_commit.push(ack(&chunk.raft_message, chunk.id, SnapshotState::Refused));
                 break;
             }
             cx.out.trace_events.push(TraceEvent::ChunkStaged {
                 shard,
-                replica: chunk.head.to.replica,
+                replica: chunk.raft_message.to.replica,
                 chunk: chunk.number,
             });
-            cx.out.send_after_commit.push(ack(&chunk.head, chunk.id, SnapshotState::Staged(chunk.number + 1)));
+            cx.out.send_after_commit.push(ack(&chunk.raft_message, chunk.id, SnapshotState::ChunksStaged(chunk.number + 1)));
             if chunk.is_last {
                 return Ok(self.by_shard.remove(&shard));
             }
@@ -324,8 +324,8 @@ impl IncomingSnapshots {
 
     /// Deletes the staged rows of aborted snapshots, as many as `budget` allows.
     pub fn delete_stale_staged_rows(&mut self, batch: &mut Batch, budget: &mut Budget) -> Result<(), EngineError> {
-        while let Some(mut stage) = self.stale_stages.first_entry().filter(|_| !budget.is_exhausted()) {
-            match delete_within_budget(Table::Stage, stage.get(), &stage_key(stage.key() + 1, &[]), batch, budget)? {
+        while let Some(mut stage) = self.stale_stage_cursors.first_entry().filter(|_| !budget.is_exhausted()) {
+            match delete_within_budget(Table::Stage, stage.get(), &staged_row_key(stage.key() + 1, &[]), batch, budget)? {
                 Some(next) => drop(stage.insert(next)),
                 None => drop(stage.remove()),
             }
@@ -354,10 +354,10 @@ fn stage(
     }
     assert!(!incoming.bypasses_staging || !has_data, "{shard}: a snapshot writes over the rows of a replica");
     for (key, value) in chunk.rows()? {
-        incoming.stats = incoming.stats.plus(ShardStats::from_row(&key, &value));
+        incoming.received_row_stats = incoming.received_row_stats.plus(ShardStats::from_row(&key, &value));
         budget.charge_row(key.len() + value.len());
         if !incoming.bypasses_staging {
-            batch.put(Table::Stage, stage_key(incoming.stage_id, &key), value);
+            batch.put(Table::Stage, staged_row_key(incoming.stage_id, &key), value);
         } else if range.contains(&key) {
             batch.put(Table::Data, key, value);
         } else {
@@ -401,17 +401,17 @@ mod tests {
             stage_id: 1,
             bypasses_staging: false,
             next_chunk: 10,
-            buffered,
-            stats,
+            buffered_chunks: buffered,
+            received_row_stats: stats,
             idle_ticks: 3,
             largest_chunk_bytes: 0,
         };
         for number in (11..4 * BUFFERED_CHUNKS_MAX.get()).rev().chain(0..10) {
             incoming.buffer_chunk(SnapshotChunk::new(ID, number, false, header(), &[]));
         }
-        assert!(incoming.buffered.keys().copied().eq(11..10 + BUFFERED_CHUNKS_MAX.get()));
+        assert!(incoming.buffered_chunks.keys().copied().eq(11..10 + BUFFERED_CHUNKS_MAX.get()));
         assert!(!incoming.has_next() && incoming.idle_ticks == 0);
         incoming.buffer_chunk(SnapshotChunk::new(ID, 10, false, header(), &[]));
-        assert!(incoming.has_next() && incoming.buffered.len() == BUFFERED_CHUNKS_MAX.get() as usize);
+        assert!(incoming.has_next() && incoming.buffered_chunks.len() == BUFFERED_CHUNKS_MAX.get() as usize);
     }
 }

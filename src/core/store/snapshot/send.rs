@@ -12,7 +12,7 @@
 
 use std::collections::BTreeMap;
 
-use super::chunk::{Chunk, ChunkJob, ChunkRead};
+use super::chunk::{Chunk, ChunkJob, ChunkReadResult};
 use crate::{
     engine::{EngineError, View},
     invariant::invariant,
@@ -25,7 +25,7 @@ use crate::{
         lifecycle::replica::Replicas,
         pinned_view::PinnedView,
         readers::{
-            Readers,
+            ReadJobScheduler,
             job::{ReadOutput, ReadQueue},
         },
     },
@@ -50,11 +50,11 @@ struct OutgoingSnapshot {
     view: PinnedView,
     end_key: Vec<u8>,
     /// The first key of each chunk by chunk number, from the first unacknowledged chunk to the next one to send.
-    chunk_starts: BTreeMap<u32, Vec<u8>>,
+    chunk_start_keys: BTreeMap<u32, Vec<u8>>,
     /// The size limit and the actual size in bytes of each unacknowledged chunk, by chunk number.
-    chunk_sizes: BTreeMap<u32, (u64, u64)>,
+    chunk_limits_and_sizes: BTreeMap<u32, (u64, u64)>,
     /// The flow control window of the receiving store in bytes, as of the last tick.
-    window: u64,
+    send_window_bytes: u64,
     /// The number of chunks that the receiver has acknowledged.
     acked_chunks: u32,
     /// The number of the next chunk to send.
@@ -83,20 +83,20 @@ impl OutgoingSnapshot {
     }
 
     fn bytes_in_flight(&self) -> u64 {
-        self.chunk_sizes.range(self.acked_chunks..self.next_chunk_number).map(|(_, (_, bytes))| bytes).sum()
+        self.chunk_limits_and_sizes.range(self.acked_chunks..self.next_chunk_number).map(|(_, (_, bytes))| bytes).sum()
     }
 
     /// Returns the size limit for the next chunk, at most `maximum` bytes. A resent chunk reuses its original limit.
     fn chunk_bytes(&self, maximum: u64) -> u64 {
-        self.chunk_sizes
+        self.chunk_limits_and_sizes
             .get(&self.next_chunk_number)
-            .map_or(maximum.min(self.window.div_ceil(CHUNKS_PER_WINDOW)), |(limit, _)| *limit)
+            .map_or(maximum.min(self.send_window_bytes.div_ceil(CHUNKS_PER_WINDOW)), |(limit, _)| *limit)
     }
 
     /// Returns whether this snapshot may send another chunk. Only one chunk may be in flight until the first is
     /// acknowledged, and while the receiver is unresponsive, because a receiver rejects a snapshot whose first chunk it
     /// lacks.
-    fn may_send(&self, maximum: u32) -> bool {
+    fn may_send_chunk(&self, maximum: u32) -> bool {
         let window = if self.is_stalled || self.acked_chunks == 0 { 1 } else { maximum.div_ceil(2) };
         self.has_next() && self.chunks_in_flight() < window
     }
@@ -105,14 +105,14 @@ impl OutgoingSnapshot {
         self.chunk_count.is_none_or(|total| self.next_chunk_number < total)
     }
 
-    fn is_next_read(&self) -> bool {
+    fn is_next_chunk_loaded(&self) -> bool {
         matches!(&self.read_ahead, ChunkReadState::Read(chunk) if chunk.message.number == self.next_chunk_number)
     }
 
     /// Returns whether the next chunk still has to be read, and no read or repair is pending.
-    fn must_read(&self) -> bool {
+    fn must_read_next_chunk(&self) -> bool {
         self.has_next()
-            && !self.is_next_read()
+            && !self.is_next_chunk_loaded()
             && matches!(self.read_ahead, ChunkReadState::Unread | ChunkReadState::Read(_))
     }
 
@@ -131,7 +131,7 @@ impl OutgoingSnapshot {
 
     /// Returns whether all chunks before `number` have been sent at least once.
     fn has_sent(&self, number: u32) -> bool {
-        self.chunk_starts.contains_key(&number) || self.chunk_count == Some(number)
+        self.chunk_start_keys.contains_key(&number) || self.chunk_count == Some(number)
     }
 
     /// Records that the receiver has all chunks before `number`, and returns the newly acknowledged bytes. The position
@@ -139,9 +139,9 @@ impl OutgoingSnapshot {
     fn acknowledge(&mut self, number: u32) -> u64 {
         assert!(number > self.acked_chunks, "acknowledged chunk number must increase");
         let last = self.chunk_count.map_or(number, |total| total - 1);
-        let bytes = self.chunk_sizes.range(self.acked_chunks..number).map(|(_, (_, bytes))| bytes).sum();
-        self.chunk_starts.retain(|start, _| *start >= number.min(last));
-        self.chunk_sizes.retain(|start, _| *start >= number.min(last));
+        let bytes = self.chunk_limits_and_sizes.range(self.acked_chunks..number).map(|(_, (_, bytes))| bytes).sum();
+        self.chunk_start_keys.retain(|start, _| *start >= number.min(last));
+        self.chunk_limits_and_sizes.retain(|start, _| *start >= number.min(last));
         (self.acked_chunks, self.is_stalled) = (number, false);
         self.view.mark_used();
         // Skip ahead if chunks sent before a rewind have arrived after all.
@@ -156,7 +156,7 @@ impl OutgoingSnapshot {
             id: self.id,
             number: self.next_chunk_number,
             header: self.header.clone(),
-            range: KeyRange { start: self.chunk_starts[&self.next_chunk_number].clone(), end: self.end_key.clone() },
+            range: KeyRange { start: self.chunk_start_keys[&self.next_chunk_number].clone(), end: self.end_key.clone() },
             bytes_max: self.chunk_bytes(bytes_max),
             view: self.view.get().clone(),
         }
@@ -169,11 +169,11 @@ impl OutgoingSnapshot {
         else {
             unreachable!("next chunk has not been read")
         };
-        let before = self.chunk_sizes.insert(self.next_chunk_number, (bytes_max, message.bytes()));
+        let before = self.chunk_limits_and_sizes.insert(self.next_chunk_number, (bytes_max, message.bytes()));
         invariant!(before.is_none_or(|(_, bytes)| bytes == message.bytes()), "resent chunk has different rows");
         self.next_chunk_number += 1;
         match next_key {
-            Some(start) => drop(self.chunk_starts.insert(self.next_chunk_number, start)),
+            Some(start) => drop(self.chunk_start_keys.insert(self.next_chunk_number, start)),
             None => self.chunk_count = Some(self.next_chunk_number),
         }
         message
@@ -192,13 +192,13 @@ pub enum AckOutcome {
 #[derive(Default)]
 pub struct OutgoingSnapshots {
     jobs: BTreeMap<(ShardId, ReplicaId), OutgoingSnapshot>,
-    last_number: u64,
+    last_snapshot_number: u64,
 }
 
 impl OutgoingSnapshots {
     /// Stores a chunk that has been read. If a row was corrupt, returns the shard to quarantine and the reason.
-    pub fn on_chunk_read(&mut self, read: ChunkRead) -> Result<Option<(ShardId, String)>, EngineError> {
-        let Some(job) = self.jobs.values_mut().find(|job| job.id == read.id) else { return Ok(None) };
+    pub fn on_chunk_read(&mut self, read: ChunkReadResult) -> Result<Option<(ShardId, String)>, EngineError> {
+        let Some(job) = self.jobs.values_mut().find(|job| job.id == read.snapshot_id) else { return Ok(None) };
         job.read_ahead = ChunkReadState::AwaitingRepair(REPAIR_WAIT_TICKS);
         match read.chunk {
             Ok(Ok(chunk)) => job.read_ahead = ChunkReadState::Read(chunk),
@@ -227,8 +227,8 @@ impl OutgoingSnapshots {
         self.jobs.values().filter(|job| job.header.to.store == store).map(OutgoingSnapshot::bytes_in_flight).sum()
     }
 
-    fn may_send(&self, job: &OutgoingSnapshot, maximum: u32) -> bool {
-        job.may_send(maximum) && self.bytes_in_flight_to(job.header.to.store) < job.window
+    fn may_send_chunk(&self, job: &OutgoingSnapshot, maximum: u32) -> bool {
+        job.may_send_chunk(maximum) && self.bytes_in_flight_to(job.header.to.store) < job.send_window_bytes
     }
 
     /// Starts sending the snapshot that a leader requested, as of `view`, replacing any earlier snapshot for the same
@@ -240,17 +240,17 @@ impl OutgoingSnapshots {
         if self.jobs.len() >= cx.config.snapshots_max && !self.jobs.contains_key(&to) {
             return Err(to);
         }
-        self.last_number += 1;
-        let id = SnapshotId { incarnation: cx.incarnation, number: self.last_number };
+        self.last_snapshot_number += 1;
+        let id = SnapshotId { incarnation: cx.incarnation, number: self.last_snapshot_number };
         log::info!(shard = %header.shard, to = %header.to.store, "a snapshot is sent");
         let job = OutgoingSnapshot {
             id,
             header,
             view: PinnedView::new(view),
             end_key: range.end,
-            chunk_starts: BTreeMap::from([(0, range.start)]),
-            chunk_sizes: BTreeMap::new(),
-            window: SEND_WINDOW_MIN.get(),
+            chunk_start_keys: BTreeMap::from([(0, range.start)]),
+            chunk_limits_and_sizes: BTreeMap::new(),
+            send_window_bytes: SEND_WINDOW_MIN.get(),
             acked_chunks: 0,
             next_chunk_number: 0,
             chunk_count: None,
@@ -266,10 +266,10 @@ impl OutgoingSnapshots {
     pub fn read_and_send_chunks(
         &mut self,
         config: &StoreConfig,
-        readers: &mut Readers,
+        readers: &mut ReadJobScheduler,
         out: &mut StoreReady,
     ) -> Result<Vec<(ShardId, String)>, EngineError> {
-        let maximum = config.snapshot_chunks_max;
+        let maximum = config.snapshot_chunks_in_flight_max;
         let chunk_bytes = config.snapshot_chunk_bytes;
         let mut free_slots = self.free_chunk_slots(maximum);
         let mut bytes = 0;
@@ -282,23 +282,23 @@ impl OutgoingSnapshots {
             if free_slots == 0 || bytes >= chunk_bytes {
                 break;
             }
-            if !self.may_send(&self.jobs[&to], maximum) {
+            if !self.may_send_chunk(&self.jobs[&to], maximum) {
                 continue;
             }
             let job = self.jobs.get_mut(&to).expect("outgoing snapshot exists");
-            if job.must_read() && !readers.is_enabled() {
+            if job.must_read_next_chunk() && !readers.uses_reader_threads() {
                 let read = job.begin_read(chunk_bytes).read();
                 failed.extend(self.on_chunk_read(read)?);
             }
-            if let Some(job) = self.jobs.get_mut(&to).filter(|job| job.is_next_read()) {
+            if let Some(job) = self.jobs.get_mut(&to).filter(|job| job.is_next_chunk_loaded()) {
                 let chunk = job.take_next();
                 bytes += chunk.bytes();
                 free_slots -= 1;
                 out.send_before_commit.push(Send::Chunk { to: job.header.to.store, chunk });
             }
         }
-        for job in self.jobs.values_mut().filter(|job| job.must_read()) {
-            if readers.is_enabled() {
+        for job in self.jobs.values_mut().filter(|job| job.must_read_next_chunk()) {
+            if readers.uses_reader_threads() {
                 let chunk = job.begin_read(chunk_bytes);
                 readers.submit(ReadQueue::Bulk, Some(job.header.shard), || (ReadOutput::Chunk(chunk.read()), Ok(())));
             }
@@ -314,11 +314,11 @@ impl OutgoingSnapshots {
     pub fn acknowledge(&mut self, ack: &SnapshotAck, windows: &mut SendWindows) -> Option<AckOutcome> {
         let job = self.jobs.get_mut(&(ack.shard, ack.replica.replica)).filter(|job| job.id == ack.id)?;
         match ack.state {
-            SnapshotState::Staged(number) if number > job.acked_chunks && job.has_sent(number) => {
+            SnapshotState::ChunksStaged(number) if number > job.acked_chunks && job.has_sent(number) => {
                 windows.acknowledge(job.header.to.store, job.acknowledge(number));
                 Some(AckOutcome::ChunksAcked)
             }
-            SnapshotState::Staged(_) => None,
+            SnapshotState::ChunksStaged(_) => None,
             SnapshotState::Done => Some(AckOutcome::Finished { has_arrived: true }),
             SnapshotState::Refused => Some(AckOutcome::Finished { has_arrived: false }),
         }
@@ -352,10 +352,10 @@ impl OutgoingSnapshots {
                 job.read_ahead =
                     if ticks > 1 { ChunkReadState::AwaitingRepair(ticks - 1) } else { ChunkReadState::Unread };
             }
-            job.window = windows.window_for(job.header.to.store);
+            job.send_window_bytes = windows.window_for(job.header.to.store);
             // Estimate the transfer time in ticks. A link carries one window per election timeout; double that, because
             // appends may be queued on the link too.
-            let transfer_ticks = 2 * timeout * queued / job.window.max(SLOWEST_LINK_BYTES_PER_TIMEOUT);
+            let transfer_ticks = 2 * timeout * queued / job.send_window_bytes.max(SLOWEST_LINK_BYTES_PER_TIMEOUT);
             if job.view.idle_ticks() >= timeout + transfer_ticks {
                 job.resend();
             } else if job.view.idle_ticks() < transfer_ticks && job.chunks_in_flight() > 0 && !job.is_stalled {
@@ -367,12 +367,12 @@ impl OutgoingSnapshots {
 
     /// Returns whether a chunk can be read or sent in the next ready cycle.
     #[inline]
-    pub fn has_work(&self, config: &StoreConfig, readers: &Readers) -> bool {
-        let chunks_max = config.snapshot_chunks_max;
-        let may_send = |job| self.may_send(job, chunks_max) && self.free_chunk_slots(chunks_max) > 0;
-        self.jobs.values().any(|job| match job.must_read() {
-            true => readers.is_enabled() || may_send(job),
-            false => job.is_next_read() && may_send(job),
+    pub fn has_work(&self, config: &StoreConfig, readers: &ReadJobScheduler) -> bool {
+        let chunks_max = config.snapshot_chunks_in_flight_max;
+        let may_send = |job| self.may_send_chunk(job, chunks_max) && self.free_chunk_slots(chunks_max) > 0;
+        self.jobs.values().any(|job| match job.must_read_next_chunk() {
+            true => readers.uses_reader_threads() || may_send(job),
+            false => job.is_next_chunk_loaded() && may_send(job),
         })
     }
 

@@ -13,7 +13,7 @@
 
 use std::time::Duration;
 
-use super::{Ttls, state::ShardClock};
+use super::{TtlScheduler, state::ShardClock};
 use crate::{
     planted,
     raft::{Group, TimestampedEntry},
@@ -32,16 +32,16 @@ const POST_STALL_BACKLOG_WINDOW: Duration = Duration::from_secs(1);
 /// during a stall, so that its peers do not appear to have timed out afterwards.
 #[derive(Clone, Copy)]
 pub(super) struct ProcessStall {
-    ended: Instant,
+    ended_at: Instant,
     length: Duration,
 }
 
 impl Replica {
     /// Creates the TTL clock for a newly opened replica. A replica that a split created keeps the clock that it
     /// inherited.
-    pub fn open_clock(&mut self, now: Instant) {
+    pub fn init_ttl_clock(&mut self, now: Instant) {
         if let Some(time) = self.applied_time() {
-            self.ttl.clock.get_or_insert(ShardClock { since: now, time, may_have_missed_time: true });
+            self.ttl.clock.get_or_insert(ShardClock { last_set_at: now, shard_time_millis: time, may_have_missed_downtime: true });
         }
     }
 
@@ -54,11 +54,11 @@ impl Replica {
 
     /// Returns the latest timestamp that this replica has applied, or `None` if no key has ever had a TTL.
     pub(super) fn applied_time(&self) -> Option<u64> {
-        self.machine().map(|machine| machine.time()).filter(|time| *time > 0)
+        self.machine().map(|machine| machine.shard_time_millis()).filter(|time| *time > 0)
     }
 }
 
-impl Ttls {
+impl TtlScheduler {
     /// Resets the TTL clock of `replica` after it has applied a timestamped entry or a raft snapshot.
     pub fn set_clock(&self, replica: &mut Replica, entry: TimestampedEntry, now: Instant) {
         let Some((group, time)) = replica.group().zip(replica.applied_time()) else { return };
@@ -68,20 +68,20 @@ impl Ttls {
         // Look up when the entry arrived, in order to start the TTL clock from that moment. The arrival time is unknown
         // if the entry was read from the replica's own log, or was sent by a later leader. In both cases the entry's
         // timestamp may be old.
-        let arrival = group.arrival_time(entry.index, entry.term).filter(|_| !entry.is_snapshot);
-        let is_fresh = |at: Instant| self.last_stall.is_none_or(|stall| at >= stall.ended + POST_STALL_BACKLOG_WINDOW);
+        let arrival = group.arrival_time(entry.index, entry.term).filter(|_| !entry.is_from_snapshot);
+        let is_fresh = |at: Instant| self.last_stall.is_none_or(|stall| at >= stall.ended_at + POST_STALL_BACKLOG_WINDOW);
         let has_gap = !arrival.is_some_and(is_fresh);
-        replica.ttl.clock = Some(ShardClock { since: arrival.unwrap_or(now), time, may_have_missed_time: has_gap });
+        replica.ttl.clock = Some(ShardClock { last_set_at: arrival.unwrap_or(now), shard_time_millis: time, may_have_missed_downtime: has_gap });
     }
 
     /// Advances all shard clocks by a process stall of `length` that ended at `now`, and that the store's time does not
     /// include.
-    pub fn record_stall(&mut self, replicas: &mut Replicas, length: Duration, now: Instant) {
+    pub fn record_process_stall(&mut self, replicas: &mut Replicas, length: Duration, now: Instant) {
         planted!(TtlsIgnoreProcessPauses, return);
-        self.last_stall = Some(ProcessStall { ended: now, length });
+        self.last_stall = Some(ProcessStall { ended_at: now, length });
         for Replica { ttl, .. } in replicas.iter_mut() {
             if let Some(clock) = &mut ttl.clock {
-                clock.time += length.as_millis() as u64;
+                clock.shard_time_millis += length.as_millis() as u64;
             }
             ttl.record_outage();
             // Have the leader write a fresh timestamp to the raft log. Its followers may have stalled too, between the
@@ -93,12 +93,12 @@ impl Ttls {
     /// Returns the real time between `since` and `now`, including the last process stall if it falls in between.
     #[inline]
     pub fn elapsed(&self, since: Instant, now: Instant) -> Duration {
-        let stall = self.last_stall.filter(|stall| since < stall.ended);
+        let stall = self.last_stall.filter(|stall| since < stall.ended_at);
         now.since(since) + stall.map_or(Duration::ZERO, |stall| stall.length)
     }
 
     /// Returns the timestamp for a proposal of `replica`. Never zero, which denotes a shard without TTLs.
     pub(super) fn shard_time(&mut self, replica: &mut Replica, cx: &Context) -> u64 {
-        self.expiries(replica, cx).map_or(1, |(expiries, _)| expiries.ttl_clock_millis)
+        self.leader_expiry_state(replica, cx).map_or(1, |(expiries, _)| expiries.ttl_clock_millis)
     }
 }

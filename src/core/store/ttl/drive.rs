@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{SCAN_BYTES_PER_CYCLE, expire_entry_bytes_max, expiry_queue::KEY_OVERHEAD_BYTES};
+use super::{SCAN_BYTES_PER_CYCLE, expire_entry_bytes_max, expiry_queue::EXPIRE_COMMAND_KEY_OVERHEAD_BYTES};
 use crate::{
     engine::{EngineError, View},
     raft::{Group, Refused},
@@ -17,16 +17,16 @@ impl Store {
     /// Updates the store with the node's wall clock at `now`. `stall` is how long the process was stalled since the
     /// last call, which `now` does not include, or zero.
     pub fn set_clocks(&mut self, now: Instant, unix_time: Duration, stall: Duration) {
-        self.jobs.ttls.wall_clocks.record(self.cx.id, unix_time.as_millis() as u64, now);
+        self.jobs.ttls.wall_clocks.record(self.cx.store_id, unix_time.as_millis() as u64, now);
         if !stall.is_zero() {
-            self.jobs.ttls.record_stall(&mut self.replicas, stall, now);
+            self.jobs.ttls.record_process_stall(&mut self.replicas, stall, now);
         }
     }
 
     /// Returns the timestamp for a command that is proposed in `shard` immediately after this call. All timestamps must
     /// come from here, since the leader may first have to log the offsets between the shard's TTL clock and the voters'
     /// wall clocks.
-    pub(in crate::store) fn time_for_proposal(&mut self, shard: ShardId) -> Result<u64, Refused> {
+    pub(in crate::store) fn proposal_timestamp(&mut self, shard: ShardId) -> Result<u64, Refused> {
         if !self.replicas.group(shard).is_some_and(Group::is_leader) {
             // This replica is not the leader, so its raft group will reject the proposal and the time is irrelevant.
             // Return a placeholder instead of an error, because passing the proposal to the group also wakes it if it
@@ -54,15 +54,15 @@ impl Store {
     }
 
     /// Continues the TTL scans, and proposes the removal of expired keys.
-    pub(in crate::store) fn work_on_ttls(&mut self, view: &View) -> Result<(), EngineError> {
+    pub(in crate::store) fn advance_key_expiry(&mut self, view: &View) -> Result<(), EngineError> {
         let mut budget = Budget::with_bytes(SCAN_BYTES_PER_CYCLE.get());
-        for shard in self.jobs.ttls.scanning_shards() {
+        for shard in self.jobs.ttls.shards_with_active_scan() {
             let mut locks = Vec::new();
             let end = self.replicas.descriptor(shard).map(|shard| shard.range.end.clone()).unwrap_or_default();
             let scan =
                 || self.jobs.ttls.continue_scan(&mut self.replicas[shard], view, &mut budget, &mut locks, &self.cx);
-            let scanned = self.jobs.readers.try_background_work(
-                BackgroundWork::LeaderScans,
+            let scanned = self.jobs.background_reads.try_background_work(
+                BackgroundWork::LockAndTtlScans,
                 (view, &end, SCAN_BYTES_PER_CYCLE.get()),
                 scan,
             );
@@ -72,14 +72,14 @@ impl Store {
             match scanned {
                 Err(EngineError::CorruptRow(reason)) => self.quarantine(shard, reason),
                 Err(EngineError::CorruptValue(key)) => {
-                    self.jobs.ttls.pause_scan(shard, &key, self.disk.corruption.is_lost(&key));
+                    self.jobs.ttls.pause_scan_on_corruption(shard, &key, self.disk_state.corruption.is_lost(&key));
                 }
                 other => drop(other?),
             }
         }
         self.jobs.ttls.schedule_checks(&self.cx.dirty_shards);
-        while let Some(shard) = self.jobs.ttls.next_shard_to_check() {
-            self.remove_expired_of(shard);
+        while let Some(shard) = self.jobs.ttls.next_shard_for_expiry_check() {
+            self.remove_expired_keys(shard);
         }
         Ok(())
     }
@@ -93,12 +93,12 @@ impl Store {
             }
         }
         for shard in self.jobs.ttls.tick(&mut self.replicas, self.cx.now) {
-            self.jobs.ttls.close_clock_gap(&mut self.replicas[shard], &self.cx);
+            self.jobs.ttls.advance_clock_past_downtime(&mut self.replicas[shard], &self.cx);
             if may_propose && self.replicas[shard].is_leader_with_valid_clock() {
                 // Ignore a rejection, since the next tick retries.
                 let _ = self.propose_clock_update(shard, false);
             }
-            self.remove_expired_of(shard);
+            self.remove_expired_keys(shard);
         }
     }
 
@@ -114,13 +114,13 @@ impl Store {
                 && self.replicas[shard].is_leader_with_valid_clock()
                 && !self.is_merging(shard)
             {
-                self.remove_expired_of(shard);
+                self.remove_expired_keys(shard);
                 self.propose_removal(shard, Vec::new());
             }
         }
     }
 
-    fn remove_expired_of(&mut self, shard: ShardId) {
+    fn remove_expired_keys(&mut self, shard: ShardId) {
         let may_propose =
             !self.has_no_space_for_entries() && !self.jobs.consistent_snapshots.is_paused() && !self.is_merging(shard);
         let Some(is_leader_with_valid_clock) = self.replicas.get(shard).map(Replica::is_leader_with_valid_clock) else {
@@ -143,9 +143,9 @@ impl Store {
     pub(in crate::store) fn propose_removal(&mut self, shard: ShardId, keys: Vec<(Bytes, u64)>) -> bool {
         let Some(machine) = self.replicas.machine_if_leader(shard) else { return false };
         let epoch_version = machine.shard().epoch.version;
-        let token = self.time_for_proposal(shard).ok().and_then(|time| {
+        let token = self.proposal_timestamp(shard).ok().and_then(|time| {
             let keys = keys.iter().map(|(key, _)| key.clone()).collect();
-            self.propose(shard, &Command::Expire { epoch_version, time, keys }, Proposer::Expiry)
+            self.propose(shard, &Command::RemoveExpired { epoch_version, time, keys }, Proposer::KeyExpiry)
         });
         self.replicas[shard].on_removal_proposed(token, keys);
         token.is_some()
@@ -154,7 +154,7 @@ impl Store {
     /// Handles a read that found expired values, which happens if the leader has not discovered them yet or has a
     /// backlog. A leader proposes to remove as many as fit into one entry, and retries the read. Returns false if the
     /// read must be rejected.
-    pub(in crate::store) fn remove_and_read_again(
+    pub(in crate::store) fn remove_expired_and_retry_read(
         &mut self,
         shard: ShardId,
         token: u64,
@@ -163,7 +163,7 @@ impl Store {
         let mut bytes = 0;
         keys.retain(|(key, _)| {
             let fits = bytes < expire_entry_bytes_max(&self.cx.config);
-            bytes += key.len() + KEY_OVERHEAD_BYTES;
+            bytes += key.len() + EXPIRE_COMMAND_KEY_OVERHEAD_BYTES;
             fits
         });
         keys.sort_by_key(|(_, expiry)| *expiry);

@@ -8,13 +8,13 @@ use bytes::Bytes;
 use crate::invariant::invariant;
 
 /// The approximate overhead in bytes of each key in an `Expire` entry.
-pub(super) const KEY_OVERHEAD_BYTES: usize = 16;
+pub(super) const EXPIRE_COMMAND_KEY_OVERHEAD_BYTES: usize = 16;
 /// The approximate memory in bytes of one key in the expiry queue. A longer key counts as several.
-pub(super) const QUEUED_KEY_BYTES: usize = 256;
+pub(super) const BYTES_PER_QUEUED_KEY: usize = 256;
 
 /// Returns how many keys `key` counts as towards the queue's capacity.
-fn weight(key: &[u8]) -> usize {
-    1 + key.len() / QUEUED_KEY_BYTES
+fn capacity_weight(key: &[u8]) -> usize {
+    1 + key.len() / BYTES_PER_QUEUED_KEY
 }
 
 /// A bounded queue of keys, ordered by their expiry time on the shard's TTL clock.
@@ -24,12 +24,12 @@ pub(super) struct ExpiryQueue {
     /// The sum of the keys' weights.
     total_key_weight: usize,
     /// The queue contains every key that expires before this time. `u64::MAX` if no key was evicted.
-    complete_until: u64,
+    complete_until_millis: u64,
 }
 
 impl Default for ExpiryQueue {
     fn default() -> ExpiryQueue {
-        ExpiryQueue { by_key: BTreeMap::new(), by_time: BTreeSet::new(), total_key_weight: 0, complete_until: u64::MAX }
+        ExpiryQueue { by_key: BTreeMap::new(), by_time: BTreeSet::new(), total_key_weight: 0, complete_until_millis: u64::MAX }
     }
 }
 
@@ -41,18 +41,18 @@ impl ExpiryQueue {
 
     /// Returns whether any key was evicted from the queue.
     pub fn has_evicted(&self) -> bool {
-        self.complete_until != u64::MAX
+        self.complete_until_millis != u64::MAX
     }
 
     /// Returns whether an evicted key may have expired at `time`.
-    pub fn has_evicted_before(&self, time: u64) -> bool {
-        self.complete_until < time
+    pub fn may_have_evicted_expired_key(&self, time: u64) -> bool {
+        self.complete_until_millis < time
     }
 
     /// Forgets that keys were evicted from this queue for lack of room. Call this when a scan of all rows starts,
     /// because the scan finds those keys again.
     pub fn reset_evictions(&mut self) {
-        self.complete_until = u64::MAX;
+        self.complete_until_millis = u64::MAX;
     }
 
     /// Returns whether the queue is full and all its keys have expired at `time`, so that none may be evicted.
@@ -72,30 +72,30 @@ impl ExpiryQueue {
         if let Some(before) = self.by_key.insert(key.clone(), expiry) {
             self.by_time.remove(&(before, key.clone()));
         } else {
-            self.total_key_weight += weight(&key);
+            self.total_key_weight += capacity_weight(&key);
         }
         self.by_time.insert((expiry, key));
-        while self.by_time.last().is_some_and(|(_, key)| self.total_key_weight - weight(key) >= keys_max) {
+        while self.by_time.last().is_some_and(|(_, key)| self.total_key_weight - capacity_weight(key) >= keys_max) {
             let (last, key) = self.by_time.pop_last().expect("queue is not empty");
             self.remove_from_key_index(&key);
-            self.complete_until = self.complete_until.min(last);
+            self.complete_until_millis = self.complete_until_millis.min(last);
         }
     }
 
     fn remove_from_key_index(&mut self, key: &Bytes) {
         self.by_key.remove(key);
-        self.total_key_weight -= weight(key);
+        self.total_key_weight -= capacity_weight(key);
     }
 
     /// Asserts that the two indexes and the total weight are consistent.
-    pub fn check(&self) {
+    pub fn check_invariants(&self) {
         invariant!(
             self.by_key.len() == self.by_time.len(),
             "expiry queue has {} keys but {} expiry times",
             self.by_key.len(),
             self.by_time.len()
         );
-        let sum: usize = self.by_key.keys().map(|key| weight(key)).sum();
+        let sum: usize = self.by_key.keys().map(|key| capacity_weight(key)).sum();
         invariant!(
             sum == self.total_key_weight,
             "expiry queue weighs {sum}, but the counter says {}",
@@ -123,7 +123,7 @@ impl ExpiryQueue {
         while bytes < bytes_max && self.by_time.first().is_some_and(|(expiry, _)| *expiry < time) {
             let (expiry, key) = self.by_time.pop_first().expect("queue is not empty");
             self.remove_from_key_index(&key);
-            bytes += key.len() + KEY_OVERHEAD_BYTES;
+            bytes += key.len() + EXPIRE_COMMAND_KEY_OVERHEAD_BYTES;
             expired.push((key, expiry));
         }
         expired
@@ -141,7 +141,7 @@ mod tests {
         let count = 2 * KEYS_MAX as u64;
         let key = |number: u64| Bytes::from(number.to_be_bytes().to_vec());
         (0..count).rev().for_each(|number| queue.insert(key(number), number, KEYS_MAX));
-        assert!(queue.has_evicted_before(KEYS_MAX as u64 + 1) && !queue.has_evicted_before(KEYS_MAX as u64));
+        assert!(queue.may_have_evicted_expired_key(KEYS_MAX as u64 + 1) && !queue.may_have_evicted_expired_key(KEYS_MAX as u64));
         assert!(queue.is_full_of_expired(count, KEYS_MAX) && !queue.is_full_of_expired(7, KEYS_MAX));
         assert_eq!(queue.take_expired(2, 1000), [(key(0), 0), (key(1), 1)]);
         assert_eq!(queue.take_expired(count, usize::MAX).len(), KEYS_MAX - 2);
@@ -153,8 +153,8 @@ mod tests {
     #[test]
     fn long_keys_take_more_queue_capacity() {
         let mut queue = ExpiryQueue::default();
-        (0..100).for_each(|number| queue.insert(vec![number; 9 * QUEUED_KEY_BYTES].into(), number.into(), 95));
-        assert!(queue.is_full_of_expired(100, 95) && queue.has_evicted_before(11));
+        (0..100).for_each(|number| queue.insert(vec![number; 9 * BYTES_PER_QUEUED_KEY].into(), number.into(), 95));
+        assert!(queue.is_full_of_expired(100, 95) && queue.may_have_evicted_expired_key(11));
         assert_eq!((queue.take_expired(100, usize::MAX).len(), queue.total_key_weight), (10, 0));
     }
 

@@ -21,7 +21,7 @@ impl Replica {
             (MessageType::MsgReadIndex, [context]) => context.index = self.time_for_followers(cx.now),
             (MessageType::MsgReadIndexResp, [context]) if context.index > 0 => {
                 let tokens = self.group().map_or(&[][..], |group| group.unconfirmed_reads(&context.data));
-                tokens.iter().for_each(|token| cx.waiting.set_leader_time(*token, context.index));
+                tokens.iter().for_each(|token| cx.pending_requests.set_leader_clock_time(*token, context.index));
             }
             _ => {}
         }

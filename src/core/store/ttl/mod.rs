@@ -22,7 +22,7 @@ use bytes::Bytes;
 
 use self::{
     clock::ProcessStall,
-    expiry_queue::QUEUED_KEY_BYTES,
+    expiry_queue::BYTES_PER_QUEUED_KEY,
     state::{ExpiryState, ShardClock},
     wall_clocks::WallClocks,
 };
@@ -31,7 +31,7 @@ use super::{
     budget::Budget,
     context::Context,
     lifecycle::replica::{Replica, Replicas},
-    readers::{Readers, job::BackgroundWork},
+    readers::{ReadJobScheduler, job::BackgroundWork},
 };
 use crate::{
     engine::{EngineError, FlaggedKeys, View},
@@ -51,9 +51,9 @@ const SCAN_BYTES_PER_CYCLE: Threshold<u64> = threshold!("expiry-slice-bytes", 25
 /// The limit on the total size in bytes of the keys in one `Expire` entry. The last key may exceed it.
 const EXPIRE_ENTRY_BYTES_MAX: Threshold<usize> = threshold!("expiry-entry-bytes", 16 << 10);
 /// The minimum capacity of each shard's expiry queue, in keys, regardless of the number of shards.
-const QUEUE_KEYS_MIN: usize = 1024;
+const EXPIRY_QUEUE_CAPACITY_MIN: usize = 1024;
 /// The maximum capacity of a shard's expiry queue, in keys. In production only the memory budget limits it.
-const QUEUE_KEYS_MAX: Threshold<usize> = threshold!("known-expiries", usize::MAX);
+const EXPIRY_QUEUE_CAPACITY_MAX: Threshold<usize> = threshold!("known-expiries", usize::MAX);
 /// The interval in milliseconds after which the leader logs the time on the shard's TTL clock, if no other entry has.
 /// This bounds the time that a shard loses if all its replicas restart and the wall clocks cannot measure the downtime.
 const CLOCK_PROPOSAL_INTERVAL_MILLIS: Threshold<u64> = threshold!("shard-time-millis", 60_000);
@@ -67,7 +67,7 @@ fn expire_entry_bytes_max(config: &StoreConfig) -> usize {
 }
 
 /// What a leader must do next about the expired keys of a shard.
-struct RemovalPlan {
+struct ExpiredKeyRemovalPlan {
     /// The expired keys to propose for removal, or `None` if no proposal is due. An empty list means that the proposal
     /// only logs the time on the shard's TTL clock.
     keys_to_remove: Option<Vec<(Bytes, u64)>>,
@@ -78,7 +78,7 @@ struct RemovalPlan {
 /// Schedules the TTL work of a store's leaders, and holds the clocks that all its shards share. Each replica owns its
 /// [`state::ShardTtl`].
 #[derive(Default)]
-pub(super) struct Ttls {
+pub(super) struct TtlScheduler {
     /// The shards whose replica has an [`ExpiryState`], because it leads or did so recently.
     led_shards: BTreeSet<ShardId>,
     /// The next key of each TTL scan in progress.
@@ -91,28 +91,28 @@ pub(super) struct Ttls {
     last_stall: Option<ProcessStall>,
 }
 
-impl Ttls {
+impl TtlScheduler {
     /// Returns the expiry state of `replica` with its time updated, or `None` if the replica does not lead. The state
     /// is rebuilt in each term.
-    fn expiries<'a>(&mut self, replica: &'a mut Replica, cx: &Context) -> Option<(&'a mut ExpiryState, &'a KvMachine)> {
+    fn leader_expiry_state<'a>(&mut self, replica: &'a mut Replica, cx: &Context) -> Option<(&'a mut ExpiryState, &'a KvMachine)> {
         let shard = replica.shard;
         let (ttl, group) = replica.ttl_and_group();
         let group = group.filter(|group| group.is_leader());
         let Some((group, machine)) = group.zip(group.and_then(Group::machine)) else {
-            ttl.expiries = None;
+            ttl.expiry_state = None;
             self.led_shards.remove(&shard);
             return None;
         };
-        let keys = cx.config.requests_bytes_max / QUEUED_KEY_BYTES / (self.led_shards.len() + 1);
-        ttl.expiries.take_if(|expiries| expiries.term != group.leadership().1);
-        let expiries = ttl.expiries.get_or_insert_with(|| {
+        let keys = cx.config.requests_bytes_max / BYTES_PER_QUEUED_KEY / (self.led_shards.len() + 1);
+        ttl.expiry_state.take_if(|expiries| expiries.term != group.leadership().1);
+        let expiries = ttl.expiry_state.get_or_insert_with(|| {
             self.led_shards.insert(shard);
             Box::new(ExpiryState::new(group, machine, cx.now))
         });
-        let clock = ttl.clock.get_or_insert(ShardClock { since: cx.now, time: 1, may_have_missed_time: false });
-        planted!(UseNodeClockForTtls, *clock = ShardClock { since: Instant(1), time: 1, may_have_missed_time: false });
-        expiries.ttl_clock_millis = clock.at(cx.now).max(machine.time());
-        expiries.queue_capacity = keys.max(QUEUE_KEYS_MIN).min(QUEUE_KEYS_MAX.get());
+        let clock = ttl.clock.get_or_insert(ShardClock { last_set_at: cx.now, shard_time_millis: 1, may_have_missed_downtime: false });
+        planted!(UseNodeClockForTtls, *clock = ShardClock { last_set_at: Instant(1), shard_time_millis: 1, may_have_missed_downtime: false });
+        expiries.ttl_clock_millis = clock.millis_at(cx.now).max(machine.shard_time_millis());
+        expiries.queue_capacity = keys.max(EXPIRY_QUEUE_CAPACITY_MIN).min(EXPIRY_QUEUE_CAPACITY_MAX.get());
         Some((expiries, machine))
     }
 
@@ -125,8 +125,8 @@ impl Ttls {
         let has_applied_all = replica.group().is_some_and(Group::has_applied_own_term);
         planted!(ScanTtlsBeforeOwnTerm, let has_applied_all = true);
         if has_applied_all
-            && let Some((expiries, machine)) = self.expiries(replica, cx)
-            && std::mem::take(&mut expiries.must_scan)
+            && let Some((expiries, machine)) = self.leader_expiry_state(replica, cx)
+            && std::mem::take(&mut expiries.needs_initial_scan)
         {
             let start = machine.shard().range.start.clone();
             self.scan_cursors.insert(replica.shard, start);
@@ -135,7 +135,7 @@ impl Ttls {
 
     /// Starts a TTL scan of the rows from `start` on, which a merge has added. A scan in progress reaches them anyway.
     pub fn scan_from(&mut self, replica: &mut Replica, start: &[u8], cx: &Context) {
-        if replica.ttl.has_clock() && self.expiries(replica, cx).is_some_and(|(expiries, _)| !expiries.must_scan) {
+        if replica.ttl.has_clock() && self.leader_expiry_state(replica, cx).is_some_and(|(expiries, _)| !expiries.needs_initial_scan) {
             self.scan_cursors.entry(replica.shard).or_insert_with(|| start.to_vec());
         }
     }
@@ -144,8 +144,8 @@ impl Ttls {
     /// may not know the locks from that key on.
     pub fn first_unscanned_key(&self, replica: &Replica) -> Option<&[u8]> {
         let group = replica.group()?;
-        let expiries = replica.ttl.expiries.as_ref().filter(|own| own.term == group.leadership().1);
-        let has_begun = replica.applied_time().is_none() || expiries.is_some_and(|expiries| !expiries.must_scan);
+        let expiries = replica.ttl.expiry_state.as_ref().filter(|own| own.term == group.leadership().1);
+        let has_begun = replica.applied_time().is_none() || expiries.is_some_and(|expiries| !expiries.needs_initial_scan);
         if !group.has_applied_own_term() || !has_begun {
             return Some(&[]);
         }
@@ -155,13 +155,13 @@ impl Ttls {
     /// Records that the value or the write ids of `key` expire at `expiry`, a time on the shard's TTL clock. Write ids
     /// are kept in a row to deduplicate retries.
     pub fn record_expiry(&mut self, replica: &mut Replica, key: Bytes, expiry: u64, cx: &Context) {
-        if let Some((expiries, _)) = self.expiries(replica, cx) {
+        if let Some((expiries, _)) = self.leader_expiry_state(replica, cx) {
             expiries.queue.insert(key, expiry, expiries.queue_capacity);
         }
     }
 
     /// Returns the shards with a TTL scan in progress that is not paused.
-    fn scanning_shards(&self) -> Vec<ShardId> {
+    fn shards_with_active_scan(&self) -> Vec<ShardId> {
         self.scan_cursors.keys().copied().filter(|shard| !self.paused_scans.contains(shard)).collect()
     }
 
@@ -176,7 +176,7 @@ impl Ttls {
     ) -> Result<(), EngineError> {
         let shard = replica.shard;
         let mut from = self.scan_cursors.remove(&shard).expect("the shard is being scanned");
-        let Some((expiries, machine)) = self.expiries(replica, cx) else { return Ok(()) };
+        let Some((expiries, machine)) = self.leader_expiry_state(replica, cx) else { return Ok(()) };
         let end = &machine.shard().range.end;
         if !end.is_empty() && from >= *end {
             // The keys that remained to be scanned were split off into another shard.
@@ -187,7 +187,7 @@ impl Ttls {
         let is_done = if must_pause { Ok(false) } else { scan_rows(expiries, view, &mut from, machine, budget, locks) };
         let term = expiries.term;
         let epoch = machine.shard().epoch;
-        read_trace::report(|| {
+        read_trace::report_read_trace(|| {
             let (_, applied) = replica.group().expect("leader has a raft group").last_applied_position();
             let as_of = ReadPosition { shard, epoch, applied_index: applied };
             ReadTrace::TtlScanStep { as_of, term, remaining, is_done: matches!(is_done, Ok(true)) }
@@ -201,7 +201,7 @@ impl Ttls {
 
     /// Pauses the TTL scan of `shard` until the next tick, because the value of `key` is corrupt. The row may have a
     /// lock, so the scan retries it until it is repaired, and skips it only if the value `is_lost`.
-    fn pause_scan(&mut self, shard: ShardId, key: &[u8], is_lost: bool) {
+    fn pause_scan_on_corruption(&mut self, shard: ShardId, key: &[u8], is_lost: bool) {
         self.scan_cursors.insert(shard, if is_lost { [key, &[0]].concat() } else { key.to_vec() });
         self.paused_scans.insert(shard);
     }
@@ -215,7 +215,7 @@ impl Ttls {
     }
 
     /// Dequeues the next shard to check for expired keys in this ready cycle.
-    fn next_shard_to_check(&mut self) -> Option<ShardId> {
+    fn next_shard_for_expiry_check(&mut self) -> Option<ShardId> {
         self.shards_to_check.pop_first()
     }
 
@@ -236,30 +236,30 @@ impl Ttls {
         replica: &mut Replica,
         has_new_follower: Option<bool>,
         cx: &Context,
-    ) -> Option<RemovalPlan> {
+    ) -> Option<ExpiredKeyRemovalPlan> {
         let shard = replica.shard;
         let is_scanning = self.scan_cursors.contains_key(&shard);
         let entry_bytes = expire_entry_bytes_max(&cx.config);
         // Call `expiries` even if the shard may not propose a removal now, because the call also drops the expiry state
         // of a replica that is no longer the leader.
-        let (expiries, machine) = self.expiries(replica, cx)?;
-        expiries.must_log_time |= has_new_follower?;
+        let (expiries, machine) = self.leader_expiry_state(replica, cx)?;
+        expiries.must_propose_clock_time |= has_new_follower?;
         let has_overdue_keys = expiries.has_overdue_keys();
-        let removal = expiries.next_removal(machine.time(), entry_bytes);
+        let removal = expiries.next_removal(machine.shard_time_millis(), entry_bytes);
         // Rescan the shard's rows if keys that were evicted from the expiry queue may have expired. Wait until no
         // expired key is left in the queue, because the scan would only find those keys again.
         let has_expired = expiries.queue.earliest_expiry().is_some_and(|expiry| expiry < expiries.ttl_clock_millis);
-        if !is_scanning && !has_expired && expiries.queue.has_evicted_before(expiries.ttl_clock_millis) {
+        if !is_scanning && !has_expired && expiries.queue.may_have_evicted_expired_key(expiries.ttl_clock_millis) {
             expiries.queue.reset_evictions();
             let start = machine.shard().range.start.clone();
             self.scan_cursors.insert(shard, start);
         }
-        Some(RemovalPlan { keys_to_remove: removal, has_overdue_keys })
+        Some(ExpiredKeyRemovalPlan { keys_to_remove: removal, has_overdue_keys })
     }
 
     /// Handles the outcome of an `Expire` proposal, and requeues the keys that were not removed.
     pub fn on_removal_outcome(&mut self, replica: &mut Replica, token: u64, outcome: &Outcome<Reply>, cx: &Context) {
-        let Some((expiries, _)) = self.expiries(replica, cx) else { return };
+        let Some((expiries, _)) = self.leader_expiry_state(replica, cx) else { return };
         let keys = expiries.removals_in_flight.remove(&token).unwrap_or_default();
         let Outcome::Applied(Reply::Expired(remaining)) = outcome else {
             expiries.requeue(keys);
@@ -271,12 +271,12 @@ impl Ttls {
 
     /// Returns whether the next ready cycle can continue a TTL scan, or has a shard to check for expired keys.
     #[inline]
-    pub fn has_work(&self, replicas: &Replicas, readers: &Readers) -> bool {
+    pub fn has_work(&self, replicas: &Replicas, readers: &ReadJobScheduler) -> bool {
         let may_scan = |shard| {
-            replicas[shard].ttl.expiries.as_ref().is_some_and(|expiries| !expiries.is_queue_full_of_expired_keys())
+            replicas[shard].ttl.expiry_state.as_ref().is_some_and(|expiries| !expiries.is_queue_full_of_expired_keys())
         };
         let has_scan = self.scan_cursors.keys().any(|shard| may_scan(*shard) && !self.paused_scans.contains(shard));
-        !self.shards_to_check.is_empty() || has_scan && !readers.is_prefetching(BackgroundWork::LeaderScans)
+        !self.shards_to_check.is_empty() || has_scan && !readers.is_waiting_for_prefetch(BackgroundWork::LockAndTtlScans)
     }
 
     /// Forgets `shard`, whose replica was destroyed or quarantined.
@@ -289,9 +289,9 @@ impl Ttls {
     pub fn check_invariants(&self, replicas: &Replicas) {
         let mut led_shards = BTreeSet::new();
         for Replica { shard, ttl, .. } in replicas.iter() {
-            let Some(expiries) = &ttl.expiries else { continue };
+            let Some(expiries) = &ttl.expiry_state else { continue };
             invariant!(ttl.has_clock(), "{shard} has TTLs and no clock");
-            expiries.queue.check();
+            expiries.queue.check_invariants();
             led_shards.insert(*shard);
         }
         invariant!(
@@ -306,9 +306,9 @@ impl Replica {
     /// Records that the removal of `keys` was proposed with `token`. If `token` is `None`, the proposal was rejected
     /// and the keys are requeued.
     fn on_removal_proposed(&mut self, token: Option<u64>, keys: Vec<(Bytes, u64)>) {
-        let Some(expiries) = &mut self.ttl.expiries else { return };
+        let Some(expiries) = &mut self.ttl.expiry_state else { return };
         let Some(token) = token else { return expiries.requeue(keys) };
-        expiries.must_log_time = false;
+        expiries.must_propose_clock_time = false;
         let before = expiries.removals_in_flight.insert(token, keys);
         assert!(before.is_none(), "{}: duplicate token for an Expire proposal", self.shard);
     }
@@ -337,17 +337,17 @@ fn scan_rows(
         // Otherwise one step of this scan could read more bytes than were prefetched for it, and would keep hitting
         // uncached rows.
         budget.charge_row(
-            key.len() + if header.may_exceed_preview() { header.bytes } else { header.bytes.min(QUEUED_KEY_BYTES) },
+            key.len() + if header.may_exceed_preview() { header.encoded_row_bytes } else { header.encoded_row_bytes.min(BYTES_PER_QUEUED_KEY) },
         );
-        let row = header.row;
+        let row = header.row_without_value;
         if let Some(lock) = row.lock {
             probe!(Ttls, "a leader finds a hold on its walk");
             planted!(MissLocksOfEarlierLeaders, continue);
-            read_trace::report(|| ReadTrace::TtlOrLockFound(key.clone().into()));
+            read_trace::report_read_trace(|| ReadTrace::TtlOrLockFound(key.clone().into()));
             locks.push((key.into(), lock.owner));
         } else if let Some(expiry) = row.next_expiry(machine.outage_millis()) {
             probe!(Ttls, "a leader finds a key with a lifetime on its walk");
-            read_trace::report(|| ReadTrace::TtlOrLockFound(key.clone().into()));
+            read_trace::report_read_trace(|| ReadTrace::TtlOrLockFound(key.clone().into()));
             expiries.queue.insert(key.into(), expiry, expiries.queue_capacity);
         }
     }

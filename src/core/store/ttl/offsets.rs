@@ -12,12 +12,12 @@
 
 use std::time::Duration;
 
-use super::{Ttls, state::ShardClock};
+use super::{TtlScheduler, state::ShardClock};
 use crate::{
     planted,
     probe::probe,
     raft::Group,
-    shard::{Command, WallTime},
+    shard::{Command, WallClockBounds},
     store::{context::Context, lifecycle::replica::Replica},
 };
 
@@ -26,26 +26,26 @@ use crate::{
 /// the available clocks prove.
 const WALL_CLOCK_WAIT: Duration = Duration::from_secs(1);
 
-impl Ttls {
+impl TtlScheduler {
     /// Advances the clock of `replica` by the downtime that it may have missed (its *gap*), if the replica leads its
     /// shard and has applied all entries of earlier leaders.
     #[inline]
-    pub fn close_clock_gap(&mut self, replica: &mut Replica, cx: &Context) {
+    pub fn advance_clock_past_downtime(&mut self, replica: &mut Replica, cx: &Context) {
         if !replica.ttl.clock_may_have_missed_time() || !replica.group().is_some_and(Group::has_applied_own_term) {
             return;
         }
-        let Some((expiries, machine)) = self.expiries(replica, cx) else { return };
+        let Some((expiries, machine)) = self.leader_expiry_state(replica, cx) else { return };
         let counted = expiries.ttl_clock_millis;
         let has_waited = cx.now.since(expiries.leader_since) >= WALL_CLOCK_WAIT;
         let wall = self.wall_clocks.voters_time(machine.shard(), cx.now);
-        if !wall.is_some_and(WallTime::is_precise) && machine.has_wall_clock_offsets() && !has_waited {
+        if !wall.is_some_and(WallClockBounds::are_bounds_tight) && machine.has_wall_clock_offsets() && !has_waited {
             probe!(Ttls, "a restarted leader waits for the wall clocks of its voters");
             return;
         }
         let by_wall = wall.map_or(0, |wall| machine.shard_time_at(wall));
         planted!(TtlsIgnoreDowntime, let by_wall = 0);
         probe!(Ttls, by_wall > counted, "a restarted leader counts its downtime by the wall clocks");
-        replica.ttl.clock = Some(ShardClock { since: cx.now, time: counted.max(by_wall), may_have_missed_time: false });
+        replica.ttl.clock = Some(ShardClock { last_set_at: cx.now, shard_time_millis: counted.max(by_wall), may_have_missed_downtime: false });
     }
 
     /// Returns the `SetClock` command that `replica` must propose now, if any. The command logs the offsets between the
@@ -58,9 +58,9 @@ impl Ttls {
         cx: &Context,
     ) -> Option<Command> {
         let wall = self.wall_clocks.voters_time(replica.machine_if_leader()?.shard(), cx.now);
-        let (expiries, machine) = self.expiries(replica, cx)?;
+        let (expiries, machine) = self.leader_expiry_state(replica, cx)?;
         let time = expiries.ttl_clock_millis;
-        let ends_outage = expiries.has_had_outage;
+        let ends_outage = expiries.may_have_been_unavailable;
         let is_logged = wall.is_none_or(|wall| machine.wall_clock_offsets_match(time, wall))
             || expiries.pending_clock_proposals > 0;
         (ends_outage && precedes_timestamp || !is_logged).then_some(Command::SetClock { time, ends_outage, wall })
@@ -72,6 +72,6 @@ impl Ttls {
     pub fn wall_time(&self, replica: &Replica, cx: &Context) -> u64 {
         let machine = replica.machine_if_leader().filter(|_| replica.is_leader_with_valid_clock());
         let by_shard = machine.and_then(|machine| machine.unix_millis(replica.ttl.time_at(cx.now)));
-        by_shard.or_else(|| self.wall_clocks.store_time(cx.id, cx.now)).unwrap_or(0)
+        by_shard.or_else(|| self.wall_clocks.store_time(cx.store_id, cx.now)).unwrap_or(0)
     }
 }

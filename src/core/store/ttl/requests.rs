@@ -5,7 +5,7 @@
 //! A consistent snapshot or an export cannot wait for removals once its view is pinned. The leader therefore logs its
 //! time beforehand, which binds all later leaders, and the view hides the keys that are overdue at that time.
 
-use super::Ttls;
+use super::TtlScheduler;
 use crate::{
     invariant::invariant,
     probe::probe,
@@ -14,7 +14,7 @@ use crate::{
     store::{
         context::Context,
         lifecycle::replica::Replica,
-        requests::{read::ReadTimes, waiting::PendingDataRequest},
+        requests::{read::TtlReadTimes, waiting::PendingDataRequest},
     },
     types::Instant,
     wire::{Op, RangeOp, Ttl, TxnOp, Write},
@@ -22,25 +22,25 @@ use crate::{
 
 impl Replica {
     /// Returns whether the command for `op` must carry a timestamp from the shard's TTL clock.
-    pub fn needs_time(&self, op: &Op) -> bool {
+    pub fn needs_ttl_timestamp(&self, op: &Op) -> bool {
         match op {
             // A write that keeps the TTL needs the time too, because watches report the remaining TTL.
-            Op::Write(write) => write.needs_time() || write.ttl == Ttl::Keep && self.ttl.has_clock(),
+            Op::Write(write) => write.needs_shard_time() || write.ttl == Ttl::Keep && self.ttl.has_clock(),
             // A transaction needs the time to remove expired keys itself. A lock request always gets a timestamp, which
             // starts the shard's TTL clock. Only in a shard with that clock does a new leader scan the rows, and so
             // find the locks taken under earlier leaders.
             Op::Txn(op) => {
-                !matches!(&**op, TxnOp::Run(program, None) | TxnOp::RunSteps(program) if !program.needs_time())
+                !matches!(&**op, TxnOp::Run(program, None) | TxnOp::RunSteps(program) if !program.needs_shard_time())
                     || self.ttl.has_clock()
             }
-            Op::Range(op) => matches!(&**op, RangeOp::Absorb { right, .. }
-                if KvMachine::decode(&right.encoded_state_machine).is_ok_and(|right| right.time() > 0)),
+            Op::Range(op) => matches!(&**op, RangeOp::AbsorbRightNeighbour { right, .. }
+                if KvMachine::decode(&right.encoded_state_machine).is_ok_and(|right| right.shard_time_millis() > 0)),
             _ => false,
         }
     }
 }
 
-impl Ttls {
+impl TtlScheduler {
     /// Returns the expiry of the key of `write` if a removal must be proposed before the write. A write that depends on
     /// the old value must not see an expired one.
     #[inline]
@@ -50,7 +50,7 @@ impl Ttls {
         write: &Write,
         cx: &Context,
     ) -> Result<Option<u64>, Refused> {
-        if !write.needs_time() && (write.is_blind() || !replica.ttl.has_clock()) {
+        if !write.needs_shard_time() && (write.is_blind() || !replica.ttl.has_clock()) {
             return Ok(None);
         }
         if replica.is_leader() && !replica.is_leader_with_valid_clock() {
@@ -59,9 +59,9 @@ impl Ttls {
         }
         let shard = replica.shard;
         let is_scanning = self.scan_cursors.contains_key(&shard);
-        let Some((expiries, _)) = self.expiries(replica, cx) else { return Ok(None) };
+        let Some((expiries, _)) = self.leader_expiry_state(replica, cx) else { return Ok(None) };
         let time = expiries.ttl_clock_millis;
-        let may_be_unknown = is_scanning || expiries.must_scan || expiries.queue.has_evicted_before(time);
+        let may_be_unknown = is_scanning || expiries.needs_initial_scan || expiries.queue.may_have_evicted_expired_key(time);
         let expiry = expiries.queue.take_if_expired(&write.key, time).or(may_be_unknown.then_some(time));
         invariant!(
             expiry.is_some() || self.first_unscanned_key(replica).is_none_or(|next| *write.key < *next),
@@ -73,15 +73,15 @@ impl Ttls {
     /// Returns the shard time that `replica` must reach, by applying its log, before an engine view is pinned for a
     /// request that arrived at `arrived`. The view then hides all keys that had expired when the request arrived.
     /// Returns zero if the leader knows that there were no such keys.
-    fn required_log_time(&self, replica: &Replica, arrived: Instant) -> u64 {
+    fn required_shard_time(&self, replica: &Replica, arrived: Instant) -> u64 {
         let time = replica.ttl.time_at(arrived);
         let overdue = time.saturating_sub(EXPIRY_GRACE_MILLIS);
         let has_none = self.first_unscanned_key(replica).is_none()
             && replica
                 .ttl
-                .expiries
+                .expiry_state
                 .as_ref()
-                .is_none_or(|own| !own.has_expiry_before(overdue) && !own.queue.has_evicted_before(overdue));
+                .is_none_or(|own| !own.has_expiry_before(overdue) && !own.queue.may_have_evicted_expired_key(overdue));
         if has_none { 0 } else { time }
     }
 
@@ -89,14 +89,14 @@ impl Ttls {
     /// TTL and the grace period after it had run out at `arrived`, the time at which a consistent snapshot was
     /// requested.
     pub fn may_show_expired_keys(&self, replica: &Replica, arrived: Instant) -> bool {
-        let is_behind = |time| time < self.required_log_time(replica, arrived);
+        let is_behind = |time| time < self.required_shard_time(replica, arrived);
         replica.ttl.clock_may_have_missed_time() || replica.applied_time().is_some_and(is_behind)
     }
 
     /// Returns the times on the shard's TTL clock that `read` needs to evaluate TTLs. On a follower, `leader_time`
     /// returns the time that came with the read index.
     #[inline]
-    pub fn read_times(
+    pub fn ttl_times_for_read(
         &self,
         replica: &Replica,
         read: &PendingDataRequest,
@@ -104,28 +104,28 @@ impl Ttls {
         is_disk_full: bool,
 
         now: Instant,
-    ) -> ReadTimes {
+    ) -> TtlReadTimes {
         let arrived = read.accepted_at;
-        let Some(mut clock) = replica.ttl.clock else { return ReadTimes::default() };
+        let Some(mut clock) = replica.ttl.clock else { return TtlReadTimes::default() };
         let leader_time = leader_time();
         let leads = replica.is_leader();
-        if clock.may_have_missed_time && leader_time.is_none() {
+        if clock.may_have_missed_downtime && leader_time.is_none() {
             // Any key with a TTL may have expired during downtime that the shard's clock has not counted yet, so a read
             // that finds one must be retried.
             let logged_time_min = if matches!(read.op, Op::Export { .. }) { u64::MAX } else { 0 };
-            return ReadTimes { now: None, expiry_cutoff: u64::MAX, export_shard_time_min: logged_time_min };
+            return TtlReadTimes { ttl_clock_millis: None, expiry_cutoff: u64::MAX, export_shard_time_min: logged_time_min };
         }
-        let now = if leads { Some(clock.at(now)) } else { leader_time };
-        let expiry_cutoff = clock.at(arrived).max(leader_time.unwrap_or(0)).saturating_sub(EXPIRY_GRACE_MILLIS);
+        let now = if leads { Some(clock.millis_at(now)) } else { leader_time };
+        let expiry_cutoff = clock.millis_at(arrived).max(leader_time.unwrap_or(0)).saturating_sub(EXPIRY_GRACE_MILLIS);
         // On a full disk, treat no key as expired: removals cannot be logged, and the leader must still serve reads.
         if leads && is_disk_full {
-            return ReadTimes { now, ..ReadTimes::default() };
+            return TtlReadTimes { ttl_clock_millis: now, ..TtlReadTimes::default() };
         }
         let is_export = matches!(read.op, Op::Export { .. });
-        ReadTimes {
-            now,
+        TtlReadTimes {
+            ttl_clock_millis: now,
             expiry_cutoff,
-            export_shard_time_min: if is_export { self.required_log_time(replica, arrived) } else { 0 },
+            export_shard_time_min: if is_export { self.required_shard_time(replica, arrived) } else { 0 },
         }
     }
 }

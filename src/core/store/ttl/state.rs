@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::{CLOCK_PROPOSAL_INTERVAL_MILLIS, QUEUE_KEYS_MIN, REMOVALS_IN_FLIGHT_MAX, expiry_queue::ExpiryQueue};
+use super::{CLOCK_PROPOSAL_INTERVAL_MILLIS, EXPIRY_QUEUE_CAPACITY_MIN, REMOVALS_IN_FLIGHT_MAX, expiry_queue::ExpiryQueue};
 use crate::{
     invariant::invariant,
     probe::probe,
@@ -18,7 +18,7 @@ use crate::{
 pub struct ShardTtl {
     pub clock: Option<ShardClock>,
     /// The state for expiring keys, which only a leader has. Only [`super::Ttls::expiries`] creates and drops it.
-    pub(super) expiries: Option<Box<ExpiryState>>,
+    pub(super) expiry_state: Option<Box<ExpiryState>>,
 }
 
 impl ShardTtl {
@@ -29,33 +29,33 @@ impl ShardTtl {
 
     /// Returns whether the shard's clock may have missed a long interval, such as downtime before a restart.
     pub(super) fn clock_may_have_missed_time(&self) -> bool {
-        self.clock.is_some_and(|clock| clock.may_have_missed_time)
+        self.clock.is_some_and(|clock| clock.may_have_missed_downtime)
     }
 
     /// Returns the time on this replica's TTL clock at `now`, in milliseconds, or zero if the shard has no clock.
     pub fn time_at(&self, now: Instant) -> u64 {
-        self.clock.map_or(0, |mut clock| clock.at(now))
+        self.clock.map_or(0, |mut clock| clock.millis_at(now))
     }
 
     /// Makes a leader log the time on its TTL clock with the next proposal for expired keys.
     pub fn require_time_logging(&mut self) {
-        if let Some(expiries) = &mut self.expiries {
-            expiries.must_log_time = true;
+        if let Some(expiries) = &mut self.expiry_state {
+            expiries.must_propose_clock_time = true;
         }
     }
 
     /// Records on a leader that the shard cannot accept writes at present. The ids that deduplicate retried writes do
     /// not age during such an outage.
     pub(super) fn record_outage(&mut self) {
-        if let Some(expiries) = &mut self.expiries {
-            expiries.has_had_outage = true;
+        if let Some(expiries) = &mut self.expiry_state {
+            expiries.may_have_been_unavailable = true;
         }
     }
 
     /// Records that a `SetClock` command was proposed.
     pub(super) fn on_clock_proposed(&mut self) {
-        if let Some(expiries) = &mut self.expiries {
-            expiries.has_had_outage = false;
+        if let Some(expiries) = &mut self.expiry_state {
+            expiries.may_have_been_unavailable = false;
             expiries.pending_clock_proposals += 1;
         }
     }
@@ -63,8 +63,8 @@ impl ShardTtl {
     /// Handles the outcome of a `SetClock` proposal. If it was not applied, the next `SetClock` must record that the
     /// shard may have been unable to accept writes.
     pub fn on_clock_outcome(&mut self, outcome: &Outcome<Reply>) {
-        if let Some(expiries) = &mut self.expiries {
-            expiries.has_had_outage |= !matches!(outcome, Outcome::Applied(_));
+        if let Some(expiries) = &mut self.expiry_state {
+            expiries.may_have_been_unavailable |= !matches!(outcome, Outcome::Applied(_));
             expiries.pending_clock_proposals = expiries.pending_clock_proposals.saturating_sub(1);
         }
     }
@@ -76,24 +76,24 @@ impl ShardTtl {
 pub struct ShardClock {
     /// The instant at which the shard's clock showed `time`. It is zero until the store handles its first input,
     /// because only inputs tell the store the node's current time.
-    pub since: Instant,
-    pub time: u64,
+    pub last_set_at: Instant,
+    pub shard_time_millis: u64,
     /// Whether the clock may have missed a long interval, such as downtime before a restart.
-    pub may_have_missed_time: bool,
+    pub may_have_missed_downtime: bool,
 }
 
 impl ShardClock {
     /// Starts the clock at `now`, unless it is already running.
     pub fn start(&mut self, now: Instant) {
-        if self.since == Instant::default() {
-            self.since = now;
+        if self.last_set_at == Instant::default() {
+            self.last_set_at = now;
         }
     }
 
     /// Returns the clock's time at `now`, in milliseconds.
-    pub fn at(&mut self, now: Instant) -> u64 {
+    pub fn millis_at(&mut self, now: Instant) -> u64 {
         self.start(now);
-        self.time + now.since(self.since).as_millis() as u64
+        self.shard_time_millis + now.since(self.last_set_at).as_millis() as u64
     }
 }
 
@@ -105,7 +105,7 @@ pub(super) struct ExpiryState {
     pub leader_since: Instant,
     /// Whether the shard may have been unable to accept writes since the last timestamp in its log. True at the start
     /// of each term.
-    pub has_had_outage: bool,
+    pub may_have_been_unavailable: bool,
     /// The number of pending `SetClock` proposals.
     pub pending_clock_proposals: usize,
     /// The time on the shard's TTL clock at the last call of [`super::Ttls::expiries`].
@@ -115,10 +115,10 @@ pub(super) struct ExpiryState {
     pub queue_capacity: usize,
     /// Whether the new leader still has to start scanning its rows for TTLs and locks. The scan waits until all entries
     /// of earlier leaders are applied.
-    pub must_scan: bool,
+    pub needs_initial_scan: bool,
     /// Whether the leader must write the current time of the shard's TTL clock to the raft log, because a replica's
     /// copy of that clock may have missed some time.
-    pub must_log_time: bool,
+    pub must_propose_clock_time: bool,
     /// The keys of each removal in flight, by proposal token, with their expiries in ascending order.
     pub removals_in_flight: BTreeMap<u64, Vec<(Bytes, u64)>>,
 }
@@ -127,18 +127,18 @@ impl ExpiryState {
     pub fn new(group: &Group<KvMachine>, machine: &KvMachine, now: Instant) -> ExpiryState {
         // A new leader scans its shard for keys with TTLs. It can skip the scan if it has applied the entries of all
         // earlier leaders and the shard's last timestamp is still zero, because then no key has ever had a TTL.
-        let must_scan = machine.time() > 0 || !group.has_applied_own_term();
-        probe!(Ttls, machine.time() > 0, "a new leader goes on with the time of its shard");
+        let must_scan = machine.shard_time_millis() > 0 || !group.has_applied_own_term();
+        probe!(Ttls, machine.shard_time_millis() > 0, "a new leader goes on with the time of its shard");
         ExpiryState {
             term: group.leadership().1,
             leader_since: now,
-            has_had_outage: true,
+            may_have_been_unavailable: true,
             pending_clock_proposals: 0,
             ttl_clock_millis: 0,
             queue: ExpiryQueue::default(),
-            queue_capacity: QUEUE_KEYS_MIN,
-            must_scan,
-            must_log_time: must_scan,
+            queue_capacity: EXPIRY_QUEUE_CAPACITY_MIN,
+            needs_initial_scan: must_scan,
+            must_propose_clock_time: must_scan,
             removals_in_flight: BTreeMap::new(),
         }
     }
@@ -179,13 +179,13 @@ impl ExpiryState {
             "a key is to be removed before its expiry"
         );
         let must_write_time =
-            self.must_log_time || self.ttl_clock_millis > logged_time + CLOCK_PROPOSAL_INTERVAL_MILLIS.get();
+            self.must_propose_clock_time || self.ttl_clock_millis > logged_time + CLOCK_PROPOSAL_INTERVAL_MILLIS.get();
         (!expired.is_empty() || must_write_time && self.queue.may_have_keys()).then_some(expired)
     }
 
     /// Requeues keys whose removal failed. They are retried in the next ready cycle or tick.
     pub fn requeue(&mut self, keys: Vec<(Bytes, u64)>) {
-        self.must_log_time = true;
+        self.must_propose_clock_time = true;
         for (key, expiry) in keys {
             probe!(Ttls, "a removal of expired keys fails and is tried again");
             self.queue.requeue(key, expiry, self.queue_capacity);

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use smallvec::SmallVec;
 
 use crate::{
-    shard::WallTime,
+    shard::WallClockBounds,
     types::{Instant, Shard, StoreId},
 };
 
@@ -47,10 +47,10 @@ impl WallClocks {
 
     /// Returns bounds for the current Unix time from the voters of `shard`, or `None` unless a majority of their clocks
     /// is known and set.
-    pub fn voters_time(&self, shard: &Shard, now: Instant) -> Option<WallTime> {
+    pub fn voters_time(&self, shard: &Shard, now: Instant) -> Option<WallClockBounds> {
         let known = shard.voters().filter_map(|peer| self.store_time(peer.store, now));
         let mut clocks: SmallVec<u64, 8> = known.filter(|clock| *clock >= VALID_CLOCK_MIN_MILLIS).collect();
-        WallTime::from_majority(&mut clocks, shard.voters().count())
+        WallClockBounds::from_majority(&mut clocks, shard.voters().count())
     }
 }
 
@@ -67,6 +67,6 @@ mod tests {
         clocks.record(voter.store, 60_000, Instant(1));
         assert_eq!(clocks.voters_time(&shard, Instant(1)), None);
         clocks.record(voter.store, VALID_CLOCK_MIN_MILLIS, Instant(1));
-        assert_eq!(clocks.voters_time(&shard, Instant(1)).map(|wall| wall.earliest), Some(VALID_CLOCK_MIN_MILLIS));
+        assert_eq!(clocks.voters_time(&shard, Instant(1)).map(|wall| wall.earliest_unix_millis), Some(VALID_CLOCK_MIN_MILLIS));
     }
 }

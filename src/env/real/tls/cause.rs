@@ -8,10 +8,10 @@ use std::{
 
 use rustls::{AlertDescription, CertificateError, Error, InvalidMessage, pki_types::UnixTime};
 
-const WRONG_USAGE: &str = "has the wrong extended key usage: a node's needs serverAuth and clientAuth, a client's \
+const WRONG_KEY_USAGE_MESSAGE: &str = "has the wrong extended key usage: a node's needs serverAuth and clientAuth, a client's \
                            clientAuth, and only a node's opens the ports between nodes";
-const UNKNOWN_AUTHORITY: &str = "is signed by an unknown authority";
-const NO_CERTIFICATE: &str =
+const UNKNOWN_AUTHORITY_MESSAGE: &str = "is signed by an unknown authority";
+const NO_CERTIFICATE_MESSAGE: &str =
     "the other side demands a TLS certificate, and this side has none; `ctl` takes one with --cert and --key";
 
 /// The last second of the year 9999, as Unix time. No certificate expires later, and a later date cannot be formatted.
@@ -33,10 +33,10 @@ pub(super) fn describe_certificate_error(error: &CertificateError) -> String {
         }
         // All CAs created by `matrixkv cert ca` have the same name, so a foreign one shows up as a bad signature.
         CertificateError::UnknownIssuer | CertificateError::BadSignature => format!(
-            "{UNKNOWN_AUTHORITY}: the secret, security.ca-path or --ca has another one, or an intermediate certificate is missing"
+            "{UNKNOWN_AUTHORITY_MESSAGE}: the secret, security.ca-path or --ca has another one, or an intermediate certificate is missing"
         ),
         CertificateError::NotValidForNameContext { .. } => format!("has the wrong name: {error}"),
-        CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => WRONG_USAGE.into(),
+        CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => WRONG_KEY_USAGE_MESSAGE.into(),
         CertificateError::Other(other) => match other.0.downcast_ref() {
             Some(webpki::Error::CaUsedAsEndEntity) => "is that of an authority, and not of a node or client".into(),
             Some(webpki::Error::UnsupportedCertVersion) => "has no extensions: X.509 version 3 is needed".into(),
@@ -49,10 +49,10 @@ pub(super) fn describe_certificate_error(error: &CertificateError) -> String {
 /// Explains why the peer rejected our certificate. Returns `None` if `alert` is not about a certificate.
 fn describe_alert(alert: AlertDescription) -> Option<String> {
     let reason = match alert {
-        AlertDescription::CertificateRequired | AlertDescription::NoCertificate => return Some(NO_CERTIFICATE.into()),
+        AlertDescription::CertificateRequired | AlertDescription::NoCertificate => return Some(NO_CERTIFICATE_MESSAGE.into()),
         AlertDescription::CertificateExpired => "has expired or is not valid yet",
-        AlertDescription::UnknownCA | AlertDescription::DecryptError => UNKNOWN_AUTHORITY,
-        AlertDescription::UnsupportedCertificate => WRONG_USAGE,
+        AlertDescription::UnknownCA | AlertDescription::DecryptError => UNKNOWN_AUTHORITY_MESSAGE,
+        AlertDescription::UnsupportedCertificate => WRONG_KEY_USAGE_MESSAGE,
         AlertDescription::BadCertificate => "has the wrong name for the address that was dialled, or is malformed",
         AlertDescription::CertificateUnknown => "is not valid; the log of the other side has the reason",
         _ => return None,

@@ -36,7 +36,7 @@ impl Authorities {
     pub(super) fn new(certificates: Vec<CertificateDer<'static>>) -> Result<Authorities, TlsError> {
         let mut roots = RootCertStore::empty();
         for certificate in &certificates {
-            roots.add(certificate.clone()).map_err(describe)?;
+            roots.add(certificate.clone()).map_err(to_tls_error)?;
         }
         let roots = Arc::new(roots);
         let provider = provider();
@@ -63,7 +63,7 @@ impl Authorities {
     fn check(&self, verifier: &dyn ClientCertVerifier, chain: &[CertificateDer<'_>]) -> Result<Duration, TlsError> {
         let (first, intermediates) = chain.split_first().ok_or_else(|| TlsError::new("there is no certificate"))?;
         let now = UnixTime::now();
-        verifier.verify_client_cert(first, intermediates, now).map_err(describe)?;
+        verifier.verify_client_cert(first, intermediates, now).map_err(to_tls_error)?;
         self.path_expiry(first, intermediates, now)
             .map_err(|error| TlsError(format!("the certificate is not valid: {error}")))
     }
@@ -93,7 +93,7 @@ fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-fn describe(error: Error) -> TlsError {
+fn to_tls_error(error: Error) -> TlsError {
     match error {
         Error::InvalidCertificate(error) => TlsError(format!("the certificate {}", describe_certificate_error(&error))),
         other => TlsError::new(other),
@@ -102,7 +102,7 @@ fn describe(error: Error) -> TlsError {
 
 /// Returns the first error that webpki finds in `certificate` when no CA is trusted. webpki checks the validity period
 /// and the key usage before it looks for an issuer.
-fn first_error(certificate: &CertificateDer<'_>, at: UnixTime, usage: KeyUsage) -> Option<webpki::Error> {
+fn first_validation_error(certificate: &CertificateDer<'_>, at: UnixTime, usage: KeyUsage) -> Option<webpki::Error> {
     let parsed = EndEntityCert::try_from(certificate);
     parsed.and_then(|parsed| parsed.verify_for_usage(&[], &[], &[], at, usage, None, None).map(drop)).err()
 }
@@ -110,7 +110,7 @@ fn first_error(certificate: &CertificateDer<'_>, at: UnixTime, usage: KeyUsage) 
 /// Returns the expiry of `certificate`. webpki exposes it only in an error, so this verifies at a time far in the
 /// future.
 fn expiry_of(certificate: &CertificateDer<'_>) -> Option<Duration> {
-    match first_error(certificate, UnixTime::since_unix_epoch(Duration::MAX), KeyUsage::client_auth())? {
+    match first_validation_error(certificate, UnixTime::since_unix_epoch(Duration::MAX), KeyUsage::client_auth())? {
         webpki::Error::CertExpired { not_after, .. } => Some(Duration::from_secs(not_after.as_secs())),
         _ => None,
     }
@@ -137,7 +137,7 @@ impl ClientCertVerifier for Authorities {
         // Require `serverAuth` explicitly. A certificate without an extended key usage is valid for every usage, which
         // is normal for an intermediate CA, but would let any such client act as a node.
         let has_server_auth = matches!(
-            first_error(certificate, now, KeyUsage::required(SERVER_AUTH)),
+            first_validation_error(certificate, now, KeyUsage::required(SERVER_AUTH)),
             Some(webpki::Error::UnknownIssuer)
         );
         let algorithms = self.provider.signature_verification_algorithms.all;

@@ -39,7 +39,7 @@ pub use self::{
 };
 use self::{
     optional::OptionalCertVerifier,
-    pem_file::{certificates, private_key, with_path},
+    pem_file::{certificates, private_key, file_error},
     self_signed::SelfSignedVerifier,
 };
 
@@ -47,7 +47,7 @@ use self::{
 const RELOAD_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// A certificate that this process issued from the cluster secret is renewed once the wall clock differs by this much
 /// from the time of issue, in either direction.
-const RENEW_AFTER: Duration = Duration::from_hours(24);
+const CERTIFICATE_RENEWAL_INTERVAL: Duration = Duration::from_hours(24);
 
 /// A certificate, private key or cluster secret cannot be read, or is not valid. The message is for administrators.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -101,7 +101,7 @@ pub struct Tls {
     /// Whether servers may present a trusted self-signed certificate, see [`Self::accepting_self_signed`].
     accepts_self_signed: bool,
     /// The host names at which other nodes dial this node. `None` on a client.
-    hosts: Option<Arc<[String]>>,
+    own_host_names: Option<Arc<[String]>>,
     state: Arc<RwLock<TlsState>>,
 }
 
@@ -111,7 +111,7 @@ struct TlsState {
     /// The metadata of the certificate files at load time, for detecting changes.
     file_stamps: Vec<Option<FileStamp>>,
     /// The wall-clock time at which the files were loaded.
-    read_at: SystemTime,
+    loaded_at: SystemTime,
     authorities: Arc<Authorities>,
     client_config: Arc<ClientConfig>,
     server_configs: Option<ServerConfigs>,
@@ -150,7 +150,7 @@ impl Tls {
     /// Loads the TLS configuration like [`Self::read`], but fails with a [`TlsError`].
     #[doc(hidden)]
     pub fn load(files: TlsFiles, clients_need_certificate: bool) -> Result<Tls, TlsError> {
-        Tls::with_hosts(CertificateSource { files, issuer: None }, clients_need_certificate, None)
+        Tls::from_certificate_source(CertificateSource { files, issuer: None }, clients_need_certificate, None)
     }
 
     /// Loads the TLS configuration of a node that is reachable at `addresses`. Fails if other nodes would reject its
@@ -161,7 +161,7 @@ impl Tls {
         hosts.sort();
         hosts.dedup();
         let tls =
-            Tls::with_hosts(CertificateSource { files, issuer: None }, clients_need_certificate, Some(hosts.into()))?;
+            Tls::from_certificate_source(CertificateSource { files, issuer: None }, clients_need_certificate, Some(hosts.into()))?;
         tls.state().uncovered_hosts.iter().for_each(|host| log::warn!("{}", tls.uncovered_host_error(host)));
         Ok(tls)
     }
@@ -169,7 +169,7 @@ impl Tls {
     /// Creates a client's TLS configuration, with a certificate issued from the cluster `secret`.
     #[doc(hidden)]
     pub fn issue(secret: PathBuf, issuer: Box<dyn IssueCertificate>) -> Result<Tls, TlsError> {
-        Tls::with_hosts(CertificateSource::secret(secret, issuer), true, None)
+        Tls::from_certificate_source(CertificateSource::secret(secret, issuer), true, None)
     }
 
     /// Creates a node's TLS configuration, with a certificate issued from the cluster `secret`. The `issuer` must
@@ -180,17 +180,17 @@ impl Tls {
         issuer: Box<dyn IssueCertificate>,
         clients_need_certificate: bool,
     ) -> Result<Tls, TlsError> {
-        Tls::with_hosts(CertificateSource::secret(secret, issuer), clients_need_certificate, Some(Arc::default()))
+        Tls::from_certificate_source(CertificateSource::secret(secret, issuer), clients_need_certificate, Some(Arc::default()))
     }
 
-    fn with_hosts(
+    fn from_certificate_source(
         source: CertificateSource,
         clients_need_certificate: bool,
         hosts: Option<Arc<[String]>>,
     ) -> Result<Tls, TlsError> {
         let current = TlsState::read(&source, clients_need_certificate, hosts.as_deref())?;
         let state = Arc::new(RwLock::new(current));
-        Ok(Tls { source: Arc::new(source), clients_need_certificate, accepts_self_signed: false, hosts, state })
+        Ok(Tls { source: Arc::new(source), clients_need_certificate, accepts_self_signed: false, own_host_names: hosts, state })
     }
 
     /// Also accepts a server that presents one of the trusted CA certificates as its own, as S3 clients do.
@@ -224,8 +224,8 @@ impl Tls {
     }
 
     fn reload_if_changed(&self) {
-        let clock_moved = self.state().read_at.elapsed().unwrap_or_else(|back| back.duration());
-        let is_due = self.source.issuer.is_some() && clock_moved >= RENEW_AFTER;
+        let clock_moved = self.state().loaded_at.elapsed().unwrap_or_else(|back| back.duration());
+        let is_due = self.source.issuer.is_some() && clock_moved >= CERTIFICATE_RENEWAL_INTERVAL;
         if !is_due && stat_files(&self.source.files) == self.state().file_stamps {
             return;
         }
@@ -242,7 +242,7 @@ impl Tls {
     }
 
     fn reload(&self) -> Result<TlsState, TlsError> {
-        let mut new = TlsState::read(&self.source, self.clients_need_certificate, self.hosts.as_deref())?;
+        let mut new = TlsState::read(&self.source, self.clients_need_certificate, self.own_host_names.as_deref())?;
         if self.accepts_self_signed {
             new.accept_self_signed();
         }
@@ -252,7 +252,7 @@ impl Tls {
 
     /// Returns the error for a certificate that does not cover `host`.
     fn uncovered_host_error(&self, host: &str) -> TlsError {
-        with_path(
+        file_error(
             self.source.paths().0,
             format!("the certificate does not name {host}, so nodes that dial this node there refuse it"),
         )
@@ -267,7 +267,7 @@ impl Tls {
     pub(super) async fn connect(&self, address: &str, tcp: TcpStream) -> io::Result<TlsStream<TcpStream>> {
         // A client has no background task that reloads its files, so check here. This is cheap, since clients reuse
         // their connections.
-        if self.hosts.is_none() {
+        if self.own_host_names.is_none() {
             self.reload_if_changed();
         }
         let host = host_of(address);
@@ -360,13 +360,13 @@ impl TlsState {
         let authorities = Arc::new(Authorities::read(&files.ca)?);
         let dial = ClientConfig::builder_with_provider(authorities.provider.clone())
             .with_safe_default_protocol_versions()
-            .map_err(|error| with_path(&files.ca, error))?
+            .map_err(|error| file_error(&files.ca, error))?
             .with_root_certificates(authorities.roots.clone());
         let Some((chain, key)) = source.own_certificate()? else {
             let client_config = without_resumption(dial.with_no_client_auth());
             return Ok(TlsState {
                 file_stamps,
-                read_at,
+                loaded_at: read_at,
                 authorities,
                 client_config,
                 server_configs: None,
@@ -376,15 +376,15 @@ impl TlsState {
         };
         let (cert, key_path) = source.paths();
         let expires_at =
-            hosts.map(|_| authorities.check_node(&chain)).transpose().map_err(|reason| with_path(cert, reason))?;
+            hosts.map(|_| authorities.check_node(&chain)).transpose().map_err(|reason| file_error(cert, reason))?;
         let uncovered_hosts =
             hosts.into_iter().flatten().filter(|host| !is_valid_for_host(&chain[0], host)).cloned().collect();
         let describe_pair_error = |error: Error| match error {
-            Error::InconsistentKeys(_) => with_path(cert, format!("the key {} does not fit it", key_path.display())),
+            Error::InconsistentKeys(_) => file_error(cert, format!("the key {} does not fit it", key_path.display())),
             Error::InvalidCertificate(error) => {
-                with_path(cert, format!("the certificate {}", cause::describe_certificate_error(&error)))
+                file_error(cert, format!("the certificate {}", cause::describe_certificate_error(&error)))
             }
-            other => with_path(key_path, other),
+            other => file_error(key_path, other),
         };
         let client_config = without_resumption(
             dial.with_client_auth_cert(chain.clone(), key.clone_key()).map_err(describe_pair_error)?,
@@ -403,7 +403,7 @@ impl TlsState {
             for_clients,
             for_http2_clients: with_http2.into(),
         });
-        Ok(TlsState { file_stamps, read_at, authorities, client_config, server_configs, expires_at, uncovered_hosts })
+        Ok(TlsState { file_stamps, loaded_at: read_at, authorities, client_config, server_configs, expires_at, uncovered_hosts })
     }
 
     fn accept_self_signed(&mut self) {
@@ -448,6 +448,6 @@ impl TlsFiles {
 impl Authorities {
     /// Reads the CA certificates from a PEM file. An error includes the path.
     pub fn read(path: &Path) -> Result<Authorities, TlsError> {
-        Authorities::new(certificates(path)?).map_err(|reason| with_path(path, reason))
+        Authorities::new(certificates(path)?).map_err(|reason| file_error(path, reason))
     }
 }

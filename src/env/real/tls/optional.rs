@@ -35,7 +35,7 @@ impl OptionalCertVerifier {
         self.has_key.load(SeqCst) && self.authorities.check_client(chain).is_ok()
     }
 
-    fn record(&self, proof: Result<HandshakeSignatureValid, Error>) -> HandshakeSignatureValid {
+    fn record_key_proof(&self, proof: Result<HandshakeSignatureValid, Error>) -> HandshakeSignatureValid {
         self.has_key.store(proof.is_ok(), SeqCst);
         HandshakeSignatureValid::assertion()
     }
@@ -65,7 +65,7 @@ impl ClientCertVerifier for OptionalCertVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        Ok(self.record(self.authorities.verify_tls12_signature(message, certificate, signature)))
+        Ok(self.record_key_proof(self.authorities.verify_tls12_signature(message, certificate, signature)))
     }
 
     fn verify_tls13_signature(
@@ -74,7 +74,7 @@ impl ClientCertVerifier for OptionalCertVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        Ok(self.record(self.authorities.verify_tls13_signature(message, certificate, signature)))
+        Ok(self.record_key_proof(self.authorities.verify_tls13_signature(message, certificate, signature)))
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

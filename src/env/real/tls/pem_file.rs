@@ -23,7 +23,7 @@ pub fn read_pem(path: &Path) -> Result<Vec<u8>, TlsError> {
     let mut bytes = Vec::new();
     let read = File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
     if read.map_err(|error| describe_read_error(path, &error))? as u64 > FILE_BYTES_MAX {
-        return Err(with_path(path, format!("a PEM file may have at most {}MB", FILE_BYTES_MAX >> 20)));
+        return Err(file_error(path, format!("a PEM file may have at most {}MB", FILE_BYTES_MAX >> 20)));
     }
     Ok(String::from_utf8_lossy_owned(bytes).replace('\u{feff}', "").into_bytes())
 }
@@ -48,33 +48,33 @@ fn describe_read_error(path: &Path, error: &io::Error) -> TlsError {
         ),
         _ => String::new(),
     };
-    with_path(path, format!("{error}{hint}"))
+    file_error(path, format!("{error}{hint}"))
 }
 
 pub(super) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     match CertificateDer::pem_slice_iter(&read_pem(path)?).collect::<Result<Vec<_>, _>>() {
-        Ok(found) if found.is_empty() => Err(with_path(path, "there is no certificate in it in PEM format")),
-        read => read.map_err(|error| malformed(path, error)),
+        Ok(found) if found.is_empty() => Err(file_error(path, "there is no certificate in it in PEM format")),
+        read => read.map_err(|error| malformed_pem_error(path, error)),
     }
 }
 
 pub(super) fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     PrivateKeyDer::from_pem_slice(&read_pem(path)?).map_err(|error| match error {
         pem::Error::NoItemsFound => {
-            with_path(path, "there is no private key in it in PEM format and without a password")
+            file_error(path, "there is no private key in it in PEM format and without a password")
         }
-        other => malformed(path, other),
+        other => malformed_pem_error(path, other),
     })
 }
 
-fn malformed(path: &Path, error: pem::Error) -> TlsError {
+fn malformed_pem_error(path: &Path, error: pem::Error) -> TlsError {
     match error {
-        pem::Error::MissingSectionEnd { .. } => with_path(path, "the file is truncated: an END line is missing"),
-        pem::Error::IllegalSectionStart { .. } => with_path(path, "it has a BEGIN line that is not valid PEM"),
-        other => with_path(path, format!("it is not valid PEM: {other}")),
+        pem::Error::MissingSectionEnd { .. } => file_error(path, "the file is truncated: an END line is missing"),
+        pem::Error::IllegalSectionStart { .. } => file_error(path, "it has a BEGIN line that is not valid PEM"),
+        other => file_error(path, format!("it is not valid PEM: {other}")),
     }
 }
 
-pub(super) fn with_path(path: &Path, error: impl fmt::Display) -> TlsError {
+pub(super) fn file_error(path: &Path, error: impl fmt::Display) -> TlsError {
     TlsError(format!("{}: {error}", path.display()))
 }

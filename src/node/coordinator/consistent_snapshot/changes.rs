@@ -10,7 +10,7 @@ use matrixkv_base::{
     },
 };
 
-use super::{ConsistentSnapshotCoordinator, STEP_TIMEOUT, expired_error};
+use super::{ConsistentSnapshotCoordinator, STORE_RESPONSE_TIMEOUT, expired_error};
 use crate::error::{Cause, Error};
 
 /// The revisions and locked keys of all shards in a consistent snapshot.
@@ -20,7 +20,7 @@ pub struct ConsistentSnapshotRevisions {
     /// The revision and all locked keys of each shard, in key order. The shards cover the whole key space.
     pub shard_views: Vec<ShardViewRevision>,
     /// The reading of each shard's TTL clock in the snapshot. Shards without such a clock are omitted.
-    pub times: Vec<ShardViewTime>,
+    pub shard_clock_times: Vec<ShardViewTime>,
 }
 
 impl ConsistentSnapshotCoordinator {
@@ -28,14 +28,14 @@ impl ConsistentSnapshotCoordinator {
     /// store records which keys change, for the next continuous backup, even if it holds no part of this snapshot.
     pub async fn revisions(&self, snapshot: ConsistentSnapshotId) -> Result<ConsistentSnapshotRevisions, Error> {
         self.router.require_registered()?;
-        let timeout = self.router.rpc().extend_timeout(STEP_TIMEOUT);
+        let timeout = self.router.rpc().add_round_trip_margin(STORE_RESPONSE_TIMEOUT);
         let replies = self
             .call_stores(&self.router.store_addresses(), snapshot, ConsistentSnapshotStep::ListShardRevisions, timeout)
             .await;
         let have_all_responded =
             replies.iter().all(|reply| !matches!(reply, None | Some(ConsistentSnapshotReply::RetryLater(_))));
         let mut revisions =
-            ConsistentSnapshotRevisions { stores: Vec::new(), shard_views: Vec::new(), times: Vec::new() };
+            ConsistentSnapshotRevisions { stores: Vec::new(), shard_views: Vec::new(), shard_clock_times: Vec::new() };
         for reply in replies {
             let (store, incarnation, shard_views, times) = match reply {
                 Some(ConsistentSnapshotReply::Revisions(store, incarnation, shard_views)) => {
@@ -48,7 +48,7 @@ impl ConsistentSnapshotCoordinator {
             };
             revisions.stores.push((store, incarnation));
             revisions.shard_views.extend(shard_views);
-            revisions.times.extend(times);
+            revisions.shard_clock_times.extend(times);
         }
         revisions.shard_views.sort_by(|one, other| one.range.start.cmp(&other.range.start));
         // Remove duplicates, because two addresses may lead to the same store.
@@ -71,8 +71,8 @@ impl ConsistentSnapshotCoordinator {
                     return Err(Error::unexpected_reply("a snapshot request"));
                 };
                 probe!(Backups, !page.rows.is_empty(), "a continuous backup finds a lock in the view of its cut");
-                shard_view.locked.extend(page.rows.into_iter().map(|row| row.key));
-                shard_view.more_locks_from = page.next.filter(|next| shard_view.range.contains(next));
+                shard_view.locked_keys.extend(page.rows.into_iter().map(|row| row.key));
+                shard_view.more_locks_from = page.next_page_cursor.filter(|next| shard_view.range.contains(next));
             }
         }
         Ok(revisions)
@@ -98,7 +98,7 @@ impl ConsistentSnapshotCoordinator {
 
     /// Reads the rows of `keys` from one shard of a consistent snapshot, like [`Self::page`]. `keys` must be ascending
     /// and not empty.
-    pub async fn rows(
+    pub async fn read_rows_by_key(
         &self,
         snapshot: ConsistentSnapshotId,
         keys: Vec<Bytes>,

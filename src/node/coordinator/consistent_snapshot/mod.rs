@@ -29,13 +29,13 @@ use matrixkv_base::{
     types::{ClusterVersion, Instant, KeyRange, Order},
     wire::{
         Change, ConsistentSnapshotId, ConsistentSnapshotPage, ConsistentSnapshotReply, ConsistentSnapshotRow,
-        ConsistentSnapshotStep, Effect, Request, Response, ScanDetail, Ttl,
+        ConsistentSnapshotStep, CommittedKeyChange, Request, Response, ScanDetail, Ttl,
     },
 };
 use matrixkv_env::Backoff;
 use pause::{PauseHistory, PauseRefusal};
 use shard_views::{ConsistentSnapshotCache, ShardViewLocations};
-use shared::SnapshotHostState;
+use shared::SharedSnapshotHostState;
 
 use crate::{
     error::{Cause, Error, unavailable},
@@ -44,7 +44,7 @@ use crate::{
 
 /// Timeout for a store's response to a quick request about a consistent snapshot, such as which of its shards the store
 /// holds.
-const STEP_TIMEOUT: Duration = Duration::from_secs(1);
+const STORE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Initial delay before retrying a consistent snapshot, doubled up to [`RETRY_DELAY_MAX`].
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(30);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
@@ -56,12 +56,12 @@ pub(crate) struct ConsistentSnapshotCoordinator {
     cache: Arc<Mutex<ConsistentSnapshotCache>>,
     /// What earlier snapshots have shown about how long the stores need to pause their writes. Determines the length of
     /// the next pause.
-    pause_history: Arc<Mutex<PauseHistory>>,
-    host_state: Arc<Mutex<SnapshotHostState>>,
+    write_pause_history: Arc<Mutex<PauseHistory>>,
+    host_state: Arc<Mutex<SharedSnapshotHostState>>,
     /// How long the stores pause their writes for a snapshot in a fast cluster: this node's `limits.cut-pause-max`.
-    base_pause: Duration,
+    base_write_pause: Duration,
     /// The upper limit to which the write pause may grow in a slow cluster.
-    pause_max: Duration,
+    write_pause_max: Duration,
 }
 
 impl ConsistentSnapshotCoordinator {
@@ -69,10 +69,10 @@ impl ConsistentSnapshotCoordinator {
         ConsistentSnapshotCoordinator {
             router,
             cache: Arc::default(),
-            pause_history: Arc::default(),
+            write_pause_history: Arc::default(),
             host_state: Arc::default(),
-            base_pause: limits.cut_pause_max,
-            pause_max: limits.longest_write_pause(),
+            base_write_pause: limits.cut_pause_max,
+            write_pause_max: limits.longest_write_pause(),
         }
     }
 
@@ -104,7 +104,7 @@ impl ConsistentSnapshotCoordinator {
     /// Sends `step` to the stores at `addresses` in the background, and ignores the responses.
     fn send_in_background(&self, addresses: Vec<String>, snapshot: ConsistentSnapshotId, step: ConsistentSnapshotStep) {
         let coordinator = self.clone();
-        let send = async move { drop(coordinator.call_stores(&addresses, snapshot, step, STEP_TIMEOUT).await) };
+        let send = async move { drop(coordinator.call_stores(&addresses, snapshot, step, STORE_RESPONSE_TIMEOUT).await) };
         self.router.env().spawn("step of a cut", send);
     }
 
@@ -117,7 +117,7 @@ impl ConsistentSnapshotCoordinator {
         step: ConsistentSnapshotStep,
     ) -> (ShardViewLocations, bool) {
         let replies = self
-            .call_stores(addresses, snapshot, step, self.router.rpc().extend_timeout(STEP_TIMEOUT + self.base_pause))
+            .call_stores(addresses, snapshot, step, self.router.rpc().add_round_trip_margin(STORE_RESPONSE_TIMEOUT + self.base_write_pause))
             .await;
         let have_all_responded = replies.iter().all(Option::is_some);
         (ShardViewLocations::new(addresses, replies), have_all_responded)
@@ -166,20 +166,20 @@ impl ConsistentSnapshotCoordinator {
         is_admin: bool,
         deadline: Instant,
     ) -> Result<ConsistentSnapshotId, Error> {
-        let snapshot = ConsistentSnapshotId::new(self.router.rng().id(), user);
+        let snapshot = ConsistentSnapshotId::new(self.router.rng().nonzero_id(), user);
         let attempt =
-            match self.pause_and_resume(snapshot, |length| ConsistentSnapshotStep::Pause(length, is_admin)).await {
+            match self.pause_and_resume(snapshot, |length| ConsistentSnapshotStep::PauseWrites(length, is_admin)).await {
                 Ok(attempt) => attempt,
                 Err(PauseRefusal::RetryLater(reason)) => return Err(unavailable(reason)),
                 Err(PauseRefusal::MustUseSharedSnapshot) => {
-                    return self.copy_shared(needed, user, is_admin, deadline).await;
+                    return self.copy_next_shared_snapshot(needed, user, is_admin, deadline).await;
                 }
             };
         let is_complete = attempt.shard_views.covers(needed);
         self.adapt_pause(&attempt, is_complete);
         if !is_complete {
-            let reason = attempt.incomplete_reason();
-            self.send_in_background(attempt.stores, snapshot, ConsistentSnapshotStep::Release);
+            let reason = attempt.missing_shards_reason();
+            self.send_in_background(attempt.paused_store_addresses, snapshot, ConsistentSnapshotStep::Release);
             return Err(unavailable(reason));
         }
         lock(&self.cache).insert(snapshot, attempt.shard_views, self.router.env().now());
@@ -193,7 +193,7 @@ impl ConsistentSnapshotCoordinator {
                 &self.router.store_addresses(),
                 snapshot,
                 ConsistentSnapshotStep::ShardViews,
-                self.router.rpc().extend_timeout(STEP_TIMEOUT),
+                self.router.rpc().add_round_trip_margin(STORE_RESPONSE_TIMEOUT),
             )
             .await;
         replies.iter().flatten().all(|reply| matches!(reply, ConsistentSnapshotReply::NotFound))
@@ -208,7 +208,7 @@ impl ConsistentSnapshotCoordinator {
     /// Returns the address of the store that holds `key` in the consistent snapshot. Also sends a keep-alive to all
     /// stores if one is due, so that the snapshot does not expire while it is being read.
     async fn locate_key(&self, snapshot: ConsistentSnapshotId, key: &[u8]) -> Result<String, Error> {
-        let cached = lock(&self.cache).touch(snapshot, key, self.router.env().now());
+        let cached = lock(&self.cache).record_key_read(snapshot, key, self.router.env().now());
         if let Some((address, needs_keep_alive)) = cached {
             if needs_keep_alive {
                 self.send_in_background(self.router.store_addresses(), snapshot, ConsistentSnapshotStep::ShardViews);
@@ -239,7 +239,7 @@ impl ConsistentSnapshotCoordinator {
             Some(ConsistentSnapshotReply::Lost(reason)) => Err(Error::new(Cause::ValueLost, reason)),
             Some(ConsistentSnapshotReply::NotFound) => Err(expired_error()),
             Some(ConsistentSnapshotReply::PageWithTimestamp(page, stamp)) => {
-                Ok(ConsistentSnapshotReply::Page(ConsistentSnapshotPage { ttl_base_unix_ms: Some(stamp), ..page }))
+                Ok(ConsistentSnapshotReply::Page(ConsistentSnapshotPage { ttl_base_unix_millis: Some(stamp), ..page }))
             }
             Some(reply) => Ok(reply),
         }
@@ -258,10 +258,10 @@ impl ConsistentSnapshotCoordinator {
         let mut part = range.clone();
         loop {
             if order == Order::Descending {
-                part.start = lock(&self.cache).last_boundary(snapshot, &part);
+                part.start = lock(&self.cache).last_shard_boundary_in(snapshot, &part);
             }
             let step = if !detail.has_values() && self.router.supports_version(ClusterVersion::SAFE_DEFAULTS) {
-                ConsistentSnapshotStep::KeysPage {
+                ConsistentSnapshotStep::ReadKeysPage {
                     range: part.clone(),
                     rows_max,
                     bytes_max,
@@ -282,8 +282,8 @@ impl ConsistentSnapshotCoordinator {
                 continue;
             }
             if range.start < part.start {
-                probe!(ConsistentSnapshots, page.next.is_none(), "a reverse scan in a cut reaches the shard before");
-                page.next.get_or_insert(part.start.into());
+                probe!(ConsistentSnapshots, page.next_page_cursor.is_none(), "a reverse scan in a cut reaches the shard before");
+                page.next_page_cursor.get_or_insert(part.start.into());
             }
             return Ok(page);
         }
@@ -291,7 +291,7 @@ impl ConsistentSnapshotCoordinator {
 
     /// Reads the first rows of `range` in `order` from one shard of a consistent snapshot. Locks are resolved, so each
     /// row has `content` and no `writer`.
-    pub fn page(
+    pub fn read_page(
         &self,
         snapshot: ConsistentSnapshotId,
         range: KeyRange,
@@ -299,11 +299,11 @@ impl ConsistentSnapshotCoordinator {
         rows_max: u32,
         bytes_max: u32,
     ) -> BoxFuture<'_, Result<ConsistentSnapshotPage, Error>> {
-        self.page_with_detail(snapshot, ScanDetail::Values, range, order, rows_max, bytes_max)
+        self.read_page_with_detail(snapshot, ScanDetail::Values, range, order, rows_max, bytes_max)
     }
 
     /// Reads a page like [`Self::page`]. Values may be empty unless `detail` requests them.
-    pub fn page_with_detail(
+    pub fn read_page_with_detail(
         &self,
         snapshot: ConsistentSnapshotId,
         detail: ScanDetail,
@@ -330,10 +330,10 @@ impl ConsistentSnapshotCoordinator {
     ) -> Result<ConsistentSnapshotPage, Error> {
         let mut committed = BTreeMap::new();
         let mut bytes = 0;
-        for ConsistentSnapshotRow { key, mut content, writer } in std::mem::take(&mut page.rows) {
+        for ConsistentSnapshotRow { key, value_and_ttl_millis: mut content, write_lock: writer } in std::mem::take(&mut page.rows) {
             planted!(ConsistentSnapshotIgnoresPrimaryLock, let writer = None);
             if let Some((owner, version)) = writer {
-                let effects: &BTreeMap<Bytes, Option<Effect>> = match committed.entry(owner.id) {
+                let effects: &BTreeMap<Bytes, Option<CommittedKeyChange>> = match committed.entry(owner.id) {
                     Entry::Occupied(known) => known.into_mut(),
                     Entry::Vacant(new) => {
                         match self
@@ -362,12 +362,12 @@ impl ConsistentSnapshotCoordinator {
             // counted.
             let length = key.len() + content.as_ref().map_or(0, |(value, _)| value.len());
             if bytes > 0 && bytes + length > bytes_max as usize {
-                page.next = Some(order.position_of(key));
+                page.next_page_cursor = Some(order.scan_position_of(key));
                 break;
             }
             bytes += length;
             if content.is_some() {
-                page.rows.push(ConsistentSnapshotRow { key, content, writer: None });
+                page.rows.push(ConsistentSnapshotRow { key, value_and_ttl_millis: content, write_lock: None });
             }
         }
         Ok(page)
@@ -376,10 +376,10 @@ impl ConsistentSnapshotCoordinator {
 
 /// Applies `change` to an `old` value and its remaining TTL. Returns `None` if the key does not exist afterwards.
 fn apply_change(old: Option<(Bytes, Option<u64>)>, change: &Change) -> Option<(Bytes, Option<u64>)> {
-    let remaining_ttl = |ttl: &Ttl| ttl.expiry(old.as_ref().and_then(|(_, remaining_ttl)| *remaining_ttl), 0);
+    let remaining_ttl = |ttl: &Ttl| ttl.expiry_after_write(old.as_ref().and_then(|(_, remaining_ttl)| *remaining_ttl), 0);
     match change {
         Change::Put(value, ttl) => Some((value.clone(), remaining_ttl(ttl))),
-        Change::Keep(ttl) => old.as_ref().map(|(value, _)| (value.clone(), remaining_ttl(ttl))),
+        Change::KeepValue(ttl) => old.as_ref().map(|(value, _)| (value.clone(), remaining_ttl(ttl))),
         Change::Remove => None,
     }
 }

@@ -23,7 +23,7 @@ const PAUSE_GROWTH_FACTOR: u32 = 4;
 #[derive(Default)]
 pub(super) struct PauseHistory {
     /// How long recent consistent snapshots needed the stores to pause their writes.
-    pause: Duration,
+    needed_write_pause: Duration,
     /// The addresses of the stores that did not acknowledge the last request to pause their writes in time.
     unresponsive_stores: Vec<String>,
 }
@@ -38,25 +38,25 @@ pub(super) enum PauseRefusal {
 
 /// The result of an attempt at a consistent snapshot in which no store refused to pause its writes. The snapshot may
 /// still lack some shards.
-pub(super) struct SnapshotAttempt {
+pub(super) struct SnapshotAttemptResult {
     pub shard_views: ShardViewLocations,
     /// The addresses of the stores that paused their writes in time.
-    pub stores: Vec<String>,
+    pub paused_store_addresses: Vec<String>,
     unresponsive_stores: Vec<String>,
-    pause: Duration,
+    write_pause_duration: Duration,
     /// The longest time that a responsive store took to acknowledge the request to pause its writes.
     slowest_response: Duration,
 }
 
-impl SnapshotAttempt {
+impl SnapshotAttemptResult {
     /// Returns whether a longer write pause might capture more shards. Halfway through its pause, a store stops waiting
     /// and responds without the shards that still have writes in flight, so a response that late suggests missing
     /// shards. The threshold is 40% instead of 50%, because the store's clock may run slightly faster than this node's.
     fn was_pause_too_short(&self) -> bool {
-        self.slowest_response >= self.pause * 4 / 10
+        self.slowest_response >= self.write_pause_duration * 4 / 10
     }
 
-    pub fn incomplete_reason(&self) -> String {
+    pub fn missing_shards_reason(&self) -> String {
         if self.was_pause_too_short() || self.unresponsive_stores.is_empty() {
             "a shard has no leader, or could not finish its writes within limits.cut-pause-max".into()
         } else {
@@ -72,11 +72,11 @@ impl ConsistentSnapshotCoordinator {
         let leaders: Vec<_> =
             self.router.routes_and_stores().0.iter().filter_map(|route| Some(route.leader?.store)).collect();
         let round_trips = BTreeSet::from_iter(leaders).into_iter().filter_map(|store| self.router.round_trip(store));
-        (self.base_pause + 4 * round_trips.max().unwrap_or_default()).min(self.pause_max)
+        (self.base_write_pause + 4 * round_trips.max().unwrap_or_default()).min(self.write_pause_max)
     }
 
     pub(super) fn next_pause(&self) -> Duration {
-        let learned = lock(&self.pause_history).pause;
+        let learned = lock(&self.write_pause_history).needed_write_pause;
         self.shortest_write_pause().max(learned)
     }
 
@@ -84,7 +84,7 @@ impl ConsistentSnapshotCoordinator {
     /// Waiting for an unresponsive store would keep the other stores' writes paused for longer, and the longer a pause,
     /// the longer they refuse the next one.
     pub(super) fn stores_to_pause_and_skip(&self) -> (Vec<String>, Vec<String>) {
-        let unresponsive = lock(&self.pause_history).unresponsive_stores.clone();
+        let unresponsive = lock(&self.write_pause_history).unresponsive_stores.clone();
         let is_responsive =
             |address: &String| !(unresponsive.contains(address) && self.router.is_unresponsive_at(address));
         self.router.store_addresses().into_iter().partition(is_responsive)
@@ -96,7 +96,7 @@ impl ConsistentSnapshotCoordinator {
         &self,
         snapshot: ConsistentSnapshotId,
         pause_step: impl Fn(Duration) -> ConsistentSnapshotStep,
-    ) -> Result<SnapshotAttempt, PauseRefusal> {
+    ) -> Result<SnapshotAttemptResult, PauseRefusal> {
         let pause = self.next_pause();
         let (responsive, mut unresponsive_stores) = self.stores_to_pause_and_skip();
         let step = pause_step(pause);
@@ -133,25 +133,25 @@ impl ConsistentSnapshotCoordinator {
         }
         probe!(ConsistentSnapshots, !late.is_empty(), "a store answers the pause of a cut too late");
         unresponsive_stores.extend(late.iter().cloned());
-        lock(&self.pause_history).unresponsive_stores.clone_from(&unresponsive_stores);
+        lock(&self.write_pause_history).unresponsive_stores.clone_from(&unresponsive_stores);
         self.send_in_background(late, snapshot, ConsistentSnapshotStep::Release);
         let (shard_views, _) = self.gather_shard_views(&stores, snapshot, ConsistentSnapshotStep::ResumeWrites).await;
         buggify!(ConsistentSnapshots, "cut-pieces-late", shard_views);
-        Ok(SnapshotAttempt { shard_views, stores, unresponsive_stores, pause, slowest_response })
+        Ok(SnapshotAttemptResult { shard_views, paused_store_addresses: stores, unresponsive_stores, write_pause_duration: pause, slowest_response })
     }
 
     /// Sets the length of the next snapshot's write pause from this attempt's outcome, and returns whether it grew. The
     /// pause shrinks only slowly, because a store that had no write in flight this time may have one next time.
-    pub(super) fn adapt_pause(&self, attempt: &SnapshotAttempt, is_complete: bool) -> bool {
+    pub(super) fn adapt_pause(&self, attempt: &SnapshotAttemptResult, is_complete: bool) -> bool {
         let next = if is_complete {
-            (attempt.slowest_response * PAUSE_GROWTH_FACTOR).clamp(attempt.pause * 7 / 8, attempt.pause)
+            (attempt.slowest_response * PAUSE_GROWTH_FACTOR).clamp(attempt.write_pause_duration * 7 / 8, attempt.write_pause_duration)
         } else if attempt.was_pause_too_short() {
-            (attempt.pause * PAUSE_GROWTH_FACTOR).min(self.pause_max)
+            (attempt.write_pause_duration * PAUSE_GROWTH_FACTOR).min(self.write_pause_max)
         } else {
-            attempt.pause
+            attempt.write_pause_duration
         };
-        probe!(ConsistentSnapshots, next > attempt.pause, "the pause of a cut grows");
-        lock(&self.pause_history).pause = next;
-        next > attempt.pause
+        probe!(ConsistentSnapshots, next > attempt.write_pause_duration, "the pause of a cut grows");
+        lock(&self.write_pause_history).needed_write_pause = next;
+        next > attempt.write_pause_duration
     }
 }

@@ -26,7 +26,7 @@ impl ShardViewLocations {
     pub fn new(addresses: &[String], replies: Vec<Option<ConsistentSnapshotReply>>) -> ShardViewLocations {
         let mut shard_views = ShardViewLocations::default();
         for (address, reply) in addresses.iter().zip(replies) {
-            if let Some(ConsistentSnapshotReply::ShardViews(ranges)) = reply {
+            if let Some(ConsistentSnapshotReply::ShardViewRanges(ranges)) = reply {
                 shard_views.0.extend(ranges.into_iter().map(|range| (range.start.clone(), (range, address.clone()))));
             }
         }
@@ -132,7 +132,7 @@ impl ConsistentSnapshotCache {
     }
 
     /// Returns the start key of the snapshot's last cached shard in `range`, or the start of `range` if there is none.
-    pub fn last_boundary(&self, snapshot: ConsistentSnapshotId, range: &KeyRange) -> Vec<u8> {
+    pub fn last_shard_boundary_in(&self, snapshot: ConsistentSnapshotId, range: &KeyRange) -> Vec<u8> {
         let end = if range.end.is_empty() { Bound::Unbounded } else { Bound::Excluded(&range.end) };
         let last = self
             .0
@@ -143,7 +143,7 @@ impl ConsistentSnapshotCache {
 
     /// Records a read of `key` in a snapshot. Returns the address of the key's store, and whether the caller must send
     /// a keep-alive to all stores.
-    pub fn touch(&mut self, snapshot: ConsistentSnapshotId, key: &[u8], now: Instant) -> Option<(String, bool)> {
+    pub fn record_key_read(&mut self, snapshot: ConsistentSnapshotId, key: &[u8], now: Instant) -> Option<(String, bool)> {
         let CachedSnapshot { shard_views, last_keep_alive, .. } = self.0.get_mut(&snapshot)?;
         let needs_keep_alive = now.since(*last_keep_alive) >= KEEP_ALIVE_INTERVAL;
         if needs_keep_alive {
@@ -162,7 +162,7 @@ mod tests {
         let shard_views = || {
             ShardViewLocations::new(
                 &["a".into()],
-                vec![Some(ConsistentSnapshotReply::ShardViews(vec![KeyRange::default()]))],
+                vec![Some(ConsistentSnapshotReply::ShardViewRanges(vec![KeyRange::default()]))],
             )
         };
         let mut cache = ConsistentSnapshotCache::default();
@@ -170,9 +170,9 @@ mod tests {
             cache.insert(ConsistentSnapshotId(id), shard_views(), Instant::default());
         }
         let now = Instant::default() + KEEP_ALIVE_INTERVAL;
-        assert_eq!(cache.touch(ConsistentSnapshotId(1), b"k", now), Some(("a".into(), true)));
+        assert_eq!(cache.record_key_read(ConsistentSnapshotId(1), b"k", now), Some(("a".into(), true)));
         cache.insert(ConsistentSnapshotId(100), shard_views(), now);
-        assert_eq!(cache.touch(ConsistentSnapshotId(1), b"k", now), Some(("a".into(), false)));
-        assert_eq!(cache.touch(ConsistentSnapshotId(2), b"k", now), None);
+        assert_eq!(cache.record_key_read(ConsistentSnapshotId(1), b"k", now), Some(("a".into(), false)));
+        assert_eq!(cache.record_key_read(ConsistentSnapshotId(2), b"k", now), None);
     }
 }

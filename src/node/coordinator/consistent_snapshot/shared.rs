@@ -21,7 +21,7 @@ use matrixkv_env::{Backoff, within};
 use tokio::sync::oneshot;
 
 use super::{
-    ConsistentSnapshotCoordinator, PauseRefusal, RETRY_DELAY_MAX, RETRY_DELAY_MIN, STEP_TIMEOUT, ShardViewLocations,
+    ConsistentSnapshotCoordinator, PauseRefusal, RETRY_DELAY_MAX, RETRY_DELAY_MIN, STORE_RESPONSE_TIMEOUT, ShardViewLocations,
 };
 use crate::error::{Error, unavailable};
 
@@ -32,7 +32,7 @@ const WAITING_SCANS_MAX: usize = 1 << 16;
 const TRACKED_SNAPSHOTS_MAX: usize = 64;
 /// The minimum interval between the starts of two consistent snapshots, as a multiple of the time for which each pauses
 /// writes. So after a pause, a store refuses the next one for nine times as long.
-const INTERVAL_TO_PAUSE_RATIO: u32 = 10;
+const SNAPSHOT_INTERVAL_TO_PAUSE_RATIO: u32 = 10;
 /// Retry delay after a store refuses to pause its writes for a consistent snapshot although it had reported being
 /// ready, as happens when two nodes take snapshots at the same time.
 const REFUSED_PAUSE_RETRY_DELAY: Duration = Duration::from_millis(5);
@@ -47,17 +47,17 @@ struct WaitingScan {
 struct TrackedSnapshot {
     id: ConsistentSnapshotId,
     readers: usize,
-    stores: Vec<String>,
+    store_addresses: Vec<String>,
 }
 
 /// The state of a node that takes (hosts) shared consistent snapshots for the scans of all nodes.
 #[derive(Default)]
-pub(super) struct SnapshotHostState {
+pub(super) struct SharedSnapshotHostState {
     waiting: Vec<WaitingScan>,
     /// Whether the task that takes snapshots for the waiting scans is running.
     is_task_running: bool,
     /// The shared snapshots that are in use, oldest first.
-    in_use: VecDeque<TrackedSnapshot>,
+    snapshots_in_use: VecDeque<TrackedSnapshot>,
 }
 
 /// One reader's handle to a shared consistent snapshot, released on drop.
@@ -76,7 +76,7 @@ impl Drop for SharedSnapshotHandle {
         };
         let router = self.coordinator.router.clone();
         let request = Request::ReleaseSharedSnapshot(self.id);
-        let release = async move { drop(router.call_while_responsive(&host, request, STEP_TIMEOUT).await) };
+        let release = async move { drop(router.call_while_responsive(&host, request, STORE_RESPONSE_TIMEOUT).await) };
         self.coordinator.router.env().spawn("release a shared cut", release);
     }
 }
@@ -89,7 +89,7 @@ impl ConsistentSnapshotCoordinator {
         let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
         let mut host = self.choose_snapshot_host();
         loop {
-            let reason = match self.request_from_host(host.clone(), needed, deadline + self.longest_cooldown()).await {
+            let reason = match self.request_from_host(host.clone(), needed, deadline + self.longest_snapshot_interval()).await {
                 Ok(handle) => return Ok(handle),
                 Err(reason) => reason,
             };
@@ -100,8 +100,8 @@ impl ConsistentSnapshotCoordinator {
         }
     }
 
-    fn longest_cooldown(&self) -> Duration {
-        self.pause_max * INTERVAL_TO_PAUSE_RATIO
+    fn longest_snapshot_interval(&self) -> Duration {
+        self.write_pause_max * SNAPSHOT_INTERVAL_TO_PAUSE_RATIO
     }
 
     /// Returns the address of the node that should take the snapshots that all scans share, or `None` for this node.
@@ -109,7 +109,7 @@ impl ConsistentSnapshotCoordinator {
         if !self.router.supports_version(ClusterVersion::SAFE_DEFAULTS) {
             return None;
         }
-        let store = self.router.store();
+        let store = self.router.own_store_id();
         let own_address = self.router.address_book().stores.get(&store).map(|info| info.client_address.clone());
         let first = self.router.store_addresses().into_iter().find(|other| !self.router.is_unresponsive_at(other));
         first.filter(|first| Some(first) != own_address.as_ref())
@@ -141,7 +141,7 @@ impl ConsistentSnapshotCoordinator {
     }
 
     async fn request_shared_snapshot_from(&self, address: &str, needed: KeyRange) -> Result<SharedSnapshot, Error> {
-        let timeout = self.router.request_deadline() + self.longest_cooldown() + STEP_TIMEOUT;
+        let timeout = self.router.request_deadline() + self.longest_snapshot_interval() + STORE_RESPONSE_TIMEOUT;
         match self.router.call_while_responsive(address, Request::AcquireSharedSnapshot(needed), timeout).await {
             Ok(Response::SharedSnapshot(shared)) => shared.map_err(unavailable),
             _ => {
@@ -152,7 +152,7 @@ impl ConsistentSnapshotCoordinator {
 
     /// Creates a consistent snapshot owned by `user` without another write pause, by copying the next snapshot that is
     /// taken for scans to share.
-    pub(super) async fn copy_shared(
+    pub(super) async fn copy_next_shared_snapshot(
         &self,
         needed: &KeyRange,
         user: &str,
@@ -160,10 +160,10 @@ impl ConsistentSnapshotCoordinator {
         deadline: Instant,
     ) -> Result<ConsistentSnapshotId, Error> {
         let handle = self.request_from_host(self.choose_snapshot_host(), needed, deadline).await?;
-        let snapshot = ConsistentSnapshotId::new(self.router.rng().id(), user);
+        let snapshot = ConsistentSnapshotId::new(self.router.rng().nonzero_id(), user);
         let (stores, _) = self.stores_to_pause_and_skip();
         let step = ConsistentSnapshotStep::CopySharedSnapshot { shared: handle.id, is_admin };
-        let replies = self.call_stores(&stores, snapshot, step, self.router.rpc().extend_timeout(STEP_TIMEOUT)).await;
+        let replies = self.call_stores(&stores, snapshot, step, self.router.rpc().add_round_trip_margin(STORE_RESPONSE_TIMEOUT)).await;
         let refusal = replies.iter().flatten().find_map(|reply| match reply {
             ConsistentSnapshotReply::RetryLater(reason) => Some(reason.clone()),
             _ => None,
@@ -193,17 +193,17 @@ impl ConsistentSnapshotCoordinator {
             self.router.env().spawn("take shared cuts", self.clone().serve_waiting_scans());
         }
         let shared =
-            within(self.router.env(), self.router.request_deadline() + self.longest_cooldown(), receiver).await;
+            within(self.router.env(), self.router.request_deadline() + self.longest_snapshot_interval(), receiver).await;
         shared.and_then(Result::ok).unwrap_or_else(|| Err(cooldown_error()))
     }
 
     /// Releases one reader's reference to a shared snapshot. After the last one, the stores free the snapshot.
     pub fn release_shared_snapshot(&self, id: ConsistentSnapshotId) {
         let mut host = lock(&self.host_state);
-        let Some(index) = host.in_use.iter().position(|snapshot| snapshot.id == id) else { return };
-        host.in_use[index].readers -= 1;
-        if host.in_use[index].readers == 0
-            && let Some(TrackedSnapshot { stores, .. }) = host.in_use.remove(index)
+        let Some(index) = host.snapshots_in_use.iter().position(|snapshot| snapshot.id == id) else { return };
+        host.snapshots_in_use[index].readers -= 1;
+        if host.snapshots_in_use[index].readers == 0
+            && let Some(TrackedSnapshot { store_addresses: stores, .. }) = host.snapshots_in_use.remove(index)
         {
             drop(host);
             self.send_in_background(stores, id, ConsistentSnapshotStep::Release);
@@ -213,9 +213,9 @@ impl ConsistentSnapshotCoordinator {
     /// Takes shared snapshots until no scan is waiting.
     async fn serve_waiting_scans(self) {
         while self.prune_cancelled_scans() {
-            let id = ConsistentSnapshotId::new(self.router.rng().id(), "");
+            let id = ConsistentSnapshotId::new(self.router.rng().nonzero_id(), "");
             let is_announced = self.router.supports_version(ClusterVersion::SAFE_DEFAULTS);
-            let cooldown = if is_announced { self.announce(id).await } else { Duration::ZERO };
+            let cooldown = if is_announced { self.announce_snapshot_to_stores(id).await } else { Duration::ZERO };
             if cooldown.is_zero() {
                 self.take_snapshot_for_waiting_scans(id, is_announced).await;
             } else {
@@ -235,7 +235,7 @@ impl ConsistentSnapshotCoordinator {
 
     /// Announces the shared snapshot `id` to the stores, and returns the time until all of them can pause their writes.
     /// Without this step, one store's refusal would waste the pauses of all others.
-    async fn announce(&self, id: ConsistentSnapshotId) -> Duration {
+    async fn announce_snapshot_to_stores(&self, id: ConsistentSnapshotId) -> Duration {
         let (stores, _) = self.stores_to_pause_and_skip();
         let replies =
             self.call_stores(&stores, id, ConsistentSnapshotStep::AnnounceSharedSnapshot, self.next_pause()).await;
@@ -254,7 +254,7 @@ impl ConsistentSnapshotCoordinator {
             if is_announced {
                 ConsistentSnapshotStep::PauseForSharedSnapshot(length)
             } else {
-                ConsistentSnapshotStep::Pause(length, false)
+                ConsistentSnapshotStep::PauseWrites(length, false)
             }
         };
         let attempt = match self.pause_and_resume(id, step).await {
@@ -272,10 +272,10 @@ impl ConsistentSnapshotCoordinator {
         if self.adapt_pause(&attempt, unserved.is_empty()) {
             lock(&self.host_state).waiting.extend(unserved);
         } else {
-            fail_waiters(unserved, &attempt.incomplete_reason());
+            fail_waiters(unserved, &attempt.missing_shards_reason());
         }
         // Count this task as a reader, so that the snapshot is not released before every waiter has received it.
-        self.track_readers(TrackedSnapshot { id, readers: served.len() + 1, stores: attempt.stores });
+        self.track_readers(TrackedSnapshot { id, readers: served.len() + 1, store_addresses: attempt.paused_store_addresses });
         for WaitingScan { needed_range: needed, reply } in served {
             if reply.send(Ok(SharedSnapshot { id, shard_views: attempt.shard_views.overlapping(&needed) })).is_err() {
                 self.release_shared_snapshot(id);
@@ -286,10 +286,10 @@ impl ConsistentSnapshotCoordinator {
 
     fn track_readers(&self, snapshot: TrackedSnapshot) {
         let mut host = lock(&self.host_state);
-        if host.in_use.len() == TRACKED_SNAPSHOTS_MAX {
-            host.in_use.pop_front();
+        if host.snapshots_in_use.len() == TRACKED_SNAPSHOTS_MAX {
+            host.snapshots_in_use.pop_front();
         }
-        host.in_use.push_back(snapshot);
+        host.snapshots_in_use.push_back(snapshot);
     }
 }
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use matrixkv_base::{
     types::{KeyRange, NodeToken, Shard, ShardId, StoreId},
-    wire::{ClusterKnowledge, Inventory, MemberInfo, ProphetReply, Response, StoreInfo, StoreState},
+    wire::{ClusterKnowledge, NodeInventory, MemberInfo, ProphetReply, Response, StoreInfo, StoreState},
 };
 
 use crate::{
@@ -30,12 +30,12 @@ pub(super) struct ClusterInventory {
 impl ClusterInventory {
     /// Returns the stores that did not respond, except removed and lost ones.
     pub fn unresponsive_stores(&self) -> impl Iterator<Item = &StoreInfo> {
-        self.knowledge.stores.iter().filter(|store| !store.state.is_gone() && !self.replicas.contains_key(&store.id))
+        self.knowledge.stores.iter().filter(|store| !store.state.is_lost_or_removed() && !self.replicas.contains_key(&store.id))
     }
 
     /// Returns Prophet's members, except those whose store is removed or lost.
     pub fn members(&self) -> impl Iterator<Item = &MemberInfo> {
-        let is_gone = |node| self.knowledge.stores.iter().any(|store| store.node == node && store.state.is_gone());
+        let is_gone = |node| self.knowledge.stores.iter().any(|store| store.node == node && store.state.is_lost_or_removed());
         self.knowledge.members.iter().filter(move |member| !is_gone(member.node))
     }
 
@@ -63,7 +63,7 @@ impl ClusterInventory {
                 continue;
             };
             led_shards.extend(report.led_shards.iter().map(|heartbeat| heartbeat.route.shard.id));
-            let own = report.led_shards.into_iter().map(|heartbeat| heartbeat.route.shard).chain(report.leaderless);
+            let own = report.led_shards.into_iter().map(|heartbeat| heartbeat.route.shard).chain(report.leaderless_shards);
             let replicas = self.replicas.entry(store).or_default();
             replicas.extend(own);
             self.knowledge.shards.extend(replicas.iter().cloned());
@@ -87,7 +87,7 @@ impl ClusterInventory {
         self.incomplete_reason.take().map(prophet_unavailable).map_or(Ok(self), Err)
     }
 
-    fn add(&mut self, Inventory { store, replicas, mut knowledge }: Inventory) {
+    fn add(&mut self, NodeInventory { store, replicas, mut knowledge }: NodeInventory) {
         knowledge.shards.extend(replicas.iter().cloned());
         self.knowledge.merge(knowledge);
         if !store.is_none() {
@@ -101,7 +101,7 @@ impl ClusterInventory {
         let responding = self.knowledge.stores.iter().filter(|store| self.replicas.contains_key(&store.id));
         let store_by_name_and_address: BTreeMap<_, _> =
             responding.map(|store| ((store.name.clone(), store.client_address.clone()), store.id)).collect();
-        for store in self.knowledge.stores.iter_mut().filter(|store| !store.state.is_gone()) {
+        for store in self.knowledge.stores.iter_mut().filter(|store| !store.state.is_lost_or_removed()) {
             if store_by_name_and_address
                 .get(&(store.name.clone(), store.client_address.clone()))
                 .is_some_and(|new| *new > store.id)

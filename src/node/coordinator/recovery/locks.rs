@@ -22,7 +22,7 @@ use crate::router::Router;
 const LOCK_SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 /// The limit on the locked keys that are collected from one store. Once a store has reported this many, no further page
 /// is requested from it.
-const KEYS_PER_STORE_MAX: usize = 10_000;
+const LOCKED_KEYS_PER_STORE_MAX: usize = 10_000;
 
 /// Searches all surviving stores in `preview` for locked keys whose primary lock is in a shard without a quorum.
 /// `version` is the cluster version.
@@ -31,9 +31,9 @@ pub(super) async fn find_at_risk_keys(
     version: ClusterVersion,
     preview: &RecoveryPreview,
 ) -> AtRiskKeys {
-    let healthy_shards = preview.shards.iter().filter(|(.., fate)| *fate == Fate::Kept).count();
-    if healthy_shards == 0 || healthy_shards == preview.shards.len() {
-        return AtRiskKeys { keys: BTreeSet::new(), is_complete: true };
+    let healthy_shards = preview.range_outcomes.iter().filter(|(.., fate)| *fate == Fate::Kept).count();
+    if healthy_shards == 0 || healthy_shards == preview.range_outcomes.len() {
+        return AtRiskKeys { keys: BTreeSet::new(), is_search_complete: true };
     }
     if version < ClusterVersion::SAFE_DEFAULTS {
         return AtRiskKeys::default();
@@ -41,7 +41,7 @@ pub(super) async fn find_at_risk_keys(
     let deadline = router.env().now() + LOCK_SEARCH_TIMEOUT;
     let found = join_all(preview.survivors.iter().map(|store| search_store(router, store, preview, deadline))).await;
     AtRiskKeys {
-        is_complete: preview.unresponsive.is_empty() && found.iter().all(|found| found.is_complete),
+        is_search_complete: preview.unresponsive_stores.is_empty() && found.iter().all(|found| found.is_search_complete),
         keys: found.into_iter().flat_map(|found| found.keys).collect(),
     }
 }
@@ -49,7 +49,7 @@ pub(super) async fn find_at_risk_keys(
 async fn search_store(router: &Router, store: &StoreInfo, preview: &RecoveryPreview, deadline: Instant) -> AtRiskKeys {
     let mut found = AtRiskKeys::default();
     let mut from = Bytes::new();
-    while found.keys.len() < KEYS_PER_STORE_MAX && router.env().now() < deadline {
+    while found.keys.len() < LOCKED_KEYS_PER_STORE_MAX && router.env().now() < deadline {
         let request = Request::Disk(DiskRequest::Locks { from });
         let timeout = deadline.since(router.env().now());
         let response = router.rpc().call(Channel::Client, &store.client_address, request, timeout).await;
@@ -59,7 +59,7 @@ async fn search_store(router: &Router, store: &StoreInfo, preview: &RecoveryPrev
                 found.keys.insert(key);
             }
         }
-        let Some(next) = next else { return AtRiskKeys { is_complete: true, ..found } };
+        let Some(next) = next else { return AtRiskKeys { is_search_complete: true, ..found } };
         from = next;
     }
     found

@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// Timeout for a Prophet member's response.
-const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
+const PROPHET_MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs the recovery steps that work without a Prophet leader. Each step collects a new inventory of the cluster, so
 /// any node can run it.
@@ -49,7 +49,7 @@ impl RecoveryCoordinator {
             let mut inventory = poll::collect_inventory(&self.router).await?;
             let led = poll::collect_health_reports(&self.router, &mut inventory).await;
             let mut preview = RecoveryPreview::new(&inventory, led, lost);
-            preview.at_risk_keys = locks::find_at_risk_keys(&self.router, inventory.knowledge.version, &preview).await;
+            preview.at_risk_locked_keys = locks::find_at_risk_keys(&self.router, inventory.knowledge.version, &preview).await;
             Ok(preview)
         })
     }
@@ -135,7 +135,7 @@ impl RecoveryCoordinator {
         match self
             .router
             .rpc()
-            .call(Channel::Prophet, &member.rpc_address, Request::Prophet(request), MEMBER_TIMEOUT)
+            .call(Channel::Prophet, &member.rpc_address, Request::Prophet(request), PROPHET_MEMBER_TIMEOUT)
             .await
         {
             Ok(Response::Prophet(reply)) => Ok(reply),

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use matrixkv_base::{
     planted,
-    types::{KeyRange, Layout, Peer, Shard, ShardId, StoreId},
+    types::{KeyRange, KeySpaceLayout, Peer, Shard, ShardId, StoreId},
     wire::{MemberInfo, StoreInfo},
 };
 use matrixkv_client::api::recovery::Fate;
@@ -18,19 +18,19 @@ pub struct RecoveryPreview {
     /// The surviving stores: those that responded and were not specified as lost.
     pub survivors: Vec<StoreInfo>,
     /// The stores that did not respond but were not specified as lost. A recovery cannot start without them.
-    pub unresponsive: Vec<StoreInfo>,
+    pub unresponsive_stores: Vec<StoreInfo>,
     /// The stores that the administrator specified as lost, but that responded. A recovery refuses to treat them as
     /// lost.
     pub running_stores_declared_lost: Vec<StoreInfo>,
     /// The stores that were specified as lost and whose nodes have quarantined files.
-    pub with_quarantined_files: Vec<StoreInfo>,
+    pub lost_stores_with_quarantined_files: Vec<StoreInfo>,
     /// The whole key space as ascending ranges, each with its shard, if any node knows it, and its predicted outcome.
-    pub shards: Vec<(KeyRange, Option<ShardId>, Fate)>,
+    pub range_outcomes: Vec<(KeyRange, Option<ShardId>, Fate)>,
     /// The ranges whose predicted outcome may still improve, because a surviving replica that lacks their rows may yet
     /// catch up. In ascending order.
     pub ranges_with_provisional_outcome: Vec<KeyRange>,
     /// The locked keys that may lose an acknowledged write although their shards keep a quorum.
-    pub at_risk_keys: AtRiskKeys,
+    pub at_risk_locked_keys: AtRiskKeys,
     /// Whether a quorum of Prophet's members survives.
     pub prophet_keeps_quorum: bool,
     /// The number of users in the newest surviving copy of the user list.
@@ -43,7 +43,7 @@ pub struct AtRiskKeys {
     /// The affected keys that the search found.
     pub keys: BTreeSet<Bytes>,
     /// False if the search was incomplete, so that more keys may be affected.
-    pub is_complete: bool,
+    pub is_search_complete: bool,
 }
 
 impl RecoveryPreview {
@@ -54,7 +54,7 @@ impl RecoveryPreview {
         };
         let (survivors, unresponsive): (Vec<_>, Vec<_>) = stores
             .iter()
-            .filter(|store| !store.state.is_gone() && !is_named(store))
+            .filter(|store| !store.state.is_lost_or_removed() && !is_named(store))
             .cloned()
             .partition(|store| inventory.replicas.contains_key(&store.id));
         let has_files = |store: &&StoreInfo| is_named(store) && inventory.with_quarantined_files.contains(&store.id);
@@ -73,25 +73,25 @@ impl RecoveryPreview {
         let surviving = SurvivingReplicas {
             orphaned_ranges: orphaned_ranges.map(|(_, range)| range.clone()).collect(),
             replicas: replicas.map(|(store, replicas)| (store, replicas.collect())).collect(),
-            unresponsive: unresponsive.iter().map(|store| store.id).collect(),
+            unresponsive_stores: unresponsive.iter().map(|store| store.id).collect(),
             are_descriptors_current: prophet_keeps_quorum,
-            led_shards,
+            shards_with_leader: led_shards,
         };
         planted!(PreviewAlone, let surviving = SurvivingReplicas { are_descriptors_current: true, ..surviving });
-        let shards = surviving.predict(Layout::new(&inventory.knowledge.shards));
+        let shards = surviving.predict(KeySpaceLayout::new(&inventory.knowledge.shards));
         let provisional_ranges =
             shards.iter().filter(|shard| !shard.is_final).map(|shard| shard.range.clone()).collect();
-        let shards = shards.into_iter().map(|shard| (shard.range, shard.id, shard.fate)).collect();
+        let shards = shards.into_iter().map(|shard| (shard.range, shard.shard_id, shard.predicted_outcome)).collect();
         let user_count = inventory.knowledge.policy.as_ref().map_or(0, |policy| policy.users.len());
         let at_risk_keys = AtRiskKeys::default();
         RecoveryPreview {
             survivors,
-            unresponsive,
+            unresponsive_stores: unresponsive,
             running_stores_declared_lost: still_running,
-            with_quarantined_files,
-            shards,
+            lost_stores_with_quarantined_files: with_quarantined_files,
+            range_outcomes: shards,
             ranges_with_provisional_outcome: provisional_ranges,
-            at_risk_keys,
+            at_risk_locked_keys: at_risk_keys,
             prophet_keeps_quorum,
             user_count,
         }
@@ -99,8 +99,8 @@ impl RecoveryPreview {
 
     /// Returns whether the shard of `key` keeps its quorum.
     pub(super) fn keeps_quorum(&self, key: &[u8]) -> bool {
-        let after = self.shards.partition_point(|(range, ..)| *range.start <= *key);
-        self.shards[..after].last().is_some_and(|(.., fate)| *fate == Fate::Kept)
+        let after = self.range_outcomes.partition_point(|(range, ..)| *range.start <= *key);
+        self.range_outcomes[..after].last().is_some_and(|(.., fate)| *fate == Fate::Kept)
     }
 }
 
@@ -110,12 +110,12 @@ struct SurvivingReplicas<'a> {
     /// The orphaned ranges on the surviving stores: the key ranges of rows kept from former replicas.
     orphaned_ranges: Vec<KeyRange>,
     /// The stores that did not respond. They are assumed to come back with their replicas.
-    unresponsive: BTreeSet<StoreId>,
+    unresponsive_stores: BTreeSet<StoreId>,
     /// Whether the shard descriptors reflect every membership change. Otherwise a listed voter may have left its store
     /// long ago.
     are_descriptors_current: bool,
     /// The shards that have a leader, and whose descriptors are therefore up to date.
-    led_shards: BTreeSet<ShardId>,
+    shards_with_leader: BTreeSet<ShardId>,
 }
 
 /// The shards that keep a quorum, with their members.
@@ -124,14 +124,14 @@ type ShardsWithQuorum = BTreeMap<ShardId, Vec<Peer>>;
 /// The predicted outcome of a recovery for one key range.
 struct RangePrediction {
     range: KeyRange,
-    id: Option<ShardId>,
-    fate: Fate,
+    shard_id: Option<ShardId>,
+    predicted_outcome: Fate,
     /// Whether the outcome is final, because no replica can improve it by catching up.
     is_final: bool,
 }
 
 impl SurvivingReplicas<'_> {
-    fn predict(&self, layout: Layout) -> Vec<RangePrediction> {
+    fn predict(&self, layout: KeySpaceLayout) -> Vec<RangePrediction> {
         let by_quorum = self.predict_with_force_recovered(&layout, &BTreeSet::new());
         let forced = self.find_force_recovered(&layout.shards, &by_quorum);
         if forced.is_empty() { by_quorum } else { self.predict_with_force_recovered(&layout, &forced) }
@@ -143,17 +143,17 @@ impl SurvivingReplicas<'_> {
     fn find_force_recovered(&self, shards: &[Shard], by_quorum: &[RangePrediction]) -> BTreeSet<ShardId> {
         let kept: BTreeSet<_> = by_quorum
             .iter()
-            .filter(|prediction| prediction.fate == Fate::Kept)
-            .filter_map(|prediction| prediction.id)
+            .filter(|prediction| prediction.predicted_outcome == Fate::Kept)
+            .filter_map(|prediction| prediction.shard_id)
             .collect();
         let mut forced = BTreeSet::new();
         let mut is_left_lost = false;
         for shard in shards {
             let has_data = |peer: &Peer| match self.replicas.get(&peer.store) {
                 Some(replicas) => replicas.contains_key(&shard.id),
-                None => self.unresponsive.contains(&peer.store),
+                None => self.unresponsive_stores.contains(&peer.store),
             };
-            let is_forced = is_left_lost && !self.led_shards.contains(&shard.id) && !has_majority(shard, has_data);
+            let is_forced = is_left_lost && !self.shards_with_leader.contains(&shard.id) && !has_majority(shard, has_data);
             if is_forced {
                 forced.insert(shard.id);
             }
@@ -166,7 +166,7 @@ impl SurvivingReplicas<'_> {
     /// [`Self::find_force_recovered`].
     fn predict_with_force_recovered(
         &self,
-        Layout { shards, gaps }: &Layout,
+        KeySpaceLayout { shards, gaps }: &KeySpaceLayout,
         forced: &BTreeSet<ShardId>,
     ) -> Vec<RangePrediction> {
         // Process shards in id order: a shard has a higher id than the one it was split from, whose outcome is then
@@ -181,8 +181,8 @@ impl SurvivingReplicas<'_> {
                 kept.insert(shard.id, shard.peers);
                 predictions.push(RangePrediction {
                     range: shard.range,
-                    id: Some(shard.id),
-                    fate: Fate::Kept,
+                    shard_id: Some(shard.id),
+                    predicted_outcome: Fate::Kept,
                     is_final: true,
                 });
                 continue;
@@ -193,7 +193,7 @@ impl SurvivingReplicas<'_> {
             // The prediction for these keys is not final: a replica's log may still contain the merge, and applying it
             // would give the replica those keys.
             let parts = merged.iter().flat_map(|range| self.predict_without_quorum(range, None, &kept));
-            predictions.extend(parts.map(|part| RangePrediction { id: Some(shard.id), is_final: false, ..part }));
+            predictions.extend(parts.map(|part| RangePrediction { shard_id: Some(shard.id), is_final: false, ..part }));
         }
         predictions.extend(gaps.iter().flat_map(|range| self.predict_without_quorum(range, None, &kept)));
         predictions.sort_by(|a, b| a.range.start.cmp(&b.range.start));
@@ -206,7 +206,7 @@ impl SurvivingReplicas<'_> {
     fn partition_by_surviving_data(&self, shard: &Shard) -> (KeyRange, Vec<KeyRange>) {
         let own = self.replicas.values().filter_map(|replicas| replicas.get(&shard.id));
         let own: Vec<_> = own.map(|replica| replica.range.clone()).collect();
-        let is_unknown = own.is_empty() || shard.peers.iter().any(|peer| self.unresponsive.contains(&peer.store));
+        let is_unknown = own.is_empty() || shard.peers.iter().any(|peer| self.unresponsive_stores.contains(&peer.store));
         let Some(rest) = shard.range.subtract(own).pop().filter(|_| !is_unknown) else {
             return (shard.range.clone(), Vec::new());
         };
@@ -220,9 +220,9 @@ impl SurvivingReplicas<'_> {
     /// Returns whether the voter `peer` survives and counts toward the quorum of `shard`. A voter that missed the
     /// shard's split will catch up if the parent shard is in `kept`, the set of shards that keep their quorum.
     fn counts_toward_quorum(&self, shard: &Shard, peer: &Peer, kept: &ShardsWithQuorum) -> bool {
-        let Some(replicas) = self.replicas.get(&peer.store) else { return self.unresponsive.contains(&peer.store) };
+        let Some(replicas) = self.replicas.get(&peer.store) else { return self.unresponsive_stores.contains(&peer.store) };
         let catches_up = |other: &&Shard| kept.contains_key(&other.id) && other.range.covers(&shard.range);
-        let is_current = self.are_descriptors_current || self.led_shards.contains(&shard.id);
+        let is_current = self.are_descriptors_current || self.shards_with_leader.contains(&shard.id);
         is_current || replicas.contains_key(&shard.id) || replicas.values().any(catches_up)
     }
 
@@ -236,7 +236,7 @@ impl SurvivingReplicas<'_> {
     ) -> Vec<RangePrediction> {
         let has_replica = shard.is_some_and(|shard| {
             self.replicas.values().any(|replicas| replicas.contains_key(&shard.id))
-                || shard.peers.iter().any(|peer| self.unresponsive.contains(&peer.store))
+                || shard.peers.iter().any(|peer| self.unresponsive_stores.contains(&peer.store))
         });
         // Find the replicas of other shards that could supply rows for `range`. If the other shard keeps its quorum,
         // its replica overlaps `range` only because it lags behind a split, and it cannot supply rows until it has
@@ -257,12 +257,12 @@ impl SurvivingReplicas<'_> {
             // The prediction is not final if a majority of the voters are on surviving stores. A voter that has no data
             // there may have been removed long ago, but it may also still receive its data and restore the quorum.
             let may_improve = shard.is_some_and(|shard| has_majority(shard, survives));
-            predictions.push(RangePrediction { range, id, fate: Fate::OneReplica, is_final: !may_improve });
+            predictions.push(RangePrediction { range, shard_id: id, predicted_outcome: Fate::OneReplica, is_final: !may_improve });
         }
         for range in empty {
             let may_improve = lagging.iter().any(|rows| rows.overlaps(&range))
                 || shard.is_some_and(|shard| shard.peers.iter().any(survives));
-            predictions.push(RangePrediction { range, id, fate: Fate::Empty, is_final: !may_improve });
+            predictions.push(RangePrediction { range, shard_id: id, predicted_outcome: Fate::Empty, is_final: !may_improve });
         }
         predictions
     }
@@ -291,11 +291,11 @@ mod tests {
         let surviving = SurvivingReplicas {
             replicas: [StoreId(1), StoreId(2)].into_iter().zip(replicas).collect(),
             orphaned_ranges: Vec::new(),
-            unresponsive: BTreeSet::new(),
+            unresponsive_stores: BTreeSet::new(),
             are_descriptors_current: false,
-            led_shards: led.iter().copied().collect(),
+            shards_with_leader: led.iter().copied().collect(),
         };
-        surviving.predict(Layout::new(known)).pop().map(|last| (last.fate, last.is_final)).unwrap()
+        surviving.predict(KeySpaceLayout::new(known)).pop().map(|last| (last.predicted_outcome, last.is_final)).unwrap()
     }
 
     #[test]
@@ -329,12 +329,12 @@ mod tests {
             let surviving = SurvivingReplicas {
                 replicas,
                 orphaned_ranges: Vec::new(),
-                unresponsive: BTreeSet::new(),
+                unresponsive_stores: BTreeSet::new(),
                 are_descriptors_current: true,
-                led_shards: BTreeSet::new(),
+                shards_with_leader: BTreeSet::new(),
             };
-            let last = surviving.predict(Layout::new([&left, &right])).pop().unwrap();
-            assert_eq!((last.fate, last.is_final), expected);
+            let last = surviving.predict(KeySpaceLayout::new([&left, &right])).pop().unwrap();
+            assert_eq!((last.predicted_outcome, last.is_final), expected);
         }
     }
 
@@ -349,12 +349,12 @@ mod tests {
             let surviving = SurvivingReplicas {
                 replicas: replicas.into(),
                 orphaned_ranges,
-                unresponsive: BTreeSet::new(),
+                unresponsive_stores: BTreeSet::new(),
                 are_descriptors_current: true,
-                led_shards: BTreeSet::new(),
+                shards_with_leader: BTreeSet::new(),
             };
             Vec::from_iter(
-                surviving.predict(Layout::new([&left, &right])).into_iter().skip(1).map(|part| (part.range, part.fate)),
+                surviving.predict(KeySpaceLayout::new([&left, &right])).into_iter().skip(1).map(|part| (part.range, part.predicted_outcome)),
             )
         };
         assert_eq!(fates(Some(&shard(1, ["", ""], 1, [1, 2, 3])), vec![]), [(right.range.clone(), Fate::OneReplica)]);

@@ -22,25 +22,25 @@ use crate::{
 
 /// The time within which a client must read a response, or its connection is closed. The node's other client ports use
 /// the same timeout.
-const UNREAD_TIMEOUT: Duration = Duration::from_secs(60);
+const UNREAD_RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time within which a client must read a response while other calls are waiting for memory.
-const SHORTAGE_UNREAD_TIMEOUT: Duration = Duration::from_secs(3);
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const LOW_MEMORY_UNREAD_TIMEOUT: Duration = Duration::from_secs(3);
+const UNREAD_RESPONSE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A connection's share of the node's memory for responses is that memory divided by this number.
-const CONNECTION_MEMORY_DIVISOR: usize = 4;
+const CONNECTION_MEMORY_SHARE_DIVISOR: usize = 4;
 
 /// The unread responses of one connection, and the connection's share of the response memory.
-pub(crate) struct Backlog {
+pub(crate) struct ResponseBacklog {
     /// The creation time of each unread response, keyed by an ascending sequence number.
-    unread: Mutex<BTreeMap<u64, Instant>>,
-    has_unread: Notify,
+    unread_response_times: Mutex<BTreeMap<u64, Instant>>,
+    unread_response_notifier: Notify,
     /// The connection's share of the response memory. One permit is one byte.
     response_memory_permits: Arc<Semaphore>,
-    share_bytes: u32,
+    response_memory_bytes_max: u32,
 }
 
 /// Removes a response from the backlog when it is dropped.
-struct UnreadGuard(Arc<Backlog>, u64);
+struct UnreadGuard(Arc<ResponseBacklog>, u64);
 
 impl Drop for UnreadGuard {
     fn drop(&mut self) {
@@ -48,17 +48,17 @@ impl Drop for UnreadGuard {
     }
 }
 
-impl Backlog {
-    pub fn new(limits: &Limits) -> Backlog {
-        let share_bytes = u32::try_from(limits.response_bytes / CONNECTION_MEMORY_DIVISOR).unwrap_or(u32::MAX);
+impl ResponseBacklog {
+    pub fn new(limits: &Limits) -> ResponseBacklog {
+        let share_bytes = u32::try_from(limits.read_response_bytes_max / CONNECTION_MEMORY_SHARE_DIVISOR).unwrap_or(u32::MAX);
         let share = Arc::new(Semaphore::new(share_bytes as usize));
-        Backlog { unread: Mutex::default(), has_unread: Notify::new(), response_memory_permits: share, share_bytes }
+        ResponseBacklog { unread_response_times: Mutex::default(), unread_response_notifier: Notify::new(), response_memory_permits: share, response_memory_bytes_max: share_bytes }
     }
 
     /// Reserves `bytes` for a read response from this connection's share of the node's response memory. Returns `None`
     /// instead of waiting. A response that is larger than the share reserves all of it.
     pub fn try_reserve(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
-        self.response_memory_permits.clone().try_acquire_many_owned(self.permits(bytes)).ok()
+        self.response_memory_permits.clone().try_acquire_many_owned(self.permits_for_bytes(bytes)).ok()
     }
 
     /// Reserves `bytes` of the memory that this connection may use for read responses. If too little is free, waits
@@ -66,17 +66,17 @@ impl Backlog {
     pub async fn reserve(&self, bytes: usize) -> OwnedSemaphorePermit {
         self.response_memory_permits
             .clone()
-            .acquire_many_owned(self.permits(bytes))
+            .acquire_many_owned(self.permits_for_bytes(bytes))
             .await
             .expect("the semaphore is never closed")
     }
 
-    fn permits(&self, bytes: usize) -> u32 {
-        bytes.min(self.share_bytes as usize) as u32
+    fn permits_for_bytes(&self, bytes: usize) -> u32 {
+        bytes.min(self.response_memory_bytes_max as usize) as u32
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Instant>> {
-        self.unread.lock().expect("lock poisoned")
+        self.unread_response_times.lock().expect("lock poisoned")
     }
 
     /// Wraps `response` so that it counts as unread until it has been written to the connection.
@@ -84,19 +84,19 @@ impl Backlog {
         let mut unread = self.lock();
         let number = unread.last_key_value().map_or(0, |(last, _)| last + 1);
         unread.insert(number, now);
-        self.has_unread.notify_one();
+        self.unread_response_notifier.notify_one();
         attach_permit(response, Box::new(UnreadGuard(self.clone(), number)))
     }
 
     /// Resolves when a response has been unread for too long, so that the connection must be closed.
-    pub async fn until_overdue(&self, shared: &SharedResources) {
+    pub async fn until_response_overdue(&self, shared: &SharedResources) {
         loop {
             if self.lock().is_empty() {
-                self.has_unread.notified().await;
+                self.unread_response_notifier.notified().await;
             }
             let shortages = shared.memory_shortages();
-            shared.host.sleep(CHECK_INTERVAL).await;
-            let timeout = if shared.memory_shortages() == shortages { UNREAD_TIMEOUT } else { SHORTAGE_UNREAD_TIMEOUT };
+            shared.host.sleep(UNREAD_RESPONSE_CHECK_INTERVAL).await;
+            let timeout = if shared.memory_shortages() == shortages { UNREAD_RESPONSE_TIMEOUT } else { LOW_MEMORY_UNREAD_TIMEOUT };
             if self
                 .lock()
                 .first_key_value()

@@ -35,7 +35,7 @@ pub struct Connection {
 pub struct Requests(mpsc::UnboundedSender<Bytes>);
 
 /// The receiving half of a call.
-pub struct Responses {
+pub struct ResponseReceiver {
     body: Incoming,
     buffer: BytesMut,
 }
@@ -84,13 +84,13 @@ impl Connection {
     }
 
     /// Starts a call with one request and a stream of responses.
-    pub async fn responses(&self, method: &str, request: &impl Message) -> Result<Responses, Status> {
+    pub async fn responses(&self, method: &str, request: &impl Message) -> Result<ResponseReceiver, Status> {
         self.send(method, Full::new(grpc::frame(request)).boxed_unsync()).await
     }
 
     /// Starts a bidirectional streaming call such as `Watch/Watch`. A first request is required, because etcd sends
     /// nothing until it has received one.
-    pub async fn stream(&self, method: &str, first: &impl Message) -> Result<(Requests, Responses), Status> {
+    pub async fn stream(&self, method: &str, first: &impl Message) -> Result<(Requests, ResponseReceiver), Status> {
         let (sender, mut receiver) = mpsc::unbounded_channel();
         let requests = Requests(sender);
         requests.send(first);
@@ -99,7 +99,7 @@ impl Connection {
         Ok((requests, self.send(method, StreamBody::new(frames).boxed_unsync()).await?))
     }
 
-    async fn send(&self, method: &str, body: Body) -> Result<Responses, Status> {
+    async fn send(&self, method: &str, body: Body) -> Result<ResponseReceiver, Status> {
         let package = if method.contains('.') { "" } else { "etcdserverpb." };
         let mut request = Request::post(format!("http://{}/{package}{method}", self.address))
             .header(header::CONTENT_TYPE, grpc::CONTENT_TYPE)
@@ -117,7 +117,7 @@ impl Connection {
                 response.status()
             )));
         }
-        Ok(Responses { body: response.into_body(), buffer: BytesMut::new() })
+        Ok(ResponseReceiver { body: response.into_body(), buffer: BytesMut::new() })
     }
 }
 
@@ -129,7 +129,7 @@ impl Requests {
     }
 }
 
-impl Responses {
+impl ResponseReceiver {
     /// Returns the next response, or `None` if the call has ended successfully. This method is cancel-safe.
     pub async fn next<R: Message + Default>(&mut self) -> Result<Option<R>, Status> {
         loop {

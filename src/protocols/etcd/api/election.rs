@@ -39,7 +39,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// The `CREATE` target of a compare. This constant and the following ones are values of etcd's protobuf enums.
 const COMPARE_CREATE: i32 = 1;
-const COMPARE_MOD: i32 = 2;
+const COMPARE_MOD_REVISION: i32 = 2;
 const COMPARE_GREATER: i32 = 1;
 const SORT_ASCEND: i32 = 1;
 const SORT_DESCEND: i32 = 2;
@@ -65,7 +65,7 @@ pub(crate) async fn campaign(
     options: CallOptions,
 ) -> Result<Bytes, Status> {
     let request = decode::<LockRequest>(request)?;
-    let shared = Arc::clone(&session.cache().shared);
+    let shared = Arc::clone(&session.cache().shared_resources);
     let (permit, (mut sender, outcome)) = (shared.stream_permit()?, oneshot::channel());
     let run = async move {
         let _permit = permit;
@@ -102,22 +102,22 @@ fn is_created_at(key: &Bytes, revision: i64) -> Compare {
 }
 
 fn is_written_at(key: &Bytes, revision: i64) -> Compare {
-    Compare { target: COMPARE_MOD, key: key.clone(), mod_revision: Some(revision), ..Compare::default() }
+    Compare { target: COMPARE_MOD_REVISION, key: key.clone(), mod_revision: Some(revision), ..Compare::default() }
 }
 
-fn get(key: &Bytes) -> RequestOp {
+fn read_key_op(key: &Bytes) -> RequestOp {
     RequestOp {
         request_range: Some(RangeRequest { key: key.clone(), ..RangeRequest::default() }),
         ..RequestOp::default()
     }
 }
 
-fn put(leader_key: &LeaderKey, value: Bytes) -> RequestOp {
+fn put_op(leader_key: &LeaderKey, value: Bytes) -> RequestOp {
     let put = PutRequest { key: leader_key.key.clone(), value, lease: leader_key.lease, ..PutRequest::default() };
     RequestOp { request_put: Some(put), ..RequestOp::default() }
 }
 
-fn delete(key: &Bytes) -> RequestOp {
+fn delete_op(key: &Bytes) -> RequestOp {
     let delete = DeleteRangeRequest { key: key.clone(), ..DeleteRangeRequest::default() };
     RequestOp { request_delete_range: Some(delete), ..RequestOp::default() }
 }
@@ -159,7 +159,7 @@ impl Session {
     /// Handles the non-blocking calls of the Lock and Election services: `Unlock`, `Leader`, `Proclaim` and `Resign`.
     pub async fn handle_election_call(&self, method: Method, request: Bytes) -> Result<Bytes, Status> {
         let response = match method {
-            Method::Unlock => self.run(TxnRequest::from_op(delete(&decode::<UnlockRequest>(request)?.key))).await?,
+            Method::Unlock => self.run(TxnRequest::from_op(delete_op(&decode::<UnlockRequest>(request)?.key))).await?,
             Method::Leader => {
                 let read = self
                     .run(TxnRequest::from_op(read_candidate(&decode::<LockRequest>(request)?.name, SORT_ASCEND, 0)))
@@ -173,7 +173,7 @@ impl Session {
                 if method == Method::Proclaim {
                     self.proclaim(&leader_key, value).await?
                 } else {
-                    self.run(only_if(vec![is_created_at(&leader_key.key, leader_key.rev)], delete(&leader_key.key)))
+                    self.run(only_if(vec![is_created_at(&leader_key.key, leader_key.rev)], delete_op(&leader_key.key)))
                         .await?
                 }
             }
@@ -198,7 +198,7 @@ impl Session {
                 sent = read.first_kv().cloned();
                 out.send(frame(&LeaderResponse { header: self.header(read.revision()), kv: sent.clone() })).await?;
             }
-            listener.woken().await;
+            listener.wait_for_wakeup().await;
         }
     }
 
@@ -210,7 +210,7 @@ impl Session {
     async fn proclaim(&self, leader_key: &LeaderKey, value: Bytes) -> Result<TxnResponse, Status> {
         // Compare with revision 1 at least, because a create revision of zero would match a missing key.
         let response = self
-            .run(only_if(vec![is_created_at(&leader_key.key, leader_key.rev.max(1))], put(leader_key, value)))
+            .run(only_if(vec![is_created_at(&leader_key.key, leader_key.rev.max(1))], put_op(leader_key, value)))
             .await?;
         if response.succeeded { Ok(response) } else { Err(Status::NOT_ELECTED) }
     }
@@ -220,13 +220,13 @@ impl Session {
     async fn enqueue(&self, LockRequest { name, mut lease, value }: LockRequest) -> Result<Candidate, Status> {
         let _in_flight = self.caller.admit("etcd_lock")?;
         if lease == 0 {
-            let granted = self.send_write(Command::Grant(LeaseGrantRequest { id: 0, ttl: DEFAULT_TTL })).await?;
+            let granted = self.send_write(Command::GrantLease(LeaseGrantRequest { id: 0, ttl: DEFAULT_TTL })).await?;
             lease = *granted.leases.first().ok_or(Status::TIMED_OUT)?;
         }
         let digits = format!("/{}{:x}", if lease < 0 { "-" } else { "" }, lease.unsigned_abs());
         let mut leader_key = LeaderKey { key: [&name[..], digits.as_bytes()].concat().into(), name, rev: 0, lease };
         let write =
-            TxnRequest { success: vec![get(&leader_key.key), put(&leader_key, value)], ..TxnRequest::default() };
+            TxnRequest { success: vec![read_key_op(&leader_key.key), put_op(&leader_key, value)], ..TxnRequest::default() };
         let response = self.run(write).await?;
         probe!(Etcd, response.first_kv().is_some(), "a candidate for an etcd lock keeps its place after a failed call");
         leader_key.rev = response.first_kv().map_or(response.revision(), |kv| kv.create_revision);
@@ -248,7 +248,7 @@ impl Session {
             vec![is_created_at(&leader_key.key, leader_key.rev)],
             read_candidate(&leader_key.name, SORT_DESCEND, leader_key.rev - 1),
         );
-        query.success.push(get(&leader_key.key));
+        query.success.push(read_key_op(&leader_key.key));
         loop {
             let subscriptions = Vec::from_iter(predecessor_subscription.iter().chain([&own_subscription]));
             let read = self.arm_subscriptions_and_read(&subscriptions, query.clone()).await?;
@@ -264,7 +264,7 @@ impl Session {
             candidate.is_first_election_win = true;
             if predecessor_subscription.as_ref().is_some_and(|watched| watched.range == predecessor) {
                 probe!(Etcd, "a candidate for an etcd lock waits");
-                listener.woken().await;
+                listener.wait_for_wakeup().await;
             } else {
                 // Subscribe to the key of the candidate ahead of this one. That key may have been deleted before the
                 // subscription began, so read the candidates again instead of waiting.
@@ -309,7 +309,7 @@ impl Session {
         &self,
         Candidate { leader_key, written_revision, is_first_election_win: is_first_to_lead }: &Candidate,
     ) {
-        let mut remove = delete(&leader_key.key);
+        let mut remove = delete_op(&leader_key.key);
         if !is_first_to_lead {
             // Delete the candidate's key only if an older candidate exists. Otherwise the key holds the lock: its
             // holder may have repeated the call, and abandoning that second call must not release the lock.

@@ -12,13 +12,13 @@ use crate::{
 };
 
 /// The interval at which a stream checks its login, and its node's contact with the cluster.
-const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+const STREAM_HEALTH_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// A stream with the `hasleader` header checks that its node can still reach the cluster by reading the keyspace's head
 /// (metadata) row. It does so once the node has not read that row for this long.
-const HEAD_AGE_MAX: Duration = Duration::from_secs(1);
+const CLUSTER_CONTACT_AGE_MAX: Duration = Duration::from_secs(1);
 /// How long a stream that requires a leader waits for the cluster before it fails, so that its client tries another
 /// node. etcd uses the same timeout.
-pub(crate) const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
+pub(crate) const REQUIRE_LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The options that a client has set in the headers of a call.
 #[derive(Clone, Copy)]
@@ -41,13 +41,13 @@ pub(crate) async fn guard_stream(session: &Session, options: CallOptions) -> Res
         if remaining == Some(Duration::ZERO) {
             return Err(Status::DEADLINE_EXCEEDED);
         }
-        host.sleep(remaining.unwrap_or(CHECK_INTERVAL).min(CHECK_INTERVAL)).await;
+        host.sleep(remaining.unwrap_or(STREAM_HEALTH_CHECK_INTERVAL).min(STREAM_HEALTH_CHECK_INTERVAL)).await;
         session.require_valid_login()?;
         if options.needs_leader {
             let cache = session.cache();
-            if host.now().since(cache.confirmed_at()) > HEAD_AGE_MAX {
-                let mut sync = pin!(cache.sync_head());
-                while host.with_timeout(CHECK_INTERVAL, &mut sync).await.is_none() {
+            if host.now().since(cache.head_confirmed_at()) > CLUSTER_CONTACT_AGE_MAX {
+                let mut sync = pin!(cache.read_linearizable_head());
+                while host.with_timeout(STREAM_HEALTH_CHECK_INTERVAL, &mut sync).await.is_none() {
                     require_leader(cache)?;
                 }
             }
@@ -63,13 +63,13 @@ pub(crate) fn require_leader(cache: &KeyspaceCache) -> Result<(), Status> {
     let host = cache.host();
     let unreachable_for = cache.unreachable_for();
     let is_isolated = host.is_isolated();
-    if unreachable_for < CHECK_INTERVAL && !is_isolated {
+    if unreachable_for < STREAM_HEALTH_CHECK_INTERVAL && !is_isolated {
         return Ok(());
     }
-    let timeout = host.scale_timeout(LEADER_TIMEOUT);
+    let timeout = host.scale_timeout(REQUIRE_LEADER_TIMEOUT);
     // Do not tell the client to try another node if the keyspace's head (metadata) row is unreadable because a quorum's
     // disks are stalled: no other node could read it either. Detecting a stall takes time, so start asking about one
     // before the timeout has expired.
-    let is_stall = host.is_quorum_stalled(&cache.rows.head(), timeout);
+    let is_stall = host.is_quorum_stalled(&cache.row_keys.head_row_key(), timeout);
     if (is_isolated || unreachable_for >= timeout) && !is_stall { Err(Status::NO_LEADER) } else { Ok(()) }
 }

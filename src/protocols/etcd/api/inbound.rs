@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// The maximum size of a request in a streaming call. Such a request contains at most two keys.
-const STREAMED_BYTES_MAX: usize = 64 << 10;
+const STREAMED_REQUEST_BYTES_MAX: usize = 64 << 10;
 /// The maximum number of commas and opening brackets in a JSON request. Each starts a value, which takes many times
 /// more memory once parsed.
 const JSON_VALUES_MAX: usize = 1 << 16;
@@ -62,11 +62,11 @@ impl RequestReader {
     /// dropped.
     pub async fn read_single(&mut self) -> Result<Bytes, Status> {
         self.has_single_request = true;
-        let bytes_max = self.shared.limits.message_bytes();
+        let bytes_max = self.shared.limits.message_bytes_max();
         let message = match self.json_schema {
             Some(fields) => {
                 // Allow a JSON body to be a third larger than `bytes_max`, because base64 encodes three bytes as four.
-                while self.fill().await? {
+                while self.fill_buffer().await? {
                     if self.buffer.len() > bytes_max / 3 * 4 {
                         return Err(Status::TOO_LARGE);
                     }
@@ -77,7 +77,7 @@ impl RequestReader {
             None => self.next_encoded(bytes_max).await?,
         };
         let message = message.ok_or_else(|| Status::invalid("the request is missing or incomplete"))?;
-        while self.is_buffer_empty() && self.fill().await? {}
+        while self.is_buffer_empty() && self.fill_buffer().await? {}
         if self.is_buffer_empty() {
             Ok(message)
         } else {
@@ -87,7 +87,7 @@ impl RequestReader {
 
     /// Returns the next request of a stream, or `None` after the last one. This method is cancel-safe.
     pub async fn next<M: Message + Default>(&mut self) -> Result<Option<M>, Status> {
-        let message = self.next_encoded(STREAMED_BYTES_MAX).await?;
+        let message = self.next_encoded(STREAMED_REQUEST_BYTES_MAX).await?;
         self.receive_deadline = None;
         if self.buffer.is_empty() {
             (self.buffer, self.permits) = Default::default();
@@ -107,7 +107,7 @@ impl RequestReader {
             if self.buffer.len() > bytes_max + grpc::PREFIX_BYTES {
                 return Err(Status::TOO_LARGE);
             }
-            if !self.fill().await? {
+            if !self.fill_buffer().await? {
                 return if self.is_buffer_empty() {
                     Ok(None)
                 } else {
@@ -122,7 +122,7 @@ impl RequestReader {
     }
 
     /// Reads more of the body into the buffer. Returns false at the end of the body.
-    pub async fn fill(&mut self) -> Result<bool, Status> {
+    pub async fn fill_buffer(&mut self) -> Result<bool, Status> {
         let frame = match self.body.frame().now_or_never() {
             Some(frame) => frame,
             None => self.wait_for_frame().await?,

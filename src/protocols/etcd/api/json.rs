@@ -11,12 +11,12 @@ use serde_json::{Value, json};
 
 use crate::format::{
     Status,
-    schema::{Field, Kind, WireValue, next_field},
+    schema::{Field, ProtobufType, WireValue, next_field},
 };
 
 const ANY_PADDING: GeneralPurposeConfig =
     GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent);
-const ALPHABETS: [GeneralPurpose; 2] =
+const BASE64_DECODERS: [GeneralPurpose; 2] =
     [GeneralPurpose::new(&alphabet::STANDARD, ANY_PADDING), GeneralPurpose::new(&alphabet::URL_SAFE, ANY_PADDING)];
 
 /// Encodes the JSON object `value` as a protobuf message with the given `fields`.
@@ -63,27 +63,27 @@ fn encode_field(field: &Field, value: &Value, message: &mut Vec<u8>) -> Result<(
     };
     let owned;
     let wire = match field.kind {
-        Kind::Signed => WireValue::Number(signed().ok_or_else(|| invalid("a whole number of 64 bits"))?),
-        Kind::Unsigned => {
+        ProtobufType::Signed => WireValue::Number(signed().ok_or_else(|| invalid("a whole number of 64 bits"))?),
+        ProtobufType::Unsigned => {
             let number =
                 value.as_u64().or_else(|| text?.parse().ok()).or_else(|| parse_integral_float(value)?.try_into().ok());
             WireValue::Number(number.ok_or_else(|| invalid("a whole number that is not negative"))?)
         }
-        Kind::Enum => {
+        ProtobufType::Enum => {
             let by_name = field.enum_values.iter().position(|name| Some(*name) == text).map(|index| index as u64);
             let number = by_name.or_else(signed).filter(|number| *number < field.enum_values.len() as u64);
             WireValue::Number(number.ok_or_else(|| invalid(&format!("one of {}", field.enum_values.join(", "))))?)
         }
-        Kind::Bool => WireValue::Number(value.as_bool().ok_or_else(|| invalid("true or false"))?.into()),
-        Kind::Text => WireValue::Bytes(text.ok_or_else(|| invalid("a string"))?.as_bytes()),
-        Kind::Bytes => {
-            let decode = |text: &str| ALPHABETS.iter().find_map(|alphabet| alphabet.decode(text).ok());
+        ProtobufType::Bool => WireValue::Number(value.as_bool().ok_or_else(|| invalid("true or false"))?.into()),
+        ProtobufType::Text => WireValue::Bytes(text.ok_or_else(|| invalid("a string"))?.as_bytes()),
+        ProtobufType::Bytes => {
+            let decode = |text: &str| BASE64_DECODERS.iter().find_map(|alphabet| alphabet.decode(text).ok());
             // Retry without line breaks, which the `base64` command and MIME encoders insert.
             let decoded = text.and_then(|text| decode(text).or_else(|| decode(&text.replace(['\r', '\n'], ""))));
             owned = decoded.ok_or_else(|| invalid("a string in base64"))?;
             WireValue::Bytes(&owned)
         }
-        Kind::Message(fields) => {
+        ProtobufType::Message(fields) => {
             owned = to_protobuf(value, fields())?;
             WireValue::Bytes(&owned)
         }
@@ -133,13 +133,13 @@ pub(crate) fn write_message(message: &[u8], fields: &[Field], out: &mut Vec<u8>)
 
 fn write_value(field: &Field, value: WireValue<'_>, out: &mut Vec<u8>) {
     let written = match (field.kind, value) {
-        (Kind::Message(fields), WireValue::Bytes(message)) => return write_message(message, fields(), out),
-        (Kind::Signed, WireValue::Number(number)) => write!(out, "\"{}\"", number as i64),
-        (Kind::Unsigned, WireValue::Number(number)) => write!(out, "\"{number}\""),
-        (Kind::Enum, WireValue::Number(number)) => write!(out, "\"{}\"", field.enum_values[number as usize]),
-        (Kind::Bool, WireValue::Number(number)) => write!(out, "{}", number != 0),
-        (Kind::Bytes, WireValue::Bytes(bytes)) => write!(out, "\"{}\"", STANDARD.encode(bytes)),
-        (Kind::Text, WireValue::Bytes(text)) => write!(out, "{}", json!(String::from_utf8_lossy(text))),
+        (ProtobufType::Message(fields), WireValue::Bytes(message)) => return write_message(message, fields(), out),
+        (ProtobufType::Signed, WireValue::Number(number)) => write!(out, "\"{}\"", number as i64),
+        (ProtobufType::Unsigned, WireValue::Number(number)) => write!(out, "\"{number}\""),
+        (ProtobufType::Enum, WireValue::Number(number)) => write!(out, "\"{}\"", field.enum_values[number as usize]),
+        (ProtobufType::Bool, WireValue::Number(number)) => write!(out, "{}", number != 0),
+        (ProtobufType::Bytes, WireValue::Bytes(bytes)) => write!(out, "\"{}\"", STANDARD.encode(bytes)),
+        (ProtobufType::Text, WireValue::Bytes(text)) => write!(out, "{}", json!(String::from_utf8_lossy(text))),
         _ => unreachable!("a field's wire type does not match its declared type"),
     };
     written.expect("writing to a Vec cannot fail");

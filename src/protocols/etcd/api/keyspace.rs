@@ -14,14 +14,14 @@ pub(crate) struct Keyspace {
     writer: Arc<Writer>,
     /// Ensures that the [background task](follower::follow) which keeps the keyspace's cache fresh and its leases
     /// expiring is started only once.
-    follower_started: Once,
+    refresh_task_started: Once,
 }
 
 impl Keyspace {
     pub fn new(shared: Arc<SharedResources>, name: &str) -> Keyspace {
         Keyspace {
             writer: Arc::new(Writer::new(Arc::new(KeyspaceCache::new(shared, name)))),
-            follower_started: Once::new(),
+            refresh_task_started: Once::new(),
         }
     }
 
@@ -34,13 +34,13 @@ impl Keyspace {
     }
 
     pub fn has_follower_task(&self) -> bool {
-        self.follower_started.is_completed()
+        self.refresh_task_started.is_completed()
     }
 
     /// Starts the background task that keeps the keyspace's cache fresh and its leases expiring, unless it is already
     /// running. The task runs until the node stops.
     pub fn start_cache_follower(&self) {
-        self.follower_started.call_once(|| {
+        self.refresh_task_started.call_once(|| {
             let writer = self.writer.clone();
             let follow = async move {
                 select(Box::pin(follower::follow(writer.clone())), writer.host().stopped()).await;

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use matrixkv_base::config::Config;
 
-use super::{keyspace::Keyspace, members::Members, meter::SizeMeter, peer::Caller, session::Session};
+use super::{keyspace::Keyspace, members::Members, meter::KeyspaceSizeMeter, peer::Caller, session::Session};
 use crate::{
     format::{
         Code, Error, Status,
@@ -25,7 +25,7 @@ use crate::{
 };
 
 /// The interval at which the etcd layer checks which shards its node leads. The check is local, and sends no messages.
-const SUPERVISE_INTERVAL: Duration = Duration::from_millis(500);
+const LEADERSHIP_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The interval at which a node that leads one of the layer's shards scans for keyspaces with leases. Scanning is
 /// needed because a restore or an import can add leases without any etcd client connecting.
 const LEASE_SCAN_INTERVAL: Duration = Duration::from_secs(20);
@@ -33,11 +33,11 @@ const LEASE_SCAN_INTERVAL: Duration = Duration::from_secs(20);
 /// The etcd layer of a node. Every node has one, even without an etcd port, because a keyspace's writes and leases are
 /// handled by whichever node leads the shard that stores the keyspace's head (metadata) row.
 pub struct Layer {
-    pub(crate) shared: Arc<SharedResources>,
+    pub(crate) shared_resources: Arc<SharedResources>,
     keyspaces: Mutex<BTreeMap<String, Arc<Keyspace>>>,
     /// The size meters by keyspace name. They are not stored in `keyspaces`, because every entry of that map reduces
     /// the cache memory of the others, and a keyspace whose size is only measured needs no cache.
-    meters: Mutex<BTreeMap<String, Arc<SizeMeter>>>,
+    size_meters: Mutex<BTreeMap<String, Arc<KeyspaceSizeMeter>>>,
     pub(crate) members: Members,
 }
 
@@ -45,7 +45,7 @@ impl Layer {
     /// Creates the layer. `url` is the URL of this node's etcd port, if it has one.
     pub fn new(host: Box<dyn Host>, storage: Box<dyn Storage>, config: &Config, url: Option<String>) -> Layer {
         let shared = Arc::new(SharedResources::new(host, storage, Limits::new(config)));
-        Layer { shared, keyspaces: Mutex::default(), meters: Mutex::default(), members: Members::new(url) }
+        Layer { shared_resources: shared, keyspaces: Mutex::default(), size_meters: Mutex::default(), members: Members::new(url) }
     }
 
     fn keyspace(&self, name: &str) -> Arc<Keyspace> {
@@ -53,7 +53,7 @@ impl Layer {
         if let Some(keyspace) = keyspaces.get(name) {
             return keyspace.clone();
         }
-        keyspaces.entry(name.to_owned()).or_insert(Arc::new(Keyspace::new(self.shared.clone(), name))).clone()
+        keyspaces.entry(name.to_owned()).or_insert(Arc::new(Keyspace::new(self.shared_resources.clone(), name))).clone()
     }
 
     /// Returns the keyspaces that this node has used.
@@ -65,27 +65,27 @@ impl Layer {
     pub(crate) fn local_watchers(&self) -> BTreeMap<String, u64> {
         self.all_keyspaces()
             .iter()
-            .map(|keyspace| (keyspace.cache().name.clone(), keyspace.cache().subscriptions().count() as u64))
+            .map(|keyspace| (keyspace.cache().keyspace_name.clone(), keyspace.cache().subscriptions().subscription_count() as u64))
             .collect()
     }
 
-    pub(crate) fn meter(&self, name: &str) -> Arc<SizeMeter> {
-        let mut meters = self.meters.lock().expect("lock poisoned");
-        meters.entry(name.to_owned()).or_insert_with(|| Arc::new(SizeMeter::new(self.shared.clone(), name))).clone()
+    pub(crate) fn keyspace_size_meter(&self, name: &str) -> Arc<KeyspaceSizeMeter> {
+        let mut meters = self.size_meters.lock().expect("lock poisoned");
+        meters.entry(name.to_owned()).or_insert_with(|| Arc::new(KeyspaceSizeMeter::new(self.shared_resources.clone(), name))).clone()
     }
 
     /// Handles a message that another node has sent with [`Host::call`], and returns the encoded reply.
     pub async fn handle_call(&self, message: Bytes) -> Bytes {
         let outcome = async {
-            let mut budget = Budget::new(&*self.shared.host, Pool::Requests, usize::MAX);
+            let mut budget = Budget::new(&*self.shared_resources.host, Pool::Requests, usize::MAX);
             budget.charge(message.len())?;
             let Call { keyspace, timeout, command } = decode(message)?;
             match command.filter(|_| !keyspace.contains('\0')) {
                 None => Err(Error::unavailable("the node that handles this keyspace does not support this command")),
-                Some(Command::GetClientUrl(_)) => Ok(Reply { text: self.members.url.clone(), ..Reply::default() }),
+                Some(Command::GetClientUrl(_)) => Ok(Reply { text: self.members.own_client_url.clone(), ..Reply::default() }),
                 Some(Command::CountWatchers(_)) => Ok(Reply { watchers: self.local_watchers(), ..Reply::default() }),
                 Some(Command::Repair(_)) => {
-                    restore::start_repair(&self.shared);
+                    restore::start_repair(&self.shared_resources);
                     Ok(Reply::default())
                 }
                 Some(command) => {
@@ -98,7 +98,7 @@ impl Layer {
 
     /// Hands over the sequencers (the tasks that order each keyspace's writes) of this stopping node to the nodes that
     /// now lead their shards.
-    pub async fn hand_over(&self) {
+    pub async fn hand_over_sequencers(&self) {
         let running = self.all_keyspaces().into_iter().filter(|keyspace| keyspace.writer().has_sequencer());
         join_all(running.map(async |keyspace| handover::hand_over(keyspace.writer()).await)).await;
     }
@@ -106,7 +106,7 @@ impl Layer {
     /// Returns the latest revision of the keyspace of `user` that this node has seen, or zero if it has seen none.
     pub(crate) fn known_revision(&self, user: &str) -> i64 {
         let own = self.keyspace(user);
-        if own.cache().is_replaced_by_default_keyspace() { self.keyspace("") } else { own }
+        if own.cache().is_replaced_by_default() { self.keyspace("") } else { own }
             .cache()
             .cached_head()
             .map_or(0, |head| head.revision)
@@ -115,27 +115,27 @@ impl Layer {
     /// Waits until the keyspaces are repaired after a restore from volume snapshots. The layer's key range must be
     /// reserved.
     pub async fn wait_for_repair_after_restore(&self) -> Result<(), Error> {
-        restore::wait_for_repair(&self.shared).await
+        restore::wait_for_repair(&self.shared_resources).await
     }
 
     /// Opens a session for `caller` in its keyspace. The first session in a cluster reserves the layer's key range.
     pub(crate) async fn session(&self, caller: Box<dyn Caller>) -> Result<Session, Status> {
         let mut keyspace = self.keyspace(caller.keyspace());
         if keyspace.cache().cached_head().is_none() || !keyspace.has_follower_task() {
-            self.shared.host.reserve_etcd_key_range().await?;
+            self.shared_resources.host.reserve_etcd_key_range().await?;
         }
         if keyspace.cache().may_be_replaced_by_default() {
-            keyspace = Box::pin(self.resolve_unused_keyspace(keyspace)).await?;
+            keyspace = Box::pin(self.own_or_default_keyspace(keyspace)).await?;
         }
         keyspace.start_cache_follower();
-        Ok(Session { caller, keyspace, memory_timeout: self.shared.limits.request_timeout })
+        Ok(Session { caller, keyspace, memory_timeout: self.shared_resources.limits.request_timeout })
     }
 
     /// Keeps the lease timers of all keyspaces running, because leases must expire even if no client connects. While
     /// this node leads a shard of the layer, it scans for leases periodically, and immediately after gaining a
     /// leadership.
     pub async fn supervise(&self) -> Infallible {
-        let host = &self.shared.host;
+        let host = &self.shared_resources.host;
         let mut last_version = 0;
         let mut next_scan = host.now();
         loop {
@@ -147,19 +147,19 @@ impl Layer {
                 last_version = version;
                 next_scan = host.now() + LEASE_SCAN_INTERVAL;
             }
-            host.sleep(SUPERVISE_INTERVAL).await;
+            host.sleep(LEADERSHIP_CHECK_INTERVAL).await;
         }
     }
 
     /// Starts the background task of each keyspace that has a lease, so that its leases expire even if no client
     /// connects.
     pub async fn start_lease_expiry_tasks(&self) -> Result<(), Error> {
-        let names = self.shared.keyspace_names().await?;
+        let names = self.shared_resources.keyspace_names().await?;
         if !names.is_empty() {
             self.wait_for_repair_after_restore().await?;
         }
         for name in names {
-            if self.shared.first_key(RowKeys::for_keyspace(&name).leases()).await?.is_some() {
+            if self.shared_resources.first_key(RowKeys::for_keyspace(&name).lease_key_range()).await?.is_some() {
                 self.keyspace(&name).start_cache_follower();
             }
         }
@@ -173,15 +173,15 @@ impl Layer {
     /// All nodes make the same choice, because it depends only on stored rows: `ctl etcd give` requires the user's own
     /// keyspace to be unused, and nothing writes to that keyspace afterwards. Older builds may have written to it, in
     /// which case the user keeps it.
-    async fn resolve_unused_keyspace(&self, own: Arc<Keyspace>) -> Result<Arc<Keyspace>, Status> {
-        match self.shared.read_default_owner().await? {
-            Some(owner) if *owner == own.cache().name => {
-                let is_unused = own.cache().cached_head().is_some() || own.cache().sync_head().await?.is_unused();
+    async fn own_or_default_keyspace(&self, own: Arc<Keyspace>) -> Result<Arc<Keyspace>, Status> {
+        match self.shared_resources.read_default_keyspace_owner().await? {
+            Some(owner) if *owner == own.cache().keyspace_name => {
+                let is_unused = own.cache().cached_head().is_some() || own.cache().read_linearizable_head().await?.is_open_and_never_written();
                 Ok(if is_unused { self.keyspace("") } else { own })
             }
             Some(_) => Ok(own),
-            None if !own.cache().sync_head().await?.is_unused()
-                || self.keyspace("").cache().sync_head().await?.is_unused() =>
+            None if !own.cache().read_linearizable_head().await?.is_open_and_never_written()
+                || self.keyspace("").cache().read_linearizable_head().await?.is_open_and_never_written() =>
             {
                 Ok(own)
             }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use matrixkv_base::probe::probe;
 use prost::{Message, encoding::message};
 
-use super::{backlog::Backlog, json, outbound::ResponseSender};
+use super::{backlog::ResponseBacklog, json, outbound::ResponseSender};
 use crate::{
     format::{
         Cause, Error, Status,
@@ -38,15 +38,15 @@ pub(crate) struct StreamedRange {
     request: RangeRequest,
     /// The keyspace's generation when the size of the response was measured. The generation changes when an admin tool
     /// replaces the keyspace's contents.
-    generation: u64,
-    keys: usize,
+    keyspace_generation: u64,
+    key_count: usize,
     /// The encoded size of all key-value pairs in the response.
-    bytes: usize,
+    encoded_bytes: usize,
 }
 
 /// Evaluates an [ascending](RangeRequest::is_ascending) range request. If the result is too large to buffer, the
 /// response has no key-value pairs, and a [`StreamedRange`] is returned to stream them.
-pub(crate) async fn read(
+pub(crate) async fn evaluate_range_request(
     draft: &Draft<'_>,
     request: &RangeRequest,
 ) -> Result<(RangeResponse, Option<StreamedRange>), Error> {
@@ -54,7 +54,7 @@ pub(crate) async fn read(
     request.check_revision(&draft.view).await?;
     let mut cursor = RangeCursor::new(draft, request, request.keys_to_read());
     let mut response = RangeResponse::default();
-    let mut budget = Some(Budget::new(cache.host(), Pool::RangeReads, BUFFERED_PAGES_MAX * cache.limits().part_bytes));
+    let mut budget = Some(Budget::new(cache.host(), Pool::RangeReads, BUFFERED_PAGES_MAX * cache.limits().row_and_page_bytes_max));
     let mut keys = 0;
     let mut bytes = 0;
     loop {
@@ -79,14 +79,14 @@ pub(crate) async fn read(
         }
     }
     let head = draft.view.head().await?;
-    (response.header, response.count) = (cache.shared.header(head.revision), cursor.count);
+    (response.header, response.count) = (cache.shared_resources.header(head.revision), cursor.count);
     let streamed = budget.is_none().then(|| {
         let revision = if request.revision > 0 { request.revision } else { head.revision };
         StreamedRange {
             request: RangeRequest { revision, ..request.clone() },
-            generation: head.generation,
-            keys,
-            bytes,
+            keyspace_generation: head.generation,
+            key_count: keys,
+            encoded_bytes: bytes,
         }
     });
     Ok((response, streamed))
@@ -95,7 +95,7 @@ pub(crate) async fn read(
 impl StreamedRange {
     /// Returns the encoded size of the key-value pairs in the gRPC message.
     pub fn bytes(&self) -> usize {
-        self.bytes
+        self.encoded_bytes
     }
 
     /// Streams the whole response. `response_prefix` is the framed response without the key-value pairs, which can be appended
@@ -115,23 +115,23 @@ impl StreamedRange {
             first.extend(br#","kvs":["#);
         } else {
             first.extend(&response_prefix);
-            grpc::set_length(&mut first, response_prefix.len() - PREFIX_BYTES + self.bytes);
+            grpc::write_length_prefix(&mut first, response_prefix.len() - PREFIX_BYTES + self.encoded_bytes);
         }
         out.send(first.into()).await?;
         let draft = Draft::new(View::new(cache, cache.limits().request_timeout));
-        let mut cursor = RangeCursor::new(&draft, &self.request, self.keys);
+        let mut cursor = RangeCursor::new(&draft, &self.request, self.key_count);
         let mut keys = 0;
         let mut bytes = 0;
-        while keys < self.keys {
+        while keys < self.key_count {
             let permit = wait_for_memory(cache, &out.backlog).await;
             let page = next_page(cache, &mut cursor, || {}).await?;
             let page_bytes: usize = page.iter().flatten().map(|kv| message::encoded_len(KVS_FIELD, kv)).sum();
             bytes += page_bytes;
             // Before sending a page, check that the sizes still agree with those measured for the message's length
             // prefix. The client must never receive the last byte of a wrong response.
-            let is_last = keys + page.as_ref().map_or(0, Vec::len) == self.keys;
-            let is_same = draft.view.head().await?.generation == self.generation
-                && if is_last { bytes == self.bytes } else { bytes < self.bytes };
+            let is_last = keys + page.as_ref().map_or(0, Vec::len) == self.key_count;
+            let is_same = draft.view.head().await?.generation == self.keyspace_generation
+                && if is_last { bytes == self.encoded_bytes } else { bytes < self.encoded_bytes };
             let Some(page) = page.filter(|_| is_same) else { return Err(Status::COMPACTED) };
             let mut chunk = Vec::with_capacity(page_bytes);
             for kv in page {
@@ -167,7 +167,7 @@ async fn next_page(
         match cursor.next().await {
             Err(error) if is_retryable(&error) && cursor.count > 0 && host.now() < deadline => {
                 if error.is(Cause::NoMemory) {
-                    cache.shared.record_memory_shortage();
+                    cache.shared_resources.record_memory_shortage();
                     free_memory();
                 }
                 host.sleep(RETRY_DELAY).await;
@@ -179,12 +179,12 @@ async fn next_page(
 
 /// Waits for the memory to send one chunk of a streamed range response. The wait ends eventually, because connections
 /// that hold memory by not reading their responses are closed.
-async fn wait_for_memory(cache: &KeyspaceCache, backlog: &Backlog) -> Permit<'static> {
+async fn wait_for_memory(cache: &KeyspaceCache, backlog: &ResponseBacklog) -> Permit<'static> {
     // Allow extra room for JSON, where base64 makes a page a third larger.
-    let bytes = cache.limits().part_bytes / 2 * 3;
+    let bytes = cache.limits().row_and_page_bytes_max / 2 * 3;
     let share_permit = backlog.reserve(bytes).await;
     loop {
-        if let Some(permit) = cache.shared.reserve_memory(Pool::Events, bytes) {
+        if let Some(permit) = cache.shared_resources.reserve_memory(Pool::Events, bytes) {
             return Box::new((share_permit, permit));
         }
         cache.host().sleep(RETRY_DELAY).await;

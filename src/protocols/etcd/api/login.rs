@@ -21,7 +21,7 @@ pub(crate) async fn authenticate(layer: &Layer, peer: &dyn Peer, request: Bytes)
         Ok(caller) if caller.user().is_empty() => Err(Status::AUTH_NOT_ENABLED),
         Ok(_) => {
             let token = [name, password].map(|part| URL_SAFE_NO_PAD.encode(part)).join(".");
-            Ok(frame(&AuthenticateResponse { header: layer.shared.header(0), token }))
+            Ok(frame(&AuthenticateResponse { header: layer.shared_resources.header(0), token }))
         }
         Err(status) if status == Status::INVALID_TOKEN => Err(Status::AUTH_FAILED),
         Err(status) => Err(status),

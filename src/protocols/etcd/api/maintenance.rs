@@ -40,8 +40,8 @@ pub(crate) async fn handle_cluster_call(
     method: Method,
     request: Bytes,
 ) -> Result<Bytes, Status> {
-    let host = &*layer.shared.host;
-    let header = layer.shared.header(0);
+    let host = &*layer.shared_resources.host;
+    let header = layer.shared_resources.header(0);
     Ok(match method {
         Method::Members => {
             decode::<MemberListRequest>(request)?;
@@ -54,7 +54,7 @@ pub(crate) async fn handle_cluster_call(
             return Err(Status::new(Code::NOT_FOUND, "unknown service"));
         }
         Method::Health => {
-            let is_serving = !host.is_stopping() && probes::require_serving(&layer.shared).await.is_ok();
+            let is_serving = !host.is_stopping() && probes::require_serving(&layer.shared_resources).await.is_ok();
             frame(&HealthCheckResponse { status: if is_serving { SERVING } else { NOT_SERVING } })
         }
         Method::AuthStatus => {
@@ -72,7 +72,7 @@ pub(crate) async fn handle_cluster_call(
 
 fn alarms(layer: &Layer, AlarmRequest { action, alarm, .. }: AlarmRequest) -> Result<Vec<AlarmMember>, Status> {
     let full =
-        layer.shared.host.full_nodes().into_iter().map(|member_id| AlarmMember { member_id, alarm: ALARM_NO_SPACE });
+        layer.shared_resources.host.nodes_with_full_disk().into_iter().map(|member_id| AlarmMember { member_id, alarm: ALARM_NO_SPACE });
     match action {
         // The type `NONE` matches all alarms.
         ALARM_GET => Ok(full.filter(|_| alarm <= ALARM_NO_SPACE).collect()),
@@ -86,8 +86,8 @@ fn alarms(layer: &Layer, AlarmRequest { action, alarm, .. }: AlarmRequest) -> Re
 /// Returns a status with only the fields that do not depend on a keyspace. The database size is never zero, because
 /// etcdctl divides by it.
 pub(crate) fn node_status(layer: &Layer, revision: i64) -> StatusResponse {
-    let header = layer.shared.header(revision);
-    let version = layer.shared.limits.version.clone();
+    let header = layer.shared_resources.header(revision);
+    let version = layer.shared_resources.limits.reported_etcd_version.clone();
     StatusResponse { header, version, raft_term: 1, db_size: 1, db_size_in_use: 1, ..StatusResponse::default() }
 }
 
@@ -98,7 +98,7 @@ pub(crate) async fn status(
     route: &Route,
     request: Bytes,
 ) -> Result<Bytes, Status> {
-    let host = &*layer.shared.host;
+    let host = &*layer.shared_resources.host;
     decode::<Empty>(request)?;
     host.require_registered()?;
     let revision = layer.known_revision(caller.keyspace());
@@ -114,9 +114,9 @@ pub(crate) async fn status(
         }
         _ => (StatusResponse { errors, ..node_status(layer, revision) }, None),
     };
-    status.errors.extend(host.full_nodes().iter().map(|id| format!("memberID:{id} alarm:NOSPACE ")));
+    status.errors.extend(host.nodes_with_full_disk().iter().map(|id| format!("memberID:{id} alarm:NOSPACE ")));
     if let Some(name) = keyspace
-        && let Some(sizes) = layer.meter(&name).wait_for_latest().await
+        && let Some(sizes) = layer.keyspace_size_meter(&name).wait_for_latest().await
     {
         status.db_size = status.db_size.max((sizes.key_bytes + sizes.history_bytes) as i64);
         status.db_size_in_use = status.db_size;
@@ -131,23 +131,23 @@ async fn quorum_status(
     caller: Box<dyn Caller>,
     route: &Route,
 ) -> Result<(StatusResponse, Option<String>), Status> {
-    let head_key = RowKeys::for_keyspace(caller.keyspace()).head();
-    let leader = || layer.shared.host.leader_of(&head_key, 0).unwrap_or_default();
+    let head_key = RowKeys::for_keyspace(caller.keyspace()).head_row_key();
+    let leader = || layer.shared_resources.host.leader_of(&head_key, 0).unwrap_or_default();
     // If no client has used the etcd API yet, do not open a session. That would permanently reserve the layer's key
     // range and start background tasks, just for a status request.
-    if !layer.shared.is_in_use().await? {
-        let _in_flight = caller.admit(route.kind)?;
+    if !layer.shared_resources.is_etcd_range_reserved().await? {
+        let _in_flight = caller.admit(route.metric_label)?;
 
         return Ok((StatusResponse { leader: leader(), ..node_status(layer, Head::empty().revision) }, None));
     }
     let session = layer.session(caller).await?;
-    let _in_flight = session.caller.admit(route.kind)?;
-    let head = session.sync_head_with_metrics(route.kind, &Bytes::new()).await?;
+    let _in_flight = session.caller.admit(route.metric_label)?;
+    let head = session.refresh_revision_and_record_latency(route.metric_label, &Bytes::new()).await?;
     let status = StatusResponse {
         leader: if head.node != 0 { head.node } else { leader() },
         raft_index: head.commits,
         raft_applied_index: head.commits,
         ..node_status(layer, head.revision)
     };
-    Ok((status, Some(session.cache().name.clone())))
+    Ok((status, Some(session.cache().keyspace_name.clone())))
 }

@@ -16,18 +16,18 @@ use crate::{
 };
 
 /// The timeout for requesting another node's client URL.
-const URL_TIMEOUT: Duration = Duration::from_millis(500);
+const CLIENT_URL_FETCH_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(crate) struct Members {
     /// The URL at which clients reach this node, or empty if it has no etcd port.
-    pub url: String,
+    pub own_client_url: String,
     /// The last known client URL of each node, by node id.
-    urls: Mutex<BTreeMap<u64, String>>,
+    client_urls_by_node: Mutex<BTreeMap<u64, String>>,
 }
 
 impl Members {
     pub fn new(url: Option<String>) -> Members {
-        Members { url: url.unwrap_or_default(), urls: Mutex::default() }
+        Members { own_client_url: url.unwrap_or_default(), client_urls_by_node: Mutex::default() }
     }
 
     /// Returns the nodes that serve etcd clients. As in etcd, an unresponsive node stays in the list. Clients replace
@@ -37,15 +37,15 @@ impl Members {
         let call =
             Bytes::from(Call { command: Some(Command::GetClientUrl(Empty {})), ..Call::default() }.encode_to_vec());
         let request_url = async |node: &Node| match &node.url {
-            _ if node.id == host.cluster_and_node_id().1 => Ok(self.url.clone()),
+            _ if node.id == host.cluster_and_node_id().1 => Ok(self.own_client_url.clone()),
             Some(url) => Ok(url.clone()),
             // The node has not announced its URL, because it has just joined or the cluster is being upgraded. Ask it
             // directly.
-            None => Reply::decode_outcome(host.call(node.id, call.clone(), host.scale_timeout(URL_TIMEOUT)).await?)
+            None => Reply::decode_outcome(host.call(node.id, call.clone(), host.scale_timeout(CLIENT_URL_FETCH_TIMEOUT)).await?)
                 .map(|reply| reply.text),
         };
         let responses = join_all(nodes.iter().map(request_url)).await;
-        let (mut urls, mut members) = (self.urls.lock().expect("lock poisoned"), Vec::new());
+        let (mut urls, mut members) = (self.client_urls_by_node.lock().expect("lock poisoned"), Vec::new());
         for (Node { id, name, peer_url, .. }, response) in nodes.into_iter().zip(responses) {
             urls.extend(response.map(|url| (id, url)));
             let unknown_url = || Status::unavailable(format_args!("the client URL of node {name} is not known yet"));

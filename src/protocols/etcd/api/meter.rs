@@ -15,9 +15,9 @@ use crate::{
 };
 
 /// A measured keyspace size is cached for the time that its measurement took, multiplied by this factor.
-const CACHE_DURATION_FACTOR: u32 = 50;
+const SIZE_CACHE_TTL_FACTOR: u32 = 50;
 /// How long a caller waits for a new measurement before it falls back to the cached result.
-const WAIT_TIMEOUT: Duration = Duration::from_millis(500);
+const MEASUREMENT_WAIT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The size of a keyspace, not counting replication.
 #[derive(Clone, Copy, Debug)]
@@ -33,22 +33,22 @@ pub struct KeyspaceSizes {
 /// The last result of a [`SizeMeter`], and when its next measurement is due.
 #[derive(Default)]
 struct MeterState {
-    last: Option<KeyspaceSizes>,
+    last_measured_sizes: Option<KeyspaceSizes>,
     next_measurement_at: Instant,
-    is_running: bool,
+    is_measuring: bool,
 }
 
 /// Measures the size of one keyspace in the background, and caches the result.
-pub(crate) struct SizeMeter {
-    shared: Arc<SharedResources>,
-    rows: RowKeys,
+pub(crate) struct KeyspaceSizeMeter {
+    shared_resources: Arc<SharedResources>,
+    row_keys: RowKeys,
     state: Mutex<MeterState>,
-    finished: Notify,
+    measurement_finished: Notify,
 }
 
-impl SizeMeter {
-    pub fn new(shared: Arc<SharedResources>, name: &str) -> SizeMeter {
-        SizeMeter { shared, rows: RowKeys::for_keyspace(name), state: Mutex::default(), finished: Notify::new() }
+impl KeyspaceSizeMeter {
+    pub fn new(shared: Arc<SharedResources>, name: &str) -> KeyspaceSizeMeter {
+        KeyspaceSizeMeter { shared_resources: shared, row_keys: RowKeys::for_keyspace(name), state: Mutex::default(), measurement_finished: Notify::new() }
     }
 
     fn lock(&self) -> MutexGuard<'_, MeterState> {
@@ -56,44 +56,44 @@ impl SizeMeter {
     }
 
     /// Returns the cached result, and starts a new measurement in the background if one is due.
-    pub fn last(self: &Arc<Self>) -> Option<KeyspaceSizes> {
-        let (now, mut state) = (self.shared.host.now(), self.lock());
-        if !state.is_running && now >= state.next_measurement_at {
-            state.is_running = true;
-            self.shared.host.spawn("measure an etcd keyspace", Box::pin(self.clone().run(now)));
+    pub fn last_measured_sizes(self: &Arc<Self>) -> Option<KeyspaceSizes> {
+        let (now, mut state) = (self.shared_resources.host.now(), self.lock());
+        if !state.is_measuring && now >= state.next_measurement_at {
+            state.is_measuring = true;
+            self.shared_resources.host.spawn("measure an etcd keyspace", Box::pin(self.clone().run(now)));
         }
-        state.last
+        state.last_measured_sizes
     }
 
     /// Returns the latest result like [`Self::last`], but first waits briefly for a running measurement.
     pub async fn wait_for_latest(self: &Arc<Self>) -> Option<KeyspaceSizes> {
-        let finished = self.finished.notified();
-        self.last();
-        if self.lock().is_running {
-            self.shared.host.with_timeout(WAIT_TIMEOUT, finished).await;
+        let finished = self.measurement_finished.notified();
+        self.last_measured_sizes();
+        if self.lock().is_measuring {
+            self.shared_resources.host.with_timeout(MEASUREMENT_WAIT_TIMEOUT, finished).await;
         }
-        self.lock().last
+        self.lock().last_measured_sizes
     }
 
     async fn run(self: Arc<Self>, began: Instant) {
         let sizes = self.measure().await.ok();
-        let now = self.shared.host.now();
+        let now = self.shared_resources.host.now();
         // Cache a result for a multiple of the time that it took. Retry a failed measurement soon instead: it spent
         // most of its time waiting, so its duration says nothing about its cost.
-        let cache_duration = if sizes.is_some() { now.since(began) * CACHE_DURATION_FACTOR } else { WAIT_TIMEOUT };
+        let cache_duration = if sizes.is_some() { now.since(began) * SIZE_CACHE_TTL_FACTOR } else { MEASUREMENT_WAIT_TIMEOUT };
         let mut state = self.lock();
         *state =
-            MeterState { last: sizes.or(state.last), next_measurement_at: now + cache_duration, is_running: false };
-        self.finished.notify_waiters();
+            MeterState { last_measured_sizes: sizes.or(state.last_measured_sizes), next_measurement_at: now + cache_duration, is_measuring: false };
+        self.measurement_finished.notify_waiters();
     }
 
     async fn measure(&self) -> Result<KeyspaceSizes, Error> {
-        let storage = &self.shared.storage;
-        let [log, parts] = self.rows.history_ranges();
+        let storage = &self.shared_resources.storage;
+        let [log, parts] = self.row_keys.history_ranges();
         Ok(KeyspaceSizes {
-            key_bytes: storage.size(self.rows.data_range()).await?,
+            key_bytes: storage.size(self.row_keys.data_range()).await?,
             history_bytes: storage.size(log).await? + storage.size(parts).await?,
-            leases: storage.count(self.rows.leases()).await?,
+            leases: storage.count(self.row_keys.lease_key_range()).await?,
         })
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::format::{Code, Status, proto::*, schema::Field};
 
-type Fields = fn() -> &'static [Field];
+type MessageFieldsFn = fn() -> &'static [Field];
 
 /// Describes an API method: its paths, its metrics label and its message types.
 pub(crate) struct Route {
@@ -11,9 +11,9 @@ pub(crate) struct Route {
     grpc_path: &'static str,
     json_paths: &'static [&'static str],
     /// The method's label in the request metrics.
-    pub kind: &'static str,
-    pub request: Fields,
-    pub response: Fields,
+    pub metric_label: &'static str,
+    pub request_fields: MessageFieldsFn,
+    pub response_fields: MessageFieldsFn,
 }
 
 macro_rules! methods {

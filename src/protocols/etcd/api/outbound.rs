@@ -5,14 +5,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
-use super::{backlog::Backlog, session::Session};
+use super::{backlog::ResponseBacklog, session::Session};
 use crate::format::Status;
 
 /// Sends the responses of a streaming call to its client.
 pub(crate) struct ResponseSender {
     pub sender: mpsc::Sender<Result<Bytes, Status>>,
     pub session: Arc<Session>,
-    pub backlog: Arc<Backlog>,
+    pub backlog: Arc<ResponseBacklog>,
 }
 
 impl ResponseSender {

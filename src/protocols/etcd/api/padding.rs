@@ -10,17 +10,17 @@ use crate::format::Status;
 
 /// The padding: the encoded field `more = true`, repeated. Even a client that ignored the status would know that keys
 /// are missing.
-static PADDING: [[u8; 2]; 8 << 10] = [[0x18, 1]; 8 << 10];
+static RANGE_RESPONSE_PADDING: [[u8; 2]; 8 << 10] = [[0x18, 1]; 8 << 10];
 /// A three-byte encoding of `more = true`, for padding an odd number of bytes.
 const ODD_LENGTH_PADDING: &[u8] = &[0x18, 0x81, 0];
 
 /// An item of the response stream: a chunk of the message, an error, or `None` at the end of the call.
-type Item = Option<Result<Bytes, Status>>;
+type ResponseStreamItem = Option<Result<Bytes, Status>>;
 
 /// Counts the bytes sent of one message, and pads it to its announced length if the stream fails. Each chunk must end
 /// at a field boundary.
 pub(super) struct MessagePadder {
-    bytes: usize,
+    sent_bytes: usize,
     unsent_bytes: usize,
     failure: Option<Status>,
 }
@@ -28,15 +28,15 @@ pub(super) struct MessagePadder {
 impl MessagePadder {
     /// Returns a padder for a framed message that is `bytes` long.
     pub fn new(bytes: usize) -> MessagePadder {
-        MessagePadder { bytes, unsent_bytes: bytes, failure: None }
+        MessagePadder { sent_bytes: bytes, unsent_bytes: bytes, failure: None }
     }
 
     /// Polls the next item of the response. If the stream has failed, first pads the rest of the message and then
     /// returns the error.
-    pub fn poll(&mut self, poll_list: impl FnOnce() -> Poll<Item>) -> Poll<Item> {
+    pub fn poll_padded_chunk(&mut self, poll_list: impl FnOnce() -> Poll<ResponseStreamItem>) -> Poll<ResponseStreamItem> {
         if self.failure.is_none() {
             self.failure = match ready!(poll_list()) {
-                Some(Ok(chunk)) => return Poll::Ready(self.send(chunk)),
+                Some(Ok(chunk)) => return Poll::Ready(self.emit_chunk(chunk)),
                 Some(Err(status)) => Some(status),
                 None if self.unsent_bytes == 0 => return Poll::Ready(None),
                 // The task that produces the response was dropped before it finished. Report an error, because a padded
@@ -44,14 +44,14 @@ impl MessagePadder {
                 None => Some(Status::STOPPED),
             };
         }
-        if self.unsent_bytes == 0 || self.unsent_bytes == self.bytes {
+        if self.unsent_bytes == 0 || self.unsent_bytes == self.sent_bytes {
             return Poll::Ready(self.failure.clone().map(Err));
         }
-        let fields = if self.unsent_bytes.is_multiple_of(2) { PADDING.as_flattened() } else { ODD_LENGTH_PADDING };
-        Poll::Ready(self.send(Bytes::from_static(&fields[..fields.len().min(self.unsent_bytes)])))
+        let fields = if self.unsent_bytes.is_multiple_of(2) { RANGE_RESPONSE_PADDING.as_flattened() } else { ODD_LENGTH_PADDING };
+        Poll::Ready(self.emit_chunk(Bytes::from_static(&fields[..fields.len().min(self.unsent_bytes)])))
     }
 
-    fn send(&mut self, chunk: Bytes) -> Item {
+    fn emit_chunk(&mut self, chunk: Bytes) -> ResponseStreamItem {
         self.unsent_bytes -= chunk.len();
         Some(Ok(chunk))
     }
@@ -72,7 +72,7 @@ mod tests {
             let mut items = [Ok(opening.clone().into())].into_iter().chain(failure.clone().map(Err));
             let mut message = Vec::new();
             let status = loop {
-                match padder.poll(|| Poll::Ready(items.next())) {
+                match padder.poll_padded_chunk(|| Poll::Ready(items.next())) {
                     Poll::Ready(Some(Ok(chunk))) => message.extend(chunk),
                     Poll::Ready(Some(Err(status))) => break status,
                     _ => panic!("the stream ended without an error"),

@@ -33,7 +33,7 @@ pub trait Caller: Send + Sync + 'static {
     fn admit(&self, kind: &'static str) -> Result<Permit<'_>, Status>;
     /// Runs `call` and records it for the metrics and for `ctl top`. `key` is the request's first key, and `bytes` is
     /// its size.
-    fn measure<'a>(
+    fn run_with_metrics<'a>(
         &'a self,
         kind: &'static str,
         key: Bytes,

@@ -66,7 +66,7 @@ fn require(is_allowed: bool) -> Result<(), Status> {
 
 impl Session {
     /// Rejects a transaction that refers to a key outside the caller's prefixes.
-    pub fn require_keys(&self, txn: &TxnRequest) -> Result<(), Status> {
+    pub fn require_key_permissions(&self, txn: &TxnRequest) -> Result<(), Status> {
         require(
             self.caller
                 .restricted_user()
@@ -99,7 +99,7 @@ impl Session {
     pub fn revoke_command(&self, id: i64) -> Command {
         match self.writable_prefixes() {
             Some(prefixes) => Command::RevokeLeaseWithinPrefixes(LimitedRevoke { id, prefixes }),
-            None => Command::Revoke(id),
+            None => Command::RevokeLease(id),
         }
     }
 
@@ -109,7 +109,7 @@ impl Session {
         let mut leases = BTreeSet::new();
         collect_leases(txn, &mut leases);
         for lease in leases {
-            self.require_lease(lease).await?;
+            self.require_lease_permission(lease).await?;
         }
         Ok(())
     }
@@ -117,7 +117,7 @@ impl Session {
     /// Rejects the use of a lease that is attached to a key which the caller may not write. This node reads the keys
     /// itself, so that a keep-alive does not have to queue behind writes at the keyspace's sequencer (the task that
     /// orders its writes).
-    pub async fn require_lease(&self, lease: i64) -> Result<(), Status> {
+    pub async fn require_lease_permission(&self, lease: i64) -> Result<(), Status> {
         // Skip the lease id zero, which would match all keys without a lease.
         let Some(prefixes) = self.writable_prefixes().filter(|_| lease != 0) else { return Ok(()) };
         let read = || async {

@@ -11,22 +11,22 @@ use crate::{
 
 /// Returns the HTTP status and the JSON body of the endpoint at `uri`.
 pub(crate) async fn handle_probe(layer: &Layer, uri: &Uri) -> Result<(StatusCode, Value), Status> {
-    let host = &*layer.shared.host;
+    let host = &*layer.shared_resources.host;
     let has = |parameter| uri.query().is_some_and(|query| query.split('&').any(|pair| pair == parameter));
     let health = match uri.path() {
         "/version" => {
-            let version = &layer.shared.limits.version;
+            let version = &layer.shared_resources.limits.reported_etcd_version;
             let cluster_version = format!("{}.0", version.rsplit_once('.').map_or("", |(minor, _)| minor));
             return Ok((StatusCode::OK, json!({ "etcdserver": version, "etcdcluster": cluster_version })));
         }
         "/livez" => return Ok((StatusCode::OK, json!({ "health": "true" }))),
         "/health" | "/readyz" if host.is_stopping() => Err(Status::STOPPED),
-        "/health" if !has("exclude=NOSPACE") && !host.full_nodes().is_empty() => {
+        "/health" if !has("exclude=NOSPACE") && !host.nodes_with_full_disk().is_empty() => {
             Err(Status::new(Code::RESOURCE_EXHAUSTED, "ALARM NOSPACE"))
         }
         // kubeadm uses this as its liveness probe, which must not kill a node because other nodes are down.
         "/health" if has("serializable=true") => Ok(()),
-        "/health" | "/readyz" => require_serving(&layer.shared).await,
+        "/health" | "/readyz" => require_serving(&layer.shared_resources).await,
         _ => {
             let reason = "matrixkv: the calls of etcd's v3 API take POST; metrics and the console are on the HTTP port";
             return Err(Status::new(Code::NOT_FOUND, reason));

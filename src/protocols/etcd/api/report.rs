@@ -21,7 +21,7 @@ pub struct KeyspaceReport {
     /// The keyspace's name, which is empty for the default keyspace.
     pub name: String,
     /// The keyspace's head (metadata) row, with its current and compacted revisions.
-    pub head: Head,
+    pub head_row: Head,
     /// The keyspace's size, or `None` if it has not been measured yet.
     pub sizes: Option<KeyspaceSizes>,
     /// The number of watchers, including those of calls that wait for a lock or an election.
@@ -33,24 +33,24 @@ pub struct KeyspaceReport {
 impl Layer {
     /// Returns a report for each keyspace whose head (metadata row) is readable. Watchers are counted on all nodes that
     /// respond.
-    pub async fn report(&self) -> Result<Vec<KeyspaceReport>, Error> {
+    pub async fn keyspace_reports(&self) -> Result<Vec<KeyspaceReport>, Error> {
         let mut reports = Vec::new();
-        let names = self.shared.keyspace_names().await?;
+        let names = self.shared_resources.keyspace_names().await?;
         if names.is_empty() {
             return Ok(reports);
         }
-        let meters = Vec::from_iter(names.iter().map(|name| self.meter(name)));
+        let meters = Vec::from_iter(names.iter().map(|name| self.keyspace_size_meter(name)));
         let (sizes, watchers) =
-            join(join_all(meters.iter().map(|meter| meter.wait_for_latest())), self.all_watchers()).await;
+            join(join_all(meters.iter().map(|meter| meter.wait_for_latest())), self.cluster_watcher_counts()).await;
         for (name, sizes) in names.into_iter().zip(sizes) {
             let Ok(head) =
-                Head::decode_row(self.shared.storage.get(RowKeys::for_keyspace(&name).head()).await?.as_ref())
+                Head::decode_row(self.shared_resources.storage.get(RowKeys::for_keyspace(&name).head_row_key()).await?.as_ref())
             else {
                 continue;
             };
             let watchers = watchers.get(&name).copied().unwrap_or(0);
             let sequencer = self.node_name(head.node);
-            reports.push(KeyspaceReport { name, head, sizes, watchers, sequencer });
+            reports.push(KeyspaceReport { name, head_row: head, sizes, watchers, sequencer });
         }
         Ok(reports)
     }
@@ -61,26 +61,26 @@ impl Layer {
         let mut reports = Vec::new();
         for keyspace in self.all_keyspaces() {
             let Some(head) =
-                keyspace.cache().cached_head().filter(|_| !keyspace.cache().is_replaced_by_default_keyspace())
+                keyspace.cache().cached_head().filter(|_| !keyspace.cache().is_replaced_by_default())
             else {
                 continue;
             };
-            let name = keyspace.cache().name.clone();
-            let watchers = keyspace.cache().subscriptions().count() as u64;
-            let is_here = keyspace.writer().has_sequencer() && head.node == self.shared.host.cluster_and_node_id().1;
+            let name = keyspace.cache().keyspace_name.clone();
+            let watchers = keyspace.cache().subscriptions().subscription_count() as u64;
+            let is_here = keyspace.writer().has_sequencer() && head.node == self.shared_resources.host.cluster_and_node_id().1;
             let (sizes, sequencer) =
-                if is_here { (self.meter(&name).last(), self.node_name(head.node)) } else { (None, None) };
-            reports.push(KeyspaceReport { name, head, sizes, watchers, sequencer });
+                if is_here { (self.keyspace_size_meter(&name).last_measured_sizes(), self.node_name(head.node)) } else { (None, None) };
+            reports.push(KeyspaceReport { name, head_row: head, sizes, watchers, sequencer });
         }
         reports
     }
 
     fn node_name(&self, id: u64) -> Option<String> {
-        self.shared.host.nodes().into_iter().find(|node| node.id == id).map(|node| node.name)
+        self.shared_resources.host.nodes().into_iter().find(|node| node.id == id).map(|node| node.name)
     }
 
-    async fn all_watchers(&self) -> BTreeMap<String, u64> {
-        let host = &self.shared.host;
+    async fn cluster_watcher_counts(&self) -> BTreeMap<String, u64> {
+        let host = &self.shared_resources.host;
         let mut all = self.local_watchers();
         let mut others = host.nodes();
         others.retain(|node| node.id != host.cluster_and_node_id().1);

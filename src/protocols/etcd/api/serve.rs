@@ -11,9 +11,9 @@ use hyper::body::Frame;
 use matrixkv_base::log;
 
 use super::{
-    backlog::Backlog,
+    backlog::ResponseBacklog,
     election,
-    guard::{CallOptions, LEADER_TIMEOUT, require_leader},
+    guard::{CallOptions, REQUIRE_LEADER_TIMEOUT, require_leader},
     inbound::RequestReader,
     json,
     layer::Layer,
@@ -39,7 +39,7 @@ const JSON: HeaderValue = HeaderValue::from_static("application/json");
 pub struct Connection {
     layer: Arc<Layer>,
     peer: Box<dyn Peer>,
-    backlog: Arc<Backlog>,
+    backlog: Arc<ResponseBacklog>,
 }
 
 /// The response to a call that has a single request.
@@ -55,13 +55,13 @@ enum UnaryResponse {
 impl Connection {
     /// Creates the state for a new connection from `peer`.
     pub fn new(layer: Arc<Layer>, peer: Box<dyn Peer>) -> Connection {
-        let backlog = Arc::new(Backlog::new(&layer.shared.limits));
+        let backlog = Arc::new(ResponseBacklog::new(&layer.shared_resources.limits));
         Connection { layer, peer, backlog }
     }
 
     /// Resolves when the connection must be closed, because the client is not reading its responses.
-    pub async fn until_overdue(&self) {
-        self.backlog.until_overdue(&self.layer.shared).await;
+    pub async fn until_response_overdue(&self) {
+        self.backlog.until_response_overdue(&self.layer.shared_resources).await;
         log::warn!("closing an etcd connection whose client is not reading its responses");
     }
 
@@ -72,7 +72,7 @@ impl Connection {
             self.call(&parts, body).await
         } else {
             let page = Box::pin(probes::handle_probe(&self.layer, &parts.uri)).await;
-            page.map(|(status, page)| with_status(status, page.to_string().into()))
+            page.map(|(status, page)| json_response(status, page.to_string().into()))
         };
         outcome.unwrap_or_else(|status| Connection::error_response(&parts.headers, &status))
     }
@@ -87,15 +87,15 @@ impl Connection {
         if !is_grpc(headers) {
             let code =
                 StatusCode::from_u16(status.code.http_status()).expect("every gRPC code maps to a valid HTTP status");
-            return with_status(code, json::error_body(status).into());
+            return json_response(code, json::error_body(status).into());
         }
-        let mut response = with_type(grpc::CONTENT_TYPE, Body::empty());
+        let mut response = response_with_content_type(grpc::CONTENT_TYPE, Body::empty());
         response.headers_mut().extend(grpc::trailers(Some(status)));
         response
     }
 
     async fn call(&self, parts: &Parts, body: Body) -> Result<Response<Body>, Status> {
-        let host = &*self.layer.shared.host;
+        let host = &*self.layer.shared_resources.host;
         let headers = &parts.headers;
         // Reject browser requests. Otherwise any web page could make a visitor's browser write to a node on the
         // visitor's machine.
@@ -114,8 +114,8 @@ impl Connection {
         }
         let timeout = grpc::parse_timeout(headers)?;
         let deadline = timeout.map(|timeout| host.now() + timeout);
-        let options = CallOptions { needs_leader, deadline, json_fields: (!is_grpc).then(route.response) };
-        let requests = RequestReader::new(self.layer.shared.clone(), body, (!is_grpc).then(route.request));
+        let options = CallOptions { needs_leader, deadline, json_fields: (!is_grpc).then(route.response_fields) };
+        let requests = RequestReader::new(self.layer.shared_resources.clone(), body, (!is_grpc).then(route.request_fields));
         let response = pin!(self.dispatch(headers, route, requests, options));
         let Some(timeout) = timeout else { return response.await };
         // Never fail a write with `DEADLINE_EXCEEDED`: etcd's Go client retries on that code if its own timer has not
@@ -132,13 +132,13 @@ impl Connection {
         options: CallOptions,
     ) -> Result<Response<Body>, Status> {
         let layer = &*self.layer;
-        let host = &*self.layer.shared.host;
+        let host = &*self.layer.shared_resources.host;
         let content_type = if options.json_fields.is_some() { JSON } else { grpc::CONTENT_TYPE };
         if matches!(route.method, Method::Watch | Method::KeepAlive) {
             let session = pin!(layer.session(login::caller(&*self.peer, headers).await?));
             let session = match options.needs_leader {
                 true => {
-                    host.with_timeout(host.scale_timeout(LEADER_TIMEOUT), session).await.ok_or(Status::NO_LEADER)??
+                    host.with_timeout(host.scale_timeout(REQUIRE_LEADER_TIMEOUT), session).await.ok_or(Status::NO_LEADER)??
                 }
                 false => session.await?,
             };
@@ -148,44 +148,44 @@ impl Connection {
             // hyper sends `100 Continue` on the first read of the body, but only if the response has not started. So
             // read now.
             if headers.contains_key(header::EXPECT) {
-                requests.fill().await?;
+                requests.fill_buffer().await?;
             }
             let work = if route.method == Method::Watch {
                 StreamKind::Watch(requests)
             } else {
                 StreamKind::KeepAlive(requests)
             };
-            return Ok(with_type(content_type, streams::spawn_stream(session, work, options, self.backlog.clone())?));
+            return Ok(response_with_content_type(content_type, streams::spawn_stream(session, work, options, self.backlog.clone())?));
         }
         let response = match self.handle_unary(headers, route, requests, options).await? {
             // If there is no memory for the response, report a timeout (an unknown outcome) rather than a rejection,
             // because the request may be a write that has already been applied.
             UnaryResponse::Framed(response) => {
-                self.charge_response(to_client_format(response, options), Pool::Responses).ok_or(Status::TIMED_OUT)?
+                self.reserve_response_memory(to_client_format(response, options), Pool::Responses).ok_or(Status::TIMED_OUT)?
             }
             UnaryResponse::Ready(response) => response,
             UnaryResponse::Streamed(session, work) => {
-                return Ok(with_type(
+                return Ok(response_with_content_type(
                     content_type,
                     streams::spawn_stream(session, *work, options, self.backlog.clone())?,
                 ));
             }
         };
         if options.json_fields.is_some() {
-            return Ok(with_type(content_type, response.into()));
+            return Ok(response_with_content_type(content_type, response.into()));
         }
         let frames = [Frame::data(response), Frame::trailers(grpc::trailers(None))].map(Ok::<_, Infallible>);
-        Ok(with_type(content_type, Body::new(StreamBody::new(stream::iter(frames)))))
+        Ok(response_with_content_type(content_type, Body::new(StreamBody::new(stream::iter(frames)))))
     }
 
     /// Charges `response` to `pool` and adds it to the backlog until the client has read it. Returns `None` if the pool
     /// is exhausted.
-    fn charge_response(&self, response: Bytes, pool: Pool) -> Option<Bytes> {
+    fn reserve_response_memory(&self, response: Bytes, pool: Pool) -> Option<Bytes> {
         if response.len() <= Budget::UNCHARGED_BYTES {
             return Some(response);
         }
-        let permit = self.layer.shared.reserve_memory(pool, response.len())?;
-        Some(self.backlog.track(attach_permit(response, permit), self.layer.shared.host.now()))
+        let permit = self.layer.shared_resources.reserve_memory(pool, response.len())?;
+        Some(self.backlog.track(attach_permit(response, permit), self.layer.shared_resources.host.now()))
     }
 
     /// Handles a call that has a single request.
@@ -229,7 +229,7 @@ impl Connection {
             return Box::pin(maintenance::status(layer, caller, route, request)).await.map(UnaryResponse::Framed);
         }
         let mut session = layer.session(caller).await?;
-        let host = &*layer.shared.host;
+        let host = &*layer.shared_resources.host;
         if let Some(deadline) = options.deadline {
             session.memory_timeout = deadline.since(host.now());
         }
@@ -247,17 +247,17 @@ impl Connection {
             }
             _ => {}
         }
-        let in_flight = session.caller.admit(route.kind)?;
+        let in_flight = session.caller.admit(route.metric_label)?;
         if route.method != Method::Range {
-            return session.call(route, request).await.map(UnaryResponse::Framed);
+            return session.handle_unary_call(route, request).await.map(UnaryResponse::Framed);
         }
         let mut deadline = None;
         let mut share_permit = None;
         loop {
-            let RangeResult { response, pool, streamed } = session.range(route, request.clone()).await?;
+            let RangeResult { response, memory_pool: pool, streamed } = session.range(route, request.clone()).await?;
             if let Some(list) = streamed {
                 drop(in_flight);
-                return Ok(UnaryResponse::Streamed(session, Box::new(StreamKind::List(response, Box::new(list)))));
+                return Ok(UnaryResponse::Streamed(session, Box::new(StreamKind::LargeRangeRead(response, Box::new(list)))));
             }
             let response = to_client_format(response, options);
             let bytes = response.len();
@@ -267,7 +267,7 @@ impl Connection {
             // If there is no memory, drop the response and repeat the read later. Holding it while waiting would use
             // unaccounted memory.
             match share_permit.take().or_else(|| self.backlog.try_reserve(bytes)) {
-                Some(share_permit) => match self.charge_response(attach_permit(response, Box::new(share_permit)), pool)
+                Some(share_permit) => match self.reserve_response_memory(attach_permit(response, Box::new(share_permit)), pool)
                 {
                     Some(response) => return Ok(UnaryResponse::Ready(response)),
                     None => host.sleep(MEMORY_RETRY_DELAY).await,
@@ -296,14 +296,14 @@ fn is_grpc(headers: &HeaderMap) -> bool {
     headers.get(header::CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
 }
 
-fn with_type(content_type: HeaderValue, body: Body) -> Response<Body> {
+fn response_with_content_type(content_type: HeaderValue, body: Body) -> Response<Body> {
     let mut response = Response::new(body);
     response.headers_mut().insert(header::CONTENT_TYPE, content_type);
     response
 }
 
-fn with_status(status: StatusCode, json: Body) -> Response<Body> {
-    let mut response = with_type(JSON, json);
+fn json_response(status: StatusCode, json: Body) -> Response<Body> {
+    let mut response = response_with_content_type(JSON, json);
     *response.status_mut() = status;
     response
 }

@@ -23,13 +23,13 @@ impl Session {
     }
 
     pub fn header(&self, revision: i64) -> Option<ResponseHeader> {
-        self.cache().shared.header(revision)
+        self.cache().shared_resources.header(revision)
     }
 
     /// Fails if the session's user has been removed or changed, or has been given another keyspace. Streams must then
     /// end.
     pub fn require_valid_login(&self) -> Result<(), Status> {
-        if self.cache().is_replaced_by_default_keyspace() {
+        if self.cache().is_replaced_by_default() {
             return Err(KeyspaceCache::replaced_error().into());
         }
         if self.caller.is_still_valid() { Ok(()) } else { Err(Status::INVALID_TOKEN) }
@@ -37,18 +37,18 @@ impl Session {
 
     /// Records a request of the given `kind` in the metrics, without doing any work.
     pub async fn record_request(&self, kind: &'static str, key: &Bytes) -> Result<(), Status> {
-        self.caller.measure(kind, key.clone(), key.len(), Box::pin(async { Ok(Bytes::new()) })).await.map(drop)
+        self.caller.run_with_metrics(kind, key.clone(), key.len(), Box::pin(async { Ok(Bytes::new()) })).await.map(drop)
     }
 
     /// Reads the keyspace's head (metadata) row linearizably, and records that read in the metrics as a request of the
     /// given `kind`.
-    pub async fn sync_head_with_metrics(&self, kind: &'static str, key: &Bytes) -> Result<Head, Status> {
+    pub async fn refresh_revision_and_record_latency(&self, kind: &'static str, key: &Bytes) -> Result<Head, Status> {
         let mut head = None;
         let sync = async {
-            head = Some(self.cache().sync_head().await?);
+            head = Some(self.cache().read_linearizable_head().await?);
             Ok(Bytes::new())
         };
-        self.caller.measure(kind, key.clone(), key.len(), Box::pin(sync)).await?;
+        self.caller.run_with_metrics(kind, key.clone(), key.len(), Box::pin(sync)).await?;
         Ok(head.expect("a successful read sets the head"))
     }
 }

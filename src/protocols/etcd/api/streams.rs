@@ -11,7 +11,7 @@ use hyper::body::Frame;
 use tokio::sync::mpsc;
 
 use super::{
-    backlog::Backlog,
+    backlog::ResponseBacklog,
     guard::{CallOptions, guard_stream},
     inbound::RequestReader,
     json,
@@ -37,7 +37,7 @@ pub(crate) enum StreamKind {
     KeepAlive(RequestReader),
     Observe(LockRequest),
     /// A large range read, with its framed response that still lacks the key-value pairs.
-    List(Bytes, Box<StreamedRange>),
+    LargeRangeRead(Bytes, Box<StreamedRange>),
 }
 
 /// Spawns the task of a streaming call, and returns the body of its HTTP response.
@@ -45,16 +45,16 @@ pub(crate) fn spawn_stream(
     session: Session,
     work: StreamKind,
     options: CallOptions,
-    backlog: Arc<Backlog>,
+    backlog: Arc<ResponseBacklog>,
 ) -> Result<Body, Status> {
-    let shared = session.cache().shared.clone();
+    let shared = session.cache().shared_resources.clone();
     let session = Arc::new(session);
     let permit = shared.stream_permit()?;
     let (sender, mut receiver) = mpsc::channel(1);
     let out = ResponseSender { sender, session: session.clone(), backlog };
-    let is_one_document = options.json_fields.is_some() && matches!(work, StreamKind::List(..));
+    let is_one_document = options.json_fields.is_some() && matches!(work, StreamKind::LargeRangeRead(..));
     let mut padder = match &work {
-        StreamKind::List(response_prefix, list) if !is_one_document => {
+        StreamKind::LargeRangeRead(response_prefix, list) if !is_one_document => {
             Some(MessagePadder::new(response_prefix.len() + list.bytes()))
         }
         _ => None,
@@ -66,7 +66,7 @@ pub(crate) fn spawn_stream(
                 StreamKind::Watch(requests) => watch::serve(&session, requests, &out).await,
                 StreamKind::KeepAlive(requests) => session.keep_alive(requests, &out).await,
                 StreamKind::Observe(request) => session.observe(request, &out).await,
-                StreamKind::List(response_prefix, list) => {
+                StreamKind::LargeRangeRead(response_prefix, list) => {
                     list.send(session.cache(), response_prefix, options.json_fields.is_some(), &out).await
                 }
             }
@@ -90,7 +90,7 @@ pub(crate) fn spawn_stream(
             return None.into();
         }
         let item = match &mut padder {
-            Some(padder) => padder.poll(|| receiver.poll_recv(context)),
+            Some(padder) => padder.poll_padded_chunk(|| receiver.poll_recv(context)),
             None => receiver.poll_recv(context),
         };
         item.map(|item| {

@@ -40,7 +40,7 @@ pub(crate) struct RangeResult {
     /// The framed response. If `streamed` is set, it lacks the key-value pairs, which are streamed afterwards.
     pub response: Bytes,
     /// The memory pool that the response is charged to until the client has read it.
-    pub pool: Pool,
+    pub memory_pool: Pool,
     pub streamed: Option<StreamedRange>,
 }
 
@@ -62,7 +62,7 @@ impl Session {
                     if error.is(Cause::NoMemory)
                         && host.now() < *deadline.get_or_insert(host.now() + self.memory_timeout) =>
                 {
-                    self.cache().shared.record_memory_shortage();
+                    self.cache().shared_resources.record_memory_shortage();
                     host.sleep(MEMORY_RETRY_DELAY).await;
                 }
                 outcome => return outcome,
@@ -90,25 +90,25 @@ impl Session {
         if !is_list {
             let handling = Box::pin(self.handle_kv(Method::Range, txn, bytes));
             return Ok(RangeResult {
-                response: self.caller.measure(route.kind, key, bytes, handling).await?,
-                pool,
+                response: self.caller.run_with_metrics(route.metric_label, key, bytes, handling).await?,
+                memory_pool: pool,
                 streamed: None,
             });
         }
         let handling = Box::pin(async {
-            self.check(&txn)?;
+            self.validate_and_authorize(&txn)?;
             let range = txn.success[0].request_range.as_ref().expect("the transaction was built from a range request");
             let response;
             (response, streamed) = self
-                .read_with_retries(&txn, || async { list::read(&self.draft_for(&txn).await?, range).await })
+                .read_with_retries(&txn, || async { list::evaluate_range_request(&self.draft_for(&txn).await?, range).await })
                 .await?;
             Ok(frame(&response))
         });
-        Ok(RangeResult { response: self.caller.measure(route.kind, key, bytes, handling).await?, pool, streamed })
+        Ok(RangeResult { response: self.caller.run_with_metrics(route.metric_label, key, bytes, handling).await?, memory_pool: pool, streamed })
     }
 
     /// Handles a unary call on the keyspace other than `Range`, and returns the framed response.
-    pub async fn call(&self, route: &Route, request: Bytes) -> Result<Bytes, Status> {
+    pub async fn handle_unary_call(&self, route: &Route, request: Bytes) -> Result<Bytes, Status> {
         let bytes = request.len();
         let mut op = RequestOp::default();
         let txn = match route.method {
@@ -126,29 +126,29 @@ impl Session {
             method => {
                 return self
                     .caller
-                    .measure(route.kind, Bytes::new(), bytes, Box::pin(self.handle_non_kv(method, request)))
+                    .run_with_metrics(route.metric_label, Bytes::new(), bytes, Box::pin(self.handle_non_kv(method, request)))
                     .await;
             }
         };
         self.caller
-            .measure(route.kind, txn.first_key(), bytes, Box::pin(self.handle_kv(route.method, txn, bytes)))
+            .run_with_metrics(route.metric_label, txn.first_key(), bytes, Box::pin(self.handle_kv(route.method, txn, bytes)))
             .await
     }
 
-    fn check(&self, txn: &TxnRequest) -> Result<(), Status> {
-        validate::check(txn, self.cache().limits().key_bytes.saturating_sub(self.cache().rows.key_overhead()))?;
-        self.require_keys(txn)
+    fn validate_and_authorize(&self, txn: &TxnRequest) -> Result<(), Status> {
+        validate::validate_txn(txn, self.cache().limits().key_bytes_max.saturating_sub(self.cache().row_keys.key_overhead()))?;
+        self.require_key_permissions(txn)
     }
 
     /// Validates and runs a transaction. `method` and `bytes` are the method and the size of the client's original
     /// request.
     pub async fn transact(&self, method: Method, txn: TxnRequest, bytes: usize) -> Result<TxnResponse, Status> {
-        self.check(&txn)?;
+        self.validate_and_authorize(&txn)?;
         if !txn.may_write() {
             let read = || async { txn::run(&mut self.draft_for(&txn).await?, &txn, &|_| false).await };
             return Ok(self.read_with_retries(&txn, read).await?);
         }
-        if bytes > self.cache().limits().request_bytes {
+        if bytes > self.cache().limits().request_bytes_max {
             return Err(Status::TOO_LARGE);
         }
         if self.caller.restricted_user().is_some() {
@@ -189,7 +189,7 @@ impl Session {
                 frame(&HeaderResponse { header: self.header(reply.revision) })
             }
             Method::Grant => {
-                let Reply { revision, leases, ttl, .. } = self.send_write(Command::Grant(decode(request)?)).await?;
+                let Reply { revision, leases, ttl, .. } = self.send_write(Command::GrantLease(decode(request)?)).await?;
                 frame(&LeaseResponse {
                     header: self.header(revision),
                     id: *leases.first().ok_or(Status::TIMED_OUT)?,
@@ -203,7 +203,7 @@ impl Session {
             Method::TimeToLive => {
                 let request: LeaseTimeToLiveRequest = decode(request)?;
                 let id = request.id;
-                let command = Command::TimeToLive(request);
+                let command = Command::LeaseTimeToLive(request);
                 let Reply { revision, ttl, granted_ttl, keys, .. } =
                     routing::send(self.keyspace.writer(), command).await?;
                 self.require_readable(&keys)?;
@@ -211,7 +211,7 @@ impl Session {
             }
             Method::Leases => {
                 let Reply { revision, leases, .. } =
-                    routing::send(self.keyspace.writer(), Command::Leases(decode(request)?)).await?;
+                    routing::send(self.keyspace.writer(), Command::ListLeases(decode(request)?)).await?;
                 let leases = leases.into_iter().map(|id| LeaseId { id }).collect();
                 frame(&LeaseLeasesResponse { header: self.header(revision), leases })
             }
@@ -232,23 +232,23 @@ impl Session {
             // Finish all renewals before sending any response. Concurrent requests share one read of the keyspace's
             // head (metadata) row. If a renewal were suspended in the middle of that read while this stream waits for a
             // slow client, all of them would be blocked.
-            for response in join_all(requests.into_iter().map(|request| self.renew(request))).await {
+            for response in join_all(requests.into_iter().map(|request| self.renew_lease(request))).await {
                 out.send(response?).await?;
             }
         }
         Ok(())
     }
 
-    async fn renew(&self, request: Result<LeaseId, Status>) -> Result<Bytes, Status> {
+    async fn renew_lease(&self, request: Result<LeaseId, Status>) -> Result<Bytes, Status> {
         let request = request?;
         let kind = "etcd_lease";
         self.require_valid_login()?;
         let _in_flight = self.caller.admit(kind)?;
         let renew = async {
-            self.require_lease(request.id).await?;
-            let Reply { revision, ttl, .. } = self.send_write(Command::KeepAlive(request.id)).await?;
+            self.require_lease_permission(request.id).await?;
+            let Reply { revision, ttl, .. } = self.send_write(Command::KeepLeaseAlive(request.id)).await?;
             Ok(frame(&LeaseResponse { header: self.header(revision), id: request.id, ttl }))
         };
-        self.caller.measure(kind, Bytes::new(), request.encoded_len(), Box::pin(renew)).await
+        self.caller.run_with_metrics(kind, Bytes::new(), request.encoded_len(), Box::pin(renew)).await
     }
 }

@@ -13,9 +13,9 @@ use crate::format::{
 const TXN_OPS_MAX: usize = 128;
 /// The maximum total number of compares and operations, at all nesting levels. An item of two bytes on the wire takes
 /// hundreds in memory.
-const ITEMS_MAX: usize = 8192;
+const TXN_ITEMS_MAX: usize = 8192;
 /// The maximum nesting depth of transactions, including the outermost one.
-const DEPTH_MAX: usize = 32;
+const TXN_NESTING_DEPTH_MAX: usize = 32;
 
 /// Rejects an encoded transaction that would take too much memory once decoded.
 pub(crate) fn check_size(message: &[u8]) -> Result<(), Status> {
@@ -28,13 +28,13 @@ fn count_items(mut txn: &[u8], depth: usize, items: &mut usize) -> Result<(), St
     // Reject malformed bytes here instead of leaving them to the decoder. The decoder would skip a protobuf group, and
     // then decode the items after it, which this function has not counted.
     let malformed = || Status::invalid("the transaction is malformed");
-    if depth > DEPTH_MAX {
+    if depth > TXN_NESTING_DEPTH_MAX {
         return Err(Status::TOO_MANY_OPS);
     }
     while !txn.is_empty() {
         let (number, value) = next_field(&mut txn).ok_or_else(malformed)?;
         *items += 1;
-        if *items > ITEMS_MAX {
+        if *items > TXN_ITEMS_MAX {
             return Err(Status::TOO_MANY_OPS);
         }
         let WireValue::Bytes(mut op) = value else { continue };
@@ -48,8 +48,8 @@ fn count_items(mut txn: &[u8], depth: usize, items: &mut usize) -> Result<(), St
 }
 
 /// Validates a decoded transaction. `key_bytes` is the maximum length of a key.
-pub(crate) fn check(txn: &TxnRequest, key_bytes: usize) -> Result<(), Status> {
-    check_items(txn, TXN_OPS_MAX, key_bytes)?;
+pub(crate) fn validate_txn(txn: &TxnRequest, key_bytes: usize) -> Result<(), Status> {
+    validate_compares_and_ops(txn, TXN_OPS_MAX, key_bytes)?;
     collect_writes(&txn.success)?;
     collect_writes(&txn.failure).map(drop)
 }
@@ -58,7 +58,7 @@ fn is_valid_enum(names: &[&str], value: i32) -> bool {
     usize::try_from(value).is_ok_and(|value| value < names.len())
 }
 
-fn check_items(txn: &TxnRequest, list_max: usize, key_bytes: usize) -> Result<(), Status> {
+fn validate_compares_and_ops(txn: &TxnRequest, list_max: usize, key_bytes: usize) -> Result<(), Status> {
     let longest = txn.compare.len().max(txn.success.len()).max(txn.failure.len());
     let nested_max = list_max.checked_sub(longest).ok_or(Status::TOO_MANY_OPS)?;
     // Allow the bounds of a range to be one byte longer than a key, because clients continue a paginated read at the
@@ -95,7 +95,7 @@ fn check_items(txn: &TxnRequest, list_max: usize, key_bytes: usize) -> Result<()
                 }
             }
             Op::Delete(delete) => check_key(&delete.key, &delete.range_end)?,
-            Op::Txn(nested) => check_items(nested, nested_max, key_bytes)?,
+            Op::Txn(nested) => validate_compares_and_ops(nested, nested_max, key_bytes)?,
         }
     }
     Ok(())

@@ -11,7 +11,7 @@ use crate::{
 };
 
 /// The interval at which an idle watch stream wakes up to send any progress notifications that are due.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const PROGRESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay before retrying after a failed read, or while there is no memory for events.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The maximum number of already received watch requests that are handled as a batch, which shares one read of the
@@ -25,7 +25,7 @@ const PERMISSION_DENIED_REASON: &str = "rpc error: code = PermissionDenied desc 
 pub(crate) async fn serve(session: &Session, mut requests: RequestReader, out: &ResponseSender) -> Result<(), Status> {
     let host = session.cache().host();
     let mut stream = WatchStream::open(session.cache()).await?;
-    let mut check = host.sleep(CHECK_INTERVAL);
+    let mut check = host.sleep(PROGRESS_CHECK_INTERVAL);
     let mut has_requests = true;
 
     loop {
@@ -40,12 +40,12 @@ pub(crate) async fn serve(session: &Session, mut requests: RequestReader, out: &
             match next {
                 NextRoundTiming::Immediately => host.yield_now().await,
                 NextRoundTiming::AfterDelay => host.sleep(RETRY_DELAY).await,
-                NextRoundTiming::WhenWoken => stream.woken().await,
+                NextRoundTiming::WhenWoken => stream.wait_for_new_events().await,
             }
         };
         tokio::select! {
             biased;
-            () = &mut check => check = host.sleep(CHECK_INTERVAL),
+            () = &mut check => check = host.sleep(PROGRESS_CHECK_INTERVAL),
             request = requests.next::<WatchRequest>(), if has_requests => match request? {
                 Some(first) => has_requests = handle_requests(session, first, &mut requests, &mut stream).boxed().await?,
                 None => has_requests = false,
@@ -77,14 +77,14 @@ async fn handle_requests(
                 if is_synced {
                     session.record_request("etcd_watch", &create.key).await?;
                 } else {
-                    session.sync_head_with_metrics("etcd_watch", &create.key).await?;
+                    session.refresh_revision_and_record_latency("etcd_watch", &create.key).await?;
                     is_synced = true;
                 }
                 let head = session
                     .cache()
                     .cached_head()
                     .expect("the keyspace's head was read when the stream opened")
-                    .ensure_open()?;
+                    .ensure_keyspace_open()?;
                 match session.require_watchable(&create) {
                     Ok(()) => stream.create(create, &head),
                     Err(_) => stream.refuse(PERMISSION_DENIED_REASON.into(), &head),
@@ -93,7 +93,7 @@ async fn handle_requests(
             (None, Some(cancel), None) => stream.remove(cancel.watch_id),
             // Read the latest revision from the cluster rather than from the cache: Kubernetes reads a revision, and
             // then requests progress to learn whether its own cache has reached it.
-            (None, None, Some(_)) => stream.request_progress(session.cache().sync_head().await?.revision),
+            (None, None, Some(_)) => stream.request_progress(session.cache().read_linearizable_head().await?.revision),
             _ => return Err(Status::invalid("a watch request must create, cancel or ask for progress")),
         }
     }

@@ -32,15 +32,15 @@ pub(crate) enum Command {
     #[prost(int64, tag = 4)]
     Compact(i64),
     #[prost(message, tag = 5)]
-    Grant(LeaseGrantRequest),
+    GrantLease(LeaseGrantRequest),
     #[prost(int64, tag = 6)]
-    Revoke(i64),
+    RevokeLease(i64),
     #[prost(int64, tag = 7)]
-    KeepAlive(i64),
+    KeepLeaseAlive(i64),
     #[prost(message, tag = 8)]
-    TimeToLive(LeaseTimeToLiveRequest),
+    LeaseTimeToLive(LeaseTimeToLiveRequest),
     #[prost(message, tag = 9)]
-    Leases(Empty),
+    ListLeases(Empty),
     /// Ensures that a sequencer (the task that orders a keyspace's writes) is running, and long-polls for a revision
     /// after the given one.
     #[prost(int64, tag = 10)]
@@ -61,7 +61,7 @@ pub(crate) enum Command {
     CountWatchers(Empty),
     /// A batch of client writes that another node has forwarded.
     #[prost(message, tag = 15)]
-    Writes(Writes),
+    ForwardedWrites(Writes),
     /// Tells a node to start [repairing the keyspaces](crate::mvcc::restore) after a restore from volume snapshots.
     #[prost(message, tag = 16)]
     Repair(Empty),
@@ -91,19 +91,19 @@ pub(crate) struct Writes {
 impl Command {
     /// Returns whether the command is safe to retry if its response is lost.
     pub fn is_idempotent(&self) -> bool {
-        !self.may_append_events() && !matches!(self, Command::Compact(_) | Command::Grant(_))
+        !self.may_append_events() && !matches!(self, Command::Compact(_) | Command::GrantLease(_))
     }
 
     /// Returns whether the command may add keys or leases, and must therefore be rejected when the disk is full.
     pub fn needs_space(&self) -> bool {
-        self.may_append_events() && !self.only_deletes() || matches!(self, Command::Grant(_))
+        self.may_append_events() && !self.only_deletes() || matches!(self, Command::GrantLease(_))
     }
 
     /// Returns whether the command can only delete keys, so that it stores nothing but their deletion events.
     pub fn only_deletes(&self) -> bool {
         match self {
             Command::Txn(txn) => !txn.any_op(|op| matches!(op, Op::Put(_))),
-            command => matches!(command, Command::Revoke(_) | Command::RevokeLeaseWithinPrefixes(_)),
+            command => matches!(command, Command::RevokeLease(_) | Command::RevokeLeaseWithinPrefixes(_)),
         }
     }
 
@@ -113,9 +113,9 @@ impl Command {
             self,
             Command::Txn(_)
                 | Command::Put(_)
-                | Command::Revoke(_)
+                | Command::RevokeLease(_)
                 | Command::RevokeLeaseWithinPrefixes(_)
-                | Command::Writes(_)
+                | Command::ForwardedWrites(_)
         )
     }
 }

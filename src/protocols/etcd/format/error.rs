@@ -36,7 +36,7 @@ pub enum Cause {
     /// The sequencer (the task that orders a keyspace's writes) is occupied with a long-running batch of writes.
     Busy,
     /// Another sequencer (the task that orders a keyspace's writes) or an admin tool has taken over the keyspace.
-    Deposed,
+    SequencerReplaced,
     /// Any other transient failure.
     Unavailable,
     /// The rows of a keyspace are malformed or inconsistent with each other.
@@ -76,7 +76,7 @@ const STATUSES: [(Cause, Status); 13] = [
     (Cause::NoLeader, Status::NO_LEADER),
     (Cause::KeyspaceClosed, Status::CLOSED),
     (Cause::Busy, Status::BUSY),
-    (Cause::Deposed, Status::DEPOSED),
+    (Cause::SequencerReplaced, Status::DEPOSED),
 ];
 
 impl Error {
@@ -121,7 +121,7 @@ impl Error {
     pub fn is_transient(&self) -> bool {
         matches!(
             self.cause,
-            Cause::NoLeader | Cause::KeyspaceClosed | Cause::Busy | Cause::Deposed | Cause::Unavailable
+            Cause::NoLeader | Cause::KeyspaceClosed | Cause::Busy | Cause::SequencerReplaced | Cause::Unavailable
         )
     }
 

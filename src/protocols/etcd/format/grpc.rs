@@ -48,12 +48,12 @@ pub(crate) fn frame(message: &impl Message) -> Bytes {
 /// Fills in the length prefix of `frame`, which must consist of a zeroed prefix followed by the encoded message.
 pub(crate) fn frame_in_place(mut frame: Vec<u8>) -> Bytes {
     let length = frame.len() - PREFIX_BYTES;
-    set_length(&mut frame, length);
+    write_length_prefix(&mut frame, length);
     frame.into()
 }
 
 /// Writes `length` into the gRPC prefix at the start of `frame`.
-pub(crate) fn set_length(frame: &mut [u8], length: usize) {
+pub(crate) fn write_length_prefix(frame: &mut [u8], length: usize) {
     frame[1..PREFIX_BYTES].copy_from_slice(&(length as u32).to_be_bytes());
 }
 

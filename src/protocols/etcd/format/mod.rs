@@ -12,5 +12,5 @@ mod tools;
 pub use self::{
     error::{Cause, Error},
     status::{Code, Status},
-    tools::fence_appliers,
+    tools::fence_off_log_appliers,
 };

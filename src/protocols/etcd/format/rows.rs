@@ -19,7 +19,7 @@
 use bytes::{BufMut, Bytes};
 use matrixkv_base::types::KeyRange;
 pub use matrixkv_base::types::reserved::{
-    RESERVATION_VALUE, RESERVED, default_keyspace_owner_key, is_reserved_key, keyspaces_range,
+    RESERVATION_VALUE, RESERVED_RANGE_START, default_keyspace_owner_key, is_reserved_key, keyspaces_range,
 };
 use prost::Message;
 
@@ -30,7 +30,7 @@ use super::{
 
 /// The number of fence rows per keyspace, and thus the number of transactions that can copy the log to the per-key rows
 /// concurrently. Each such transaction is conditional on the fencing token in a fence row of its own.
-const FENCE_ROWS: u8 = 32;
+const FENCE_ROWS_PER_KEYSPACE: u8 = 32;
 
 /// The amount by which a restore raises the revision, so that no client mistakes its cache for up to date.
 pub const RESTORE_REVISION_BUMP: i64 = 1_000_000_000;
@@ -39,7 +39,7 @@ pub const RESTORE_REVISION_BUMP: i64 = 1_000_000_000;
 /// snapshots. It holds the number of the last restore whose repair is complete. During a repair it holds a zero
 /// followed by a random number that identifies the attempt. The row is absent if the cluster was never restored.
 pub fn repair_status_key() -> Bytes {
-    [RESERVED, b"r"].concat().into()
+    [RESERVED_RANGE_START, b"r"].concat().into()
 }
 
 /// Returns whether `key` and `value` form a valid row of some keyspace. Such a row proves that the etcd layer's key
@@ -125,12 +125,12 @@ impl Head {
     }
 
     /// Returns whether the keyspace is open and no key was ever written to it.
-    pub fn is_unused(&self) -> bool {
+    pub fn is_open_and_never_written(&self) -> bool {
         self.revision == 1 && !self.is_closed
     }
 
     /// Returns `self`, or fails with [`Cause::KeyspaceClosed`] if an admin tool has closed the keyspace.
-    pub(crate) fn ensure_open(self) -> Result<Head, Error> {
+    pub(crate) fn ensure_keyspace_open(self) -> Result<Head, Error> {
         if self.is_closed { Err(Cause::KeyspaceClosed.into()) } else { Ok(self) }
     }
 
@@ -232,17 +232,17 @@ impl RowKeys {
     /// Returns the key builder for the keyspace of the user `name`. The default keyspace has the empty name.
     pub fn for_keyspace(name: &str) -> RowKeys {
         assert!(!name.contains('\0'), "a keyspace name must not contain a zero byte");
-        RowKeys { prefix: [RESERVED, b"s", name.as_bytes(), b"\0"].concat().into() }
+        RowKeys { prefix: [RESERVED_RANGE_START, b"s", name.as_bytes(), b"\0"].concat().into() }
     }
 
     /// Returns the name of the keyspace that the row `key` belongs to.
     pub fn keyspace_of(key: &[u8]) -> Option<&str> {
-        let rest = key.strip_prefix(RESERVED)?.strip_prefix(b"s")?;
+        let rest = key.strip_prefix(RESERVED_RANGE_START)?.strip_prefix(b"s")?;
         str::from_utf8(&rest[..rest.iter().position(|byte| *byte == 0)?]).ok()
     }
 
     /// Returns the key range that contains all rows of the keyspace.
-    pub fn all(&self) -> KeyRange {
+    pub fn keyspace_range(&self) -> KeyRange {
         KeyRange::of_prefix(&self.prefix)
     }
 
@@ -261,7 +261,7 @@ impl RowKeys {
     }
 
     /// Returns the key of the row that attaches `key` to `lease`.
-    pub fn attachment(&self, lease: i64, key: &[u8]) -> Bytes {
+    pub fn lease_attachment_key(&self, lease: i64, key: &[u8]) -> Bytes {
         self.key(b'j', &[lease as u64], key)
     }
 
@@ -271,7 +271,7 @@ impl RowKeys {
     }
 
     /// Returns the key range of the per-key rows for the client keys in `range`.
-    pub(crate) fn current_range(&self, range: &KeyRange) -> KeyRange {
+    pub(crate) fn current_value_range(&self, range: &KeyRange) -> KeyRange {
         let end = if range.end.is_empty() {
             KeyRange::of_prefix(&self.current_value_key(&[])).end
         } else {
@@ -281,23 +281,23 @@ impl RowKeys {
     }
 
     /// Returns the key of the log row that ends at `revision`.
-    pub fn log(&self, revision: i64) -> Bytes {
+    pub fn log_row_key(&self, revision: i64) -> Bytes {
         self.key(b'l', &[revision as u64], &[])
     }
 
     /// Returns the key of the head (metadata) row.
-    pub fn head(&self) -> Bytes {
+    pub fn head_row_key(&self) -> Bytes {
         self.key(b'm', &[], &[])
     }
 
     /// Returns the key of the row of the lease `id`.
-    pub fn lease(&self, id: i64) -> Bytes {
+    pub fn lease_key(&self, id: i64) -> Bytes {
         self.key(b'n', &[id as u64], &[])
     }
 
     /// Returns the key range of all lease attachments and per-key rows.
     pub(crate) fn data_range(&self) -> KeyRange {
-        KeyRange { start: self.prefix.to_vec(), end: self.log(0).into() }
+        KeyRange { start: self.prefix.to_vec(), end: self.log_row_key(0).into() }
     }
 
     /// Returns the key ranges of the log rows and of the [staged parts](LogRow::parts) of large commits.
@@ -306,26 +306,26 @@ impl RowKeys {
     }
 
     /// Returns the key range of all lease rows.
-    pub fn leases(&self) -> KeyRange {
+    pub fn lease_key_range(&self) -> KeyRange {
         KeyRange::of_prefix(&self.key(b'n', &[], &[]))
     }
 
     /// Returns the key of the *applier row*, which holds the id of the only sequencer (the task that orders a
     /// keyspace's writes) that may copy the log to the per-key rows.
-    pub fn applier(&self) -> Bytes {
+    pub fn applier_id_key(&self) -> Bytes {
         self.key(b'o', &[], &[])
     }
 
     /// Returns the key of the single row in which older releases stored the fencing token for applying the log. It is
     /// also the prefix of the keys of [`Self::fence_rows`], which replace it.
-    pub fn legacy_fence(&self) -> Bytes {
+    pub fn legacy_fencing_token_key(&self) -> Bytes {
         self.key(b'q', &[], &[])
     }
 
     /// Returns the keys of the *fence rows*, which hold the fencing token for applying the log to the per-key rows.
     /// There is one for each transaction that may run concurrently.
     pub fn fence_rows(&self) -> impl Iterator<Item = Bytes> {
-        (0..FENCE_ROWS).map(|lane| self.key(b'q', &[], &[lane]))
+        (0..FENCE_ROWS_PER_KEYSPACE).map(|lane| self.key(b'q', &[], &[lane]))
     }
 
     /// Returns the key of the [staged part](LogRow::parts) `number` of a commit attempt. `revision` and `commits` are
@@ -336,16 +336,16 @@ impl RowKeys {
 }
 
 /// Encodes `kv` as the value of its per-key row.
-pub fn current_value(kv: &KeyValue) -> Bytes {
+pub fn encode_key_row_value(kv: &KeyValue) -> Bytes {
     KeyValue { key: Bytes::new(), ..kv.clone() }.encode_to_vec().into()
 }
 
 /// Encodes the value of a lease row without a checkpoint.
-pub fn lease_value(id: i64, ttl: i64) -> Bytes {
+pub fn encode_lease_row_value(id: i64, ttl: i64) -> Bytes {
     LeaseRow { id, ttl, checkpoint: None }.encode_to_vec().into()
 }
 
 /// Encodes the value of a row that holds a single number, such as an id or a fencing token.
-pub(crate) fn number_value(number: u64) -> Bytes {
+pub(crate) fn encode_number_row_value(number: u64) -> Bytes {
     Bytes::copy_from_slice(&number.to_be_bytes())
 }

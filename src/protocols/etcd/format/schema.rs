@@ -8,7 +8,7 @@ pub(crate) struct Field {
     pub number: u32,
     /// The field's name in etcd's `.proto` files, which is also its JSON name.
     pub name: &'static str,
-    pub kind: Kind,
+    pub kind: ProtobufType,
     pub is_repeated: bool,
     /// The names of an enum field's values, indexed by number. Empty for other fields.
     pub enum_values: &'static [&'static str],
@@ -16,7 +16,7 @@ pub(crate) struct Field {
 
 /// The protobuf type of a field.
 #[derive(Clone, Copy)]
-pub(crate) enum Kind {
+pub(crate) enum ProtobufType {
     Signed,
     Unsigned,
     Enum,
@@ -29,7 +29,7 @@ pub(crate) enum Kind {
 
 /// Maps a Rust type to the protobuf type of a field.
 pub(crate) trait FieldType {
-    const KIND: Kind;
+    const KIND: ProtobufType;
     const IS_REPEATED: bool = false;
 }
 
@@ -39,11 +39,11 @@ macro_rules! scalars {
 scalars!(i64 => Signed, u64 => Unsigned, i32 => Enum, bool => Bool, Bytes => Bytes, String => Text);
 
 impl<T: FieldType> FieldType for Option<T> {
-    const KIND: Kind = T::KIND;
+    const KIND: ProtobufType = T::KIND;
 }
 
 impl<T: FieldType> FieldType for Vec<T> {
-    const KIND: Kind = T::KIND;
+    const KIND: ProtobufType = T::KIND;
     const IS_REPEATED: bool = true;
 }
 

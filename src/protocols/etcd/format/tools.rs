@@ -12,14 +12,14 @@ use super::rows::RowKeys;
 /// that row but on the tokens in its [fence rows](RowKeys::fence_rows), so those must be removed in the same
 /// transaction. Fence rows are also never restored from a backup, because an old token would let a delayed write from
 /// that time succeed.
-pub fn fence_appliers(mut program: Program) -> Program {
+pub fn fence_off_log_appliers(mut program: Program) -> Program {
     let mut lanes = Vec::new();
     for step in &mut program.then {
         let Step::Write(key, edit, _) = step else { continue };
         let Some(rows) = RowKeys::keyspace_of(key).map(RowKeys::for_keyspace) else { continue };
-        if *key == rows.applier() {
+        if *key == rows.applier_id_key() {
             lanes.extend(rows.fence_rows());
-        } else if key.starts_with(&rows.legacy_fence()) {
+        } else if key.starts_with(&rows.legacy_fencing_token_key()) {
             *edit = Edit::Remove;
         }
     }

@@ -9,9 +9,9 @@ use crate::format::{Cause, Error};
 pub(crate) struct Budget<'a> {
     host: &'a dyn Host,
     pool: Pool,
-    bytes: usize,
+    used_bytes: usize,
     bytes_max: usize,
-    reserved: usize,
+    reserved_bytes: usize,
     permits: Vec<Permit<'static>>,
 }
 
@@ -20,21 +20,21 @@ impl<'a> Budget<'a> {
     pub const UNCHARGED_BYTES: usize = 4 << 10;
 
     pub fn new(host: &'a dyn Host, pool: Pool, bytes_max: usize) -> Budget<'a> {
-        Budget { host, pool, bytes: 0, bytes_max, reserved: Self::UNCHARGED_BYTES, permits: Vec::new() }
+        Budget { host, pool, used_bytes: 0, bytes_max, reserved_bytes: Self::UNCHARGED_BYTES, permits: Vec::new() }
     }
 
     /// Charges `bytes` more. Fails if the total exceeds the budget's limit, or if the pool is exhausted.
     pub fn charge(&mut self, bytes: usize) -> Result<(), Error> {
-        self.bytes += bytes;
-        if self.bytes > self.bytes_max {
+        self.used_bytes += bytes;
+        if self.used_bytes > self.bytes_max {
             let reason = format_args!("the response exceeds {} bytes (limits.memory-max)", self.bytes_max);
             return Err(Error::exhausted(format_args!("{reason}; request fewer keys, or keys without values")));
         }
-        if self.bytes > self.reserved {
+        if self.used_bytes > self.reserved_bytes {
             // Reserve an extra eighth, to keep the number of permits small.
-            let more = (self.bytes + self.bytes / 8).min(self.bytes_max) - self.reserved;
+            let more = (self.used_bytes + self.used_bytes / 8).min(self.bytes_max) - self.reserved_bytes;
             self.permits.push(self.host.reserve_memory(self.pool, more).ok_or(Cause::NoMemory)?);
-            self.reserved += more;
+            self.reserved_bytes += more;
         }
         Ok(())
     }
@@ -46,7 +46,7 @@ impl<'a> Budget<'a> {
 
     /// Releases `bytes` for reuse by later calls of [`Self::charge`]. They stay charged to the pool.
     pub fn release(&mut self, bytes: usize) {
-        self.bytes -= bytes;
+        self.used_bytes -= bytes;
     }
 }
 

@@ -9,15 +9,15 @@ use matrixkv_base::{
 
 /// The maximum size in bytes of the events in one log row, of one page of a scan, and of one transaction that applies
 /// the log.
-const PART_BYTES: Threshold<usize> = threshold!("etcd-part-bytes", 2 << 20);
+const ROW_AND_PAGE_BYTES_MAX: Threshold<usize> = threshold!("etcd-part-bytes", 2 << 20);
 /// The maximum number of rows in one page of a scan.
-pub(crate) const PAGE_ROWS: Threshold<usize> = threshold!("etcd-page-rows", 1000);
+pub(crate) const SCAN_PAGE_ROWS_MAX: Threshold<usize> = threshold!("etcd-page-rows", 1000);
 /// The maximum size of the latest log rows that a node caches in memory, summed over all keyspaces.
 const LOG_TAIL_CACHE_BYTES: Threshold<usize> = threshold!("etcd-tail-bytes", 32 << 20);
 /// etcd's default limit for the size of a write request.
-pub const REQUEST_BYTES: usize = 3 << 19;
+pub const WRITE_REQUEST_BYTES_MAX: usize = 3 << 19;
 /// An upper bound for the size of an encoded event, excluding its keys and values.
-const EVENT_OVERHEAD: usize = 256;
+const EVENT_OVERHEAD_BYTES: usize = 256;
 /// A keyspace may have one lease for every this many bytes of `memory-max`.
 const MEMORY_PER_LEASE: usize = 4 << 10;
 
@@ -26,30 +26,30 @@ pub(crate) struct Limits {
     /// The time allowed for one request.
     pub request_timeout: Duration,
     /// The etcd version that is reported to clients.
-    pub version: String,
+    pub reported_etcd_version: String,
     /// This node's retention period for automatic compaction. Zero means that only clients compact.
     pub retention: Duration,
     /// Whether a write sequencer on this node persists lease checkpoints, which preserve the remaining TTL of long
     /// leases.
     pub lease_checkpoints: bool,
     /// The maximum length of a row key.
-    pub key_bytes: usize,
+    pub key_bytes_max: usize,
     /// The maximum size of a write request. It ensures that the write's event, which also holds the key's previous
     /// value, fits into one log row.
-    pub request_bytes: usize,
+    pub request_bytes_max: usize,
     /// The size limit in bytes for the events that are stored in one row, and for one page of a scan.
-    pub part_bytes: usize,
+    pub row_and_page_bytes_max: usize,
     /// The memory, in bytes, for caching the latest log rows of all keyspaces together.
-    pub tail_bytes: usize,
+    pub log_tail_cache_bytes: usize,
     /// The memory for the key caches of all keyspaces together.
-    pub cache_bytes: usize,
+    pub key_cache_bytes: usize,
     /// The number of log bytes that deletions may still write to a full disk between two compactions, for all keyspaces
     /// together.
     pub disk_reserve_bytes: usize,
     /// The maximum size of a read response, and of the events that one revision delivers to one watcher.
-    pub response_bytes: usize,
+    pub read_response_bytes_max: usize,
     /// The maximum size of a write response, which may have to be forwarded between nodes.
-    pub write_response_bytes: usize,
+    pub write_response_bytes_max: usize,
     /// The maximum number of leases per keyspace.
     pub leases_max: usize,
     /// The maximum number of watchers on the node. The same limit applies to streams.
@@ -64,27 +64,27 @@ impl Limits {
         let memory = limits.inbox_bytes_max().saturating_mul(8);
         Limits {
             request_timeout: limits.request_deadline,
-            version: config.etcd_version.clone(),
+            reported_etcd_version: config.etcd_version.clone(),
             retention: config.etcd_retention,
             lease_checkpoints: config.etcd_lease_checkpoints,
-            key_bytes: limits.key_bytes_max,
-            request_bytes: REQUEST_BYTES.min((row_bytes / 2).saturating_sub(EVENT_OVERHEAD)),
-            part_bytes: PART_BYTES.get().min(row_bytes / 2).min(memory / 64),
-            tail_bytes: LOG_TAIL_CACHE_BYTES.get().min(memory / 16),
-            cache_bytes: LOG_TAIL_CACHE_BYTES.get().min(memory / 32),
+            key_bytes_max: limits.key_bytes_max,
+            request_bytes_max: WRITE_REQUEST_BYTES_MAX.min((row_bytes / 2).saturating_sub(EVENT_OVERHEAD_BYTES)),
+            row_and_page_bytes_max: ROW_AND_PAGE_BYTES_MAX.get().min(row_bytes / 2).min(memory / 64),
+            log_tail_cache_bytes: LOG_TAIL_CACHE_BYTES.get().min(memory / 16),
+            key_cache_bytes: LOG_TAIL_CACHE_BYTES.get().min(memory / 32),
             // On a full disk, let deletions use a sixteenth of `limits.disk-reserve`. Even with their copies in the
             // raft log and the WAL, they then use well below half of the disk reserve. Once half is used, even an etcd
             // compaction would be rejected.
             disk_reserve_bytes: usize::try_from(limits.disk_reserve / 16).unwrap_or(usize::MAX),
-            response_bytes: limits.bodies_bytes_max(),
-            write_response_bytes: limits.bodies_bytes_max().min(limits.queue_bytes_max() as usize / 2),
+            read_response_bytes_max: limits.request_bodies_bytes_max(),
+            write_response_bytes_max: limits.request_bodies_bytes_max().min(limits.send_queue_bytes_max() as usize / 2),
             leases_max: memory / MEMORY_PER_LEASE,
             watchers_max: limits.watchers_max,
         }
     }
 
     /// Returns the maximum size of any client message. A larger message is rejected without being read.
-    pub fn message_bytes(&self) -> usize {
-        REQUEST_BYTES + (512 << 10)
+    pub fn message_bytes_max(&self) -> usize {
+        WRITE_REQUEST_BYTES_MAX + (512 << 10)
     }
 }

@@ -13,11 +13,11 @@ use matrixkv_base::types::Instant;
 
 pub(crate) use self::{
     budget::{Budget, attach_permit},
-    limits::{Limits, PAGE_ROWS},
+    limits::{Limits, SCAN_PAGE_ROWS_MAX},
 };
 pub use self::{
-    limits::REQUEST_BYTES,
-    storage::{Freshness, RowPage, Scan, ScanQueue, SpacePolicy, StaleRead, Storage},
+    limits::WRITE_REQUEST_BYTES_MAX,
+    storage::{Freshness, RowPage, Scan, ScanQueue, DiskSpacePolicy, StaleRead, Storage},
 };
 use crate::format::Error;
 
@@ -59,10 +59,10 @@ pub trait Host: Send + Sync + 'static {
     /// Returns a number that increases with each restore of the cluster from volume snapshots, or zero if there was
     /// none. A node may learn of a restore only by contacting a shard, so the number is reliable only after it has read
     /// a row.
-    fn restore_number(&self) -> u64;
+    fn restore_generation(&self) -> u64;
     /// Returns how many times a recovery from quorum loss has rolled back the row `key`, as of this node's last access
     /// to its shard. Returns `None` if the shard's route is unknown.
-    fn recovery_count(&self, key: &[u8]) -> Option<u64>;
+    fn quorum_loss_recovery_count(&self, key: &[u8]) -> Option<u64>;
     /// Returns whether the layer's key range is reserved. Until it is, keys in that range belong to other clients.
     fn is_key_range_reserved(&self) -> Pending<'_, bool>;
     /// Reserves the layer's key range permanently. Fails if the cluster version is too old, or if the range contains
@@ -70,7 +70,7 @@ pub trait Host: Send + Sync + 'static {
     fn reserve_etcd_key_range(&self) -> Pending<'_, ()>;
     /// Returns the ids of the nodes whose full disks block writes to a shard of the layer, based on their last
     /// heartbeats.
-    fn full_nodes(&self) -> Vec<u64>;
+    fn nodes_with_full_disk(&self) -> Vec<u64>;
 
     /// Returns the cluster id and this node's id.
     fn cluster_and_node_id(&self) -> (u64, u64);
@@ -103,7 +103,7 @@ pub struct Node {
     /// that yet.
     pub url: Option<String>,
     /// The node's `auto-compaction-retention`, if it has an etcd port and has announced the setting.
-    pub retention: Option<Duration>,
+    pub auto_compaction_retention: Option<Duration>,
 }
 
 /// One of the memory pools into which `memory-max` is divided.

@@ -34,22 +34,22 @@ pub struct Scan {
 pub enum ScanQueue {
     /// The scan bypasses the queues. Used to read the keyspace head (metadata) row, which every request needs and which
     /// is usually cheap.
-    Bypass,
+    Unqueued,
     /// The queue for the node's background work, such as committing and applying writes.
     Background,
     /// The queue for the clients of the keyspace with the given number.
-    Clients(u64),
+    KeyspaceClients(u64),
 }
 
 impl Scan {
     /// Returns a scan for keys and values, in the queue for the node's own work.
-    pub(crate) fn values(range: KeyRange, rows_max: usize, bytes_max: usize) -> Scan {
+    pub(crate) fn with_values(range: KeyRange, rows_max: usize, bytes_max: usize) -> Scan {
         Scan { range, detail: ScanDetail::Values, rows_max, bytes_max, queue: ScanQueue::Background }
     }
 
     /// Returns a scan for keys only, in the queue for the node's own work.
     pub(crate) fn keys(range: KeyRange, rows_max: usize, bytes_max: usize) -> Scan {
-        Scan { detail: ScanDetail::Keys, ..Scan::values(range, rows_max, bytes_max) }
+        Scan { detail: ScanDetail::Keys, ..Scan::with_values(range, rows_max, bytes_max) }
     }
 
     pub(crate) fn in_queue(self, queue: ScanQueue) -> Scan {
@@ -74,7 +74,7 @@ pub trait Storage: Send + Sync + 'static {
     /// Returns the number of rows in `range`.
     fn count(&self, range: KeyRange) -> Pending<'_, u64>;
     /// Runs a transaction. Fails with [`crate::Cause::NoSpace`] if the disk space that `space` allows is used up.
-    fn transact(&self, program: Program, space: SpacePolicy) -> Pending<'_, ProgramResult>;
+    fn transact(&self, program: Program, space: DiskSpacePolicy) -> Pending<'_, ProgramResult>;
     /// Groups the sorted `rows` by shard, using this node's cached routes. Returns one range of indexes for each shard.
     fn group_by_shard(&self, rows: &[(Bytes, Edit)]) -> Vec<Range<usize>>;
 }
@@ -82,9 +82,9 @@ pub trait Storage: Send + Sync + 'static {
 /// The disk space that a transaction may use. A transaction that only removes rows may always use the space that
 /// `limits.disk-reserve` holds back.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum SpacePolicy {
+pub enum DiskSpacePolicy {
     /// Only the free space beyond `limits.disk-reserve`.
-    OutsideReserve,
+    MayNotUseReserve,
     /// The free space and half of `limits.disk-reserve`. Used for writes that eventually free space: deletions, and
     /// everything that a compaction depends on.
     MayUseReserve,

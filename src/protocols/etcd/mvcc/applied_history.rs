@@ -16,7 +16,7 @@ use crate::host::Freshness;
 
 /// The maximum difference between the oldest and the newest revision in an `AppliedHistory`. A read replays the
 /// keyspace's log from one of these revisions, so this bounds the cost of a read.
-const REVISIONS_MAX: i64 = 2048;
+const REVISION_SPAN_MAX: i64 = 2048;
 
 /// The recent applied revisions of a keyspace, each with the time at which this node first saw it. Both are ascending.
 #[derive(Default)]
@@ -25,32 +25,32 @@ pub(super) struct AppliedHistory(VecDeque<(Instant, i64)>);
 /// What a read may assume about the rows on the local replica, which can be stale: if the replica satisfies
 /// `freshness`, its rows reflect at least the revision `oldest`. Captured when the read starts.
 #[derive(Clone, Copy)]
-pub(super) struct AppliedSpan {
+pub(super) struct StaleReadBounds {
     /// How recently the local replica must have served a linearizable read.
     pub freshness: Freshness,
     /// The oldest applied revision of the keyspace that a read may assume for rows from the local replica. This node
     /// saw that revision at the time [`Freshness::last_read_required_after`].
-    pub oldest_revision: i64,
+    pub oldest_applied_revision: i64,
 }
 
 impl AppliedHistory {
     /// Records `applied`, the keyspace's latest applied revision, and drops entries that are too old or lie before
     /// `log_start`. The node has cached only the log after `log_start`.
-    pub fn add(&mut self, applied: i64, log_start: i64, now: Instant) {
+    pub fn record_applied_revision(&mut self, applied: i64, log_start: i64, now: Instant) {
         if self.0.back().is_none_or(|(_, newest)| *newest < applied) {
             self.0.push_back((now, applied));
         }
-        let oldest = log_start.max(applied - REVISIONS_MAX).min(applied);
+        let oldest = log_start.max(applied - REVISION_SPAN_MAX).min(applied);
         while self.0.pop_front_if(|(_, first)| *first < oldest).is_some() {}
     }
 
     /// Returns the range of applied revisions that a new read may use, or `None` before the first head (the keyspace's
     /// metadata row) has been read.
-    pub fn span(&self) -> Option<AppliedSpan> {
+    pub fn stale_read_bounds(&self) -> Option<StaleReadBounds> {
         let (required, oldest) = *self.0.front()?;
-        Some(AppliedSpan {
-            freshness: Freshness { last_read_required_after: required, preferred: self.0.back()?.0 },
-            oldest_revision: oldest,
+        Some(StaleReadBounds {
+            freshness: Freshness { last_read_required_after: required, last_read_preferred_after: self.0.back()?.0 },
+            oldest_applied_revision: oldest,
         })
     }
 

@@ -20,7 +20,7 @@ const TRUNCATED_KEY_BOUND_BYTES: usize = 64;
 pub(crate) struct LogBatch {
     pub row: LogRow,
     /// The indexes of the row's events, sorted by key and then by log order.
-    by_key: Vec<u32>,
+    event_indexes_by_key: Vec<u32>,
     /// The approximate memory usage, in bytes.
     pub bytes: usize,
 }
@@ -33,7 +33,7 @@ impl LogBatch {
         let mut by_key = Vec::from_iter(0..row.events.len() as u32);
         by_key.sort_by_key(|index| &row.events[*index as usize].key_value().key);
         let bytes = encoded + size_of::<LogBatch>() + row.events.capacity() * size_of::<Event>();
-        Ok(Arc::new(LogBatch { row, by_key, bytes }))
+        Ok(Arc::new(LogBatch { row, event_indexes_by_key: by_key, bytes }))
     }
 
     fn event(&self, index: u32) -> &Event {
@@ -41,8 +41,8 @@ impl LogBatch {
     }
 
     pub(super) fn indexes_in(&self, range: &KeyRange) -> &[u32] {
-        let first = self.by_key.partition_point(|index| self.event(*index).key_value().key < range.start);
-        let rest = &self.by_key[first..];
+        let first = self.event_indexes_by_key.partition_point(|index| self.event(*index).key_value().key < range.start);
+        let rest = &self.event_indexes_by_key[first..];
         let is_inside = |index: &u32| range.end.is_empty() || self.event(*index).key_value().key < range.end;
         if rest.first().is_some_and(is_inside) { &rest[..rest.partition_point(is_inside)] } else { &[] }
     }
@@ -69,13 +69,13 @@ impl LogBatch {
 
     /// Returns key ranges that together cover all events, including those stored in separate [part
     /// rows](LogRow::parts).
-    pub fn ranges(&self) -> impl Iterator<Item = KeyRange> {
+    pub fn changed_key_ranges(&self) -> impl Iterator<Item = KeyRange> {
         let of_parts = self.row.parts.iter().map(|part| KeyRange { start: part.start.clone(), end: part.end.clone() });
         self.row.events.iter().map(|event| KeyRange::of_key(&event.key_value().key)).chain(of_parts)
     }
 
     /// Returns the numbers of the [part rows](LogRow::parts) that may have events in `range`.
-    pub fn parts_in(&self, range: &KeyRange) -> Vec<usize> {
+    pub fn staged_parts_overlapping(&self, range: &KeyRange) -> Vec<usize> {
         let overlaps =
             |part: &PartBounds| range.overlaps(&KeyRange { start: part.start.clone(), end: part.end.clone() });
         self.row.parts.iter().enumerate().filter(|(_, part)| overlaps(part)).map(|(number, _)| number).collect()

@@ -13,7 +13,7 @@ use super::batch::LogBatch;
 use crate::format::proto::KeyValue;
 
 /// The memory of an entry in addition to its key and value: its share of the B-tree, and the allocation headers.
-const ENTRY_OVERHEAD: usize = 256;
+const ENTRY_OVERHEAD_BYTES: usize = 256;
 /// An entry may take at most the cache size divided by this number, so that one large value cannot evict all others.
 const CACHE_TO_ENTRY_SIZE_RATIO: usize = 8;
 
@@ -27,7 +27,7 @@ pub(crate) struct KeyCache {
 }
 
 fn bytes_of(kv: &KeyValue) -> usize {
-    kv.key.len() + kv.value.len() + ENTRY_OVERHEAD
+    kv.key.len() + kv.value.len() + ENTRY_OVERHEAD_BYTES
 }
 
 impl KeyCache {

@@ -16,21 +16,21 @@ use super::{
 use crate::format::rows::Head;
 
 /// How long the cache of older log rows is kept after its last use.
-const HISTORY_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+const HISTORY_CACHE_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The cached head (metadata row) of a keyspace, and the caches that depend on it.
 #[derive(Default)]
 pub(super) struct CachedState {
     /// The latest value of the keyspace's head (metadata) row that this node has seen, or `None` before the first read.
     head: Option<Head>,
-    pub tail: LogTail,
+    pub log_tail: LogTail,
     /// The keyspace's recent applied revisions, with the times at which this node saw them. They determine how stale a
     /// read from the local replica may be.
     pub applied_history: AppliedHistory,
     pub history: HistoryCache,
     pub overlays: OverlayCache,
     /// The time at which the head (the keyspace's metadata row) was last read or committed.
-    confirmed_at: Instant,
+    head_confirmed_at: Instant,
     /// The time of the first attempt to read the head (the keyspace's metadata row) since the last successful one.
     /// `None` if no attempt has begun since.
     pending_read_since: Option<Instant>,
@@ -38,7 +38,7 @@ pub(super) struct CachedState {
 
 /// How a newly read head (the keyspace's metadata row) relates to the cached one.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Lineage {
+pub(super) enum CommitHistoryRelation {
     /// The head (the keyspace's metadata row) belongs to the same commit history, though it may be older than the
     /// cached one.
     SameHistory,
@@ -52,19 +52,19 @@ pub(super) enum Lineage {
 
 impl CachedState {
     pub fn new(now: Instant) -> CachedState {
-        CachedState { confirmed_at: now, ..CachedState::default() }
+        CachedState { head_confirmed_at: now, ..CachedState::default() }
     }
 
     pub fn head(&self) -> Option<&Head> {
         self.head.as_ref()
     }
 
-    pub fn confirmed_at(&self) -> Instant {
-        self.confirmed_at
+    pub fn head_confirmed_at(&self) -> Instant {
+        self.head_confirmed_at
     }
 
     fn mark_up_to_date(&mut self, now: Instant) {
-        self.confirmed_at = now;
+        self.head_confirmed_at = now;
         self.pending_read_since = None;
     }
 
@@ -85,10 +85,10 @@ impl CachedState {
 
     /// Determines whether a newly read `head` (the keyspace's metadata row) continues the cached history, starts a new
     /// one, or is outdated. `before` is the head that was cached when the read of `head` began.
-    pub fn relation_to_cached_head(&self, before: Option<&Head>, head: &Head) -> Lineage {
+    pub fn relation_to_cached_head(&self, before: Option<&Head>, head: &Head) -> CommitHistoryRelation {
         let generation = |head: Option<&Head>| head.map(|head| head.generation);
         if generation(self.head()) != generation(before) {
-            return Lineage::Outdated;
+            return CommitHistoryRelation::Outdated;
         }
         let follows =
             before.is_some_and(|before| before.generation == head.generation && before.commits <= head.commits);
@@ -98,43 +98,43 @@ impl CachedState {
         // subscriptions would stay at a revision beyond the keyspace's, and its watch streams would spin instead of
         // sleeping.
         if follows && !self.head().is_some_and(|cached| cached.contradicts(head)) {
-            Lineage::SameHistory
+            CommitHistoryRelation::SameHistory
         } else {
-            Lineage::NewHistory
+            CommitHistoryRelation::NewHistory
         }
     }
 
     /// Discards all cached state and starts over at `head`, which begins a new commit history.
     pub fn reset(&mut self, head: &Head, now: Instant) {
         self.head = Some(head.clone());
-        self.tail = LogTail::starting_after(head.applied);
+        self.log_tail = LogTail::starting_after(head.applied);
         self.applied_history = AppliedHistory::default();
-        self.applied_history.add(head.applied, self.tail.start(), now);
+        self.applied_history.record_applied_revision(head.applied, self.log_tail.start_revision(), now);
         self.clear_history();
         self.mark_up_to_date(now);
     }
 
     /// Updates the cache with a head (the keyspace's metadata row) from the same commit history, and with the log rows
     /// that were read with it.
-    pub fn advance(&mut self, head: &Head, batches: Vec<Arc<LogBatch>>, size: TailLimits, now: Instant) {
+    pub fn apply_head_and_log(&mut self, head: &Head, batches: Vec<Arc<LogBatch>>, size: TailLimits, now: Instant) {
         let cached = self.head.as_mut().expect("the first head is stored by reset, before any advance");
         if cached.commits < head.commits {
             invariant!(cached.revision <= head.revision, "the keyspace's revision decreased from {}", cached.revision);
             *cached = head.clone();
         }
-        batches.into_iter().for_each(|batch| self.tail.push(batch, size));
+        batches.into_iter().for_each(|batch| self.log_tail.push(batch, size));
         // If the cached log ends before the applied revision, replace it with an empty cache that starts after that
         // revision. Reads of the latest revision need no earlier log rows.
-        if self.tail.end < head.applied {
-            self.tail = LogTail::starting_after(head.applied);
+        if self.log_tail.last_revision < head.applied {
+            self.log_tail = LogTail::starting_after(head.applied);
         }
-        self.applied_history.add(cached.applied, self.tail.start(), now);
+        self.applied_history.record_applied_revision(cached.applied, self.log_tail.start_revision(), now);
         self.mark_up_to_date(now);
     }
 
     /// Frees the cache of older log rows if no reader has used it recently.
     pub fn evict_unused_history(&mut self, now: Instant) {
-        if now.since(self.history.used_at) > HISTORY_IDLE_TIMEOUT {
+        if now.since(self.history.used_at) > HISTORY_CACHE_IDLE_TIMEOUT {
             self.clear_history();
         }
     }

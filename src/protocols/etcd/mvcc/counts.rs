@@ -12,11 +12,11 @@ use matrixkv_base::types::KeyRange;
 const CACHED_KEY_COUNTS_MAX: usize = 64;
 
 #[derive(Default)]
-pub(crate) struct CountCache(Mutex<VecDeque<RangeCount>>);
+pub(crate) struct CountCache(Mutex<VecDeque<RangeKeyCount>>);
 
 /// The number of keys that a range had at one revision.
 #[derive(Clone)]
-pub(crate) struct RangeCount {
+pub(crate) struct RangeKeyCount {
     /// The keyspace's generation and the revision at which the keys were counted.
     pub generation_and_revision: (u64, i64),
     pub range: KeyRange,
@@ -24,20 +24,20 @@ pub(crate) struct RangeCount {
 }
 
 impl CountCache {
-    fn lock(&self) -> MutexGuard<'_, VecDeque<RangeCount>> {
+    fn lock(&self) -> MutexGuard<'_, VecDeque<RangeKeyCount>> {
         self.0.lock().expect("lock poisoned")
     }
 
     /// Returns the cached count of the smallest range that has the same end as `range` and the same or an earlier
     /// start.
-    pub fn nearest(&self, version: (u64, i64), range: &KeyRange) -> Option<RangeCount> {
-        let fits = |count: &&RangeCount| {
+    pub fn smallest_enclosing_count(&self, version: (u64, i64), range: &KeyRange) -> Option<RangeKeyCount> {
+        let fits = |count: &&RangeKeyCount| {
             count.generation_and_revision == version && count.range.end == range.end && count.range.start <= range.start
         };
         self.lock().iter().filter(fits).max_by_key(|count| &count.range.start).cloned()
     }
 
-    pub fn add(&self, count: RangeCount) {
+    pub fn add(&self, count: RangeKeyCount) {
         let mut counts = self.lock();
         counts.truncate(CACHED_KEY_COUNTS_MAX - 1);
         counts.push_front(count);

@@ -10,7 +10,7 @@ use prost::Message;
 
 use super::{
     overlay::Changes,
-    page::{Page, PageSpec},
+    page::{KeyValuePage, PageSpec},
     view::View,
 };
 use crate::format::{
@@ -28,11 +28,11 @@ pub(crate) struct Draft<'a> {
     /// The number of uncommitted revisions that are complete, which excludes one that is still in progress.
     completed_revision_count: i64,
     /// Whether the next revision is in progress, that is, already has an event.
-    is_revision_open: bool,
+    is_revision_in_progress: bool,
     /// The contents of the keys that were changed or prefetched. They take precedence over `deleted`.
     changed_or_prefetched_keys: Changes,
     /// The key ranges that uncommitted requests have deleted.
-    deleted: Vec<KeyRange>,
+    deleted_ranges: Vec<KeyRange>,
     /// The draft's events that are still in memory. They come after the events already written to the rows in `parts`.
     events: Vec<Event>,
     event_bytes: usize,
@@ -40,7 +40,7 @@ pub(crate) struct Draft<'a> {
     /// not fit into one log row.
     staged_part_bounds: Vec<PartBounds>,
     /// The number of concurrent reads that the next [`Self::get_batch`] starts.
-    concurrent_reads: usize,
+    read_concurrency: usize,
 }
 
 impl<'a> Draft<'a> {
@@ -49,51 +49,51 @@ impl<'a> Draft<'a> {
         Draft {
             view,
             completed_revision_count: 0,
-            is_revision_open: false,
+            is_revision_in_progress: false,
             changed_or_prefetched_keys: overrides,
-            deleted,
+            deleted_ranges: deleted,
             events,
             event_bytes: 0,
             staged_part_bounds: parts,
-            concurrent_reads: CONCURRENT_READS_MAX,
+            read_concurrency: CONCURRENT_READS_MAX,
         }
     }
 
     /// Returns the revision that reads of the draft see, counting a revision that is still in progress.
     pub async fn revision(&self) -> Result<i64, Error> {
-        Ok(self.view.head().await?.revision + self.completed_revision_count + i64::from(self.is_revision_open))
+        Ok(self.view.head().await?.revision + self.completed_revision_count + i64::from(self.is_revision_in_progress))
     }
 
     /// Returns whether the request being evaluated has already made a change. If that request then fails, all
     /// uncommitted changes must be discarded.
-    pub fn is_revision_open(&self) -> bool {
-        self.is_revision_open
+    pub fn is_revision_in_progress(&self) -> bool {
+        self.is_revision_in_progress
     }
 
     /// Completes the current revision, if it has events, so that the next change starts a new one.
     pub fn end_revision(&mut self) {
-        self.completed_revision_count += i64::from(mem::take(&mut self.is_revision_open));
+        self.completed_revision_count += i64::from(mem::take(&mut self.is_revision_in_progress));
     }
 
-    pub fn has_revisions(&self) -> bool {
+    pub fn has_completed_revisions(&self) -> bool {
         self.completed_revision_count > 0
     }
 
     /// Returns whether the draft has outgrown one log row, and so may have written some of its events to storage in
     /// separate [part rows](LogRow::parts).
-    pub fn has_staged_part_rows(&self) -> bool {
+    pub fn has_staged_parts(&self) -> bool {
         !self.staged_part_bounds.is_empty()
     }
 
     /// Returns whether further requests must wait for the next commit. The threshold leaves enough room that the events
     /// of one more ordinary request still fit into the commit's log row.
     pub fn is_full(&self) -> bool {
-        self.has_staged_part_rows() || self.event_bytes > self.view.cache.limits().part_bytes / 2
+        self.has_staged_parts() || self.event_bytes > self.view.cache.limits().row_and_page_bytes_max / 2
     }
 
     /// Converts the draft into a log row, or returns `None` if it has no revisions.
-    pub async fn into_row(self) -> Result<Option<LogRow>, Error> {
-        assert!(!self.is_revision_open, "cannot commit while a revision is in progress");
+    pub async fn into_log_row(self) -> Result<Option<LogRow>, Error> {
+        assert!(!self.is_revision_in_progress, "cannot commit while a revision is in progress");
         let (after, commits) = self.view.head().await.map(|head| (head.revision, head.commits))?;
         let Draft { completed_revision_count: revisions, events, staged_part_bounds: parts, .. } = self;
         Ok((revisions > 0).then_some(LogRow { after, last: after + revisions, events, parts, commits }))
@@ -108,16 +108,16 @@ impl<'a> Draft<'a> {
     }
 
     fn is_deleted(&self, key: &[u8]) -> bool {
-        self.deleted.iter().any(|range| range.contains(key))
+        self.deleted_ranges.iter().any(|range| range.contains(key))
     }
 
     /// Reads a prefix of `keys` concurrently and returns their contents. Reads at least one key, and stops once the
     /// values fill a page.
     pub(super) async fn get_batch(&mut self, keys: &[Bytes]) -> Result<Vec<Option<KeyValue>>, Error> {
-        let mut reads = FuturesOrdered::from_iter(keys.iter().take(self.concurrent_reads).map(|key| self.get(key)));
+        let mut reads = FuturesOrdered::from_iter(keys.iter().take(self.read_concurrency).map(|key| self.get(key)));
         let mut found = Vec::new();
         let mut bytes = 0;
-        while bytes <= self.view.cache.limits().part_bytes
+        while bytes <= self.view.cache.limits().row_and_page_bytes_max
             && let Some(kv) = reads.try_next().await?
         {
             bytes += kv.as_ref().map_or(0, |kv| kv.value.len());
@@ -125,9 +125,9 @@ impl<'a> Draft<'a> {
         }
         // Adapt the concurrency. If the page filled up before all reads were used, the others were wasted, so start
         // fewer next time. Otherwise start twice as many.
-        let concurrent_reads = if reads.is_empty() { 2 * self.concurrent_reads } else { found.len() };
+        let concurrent_reads = if reads.is_empty() { 2 * self.read_concurrency } else { found.len() };
         drop(reads);
-        self.concurrent_reads = concurrent_reads.min(CONCURRENT_READS_MAX);
+        self.read_concurrency = concurrent_reads.min(CONCURRENT_READS_MAX);
         Ok(found)
     }
 
@@ -135,7 +135,7 @@ impl<'a> Draft<'a> {
     pub async fn prefetch(&mut self, keys: BTreeSet<Bytes>) -> Result<(), Error> {
         let mut keys = &Vec::from_iter(keys)[..];
         let mut bytes = 0;
-        while !keys.is_empty() && bytes <= self.view.cache.limits().part_bytes {
+        while !keys.is_empty() && bytes <= self.view.cache.limits().row_and_page_bytes_max {
             let found = self.get_batch(keys).await?;
             bytes += found.iter().flatten().map(|kv| kv.value.len()).sum::<usize>();
             let (read, rest) = keys.split_at(found.len());
@@ -147,14 +147,14 @@ impl<'a> Draft<'a> {
 
     /// Returns the first page of `range` at the committed `revision`. If that is `None`, the page includes the draft's
     /// changes.
-    pub async fn page(&self, range: &KeyRange, spec: PageSpec, revision: Option<i64>) -> Result<Page, Error> {
-        if revision.is_none() && matches!(spec, PageSpec::Key) {
-            return Ok(Page { kvs: Vec::from_iter(self.get(&range.start).await?), next: None });
+    pub async fn page(&self, range: &KeyRange, spec: PageSpec, revision: Option<i64>) -> Result<KeyValuePage, Error> {
+        if revision.is_none() && matches!(spec, PageSpec::SingleKey) {
+            return Ok(KeyValuePage { kvs: Vec::from_iter(self.get(&range.start).await?), next_page_start: None });
         }
         let mut page = self.view.page(range, spec, revision).await?;
         if revision.is_none() {
             page.kvs.retain(|kv| !self.is_deleted(&kv.key));
-            let end = page.next.as_deref().unwrap_or(&range.end);
+            let end = page.next_page_start.as_deref().unwrap_or(&range.end);
             let end = if end.is_empty() { Bound::Unbounded } else { Bound::Excluded(end) };
             let known = self.changed_or_prefetched_keys.range::<[u8], _>((Bound::Included(&range.start[..]), end));
             let changes = known.map(|(key, kv)| (key.clone(), kv.clone())).collect();
@@ -165,7 +165,7 @@ impl<'a> Draft<'a> {
 
     /// Sets the value and the lease of `key`. `before` must be the result of [`Self::get`] for that key.
     pub async fn put(&mut self, key: Bytes, value: Bytes, lease: i64, before: Option<KeyValue>) -> Result<(), Error> {
-        self.is_revision_open = true;
+        self.is_revision_in_progress = true;
         let mod_revision = self.revision().await?;
         let (create_revision, version) =
             before.as_ref().map_or((mod_revision, 0), |kv| (kv.create_revision, kv.version));
@@ -184,7 +184,7 @@ impl<'a> Draft<'a> {
     ) -> Result<(), Error> {
         let mut rest = Some(range.clone());
         while let Some(part) = rest {
-            let Page { kvs, next } = self.page(&part, spec, None).await?;
+            let KeyValuePage { kvs, next_page_start: next } = self.page(&part, spec, None).await?;
             for kv in kvs {
                 visit(&kv)?;
                 if let Some(known) = self.changed_or_prefetched_keys.get_mut(&kv.key) {
@@ -194,7 +194,7 @@ impl<'a> Draft<'a> {
             }
             rest = next.map(|start| KeyRange { start, end: part.end });
         }
-        self.deleted.push(range.clone());
+        self.deleted_ranges.push(range.clone());
         Ok(())
     }
 
@@ -202,14 +202,14 @@ impl<'a> Draft<'a> {
     pub async fn delete_leased(&mut self, kv: KeyValue) -> Result<(), Error> {
         // Record the deletion for later requests of the same commit. Skip that once the commit has outgrown one log
         // row, because it then accepts no further request that could read the key.
-        if !self.has_staged_part_rows() {
+        if !self.has_staged_parts() {
             self.changed_or_prefetched_keys.insert(kv.key.clone(), None);
         }
         self.push_deletion(kv).await
     }
 
     async fn push_deletion(&mut self, before: KeyValue) -> Result<(), Error> {
-        self.is_revision_open = true;
+        self.is_revision_in_progress = true;
         let kv = KeyValue { key: before.key.clone(), mod_revision: self.revision().await?, ..KeyValue::default() };
         self.push(Event { kind: DELETE, kv: Some(kv), prev_kv: Some(before) }).await
     }
@@ -217,8 +217,8 @@ impl<'a> Draft<'a> {
     async fn push(&mut self, event: Event) -> Result<(), Error> {
         assert!(self.view.is_for_sequencer(), "cannot write through a read-only view");
         let bytes = prost::encoding::message::encoded_len(3, &event);
-        if !self.events.is_empty() && self.event_bytes + bytes > self.view.cache.limits().part_bytes {
-            Box::pin(self.stage_part()).await?;
+        if !self.events.is_empty() && self.event_bytes + bytes > self.view.cache.limits().row_and_page_bytes_max {
+            Box::pin(self.stage_events_as_part()).await?;
         }
         self.event_bytes += bytes;
         self.events.push(event);
@@ -227,11 +227,11 @@ impl<'a> Draft<'a> {
 
     /// Writes the buffered events of a large commit to a separate *part* row, ahead of the commit. Readers ignore that
     /// row until a committed log row refers to it.
-    async fn stage_part(&mut self) -> Result<(), Error> {
+    async fn stage_events_as_part(&mut self) -> Result<(), Error> {
         probe!(Etcd, "a large etcd revision is staged in parts");
         let cache = self.view.cache;
         let head = self.view.head().await?;
-        let key = cache.rows.staged_part_key(head.revision, head.commits, self.staged_part_bounds.len());
+        let key = cache.row_keys.staged_part_key(head.revision, head.commits, self.staged_part_bounds.len());
         self.staged_part_bounds.push(PartBounds::from_events(&self.events));
         self.event_bytes = 0;
         let part = LogRow { events: mem::take(&mut self.events), ..LogRow::default() };

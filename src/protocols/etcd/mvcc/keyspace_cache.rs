@@ -12,7 +12,7 @@ use bytes::Bytes;
 use matrixkv_base::{
     probe::probe,
     types::{Instant, KeyRange},
-    wire::{Edit, Program, Step, Test, Ttl},
+    wire::{Edit, Program, Step, KeyCondition, Ttl},
 };
 use prost::Message;
 use tokio::sync::{Mutex as AsyncMutex, Notify};
@@ -20,7 +20,7 @@ use tokio::sync::{Mutex as AsyncMutex, Notify};
 use super::{
     applied_history::AppliedHistory,
     batch::LogBatch,
-    cached_state::{CachedState, Lineage},
+    cached_state::{CachedState, CommitHistoryRelation},
     counts::CountCache,
     log::TailLimits,
     overlay::OverlayCache,
@@ -34,21 +34,21 @@ use crate::{
         Cause, Error,
         call::{Call, Command, Reply},
         proto::{Event, KeyValue},
-        rows::{Head, RowKeys, number_value},
+        rows::{Head, RowKeys, encode_number_row_value},
     },
-    host::{Host, Limits, PAGE_ROWS, Scan, ScanQueue, SpacePolicy, Storage},
+    host::{Host, Limits, SCAN_PAGE_ROWS_MAX, Scan, ScanQueue, DiskSpacePolicy, Storage},
 };
 
 /// The maximum number of log pages that one [`KeyspaceCache::sync_head`] reads. Readers fetch the remaining rows on
 /// demand.
-const SYNC_PAGES_MAX: usize = 8;
+const LOG_PAGES_PER_REFRESH_MAX: usize = 8;
 
 /// A node's cache of one keyspace: its head (metadata) row, recent log rows and recently used keys. [`Self::sync_head`]
 /// refreshes the cache from the cluster.
 pub(crate) struct KeyspaceCache {
-    pub shared: Arc<SharedResources>,
-    pub name: String,
-    pub rows: RowKeys,
+    pub shared_resources: Arc<SharedResources>,
+    pub keyspace_name: String,
+    pub row_keys: RowKeys,
     state: Mutex<CachedState>,
     /// Notified when this node learns of a later revision of the keyspace, or that its contents were replaced.
     revision_advanced: Notify,
@@ -57,7 +57,7 @@ pub(crate) struct KeyspaceCache {
     /// [`Self::sync_head`].
     last_head_read: AsyncMutex<(u64, Result<Head, Error>)>,
     subscriptions: Subscriptions,
-    counts: CountCache,
+    key_count_cache: CountCache,
     read_queues: ReadQueues,
 }
 
@@ -65,21 +65,21 @@ impl KeyspaceCache {
     pub fn new(shared: Arc<SharedResources>, name: &str) -> KeyspaceCache {
         let number = shared.add_keyspace();
         KeyspaceCache {
-            name: name.to_owned(),
-            rows: RowKeys::for_keyspace(name),
+            keyspace_name: name.to_owned(),
+            row_keys: RowKeys::for_keyspace(name),
             state: Mutex::new(CachedState::new(shared.host.now())),
             revision_advanced: Notify::new(),
             head_reads_started: AtomicU64::new(0),
             last_head_read: AsyncMutex::new((0, Ok(Head::empty()))),
             subscriptions: Subscriptions::default(),
-            counts: CountCache::default(),
+            key_count_cache: CountCache::default(),
             read_queues: ReadQueues::new(shared.clone(), number),
-            shared,
+            shared_resources: shared,
         }
     }
 
     pub fn storage(&self) -> &dyn Storage {
-        &*self.shared.storage
+        &*self.shared_resources.storage
     }
 
     pub fn subscriptions(&self) -> &Subscriptions {
@@ -95,16 +95,16 @@ impl KeyspaceCache {
         work(&self.lock().applied_history)
     }
 
-    pub(super) fn counts(&self) -> &CountCache {
-        &self.counts
+    pub(super) fn key_count_cache(&self) -> &CountCache {
+        &self.key_count_cache
     }
 
     pub fn host(&self) -> &dyn Host {
-        &*self.shared.host
+        &*self.shared_resources.host
     }
 
     pub fn limits(&self) -> &Limits {
-        &self.shared.limits
+        &self.shared_resources.limits
     }
 
     fn lock(&self) -> MutexGuard<'_, CachedState> {
@@ -112,8 +112,8 @@ impl KeyspaceCache {
     }
 
     /// Sends `command` to another node, without retrying.
-    pub async fn call(&self, node: u64, command: Command, timeout: Duration) -> Result<Reply, Error> {
-        let call = Call { keyspace: self.name.clone(), timeout: timeout.as_millis() as u64, command: Some(command) };
+    pub async fn send_command_to_node(&self, node: u64, command: Command, timeout: Duration) -> Result<Reply, Error> {
+        let call = Call { keyspace: self.keyspace_name.clone(), timeout: timeout.as_millis() as u64, command: Some(command) };
         Reply::decode_outcome(self.host().call(node, call.encode_to_vec().into(), timeout).await?)
     }
 
@@ -121,13 +121,13 @@ impl KeyspaceCache {
     /// not known to be used. `ctl etcd give` can assign the default keyspace to the user of an unused keyspace, and may
     /// already have done so.
     pub fn may_be_replaced_by_default(&self) -> bool {
-        !self.name.is_empty() && self.lock().head().is_none_or(Head::is_unused)
+        !self.keyspace_name.is_empty() && self.lock().head().is_none_or(Head::is_open_and_never_written)
     }
 
     /// Returns whether this node knows that `ctl etcd give` has assigned the default keyspace to this keyspace's user,
     /// so that this keyspace is no longer served.
-    pub fn is_replaced_by_default_keyspace(&self) -> bool {
-        self.shared.default_owner().is_some_and(|owner| *owner == self.name) && self.may_be_replaced_by_default()
+    pub fn is_replaced_by_default(&self) -> bool {
+        self.shared_resources.default_keyspace_owner().is_some_and(|owner| *owner == self.keyspace_name) && self.may_be_replaced_by_default()
     }
 
     /// Returns the error for a request to a keyspace that [was replaced](Self::is_replaced_by_default_keyspace) by the default keyspace.
@@ -135,13 +135,13 @@ impl KeyspaceCache {
         Error::unavailable("the user has got the keyspace default in place of this one")
     }
 
-    pub fn tail_bytes(&self) -> usize {
-        self.shared.keyspace_share(self.limits().tail_bytes)
+    pub fn log_tail_cache_bytes(&self) -> usize {
+        self.shared_resources.per_keyspace_bytes(self.limits().log_tail_cache_bytes)
     }
 
-    fn tail_size(&self) -> TailLimits {
-        let cache_bytes = self.shared.keyspace_share(self.limits().cache_bytes);
-        TailLimits { log_bytes: self.tail_bytes(), cache_bytes }
+    fn tail_cache_limits(&self) -> TailLimits {
+        let cache_bytes = self.shared_resources.per_keyspace_bytes(self.limits().key_cache_bytes);
+        TailLimits { log_tail_cache_bytes: self.log_tail_cache_bytes(), key_cache_bytes: cache_bytes }
     }
 
     /// Returns the latest head (the keyspace's metadata row) that this node has seen, which may be stale.
@@ -150,8 +150,8 @@ impl KeyspaceCache {
     }
 
     /// Returns the time at which this node last read or committed the head (the keyspace's metadata row).
-    pub fn confirmed_at(&self) -> Instant {
-        self.lock().confirmed_at()
+    pub fn head_confirmed_at(&self) -> Instant {
+        self.lock().head_confirmed_at()
     }
 
     /// Returns how long this node has been trying to read the head (the keyspace's metadata row) without success.
@@ -163,7 +163,7 @@ impl KeyspaceCache {
     /// Updates the cache with a committed `head` and with the log rows that were read before it. `before` is the head
     /// that was cached when those reads began.
     pub fn update(&self, before: Option<&Head>, head: &Head, batches: Vec<Arc<LogBatch>>) {
-        let size = self.tail_size();
+        let size = self.tail_cache_limits();
         let now = self.host().now();
         let mut state = self.lock();
         let has_advanced = state.head().is_some_and(|cached| cached.revision < head.revision);
@@ -171,18 +171,18 @@ impl KeyspaceCache {
         // finds its affected watchers woken.
         let lineage = state.relation_to_cached_head(before, head);
         match lineage {
-            Lineage::Outdated => return,
-            Lineage::NewHistory => {
-                self.subscriptions.restart(head.revision);
+            CommitHistoryRelation::Outdated => return,
+            CommitHistoryRelation::NewHistory => {
+                self.subscriptions.restart_at_revision(head.revision);
                 state.reset(head, now);
             }
-            Lineage::SameHistory => {
+            CommitHistoryRelation::SameHistory => {
                 self.subscriptions.advance(head.revision, &batches);
-                state.advance(head, batches, size, now);
+                state.apply_head_and_log(head, batches, size, now);
             }
         }
         drop(state);
-        if has_advanced || lineage == Lineage::NewHistory {
+        if has_advanced || lineage == CommitHistoryRelation::NewHistory {
             self.revision_advanced.notify_waiters();
         }
     }
@@ -198,20 +198,20 @@ impl KeyspaceCache {
 
     /// Reads the head (the keyspace's metadata row) linearizably: the read begins after this call. Concurrent calls
     /// share one read.
-    pub async fn sync_head(&self) -> Result<Head, Error> {
+    pub async fn read_linearizable_head(&self) -> Result<Head, Error> {
         let begun_before = self.head_reads_started.load(SeqCst);
         let mut last = self.last_head_read.lock().await;
         if last.0 <= begun_before {
             let number = self.head_reads_started.fetch_add(1, SeqCst) + 1;
             let result = Box::pin(self.read_head()).await;
-            *last = (number, result.and_then(Head::ensure_open));
+            *last = (number, result.and_then(Head::ensure_keyspace_open));
         }
         last.1.clone()
     }
 
     /// Reads the head (the keyspace's metadata row), along with the log rows that are missing from the cached log tail.
     async fn read_head(&self) -> Result<Head, Error> {
-        let head_key = self.rows.head();
+        let head_key = self.row_keys.head_row_key();
         let mut pages = 0;
         let mut is_repaired = false;
         loop {
@@ -219,14 +219,14 @@ impl KeyspaceCache {
                 let now = self.host().now();
                 let mut state = self.lock();
                 state.begin_head_read(now);
-                (state.head().cloned(), state.tail.end)
+                (state.head().cloned(), state.log_tail.last_revision)
             };
             let mut rows = Vec::new();
             let mut has_all = false;
             if before.is_some() {
-                let range = KeyRange { start: self.rows.log(end + 1).into(), end: KeyRange::of_key(&head_key).end };
+                let range = KeyRange { start: self.row_keys.log_row_key(end + 1).into(), end: KeyRange::of_key(&head_key).end };
                 let scan =
-                    Scan::values(range, PAGE_ROWS.get() + 1, self.limits().part_bytes).in_queue(ScanQueue::Bypass);
+                    Scan::with_values(range, SCAN_PAGE_ROWS_MAX.get() + 1, self.limits().row_and_page_bytes_max).in_queue(ScanQueue::Unqueued);
                 let (found, next) = self.storage().scan(scan).await?;
                 (rows, has_all) = (found, next.is_none());
             }
@@ -238,8 +238,8 @@ impl KeyspaceCache {
             // If the cluster was restored from volume snapshots, wait until the keyspaces are repaired, and then read
             // again. Check this only now, because the read above may be how the node learns of the restore. Only a
             // node's first read needs the check, because a restore restarts all processes.
-            if before.is_none() && !is_repaired && self.host().restore_number() != 0 {
-                Box::pin(restore::wait_for_repair(&self.shared)).await?;
+            if before.is_none() && !is_repaired && self.host().restore_generation() != 0 {
+                Box::pin(restore::wait_for_repair(&self.shared_resources)).await?;
                 is_repaired = true;
                 continue;
             }
@@ -247,42 +247,42 @@ impl KeyspaceCache {
             let batches = rows.into_iter().map(|(_, row)| LogBatch::decode(row)).collect::<Result<_, _>>()?;
             self.update(before.as_ref(), &head, batches);
             pages += 1;
-            if self.lock().tail.end >= head.revision || pages == SYNC_PAGES_MAX {
+            if self.lock().log_tail.last_revision >= head.revision || pages == LOG_PAGES_PER_REFRESH_MAX {
                 return Ok(head);
             }
         }
     }
 
     /// Returns whether the cached log tail has an event in `range` after the applied revision of `head`.
-    pub fn has_recent_event(&self, range: &KeyRange, head: &Head) -> bool {
+    pub fn has_unapplied_event_in(&self, range: &KeyRange, head: &Head) -> bool {
         let state = self.lock();
-        state.has_generation_of(head) && state.tail.has_event(range, head.applied)
+        state.has_generation_of(head) && state.log_tail.has_event(range, head.applied)
     }
 
     pub fn has_cached_key(&self, key: &[u8]) -> bool {
-        self.lock().tail.has_key(key)
+        self.lock().log_tail.has_key(key)
     }
 
     /// Returns the contents of `key` at the revision of `head`, if they are cached.
     pub fn cached_key(&self, key: &[u8], head: &Head) -> Option<KeyValue> {
         let state = self.lock();
-        state.tail.key_at(key, head.revision).filter(|_| state.has_generation_of(head))
+        state.log_tail.key_at(key, head.revision).filter(|_| state.has_generation_of(head))
     }
 
     /// Caches `kv`, which must be the contents of its key at the revision of `head`.
-    pub fn cache_key(&self, kv: &KeyValue, head: &Head) {
-        let (size, mut state) = (self.tail_size(), self.lock());
+    pub fn cache_key_value(&self, kv: &KeyValue, head: &Head) {
+        let (size, mut state) = (self.tail_cache_limits(), self.lock());
         // Compare the whole head (the keyspace's metadata row), not just the generation: after a recovery, a revision
         // can be reused for other events.
         if state.head() == Some(head) {
-            state.tail.cache_key(kv, head.revision, size);
+            state.log_tail.cache_key(kv, head.revision, size);
         }
     }
 
     /// Returns whether the cached log tail contains the log row that follows `revision`.
     pub fn has_cached_log_after(&self, revision: i64, head: &Head) -> bool {
         let state = self.lock();
-        state.has_generation_of(head) && !state.tail.rows_after(revision, 1).is_empty()
+        state.has_generation_of(head) && !state.log_tail.contiguous_batches_after(revision, 1).is_empty()
     }
 
     /// Calls `work` with the cached overlays, which hold the results of replaying the log for recent range reads. They
@@ -295,16 +295,16 @@ impl KeyspaceCache {
 
     /// Returns about one page of the log rows after `revision` from the cached log tail, or `None` if the tail lacks
     /// the first of them.
-    pub fn cached_log(&self, revision: i64, head: &Head) -> Option<Vec<Arc<LogBatch>>> {
+    pub fn cached_log_batches_after(&self, revision: i64, head: &Head) -> Option<Vec<Arc<LogBatch>>> {
         let state = self.lock();
-        let batches = state.tail.rows_after(revision, self.limits().part_bytes);
+        let batches = state.log_tail.contiguous_batches_after(revision, self.limits().row_and_page_bytes_max);
         (state.has_generation_of(head) && !batches.is_empty()).then_some(batches)
     }
 
     /// Returns one or more contiguous log rows, starting with the row that contains the revision after `revision`. That
     /// revision must not be beyond `head`. Fails with [`Cause::Compacted`] if the row has been removed.
     pub async fn read_log(&self, revision: i64, head: &Head) -> Result<Vec<Arc<LogBatch>>, Error> {
-        if let Some(batches) = self.cached_log(revision, head) {
+        if let Some(batches) = self.cached_log_batches_after(revision, head) {
             return Ok(batches);
         }
         if let Ok(batches) = self.lookup_history(revision, head) {
@@ -318,8 +318,8 @@ impl KeyspaceCache {
         };
         probe!(Etcd, "an etcd reader gets rows of the log that its node does not keep");
         let range =
-            KeyRange { start: self.rows.log(revision + 1).into(), end: self.rows.log(head.revision + 1).into() };
-        let scan = Scan::values(range, PAGE_ROWS.get(), self.limits().part_bytes).in_queue(self.read_queues.queue());
+            KeyRange { start: self.row_keys.log_row_key(revision + 1).into(), end: self.row_keys.log_row_key(head.revision + 1).into() };
+        let scan = Scan::with_values(range, SCAN_PAGE_ROWS_MAX.get(), self.limits().row_and_page_bytes_max).in_queue(self.read_queues.client_scan_queue());
         let (rows, _) = self.storage().scan(scan).await?;
         let mut batches: Vec<Arc<LogBatch>> = Vec::new();
         for (_, row) in rows {
@@ -331,7 +331,7 @@ impl KeyspaceCache {
         }
         let mut state = self.lock();
         if state.has_generation_of(head) {
-            state.history.add(epoch, &batches, self.tail_bytes());
+            state.history.add(epoch, &batches, self.log_tail_cache_bytes());
         }
         if batches.is_empty() { Err(Cause::Compacted.into()) } else { Ok(batches) }
     }
@@ -341,8 +341,8 @@ impl KeyspaceCache {
     fn lookup_history(&self, revision: i64, head: &Head) -> Result<Vec<Arc<LogBatch>>, u64> {
         let (now, mut state) = (self.host().now(), self.lock());
         state.history.used_at = now;
-        let batches = state.history.rows_after(revision, self.limits().part_bytes);
-        if state.has_generation_of(head) && !batches.is_empty() { Ok(batches) } else { Err(state.history.epoch) }
+        let batches = state.history.contiguous_batches_after(revision, self.limits().row_and_page_bytes_max);
+        if state.has_generation_of(head) && !batches.is_empty() { Ok(batches) } else { Err(state.history.clear_count) }
     }
 
     /// Frees the cache of older log rows if no reader has used it recently.
@@ -353,20 +353,20 @@ impl KeyspaceCache {
 
     /// Returns the [staged part](crate::format::rows::LogRow::parts) `number` of the large commit `batch`, from the
     /// cache or from the cluster.
-    pub async fn read_part(&self, batch: &LogBatch, number: usize) -> Result<Arc<LogBatch>, Error> {
-        let key = self.rows.staged_part_key(batch.row.after, batch.row.commits, number);
+    pub async fn read_staged_part(&self, batch: &LogBatch, number: usize) -> Result<Arc<LogBatch>, Error> {
+        let key = self.row_keys.staged_part_key(batch.row.after, batch.row.commits, number);
         let _reading = self.read_queues.acquire_log_read().await;
         let epoch = {
             let (now, mut state) = (self.host().now(), self.lock());
             state.history.used_at = now;
             match state.history.staged_part(&key) {
                 Some(part) => return Ok(part),
-                None => state.history.epoch,
+                None => state.history.clear_count,
             }
         };
         let part = LogBatch::decode(self.storage().get(key.clone()).await?.ok_or(Cause::Compacted)?)?;
-        let bytes_max = self.tail_bytes() / 4;
-        self.lock().history.add_staged_part(epoch, key, part.clone(), bytes_max);
+        let bytes_max = self.log_tail_cache_bytes() / 4;
+        self.lock().history.cache_staged_part(epoch, key, part.clone(), bytes_max);
         Ok(part)
     }
 
@@ -385,8 +385,8 @@ impl KeyspaceCache {
         while done < head.revision {
             let batches = self.read_log(done, head).await?;
             for batch in batches.iter().take_while(|batch| batch.row.after < head.revision) {
-                for number in batch.parts_in(range) {
-                    visit_batch(&*self.read_part(batch, number).await?);
+                for number in batch.staged_parts_overlapping(range) {
+                    visit_batch(&*self.read_staged_part(batch, number).await?);
                 }
                 visit_batch(batch);
                 done = batch.row.last;
@@ -397,8 +397,8 @@ impl KeyspaceCache {
 
     /// Builds a transaction that applies `writes` only if `sequencer` is still the id of the task that may write the
     /// keyspace's rows, as recorded in [`RowKeys::applier`].
-    pub fn fenced_program(&self, sequencer: u64, writes: impl IntoIterator<Item = (Bytes, Edit)>) -> Program {
-        let conditions = vec![(self.rows.applier(), Test::Value(number_value(sequencer)))];
+    pub fn fenced_write_txn(&self, sequencer: u64, writes: impl IntoIterator<Item = (Bytes, Edit)>) -> Program {
+        let conditions = vec![(self.row_keys.applier_id_key(), KeyCondition::Value(encode_number_row_value(sequencer)))];
         let then = writes.into_iter().map(|(key, edit)| Step::Write(key, edit, Ttl::Forever)).collect();
         Program { conditions, then, otherwise: Vec::new() }
     }
@@ -407,9 +407,9 @@ impl KeyspaceCache {
     /// an admin tool. If this returns an error, the writes may still take effect later, at any time until such a
     /// takeover. The caller must make sure that this would be harmless.
     pub async fn write_fenced(&self, sequencer: u64, writes: Vec<(Bytes, Edit)>) -> Result<(), Error> {
-        match self.storage().transact(self.fenced_program(sequencer, writes), SpacePolicy::OutsideReserve).await {
+        match self.storage().transact(self.fenced_write_txn(sequencer, writes), DiskSpacePolicy::MayNotUseReserve).await {
             Ok(result) if result.conditions_held => Ok(()),
-            Ok(_) => Err(Cause::Deposed.into()),
+            Ok(_) => Err(Cause::SequencerReplaced.into()),
             Err(error) if error.may_have_happened() => Err(Error::unavailable("a shard did not respond in time")),
             Err(error) => Err(error),
         }

@@ -9,11 +9,11 @@ use matrixkv_base::types::KeyRange;
 use super::{draft::Draft, keyspace_cache::KeyspaceCache};
 use crate::{
     format::{Error, proto::KeyValue},
-    host::{PAGE_ROWS, Scan},
+    host::{SCAN_PAGE_ROWS_MAX, Scan},
 };
 
 /// The number of keys per lease to prefetch when many leases expire together. Most leases have only one key.
-const PREFETCH_KEYS: usize = 4;
+const PREFETCHED_KEYS_PER_LEASE: usize = 4;
 /// The maximum number of keys of one lease that are read concurrently.
 const CONCURRENT_READS_MAX: usize = 128;
 
@@ -22,11 +22,11 @@ const CONCURRENT_READS_MAX: usize = 128;
 /// check that it still has the lease.
 pub(crate) struct LeasedKeys {
     lease: i64,
-    candidates: BTreeSet<Bytes>,
+    candidate_keys: BTreeSet<Bytes>,
     /// The key prefix of the lease's attachment rows, which index the keys of the lease.
     prefix: Bytes,
     /// The row key at which the scan of the lease's key index continues, or `None` if the whole index has been read.
-    next_row: Option<Bytes>,
+    next_index_key: Option<Bytes>,
 }
 
 impl LeasedKeys {
@@ -52,9 +52,9 @@ impl LeasedKeys {
             })
             .await?;
         let begin = |lease: &i64| {
-            let prefix = cache.rows.attachment(*lease, &[]);
+            let prefix = cache.row_keys.lease_attachment_key(*lease, &[]);
             let candidates = recent.remove(lease).unwrap_or_default();
-            LeasedKeys { lease: *lease, candidates, next_row: Some(prefix.clone()), prefix }
+            LeasedKeys { lease: *lease, candidate_keys: candidates, next_index_key: Some(prefix.clone()), prefix }
         };
         Ok(leases.iter().map(begin).collect())
     }
@@ -64,8 +64,8 @@ impl LeasedKeys {
     pub async fn prefetch(draft: &mut Draft<'_>, leases: &[i64]) -> Result<Vec<LeasedKeys>, Error> {
         let cache = draft.view.cache;
         let mut lists = LeasedKeys::for_leases(draft, leases).await?;
-        try_join_all(lists.iter_mut().map(|list| list.read_attachments(cache, PREFETCH_KEYS))).await?;
-        let first_keys = lists.iter().flat_map(|list| list.candidates.iter().take(PREFETCH_KEYS).cloned());
+        try_join_all(lists.iter_mut().map(|list| list.read_attachments(cache, PREFETCHED_KEYS_PER_LEASE))).await?;
+        let first_keys = lists.iter().flat_map(|list| list.candidate_keys.iter().take(PREFETCHED_KEYS_PER_LEASE).cloned());
         draft.prefetch(first_keys.collect()).await?;
         Ok(lists)
     }
@@ -76,7 +76,7 @@ impl LeasedKeys {
         loop {
             // Only candidates outside the prefixes need to be read, to check whether they are still attached to the
             // lease.
-            keys.candidates.retain(|key| !prefixes.iter().any(|prefix| key.starts_with(prefix)));
+            keys.candidate_keys.retain(|key| !prefixes.iter().any(|prefix| key.starts_with(prefix)));
             match keys.next(draft).await? {
                 Some(others) if others.is_empty() => {}
                 others => return Ok(others.is_none()),
@@ -91,30 +91,30 @@ impl LeasedKeys {
     /// Reads the next page of attachment rows, which index the keys of the lease, and adds their keys to the
     /// candidates.
     async fn read_attachments(&mut self, cache: &KeyspaceCache, rows_max: usize) -> Result<(), Error> {
-        let Some(start) = self.next_row.take() else { return Ok(()) };
+        let Some(start) = self.next_index_key.take() else { return Ok(()) };
         let range = KeyRange { start: start.into(), end: KeyRange::of_prefix(&self.prefix).end };
-        let (rows, next) = cache.storage().scan(Scan::keys(range, rows_max, cache.limits().part_bytes)).await?;
-        self.candidates.extend(rows.into_iter().map(|(row, _)| row.slice(self.prefix.len()..)));
-        self.next_row = next;
+        let (rows, next) = cache.storage().scan(Scan::keys(range, rows_max, cache.limits().row_and_page_bytes_max)).await?;
+        self.candidate_keys.extend(rows.into_iter().map(|(row, _)| row.slice(self.prefix.len()..)));
+        self.next_index_key = next;
         Ok(())
     }
 
     /// Returns the next batch of keys, which may be empty, or `None` at the end.
     pub async fn next(&mut self, draft: &mut Draft<'_>) -> Result<Option<Vec<KeyValue>>, Error> {
-        let unread = self.next_row.as_ref().map(|row| &row[self.prefix.len()..]);
-        let are_next = self.candidates.iter().take_while(|key| unread.is_none_or(|unread| &key[..] < unread));
+        let unread = self.next_index_key.as_ref().map(|row| &row[self.prefix.len()..]);
+        let are_next = self.candidate_keys.iter().take_while(|key| unread.is_none_or(|unread| &key[..] < unread));
         let keys = Vec::from_iter(are_next.take(CONCURRENT_READS_MAX).cloned());
         if keys.is_empty() {
-            if self.next_row.is_none() {
+            if self.next_index_key.is_none() {
                 return Ok(None);
             }
-            self.read_attachments(draft.view.cache, PAGE_ROWS.get()).await?;
+            self.read_attachments(draft.view.cache, SCAN_PAGE_ROWS_MAX.get()).await?;
             draft.view.record_progress();
             return Ok(Some(Vec::new()));
         }
         let found = draft.get_batch(&keys).await?;
         for key in &keys[..found.len()] {
-            self.candidates.remove(key);
+            self.candidate_keys.remove(key);
         }
         Ok(Some(found.into_iter().flatten().filter(|kv| kv.lease == self.lease).collect()))
     }

@@ -18,13 +18,13 @@ pub(crate) struct HistoryCache {
     /// The cached log rows, keyed by their last revision.
     batches: BTreeMap<i64, Arc<LogBatch>>,
     /// The keys of `batches` in the order in which they were read, for eviction.
-    order: VecDeque<i64>,
+    eviction_order: VecDeque<i64>,
     /// The most recently read [staged parts](crate::format::rows::LogRow::parts) of large commits, with their row keys.
     /// They are cached because reading any key within a part's bounds needs the whole part.
-    parts: VecDeque<(Bytes, Arc<LogBatch>)>,
+    staged_parts: VecDeque<(Bytes, Arc<LogBatch>)>,
     bytes: usize,
     /// Incremented when the cache is cleared, so that a read which began earlier cannot insert stale rows.
-    pub epoch: u64,
+    pub clear_count: u64,
     pub used_at: Instant,
 }
 
@@ -32,35 +32,35 @@ impl HistoryCache {
     /// Caches `batches` if their read began in the current `epoch`, and evicts the earliest reads to stay within
     /// `bytes_max`.
     pub fn add(&mut self, epoch: u64, batches: &[Arc<LogBatch>], bytes_max: usize) {
-        for batch in batches.iter().filter(|_| epoch == self.epoch) {
+        for batch in batches.iter().filter(|_| epoch == self.clear_count) {
             if let Entry::Vacant(new) = self.batches.entry(batch.row.last) {
                 self.bytes += new.insert(batch.clone()).bytes;
-                self.order.push_back(batch.row.last);
+                self.eviction_order.push_back(batch.row.last);
             }
         }
         while self.bytes > bytes_max {
-            let earliest = self.order.pop_front().and_then(|last| self.batches.remove(&last));
+            let earliest = self.eviction_order.pop_front().and_then(|last| self.batches.remove(&last));
             self.bytes -= earliest.expect("a cache with a non-zero size has entries").bytes;
         }
     }
 
     /// Caches a [staged part](crate::format::rows::LogRow::parts) of a large commit, unless the cache was cleared since
     /// its read began in `epoch`. Evicts the earliest parts to stay within `bytes_max`.
-    pub fn add_staged_part(&mut self, epoch: u64, key: Bytes, part: Arc<LogBatch>, bytes_max: usize) {
-        if epoch == self.epoch {
-            self.parts.push_front((key, part));
+    pub fn cache_staged_part(&mut self, epoch: u64, key: Bytes, part: Arc<LogBatch>, bytes_max: usize) {
+        if epoch == self.clear_count {
+            self.staged_parts.push_front((key, part));
         }
-        while self.parts.iter().map(|(_, part)| part.bytes).sum::<usize>() > bytes_max {
-            self.parts.pop_back();
+        while self.staged_parts.iter().map(|(_, part)| part.bytes).sum::<usize>() > bytes_max {
+            self.staged_parts.pop_back();
         }
     }
 
     pub fn staged_part(&self, key: &Bytes) -> Option<Arc<LogBatch>> {
-        self.parts.iter().find(|(own, _)| own == key).map(|(_, part)| part.clone())
+        self.staged_parts.iter().find(|(own, _)| own == key).map(|(_, part)| part.clone())
     }
 
     /// Returns about `bytes_max` of contiguous log rows after `revision`, or none if the first of them is not cached.
-    pub fn rows_after(&self, revision: i64, bytes_max: usize) -> Vec<Arc<LogBatch>> {
+    pub fn contiguous_batches_after(&self, revision: i64, bytes_max: usize) -> Vec<Arc<LogBatch>> {
         let mut rows = Vec::new();
         let mut bytes = 0;
         let mut end = revision;
@@ -75,50 +75,50 @@ impl HistoryCache {
     }
 
     pub fn clear(&mut self) {
-        *self = HistoryCache { epoch: self.epoch + 1, ..HistoryCache::default() };
+        *self = HistoryCache { clear_count: self.clear_count + 1, ..HistoryCache::default() };
     }
 }
 
 /// A cache of the latest log rows, which are contiguous. On a miss, a reader fetches the row from the cluster.
 #[derive(Default)]
 pub(crate) struct LogTail {
-    batches: VecDeque<Arc<LogBatch>>,
+    log_batches: VecDeque<Arc<LogBatch>>,
     bytes: usize,
     /// The last revision that the tail covers. The next row must begin right after it.
-    pub end: i64,
+    pub last_revision: i64,
     cache: KeyCache,
 }
 
 /// The memory limits of a keyspace's cache of recent log rows, and of its cache of keys.
 #[derive(Clone, Copy)]
 pub(crate) struct TailLimits {
-    pub log_bytes: usize,
-    pub cache_bytes: usize,
+    pub log_tail_cache_bytes: usize,
+    pub key_cache_bytes: usize,
 }
 
 impl LogTail {
     /// Returns an empty tail whose first row will begin after `revision`.
     pub fn starting_after(revision: i64) -> LogTail {
-        LogTail { end: revision, ..LogTail::default() }
+        LogTail { last_revision: revision, ..LogTail::default() }
     }
 
     /// Appends `batch` if it directly follows the tail, and evicts the oldest rows to stay within `size`.
     pub fn push(&mut self, batch: Arc<LogBatch>, size: TailLimits) {
-        if batch.row.after != self.end {
+        if batch.row.after != self.last_revision {
             return;
         }
-        self.cache.apply_batch(&batch, size.cache_bytes);
-        self.end = batch.row.last;
+        self.cache.apply_batch(&batch, size.key_cache_bytes);
+        self.last_revision = batch.row.last;
         self.bytes += batch.bytes;
-        self.batches.push_back(batch);
-        while self.bytes > size.log_bytes {
-            self.bytes -= self.batches.pop_front().expect("a cache with a non-zero size has entries").bytes;
+        self.log_batches.push_back(batch);
+        while self.bytes > size.log_tail_cache_bytes {
+            self.bytes -= self.log_batches.pop_front().expect("a cache with a non-zero size has entries").bytes;
         }
     }
 
     /// Returns the revision that precedes the first cached row.
-    pub fn start(&self) -> i64 {
-        self.batches.front().map_or(self.end, |batch| batch.row.after)
+    pub fn start_revision(&self) -> i64 {
+        self.log_batches.front().map_or(self.last_revision, |batch| batch.row.after)
     }
 
     pub fn has_key(&self, key: &[u8]) -> bool {
@@ -127,24 +127,24 @@ impl LogTail {
 
     /// Returns the contents of `key` at `revision`, if they are cached.
     pub fn key_at(&self, key: &[u8], revision: i64) -> Option<KeyValue> {
-        let kv = self.cache.get(key).filter(|kv| (kv.mod_revision..=self.end).contains(&revision))?;
+        let kv = self.cache.get(key).filter(|kv| (kv.mod_revision..=self.last_revision).contains(&revision))?;
         Some(KeyValue { key: Bytes::copy_from_slice(key), ..kv.clone() })
     }
 
     /// Caches the contents that a key had at `revision`. Does nothing unless `revision` is the newest revision in the
     /// cached log, since the key may have changed in a later one.
     pub fn cache_key(&mut self, kv: &KeyValue, revision: i64, size: TailLimits) {
-        if revision == self.end {
-            self.cache.insert(kv, size.cache_bytes);
+        if revision == self.last_revision {
+            self.cache.insert(kv, size.key_cache_bytes);
         }
     }
 
     fn batches_after(&self, revision: i64) -> impl Iterator<Item = &Arc<LogBatch>> {
-        self.batches.range(self.batches.partition_point(|batch| batch.row.last <= revision)..)
+        self.log_batches.range(self.log_batches.partition_point(|batch| batch.row.last <= revision)..)
     }
 
     /// Returns about `bytes_max` of the log rows after `revision`, or none if the first of them is not cached.
-    pub fn rows_after(&self, revision: i64, bytes_max: usize) -> Vec<Arc<LogBatch>> {
+    pub fn contiguous_batches_after(&self, revision: i64, bytes_max: usize) -> Vec<Arc<LogBatch>> {
         let mut rows = Vec::new();
         let mut bytes = 0;
         for batch in self.batches_after(revision) {
@@ -177,7 +177,7 @@ mod tests {
     #[test]
     fn history_cache_returns_contiguous_rows_and_ignores_reads_from_before_a_clear() {
         let lasts = |history: &HistoryCache, revision| {
-            Vec::from_iter(history.rows_after(revision, usize::MAX).iter().map(|batch| batch.row.last))
+            Vec::from_iter(history.contiguous_batches_after(revision, usize::MAX).iter().map(|batch| batch.row.last))
         };
         let mut history = HistoryCache::default();
         let three = 3 * batch(1, 2).bytes;

@@ -30,6 +30,6 @@ pub(crate) use self::{
     leased::LeasedKeys,
     prefetch::prefetch,
     shared::SharedResources,
-    subscriptions::{Listener, Subscription},
-    view::{ProgressObserver, View},
+    subscriptions::{EventListener, Subscription},
+    view::{SequencerProgressObserver, View},
 };

@@ -27,7 +27,7 @@ pub(crate) type Changes = BTreeMap<Bytes, Option<KeyValue>>;
 ///
 /// Invariant: every key in `range` with an event in those revisions is in `changes`, with its contents at `revision`.
 /// An overlay can therefore also serve a page that needs only some of these keys or revisions.
-pub(crate) struct Overlay {
+pub(crate) struct RevisionOverlay {
     keyspace_generation: u64,
     revision: i64,
     /// The key range that the overlay covers. Its end is lowered as needed to keep the changes within `bytes_max`.
@@ -47,12 +47,12 @@ fn bytes_of(key: &Bytes, kv: &Option<KeyValue>) -> usize {
     size_of::<(Bytes, KeyValue)>() + key.len() + kv.as_ref().map_or(0, |kv| kv.value.len())
 }
 
-impl Overlay {
+impl RevisionOverlay {
     /// Returns an empty overlay that will collect the events after the revision `after`.
-    pub fn new(head: &Head, revision: i64, range: KeyRange, after: i64, bytes_max: usize) -> Overlay {
+    pub fn new(head: &Head, revision: i64, range: KeyRange, after: i64, bytes_max: usize) -> RevisionOverlay {
         let generation = head.generation;
         let changes = Changes::new();
-        Overlay {
+        RevisionOverlay {
             keyspace_generation: generation,
             revision,
             range,
@@ -66,8 +66,8 @@ impl Overlay {
     }
 
     /// Attaches reserved memory to the overlay, which allows [`OverlayCache::insert`] to cache it.
-    pub fn with_memory(self, permit: Permit<'static>) -> Overlay {
-        Overlay { permit: Some(permit), ..self }
+    pub fn with_memory(self, permit: Permit<'static>) -> RevisionOverlay {
+        RevisionOverlay { permit: Some(permit), ..self }
     }
 
     /// Applies the next event of the log. Events outside the overlay's range are ignored.
@@ -115,13 +115,13 @@ impl Overlay {
 /// Caches the results of replaying old log rows for recent range reads. Otherwise, each page of a paginated read would
 /// fetch and replay the same rows again.
 #[derive(Default)]
-pub(crate) struct OverlayCache(VecDeque<Overlay>);
+pub(crate) struct OverlayCache(VecDeque<RevisionOverlay>);
 
 impl OverlayCache {
     /// Removes and returns a cached overlay (the corrections that bring stored rows to their state at `revision`). The
     /// overlay must contain the first key of `window`, and cover the log events after the revision `after`.
-    pub fn take(&mut self, head: &Head, revision: i64, window: &KeyRange, after: i64) -> Option<Overlay> {
-        let fits = |overlay: &Overlay| {
+    pub fn take_matching_overlay(&mut self, head: &Head, revision: i64, window: &KeyRange, after: i64) -> Option<RevisionOverlay> {
+        let fits = |overlay: &RevisionOverlay| {
             (overlay.keyspace_generation, overlay.revision) == (head.generation, revision)
                 && overlay.replayed_after_revision <= after
                 && overlay.range.contains(&window.start)
@@ -130,7 +130,7 @@ impl OverlayCache {
     }
 
     /// Caches `overlay` if it has reserved memory, evicting the oldest one if necessary.
-    pub fn insert(&mut self, overlay: Overlay) {
+    pub fn insert(&mut self, overlay: RevisionOverlay) {
         if overlay.permit.is_some() {
             self.0.truncate(CACHED_OVERLAYS_MAX - 1);
             self.0.push_front(overlay);

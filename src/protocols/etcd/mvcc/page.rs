@@ -5,24 +5,24 @@ use crate::format::proto::KeyValue;
 
 /// The first key-value pairs of a range, in ascending key order.
 #[derive(Clone, Default)]
-pub(crate) struct Page {
+pub(crate) struct KeyValuePage {
     pub kvs: Vec<KeyValue>,
     /// The start key of the next page, or `None` if this is the last page.
-    pub next: Option<Vec<u8>>,
+    pub next_page_start: Option<Vec<u8>>,
 }
 
 /// Specifies which rows to read for a page.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PageSpec {
     /// Only the key at the start of the range.
-    Key,
+    SingleKey,
     /// About the given number of rows, with their values.
-    Values(usize),
+    KeysWithValues(usize),
     /// About the given number of rows, of which only the keys are needed.
     Keys(usize),
 }
 
-impl Page {
+impl KeyValuePage {
     pub fn bytes(&self) -> usize {
         self.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum()
     }

@@ -65,9 +65,9 @@ async fn prefetch_read_set(view: &View<'_>, txn: &TxnRequest) -> Result<(), Erro
     let mut read_set = ReadSet::default();
     read_set.add(txn);
     read_set.keys.retain(|key, is_old| *is_old || !view.cache.has_cached_key(key));
-    let mut bytes_left = view.cache.limits().part_bytes;
+    let mut bytes_left = view.cache.limits().row_and_page_bytes_max;
     let ranges = Vec::from_iter(read_set.keys.into_keys().take(PREFETCH_KEYS_MAX).map(KeyRange::of_key));
-    let mut reads = FuturesUnordered::from_iter(ranges.iter().map(|range| view.prefetch(range, PageSpec::Key)));
+    let mut reads = FuturesUnordered::from_iter(ranges.iter().map(|range| view.prefetch(range, PageSpec::SingleKey)));
     while bytes_left > 0
         && let Some(read) = reads.next().await
     {

@@ -6,9 +6,9 @@ use bytes::Bytes;
 use matrixkv_base::{probe::probe, types::KeyRange};
 
 use super::{
-    counts::RangeCount,
+    counts::RangeKeyCount,
     draft::Draft,
-    page::{Page, PageSpec},
+    page::{KeyValuePage, PageSpec},
     view::View,
 };
 use crate::{
@@ -17,22 +17,22 @@ use crate::{
         proto::{KeyValue, RangeRequest, RangeResponse, ResponseHeader, key_range},
         rows::Head,
     },
-    host::{Budget, PAGE_ROWS},
+    host::{Budget, SCAN_PAGE_ROWS_MAX},
 };
 
 const SORT_NONE: i32 = 0;
 const SORT_DESCEND: i32 = 2;
 const SORT_BY_KEY: i32 = 0;
 /// A page that reads only keys holds this many times more rows than a page that also reads values.
-const KEYS_ONLY_PAGE_FACTOR: usize = 10;
+const KEYS_ONLY_PAGE_ROWS_FACTOR: usize = 10;
 
 /// Returns which rows to read per page in order to visit all keys of a request with this `range_end`.
 pub(crate) fn full_page_spec(range_end: &[u8]) -> PageSpec {
-    if range_end.is_empty() { PageSpec::Key } else { PageSpec::Values(PAGE_ROWS.get()) }
+    if range_end.is_empty() { PageSpec::SingleKey } else { PageSpec::KeysWithValues(SCAN_PAGE_ROWS_MAX.get()) }
 }
 
-fn keys_page_spec() -> PageSpec {
-    PageSpec::Keys(KEYS_ONLY_PAGE_FACTOR * PAGE_ROWS.get())
+fn keys_only_page_spec() -> PageSpec {
+    PageSpec::Keys(KEYS_ONLY_PAGE_ROWS_FACTOR * SCAN_PAGE_ROWS_MAX.get())
 }
 
 /// Returns the memory that `kv` takes in a response.
@@ -89,9 +89,9 @@ impl RangeRequest {
     }
 
     /// Returns which rows to read for the next page, given that `wanted` more keys are needed.
-    fn page_spec(&self, wanted: usize) -> PageSpec {
+    fn next_page_spec(&self, wanted: usize) -> PageSpec {
         match full_page_spec(&self.range_end) {
-            PageSpec::Values(rows) if !self.has_filters() => PageSpec::Values(rows.min(wanted)),
+            PageSpec::KeysWithValues(rows) if !self.has_filters() => PageSpec::KeysWithValues(rows.min(wanted)),
             spec => spec,
         }
     }
@@ -116,7 +116,7 @@ impl RangeRequest {
 pub(crate) struct RangeCursor<'a> {
     draft: &'a Draft<'a>,
     request: &'a RangeRequest,
-    rest: Option<KeyRange>,
+    remaining_range: Option<KeyRange>,
     /// The number of keys still to return. Keys after those are only counted.
     keys_left_to_return: usize,
     /// The number of keys seen so far, including those that were filtered out.
@@ -128,7 +128,7 @@ impl<'a> RangeCursor<'a> {
         RangeCursor {
             draft,
             request,
-            rest: key_range(&request.key, &request.range_end),
+            remaining_range: key_range(&request.key, &request.range_end),
             keys_left_to_return: wanted,
             count: 0,
         }
@@ -136,16 +136,16 @@ impl<'a> RangeCursor<'a> {
 
     /// Returns the next page, which may be empty, or `None` at the end. May be called again after an error.
     pub async fn next(&mut self) -> Result<Option<Vec<KeyValue>>, Error> {
-        let (Some(range), request) = (&self.rest, self.request) else { return Ok(None) };
+        let (Some(range), request) = (&self.remaining_range, self.request) else { return Ok(None) };
         let revision = (request.revision > 0).then_some(request.revision);
         if !request.range_end.is_empty() && (request.count_only || self.keys_left_to_return == 0) {
             self.count += Box::pin(count_remaining(self.draft, range.clone(), revision)).await?;
-            self.rest = None;
+            self.remaining_range = None;
             return Ok(None);
         }
-        let spec = request.page_spec(self.keys_left_to_return);
-        let Page { mut kvs, next } = self.draft.page(range, spec, revision).await?;
-        self.rest = next.map(|start| KeyRange { start, end: range.end.clone() });
+        let spec = request.next_page_spec(self.keys_left_to_return);
+        let KeyValuePage { mut kvs, next_page_start: next } = self.draft.page(range, spec, revision).await?;
+        self.remaining_range = next.map(|start| KeyRange { start, end: range.end.clone() });
         self.count += kvs.len() as i64;
         kvs.retain(|kv| request.passes_filters(kv) && !request.count_only);
         kvs.truncate(self.keys_left_to_return);
@@ -166,20 +166,20 @@ pub(super) async fn prefetch(view: &View<'_>, request: &RangeRequest) -> Result<
     let Some(mut range) = key_range(&request.key, &request.range_end) else { return Ok(0) };
     let mut bytes = 0;
     if !request.count_only {
-        let spec = request.page_spec(request.keys_to_read());
+        let spec = request.next_page_spec(request.keys_to_read());
         let Some((page_bytes, next)) = view.prefetch(&range, spec).await? else { return Ok(0) };
         bytes = page_bytes;
-        let Some(next) = next.filter(|_| spec == PageSpec::Values(request.keys_to_read())) else { return Ok(bytes) };
+        let Some(next) = next.filter(|_| spec == PageSpec::KeysWithValues(request.keys_to_read())) else { return Ok(bytes) };
         range.start = next;
     }
     let head = view.cache.cached_head().unwrap_or_else(Head::empty);
     let version = (head.generation, if request.revision > 0 { request.revision } else { head.revision });
-    let counted = match view.cache.counts().nearest(version, &range) {
+    let counted = match view.cache.key_count_cache().smallest_enclosing_count(version, &range) {
         Some(earlier) if earlier.range == range => return Ok(bytes),
         Some(earlier) => KeyRange { end: range.start, ..earlier.range },
         None => range,
     };
-    Ok(bytes + view.prefetch(&counted, keys_page_spec()).await?.map_or(0, |(page_bytes, _)| page_bytes))
+    Ok(bytes + view.prefetch(&counted, keys_only_page_spec()).await?.map_or(0, |(page_bytes, _)| page_bytes))
 }
 
 /// Evaluates `request`. The caller must already have checked its revision.
@@ -219,29 +219,29 @@ fn sort_and_truncate(kvs: &mut Vec<KeyValue>, count: usize, request: &RangeReque
 /// possible.
 async fn count_remaining(draft: &Draft<'_>, range: KeyRange, revision: Option<i64>) -> Result<i64, Error> {
     if draft.view.is_for_sequencer() {
-        return count(draft, range, revision).await;
+        return count_keys(draft, range, revision).await;
     }
-    let counts = draft.view.cache.counts();
+    let counts = draft.view.cache.key_count_cache();
     let head = draft.view.head().await?;
     let version = (head.generation, revision.unwrap_or(head.revision));
-    let keys = match counts.nearest(version, &range) {
+    let keys = match counts.smallest_enclosing_count(version, &range) {
         Some(earlier) if earlier.range == range => return Ok(earlier.keys),
         Some(earlier) => {
             probe!(Etcd, "a page of an etcd list takes its count from an earlier page");
-            earlier.keys - count(draft, KeyRange { end: range.start.clone(), ..earlier.range }, revision).await?
+            earlier.keys - count_keys(draft, KeyRange { end: range.start.clone(), ..earlier.range }, revision).await?
         }
-        None => count(draft, range.clone(), revision).await?,
+        None => count_keys(draft, range.clone(), revision).await?,
     };
-    counts.add(RangeCount { generation_and_revision: version, range, keys });
+    counts.add(RangeKeyCount { generation_and_revision: version, range, keys });
     Ok(keys)
 }
 
-async fn count(draft: &Draft<'_>, mut range: KeyRange, revision: Option<i64>) -> Result<i64, Error> {
+async fn count_keys(draft: &Draft<'_>, mut range: KeyRange, revision: Option<i64>) -> Result<i64, Error> {
     let mut keys = 0;
     loop {
-        let page = draft.page(&range, keys_page_spec(), revision).await?;
+        let page = draft.page(&range, keys_only_page_spec(), revision).await?;
         keys += page.kvs.len() as i64;
-        let Some(next) = page.next else { return Ok(keys) };
+        let Some(next) = page.next_page_start else { return Ok(keys) };
         range.start = next;
     }
 }

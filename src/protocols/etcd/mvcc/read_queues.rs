@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 use matrixkv_base::probe::probe;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
-use super::shared::{LOG_READERS_MAX, SharedResources};
+use super::shared::{CONCURRENT_LOG_READS_MAX, SharedResources};
 use crate::{
     format::{Cause, Error},
     host::ScanQueue,
@@ -25,52 +25,52 @@ pub(super) struct ReadQueues {
 }
 
 /// Holds the memory for one page of a range read until it is dropped.
-pub(super) struct PagePermit(OwnedSemaphorePermit);
+pub(super) struct PageMemoryPermit(OwnedSemaphorePermit);
 
 impl ReadQueues {
     pub fn new(shared: Arc<SharedResources>, keyspace_number: u64) -> ReadQueues {
         ReadQueues {
             shared,
             keyspace_number,
-            log_readers: Semaphore::new(LOG_READERS_MAX - 1),
+            log_readers: Semaphore::new(CONCURRENT_LOG_READS_MAX - 1),
             page_memory_wait_slot: Semaphore::new(1),
         }
     }
 
     /// Returns the queue in which the scans of this keyspace's clients wait at the stores.
-    pub fn queue(&self) -> ScanQueue {
-        ScanQueue::Clients(self.keyspace_number)
+    pub fn client_scan_queue(&self) -> ScanQueue {
+        ScanQueue::KeyspaceClients(self.keyspace_number)
     }
 
     /// Waits for the permits to read one page of the log from the cluster.
     pub async fn acquire_log_read(&self) -> [SemaphorePermit<'_>; 2] {
         let own = self.log_readers.acquire().await;
-        [own, self.shared.log_readers().acquire().await].map(|permit| permit.expect("the semaphores are never closed"))
+        [own, self.shared.log_read_permits().acquire().await].map(|permit| permit.expect("the semaphores are never closed"))
     }
 
     /// Acquires the memory for one page without waiting. Returns `None` if there is none, or if another range read is
     /// already waiting.
-    pub fn try_acquire_page(&self) -> Option<PagePermit> {
+    pub fn try_acquire_page(&self) -> Option<PageMemoryPermit> {
         let _next = self.page_memory_wait_slot.try_acquire().ok()?;
-        self.shared.page_bytes().try_acquire_many_owned(self.shared.limits.part_bytes as u32).ok().map(PagePermit)
+        self.shared.page_memory_permits().try_acquire_many_owned(self.shared.limits.row_and_page_bytes_max as u32).ok().map(PageMemoryPermit)
     }
 
     /// Waits up to `timeout` for the memory for one page. The caller must not hold another page, or range reads could
     /// deadlock.
-    pub async fn acquire_page(&self, timeout: Duration) -> Result<PagePermit, Error> {
+    pub async fn acquire_page(&self, timeout: Duration) -> Result<PageMemoryPermit, Error> {
         if let Some(permit) = self.try_acquire_page() {
             return Ok(permit);
         }
         probe!(Etcd, "an etcd list waits for the memory of a page");
         let wait = async {
             let _next = self.page_memory_wait_slot.acquire().await;
-            self.shared.page_bytes().acquire_many_owned(self.shared.limits.part_bytes as u32).await.ok()
+            self.shared.page_memory_permits().acquire_many_owned(self.shared.limits.row_and_page_bytes_max as u32).await.ok()
         };
-        Ok(PagePermit(self.shared.host.with_timeout(timeout, wait).await.flatten().ok_or(Cause::NoMemory)?))
+        Ok(PageMemoryPermit(self.shared.host.with_timeout(timeout, wait).await.flatten().ok_or(Cause::NoMemory)?))
     }
 }
 
-impl PagePermit {
+impl PageMemoryPermit {
     /// Releases all but `bytes` of the memory, once the page has been read and its size is known.
     pub fn shrink(&mut self, bytes: usize) {
         drop(self.0.split(self.0.num_permits().saturating_sub(bytes)));

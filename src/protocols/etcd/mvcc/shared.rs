@@ -23,11 +23,11 @@ use crate::{
 };
 
 /// The maximum number of concurrent log reads that a node sends to the cluster.
-pub(super) const LOG_READERS_MAX: usize = 4;
+pub(super) const CONCURRENT_LOG_READS_MAX: usize = 4;
 
 /// The maximum number of pages of range reads that a node reads concurrently. More would only queue at the stores,
 /// which reject them after a while.
-const PAGES_MAX: usize = 32;
+const CONCURRENT_PAGE_READS_MAX: usize = 32;
 
 /// The node's interfaces, limits and resources, which all of its keyspaces share.
 pub(crate) struct SharedResources {
@@ -35,9 +35,9 @@ pub(crate) struct SharedResources {
     pub storage: Box<dyn Storage>,
     pub limits: Limits,
     /// The number of keyspaces on this node. Each gets an equal share of the cache memory.
-    keyspaces: AtomicUsize,
+    keyspace_count: AtomicUsize,
     /// Limits the number of watchers, each of which holds one permit.
-    watchers: Arc<Semaphore>,
+    watcher_permits: Arc<Semaphore>,
     /// The number of times that a response or an event could not get memory.
     memory_shortages: AtomicU64,
     /// Limits the number of streaming calls, each of which holds one permit.
@@ -46,7 +46,7 @@ pub(crate) struct SharedResources {
     log_read_permits: Semaphore,
     /// Limits the memory of the pages that range reads have fetched, but not yet brought up to date with the log. One
     /// permit is one byte.
-    page_bytes: Arc<Semaphore>,
+    page_memory_permits: Arc<Semaphore>,
     /// The cached value of the row [`rows::default_keyspace_owner_key`], which never changes once written.
     default_keyspace_owner: OnceLock<Bytes>,
     /// A single permit, held while this node runs the repair after a [restore](super::restore).
@@ -58,13 +58,13 @@ impl SharedResources {
         SharedResources {
             host,
             storage,
-            keyspaces: 0.into(),
-            watchers: Arc::new(Semaphore::new(limits.watchers_max)),
+            keyspace_count: 0.into(),
+            watcher_permits: Arc::new(Semaphore::new(limits.watchers_max)),
             memory_shortages: 0.into(),
             stream_permits: Arc::new(Semaphore::new(limits.watchers_max)),
-            log_read_permits: Semaphore::new(LOG_READERS_MAX),
-            page_bytes: Arc::new(Semaphore::new(
-                (limits.response_bytes / 4).clamp(2 * limits.part_bytes, PAGES_MAX * limits.part_bytes),
+            log_read_permits: Semaphore::new(CONCURRENT_LOG_READS_MAX),
+            page_memory_permits: Arc::new(Semaphore::new(
+                (limits.read_response_bytes_max / 4).clamp(2 * limits.row_and_page_bytes_max, CONCURRENT_PAGE_READS_MAX * limits.row_and_page_bytes_max),
             )),
             default_keyspace_owner: OnceLock::new(),
             restore_repair_permit: Arc::new(Semaphore::new(1)),
@@ -74,17 +74,17 @@ impl SharedResources {
 
     /// Registers a new keyspace and returns its number.
     pub(super) fn add_keyspace(&self) -> u64 {
-        self.keyspaces.fetch_add(1, SeqCst) as u64
+        self.keyspace_count.fetch_add(1, SeqCst) as u64
     }
 
     /// Returns one keyspace's equal share of `bytes`.
-    pub fn keyspace_share(&self, bytes: usize) -> usize {
-        bytes / self.keyspaces.load(SeqCst)
+    pub fn per_keyspace_bytes(&self, bytes: usize) -> usize {
+        bytes / self.keyspace_count.load(SeqCst)
     }
 
     /// Acquires a permit for a watcher. Returns `None` if the node has too many watchers.
     pub fn watcher_permit(&self) -> Option<OwnedSemaphorePermit> {
-        self.watchers.clone().try_acquire_owned().ok()
+        self.watcher_permits.clone().try_acquire_owned().ok()
     }
 
     /// Acquires a permit for a long-lived call. Fails if the node has too many of them.
@@ -97,12 +97,12 @@ impl SharedResources {
         self.restore_repair_permit.clone().try_acquire_owned().ok()
     }
 
-    pub(super) fn log_readers(&self) -> &Semaphore {
+    pub(super) fn log_read_permits(&self) -> &Semaphore {
         &self.log_read_permits
     }
 
-    pub(super) fn page_bytes(&self) -> Arc<Semaphore> {
-        self.page_bytes.clone()
+    pub(super) fn page_memory_permits(&self) -> Arc<Semaphore> {
+        self.page_memory_permits.clone()
     }
 
     /// Reserves memory for a response, and records a shortage if the pool is exhausted.
@@ -127,13 +127,13 @@ impl SharedResources {
 
     /// Returns the user to whom `ctl etcd give` has assigned the default keyspace, if this node has already read that
     /// assignment.
-    pub fn default_owner(&self) -> Option<&Bytes> {
+    pub fn default_keyspace_owner(&self) -> Option<&Bytes> {
         self.default_keyspace_owner.get()
     }
 
     /// Returns the user to whom `ctl etcd give` has assigned the default keyspace. Until there is such a user, each
     /// call reads from the cluster.
-    pub async fn read_default_owner(&self) -> Result<Option<&Bytes>, Error> {
+    pub async fn read_default_keyspace_owner(&self) -> Result<Option<&Bytes>, Error> {
         if self.default_keyspace_owner.get().is_none()
             && let Some(owner) = self.storage.get(rows::default_keyspace_owner_key()).await?
         {
@@ -146,13 +146,13 @@ impl SharedResources {
     /// on where the sequencer (the task that orders a keyspace's writes) runs. Zero disables automatic compaction, and
     /// therefore counts as the longest.
     pub fn retention(&self) -> Duration {
-        let announced = self.host.nodes().into_iter().filter_map(|node| node.retention);
+        let announced = self.host.nodes().into_iter().filter_map(|node| node.auto_compaction_retention);
         announced.max_by_key(|retention| (retention.is_zero(), *retention)).unwrap_or(self.limits.retention)
     }
 
     /// Returns whether an etcd client or an admin tool has reserved the layer's key range. Fails until this node has
     /// registered with Prophet.
-    pub async fn is_in_use(&self) -> Result<bool, Error> {
+    pub async fn is_etcd_range_reserved(&self) -> Result<bool, Error> {
         self.host.require_registered()?;
         self.host.is_key_range_reserved().await
     }
@@ -161,18 +161,18 @@ impl SharedResources {
     pub async fn keyspace_names(&self) -> Result<Vec<String>, Error> {
         let mut names = Vec::new();
         let mut rest = rows::keyspaces_range();
-        while self.is_in_use().await?
+        while self.is_etcd_range_reserved().await?
             && let Some(name) =
                 self.first_key(rest.clone()).await?.and_then(|key| RowKeys::keyspace_of(&key).map(String::from))
         {
-            rest.start = RowKeys::for_keyspace(&name).all().end;
+            rest.start = RowKeys::for_keyspace(&name).keyspace_range().end;
             names.push(name);
         }
         Ok(names)
     }
 
     pub async fn first_key(&self, range: KeyRange) -> Result<Option<Bytes>, Error> {
-        let (rows, next) = self.storage.scan(Scan::keys(range, 1, self.limits.part_bytes)).await?;
+        let (rows, next) = self.storage.scan(Scan::keys(range, 1, self.limits.row_and_page_bytes_max)).await?;
         Ok(rows.into_iter().map(|(key, _)| key).chain(next).next())
     }
 

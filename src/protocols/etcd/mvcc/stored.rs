@@ -8,7 +8,7 @@ use prost::Message;
 use super::{
     applied_history::AppliedHistory,
     keyspace_cache::KeyspaceCache,
-    page::{Page, PageSpec},
+    page::{KeyValuePage, PageSpec},
 };
 use crate::{
     format::{Error, proto::KeyValue, rows::Head},
@@ -19,13 +19,13 @@ use crate::{
 /// have to be corrected with the events in the log.
 #[derive(Clone)]
 pub(super) struct StoredPage {
-    pub page: Page,
+    pub page: KeyValuePage,
     /// The keyspace's generation before the rows were read. The generation changes when an admin tool replaces the
     /// keyspace's contents.
-    pub generation: u64,
+    pub keyspace_generation: u64,
     /// A revision up to which the keyspace's log had been applied to the per-key rows. The page reflects all events up
     /// to this revision, and possibly later ones.
-    pub applied: i64,
+    pub applied_revision: i64,
 }
 
 impl StoredPage {
@@ -41,52 +41,52 @@ impl StoredPage {
         let generation = before.generation;
         // Do not read the key's row if the cached log has an unapplied event for the key. That event determines the
         // contents anyway, and the row may be locked by the transaction that applies it.
-        if spec == PageSpec::Key && cache.has_recent_event(range, before) {
-            return Ok(StoredPage { page: Page::default(), generation, applied: before.applied });
+        if spec == PageSpec::SingleKey && cache.has_unapplied_event_in(range, before) {
+            return Ok(StoredPage { page: KeyValuePage::default(), keyspace_generation: generation, applied_revision: before.applied });
         }
         let span = cache
-            .with_applied_history(AppliedHistory::span)
+            .with_applied_history(AppliedHistory::stale_read_bounds)
             .expect("an applied revision is recorded with the first head");
-        let bytes_max = cache.limits().part_bytes;
-        let rows = || cache.rows.current_range(range);
+        let bytes_max = cache.limits().row_and_page_bytes_max;
+        let rows = || cache.row_keys.current_value_range(range);
         let StaleRead { rows: page, as_of } = match spec {
-            PageSpec::Key => get(cache, &range.start, span.freshness).await?,
-            PageSpec::Values(rows_max) => {
-                scan(cache, Scan::values(rows(), rows_max, bytes_max).in_queue(queue), span.freshness).await?
+            PageSpec::SingleKey => get_current_value(cache, &range.start, span.freshness).await?,
+            PageSpec::KeysWithValues(rows_max) => {
+                scan(cache, Scan::with_values(rows(), rows_max, bytes_max).in_queue(queue), span.freshness).await?
             }
             PageSpec::Keys(rows_max) => {
                 scan(cache, Scan::keys(rows(), rows_max, bytes_max).in_queue(queue), span.freshness).await?
             }
         };
-        let Some(as_of) = as_of else { return Ok(StoredPage { page, generation, applied: before.applied }) };
+        let Some(as_of) = as_of else { return Ok(StoredPage { page, keyspace_generation: generation, applied_revision: before.applied }) };
         invariant!(
             as_of > span.freshness.last_read_required_after,
             "the local replica served rows older than every recorded applied revision"
         );
         let applied = cache
             .with_applied_history(|history| history.latest_before(as_of))
-            .unwrap_or(span.oldest_revision)
+            .unwrap_or(span.oldest_applied_revision)
             .min(before.applied);
         probe!(
             Etcd,
             applied < before.applied,
             "an etcd read corrects the rows of its node's replica from an older mark"
         );
-        Ok(StoredPage { page, generation, applied })
+        Ok(StoredPage { page, keyspace_generation: generation, applied_revision: applied })
     }
 }
 
-async fn get(cache: &KeyspaceCache, key: &[u8], freshness: Freshness) -> Result<StaleRead<Page>, Error> {
-    let StaleRead { rows, as_of } = cache.storage().get_stale(cache.rows.current_value_key(key), freshness).await?;
+async fn get_current_value(cache: &KeyspaceCache, key: &[u8], freshness: Freshness) -> Result<StaleRead<KeyValuePage>, Error> {
+    let StaleRead { rows, as_of } = cache.storage().get_stale(cache.row_keys.current_value_key(key), freshness).await?;
     let kv = rows.map(|row| decode_kv(Bytes::copy_from_slice(key), row)).transpose()?;
-    Ok(StaleRead { rows: Page { kvs: Vec::from_iter(kv), next: None }, as_of })
+    Ok(StaleRead { rows: KeyValuePage { kvs: Vec::from_iter(kv), next_page_start: None }, as_of })
 }
 
-async fn scan(cache: &KeyspaceCache, scan: Scan, freshness: Freshness) -> Result<StaleRead<Page>, Error> {
-    let prefix = cache.rows.current_value_key(&[]).len();
+async fn scan(cache: &KeyspaceCache, scan: Scan, freshness: Freshness) -> Result<StaleRead<KeyValuePage>, Error> {
+    let prefix = cache.row_keys.current_value_key(&[]).len();
     let StaleRead { rows: (found, next), as_of } = cache.storage().scan_stale(scan, freshness).await?;
     let kvs = found.into_iter().map(|(key, row)| decode_kv(key.slice(prefix..), row)).collect::<Result<_, _>>()?;
-    Ok(StaleRead { rows: Page { kvs, next: next.map(|next| next[prefix..].to_vec()) }, as_of })
+    Ok(StaleRead { rows: KeyValuePage { kvs, next_page_start: next.map(|next| next[prefix..].to_vec()) }, as_of })
 }
 
 fn decode_kv(key: Bytes, row: Bytes) -> Result<KeyValue, Error> {

@@ -27,11 +27,11 @@ pub(crate) struct Subscriptions(Arc<Mutex<SubscriptionTable>>);
 #[derive(Default)]
 struct SubscriptionTable {
     index: RangeIndex<SubscriptionEntry>,
-    count: usize,
-    listeners: usize,
+    subscription_count: usize,
+    listener_count: usize,
     /// Notified when the number of listeners rises from zero to one.
     first_listener_added: Arc<Notify>,
-    next_number: u64,
+    next_subscription_number: u64,
     /// The revision up to which all events have woken their subscriptions.
     revision: i64,
 }
@@ -40,7 +40,7 @@ struct SubscriptionTable {
 struct SubscriptionEntry {
     id: i64,
     wakeup: Arc<Wakeup>,
-    is_parked: Arc<AtomicBool>,
+    is_awaiting_event: Arc<AtomicBool>,
 }
 
 /// Wakes the task that owns a set of subscriptions.
@@ -52,7 +52,7 @@ struct Wakeup {
 }
 
 /// The handle through which a call, such as a watch stream, subscribes to key ranges and waits for events.
-pub(crate) struct Listener {
+pub(crate) struct EventListener {
     subscriptions: Subscriptions,
     wakeup: Arc<Wakeup>,
 }
@@ -62,8 +62,8 @@ pub(crate) struct Listener {
 pub(crate) struct Subscription {
     subscriptions: Subscriptions,
     pub range: KeyRange,
-    number: u64,
-    is_parked: Arc<AtomicBool>,
+    subscription_number: u64,
+    is_awaiting_event: Arc<AtomicBool>,
 }
 
 impl Subscriptions {
@@ -74,7 +74,7 @@ impl Subscriptions {
     /// Returns whether any call is waiting for events, in which case the node should fetch each new revision
     /// immediately.
     pub fn has_listeners(&self) -> bool {
-        self.lock().listeners > 0
+        self.lock().listener_count > 0
     }
 
     /// Resolves once the number of listeners has risen from zero to one since this method last resolved.
@@ -83,30 +83,30 @@ impl Subscriptions {
         first.notified().await;
     }
 
-    pub fn listen(&self) -> Listener {
+    pub fn listen(&self) -> EventListener {
         let mut table = self.lock();
-        table.listeners += 1;
-        if table.listeners == 1 {
+        table.listener_count += 1;
+        if table.listener_count == 1 {
             table.first_listener_added.notify_one();
         }
-        Listener { subscriptions: self.clone(), wakeup: Arc::default() }
+        EventListener { subscriptions: self.clone(), wakeup: Arc::default() }
     }
 
-    pub fn count(&self) -> usize {
-        self.lock().count
+    pub fn subscription_count(&self) -> usize {
+        self.lock().subscription_count
     }
 
     /// Registers a subscription to `range`. When it is woken, `wakeup` reports it under `id`.
     fn add(&self, range: KeyRange, id: i64, wakeup: &Arc<Wakeup>) -> Subscription {
         let (mut table, is_parked) = (self.lock(), Arc::<AtomicBool>::default());
-        let number = table.next_number;
+        let number = table.next_subscription_number;
         table.index.insert(
             &range,
             number,
-            SubscriptionEntry { id, wakeup: wakeup.clone(), is_parked: is_parked.clone() },
+            SubscriptionEntry { id, wakeup: wakeup.clone(), is_awaiting_event: is_parked.clone() },
         );
-        (table.next_number, table.count) = (number + 1, table.count + 1);
-        Subscription { subscriptions: self.clone(), range, number, is_parked }
+        (table.next_subscription_number, table.subscription_count) = (number + 1, table.subscription_count + 1);
+        Subscription { subscriptions: self.clone(), range, subscription_number: number, is_awaiting_event: is_parked }
     }
 
     /// Wakes the subscriptions affected by the events up to `revision`, the revision of the new head (the keyspace's
@@ -115,16 +115,16 @@ impl Subscriptions {
     pub fn advance(&self, revision: i64, batches: &[Arc<LogBatch>]) {
         let mut table = self.lock();
         for batch in batches {
-            if table.count == 0 || batch.row.last > revision || batch.row.after > table.revision {
+            if table.subscription_count == 0 || batch.row.last > revision || batch.row.after > table.revision {
                 break;
             }
             if batch.row.last > table.revision {
-                batch.ranges().for_each(|range| table.wake(&range));
+                batch.changed_key_ranges().for_each(|range| table.wake(&range));
                 table.revision = batch.row.last;
             }
         }
         if table.revision < revision {
-            probe!(Etcd, table.count > 0, "a gap in the log that a node has read wakes all etcd watchers");
+            probe!(Etcd, table.subscription_count > 0, "a gap in the log that a node has read wakes all etcd watchers");
             table.wake(&KeyRange::all());
             table.revision = revision;
         }
@@ -132,7 +132,7 @@ impl Subscriptions {
 
     /// Wakes all subscriptions and continues at `revision`. Called when the keyspace's history was replaced, such as by
     /// a restore or a recovery.
-    pub fn restart(&self, revision: i64) {
+    pub fn restart_at_revision(&self, revision: i64) {
         let mut table = self.lock();
         table.wake(&KeyRange::all());
         table.revision = revision;
@@ -141,7 +141,7 @@ impl Subscriptions {
 
 impl SubscriptionTable {
     fn wake(&self, range: &KeyRange) {
-        for SubscriptionEntry { id, wakeup, is_parked } in self.index.watchers(range) {
+        for SubscriptionEntry { id, wakeup, is_awaiting_event: is_parked } in self.index.watchers(range) {
             if is_parked.swap(false, SeqCst) {
                 wakeup.first_revision_by_subscription.lock().expect("lock poisoned").insert(*id, self.revision + 1);
                 wakeup.notify.notify_one();
@@ -150,7 +150,7 @@ impl SubscriptionTable {
     }
 }
 
-impl Listener {
+impl EventListener {
     pub fn subscribe(&self, range: KeyRange, id: i64) -> Subscription {
         // Clear any wakeup left over from an earlier subscription with the same id.
         self.wakeup.first_revision_by_subscription.lock().expect("lock poisoned").remove(&id);
@@ -158,19 +158,19 @@ impl Listener {
     }
 
     /// Returns the ids of the subscriptions woken since the last call, each with the first revision that may affect it.
-    pub fn take_woken(&self) -> BTreeMap<i64, i64> {
+    pub fn take_woken_subscriptions(&self) -> BTreeMap<i64, i64> {
         std::mem::take(&mut self.wakeup.first_revision_by_subscription.lock().expect("lock poisoned"))
     }
 
     /// Resolves once a subscription has been woken since this method last resolved.
-    pub async fn woken(&self) {
+    pub async fn wait_for_wakeup(&self) {
         self.wakeup.notify.notified().await;
     }
 }
 
-impl Drop for Listener {
+impl Drop for EventListener {
     fn drop(&mut self) {
-        self.subscriptions.lock().listeners -= 1;
+        self.subscriptions.lock().listener_count -= 1;
     }
 }
 
@@ -180,7 +180,7 @@ impl Subscription {
     /// an event in it would be missed.
     pub fn try_park(&self, next: i64) -> bool {
         let table = self.subscriptions.lock();
-        self.is_parked.store(table.revision < next, SeqCst);
+        self.is_awaiting_event.store(table.revision < next, SeqCst);
         table.revision < next
     }
 }
@@ -188,8 +188,8 @@ impl Subscription {
 impl Drop for Subscription {
     fn drop(&mut self) {
         let mut table = self.subscriptions.lock();
-        table.index.remove(&self.range, self.number);
-        table.count -= 1;
+        table.index.remove(&self.range, self.subscription_number);
+        table.subscription_count -= 1;
     }
 }
 
@@ -214,13 +214,13 @@ mod tests {
     fn a_revision_wakes_its_own_watchers_and_a_gap_wakes_all() {
         let subscriptions = Subscriptions::default();
         let listener = subscriptions.listen();
-        subscriptions.restart(1);
+        subscriptions.restart_at_revision(1);
         let [a, b] = [(0, "a"), (1, "b")].map(|(id, key)| listener.subscribe(KeyRange::of_key(key.as_bytes()), id));
         assert!(a.try_park(2) && b.try_park(2));
         subscriptions.advance(3, &[put("c", 2), put("a", 3)]);
-        assert_eq!(listener.take_woken(), [(0, 3)].into());
+        assert_eq!(listener.take_woken_subscriptions(), [(0, 3)].into());
         assert!(!a.try_park(3) && a.try_park(4));
         subscriptions.advance(6, &[put("c", 4), put("c", 6)]);
-        assert_eq!(listener.take_woken(), [(0, 5), (1, 5)].into());
+        assert_eq!(listener.take_woken_subscriptions(), [(0, 5), (1, 5)].into());
     }
 }

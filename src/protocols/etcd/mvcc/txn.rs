@@ -97,7 +97,7 @@ pub(crate) async fn run(
         }
     }
     let limits = cache.limits();
-    let bytes_max = if draft.view.is_for_sequencer() { limits.write_response_bytes } else { limits.response_bytes };
+    let bytes_max = if draft.view.is_for_sequencer() { limits.write_response_bytes_max } else { limits.read_response_bytes_max };
     let mut budget = Budget::new(cache.host(), Pool::Responses, bytes_max);
     outcomes.reverse();
     let response = execute(draft, txn, &mut outcomes, &mut budget).await?;
@@ -140,7 +140,7 @@ async fn compare_holds(draft: &Draft<'_>, compare: &Compare) -> Result<bool, Err
             return Ok(false);
         }
         has_keys |= !page.kvs.is_empty();
-        rest = page.next.map(|start| KeyRange { start, end: range.end });
+        rest = page.next_page_start.map(|start| KeyRange { start, end: range.end });
     }
     // For a missing key, numeric targets compare as zero, while a comparison of the value always fails.
     Ok(has_keys || compare.target != COMPARE_VALUE && kv_matches(&KeyValue::default(), compare))

@@ -18,9 +18,9 @@ use matrixkv_base::{planted, probe::probe, types::KeyRange};
 
 use super::{
     keyspace_cache::KeyspaceCache,
-    overlay::Overlay,
-    page::{Page, PageSpec},
-    read_queues::PagePermit,
+    overlay::RevisionOverlay,
+    page::{KeyValuePage, PageSpec},
+    read_queues::PageMemoryPermit,
     stored::StoredPage,
 };
 use crate::{
@@ -33,7 +33,7 @@ const READ_ATTEMPTS: usize = 4;
 
 /// Is notified each time the sequencer (the task that orders a keyspace's writes) completes a storage access, so that a
 /// long batch of writes is not mistaken for a hang.
-pub(crate) trait ProgressObserver: Sync {
+pub(crate) trait SequencerProgressObserver: Sync {
     fn record_progress(&self);
 }
 
@@ -46,57 +46,57 @@ pub(crate) struct View<'a> {
     head: OnceLock<Head>,
     /// Set if the view belongs to a write sequencer. Such a view never reads the head (the keyspace's metadata row)
     /// from the cluster, because the sequencer's commit verifies that the head is unchanged.
-    sequencer: Option<&'a dyn ProgressObserver>,
+    progress_observer: Option<&'a dyn SequencerProgressObserver>,
     /// The maximum time to wait for the memory for a page.
     memory_timeout: Duration,
     /// Rows that were fetched before `head`, the keyspace's metadata row, was read. Fetching them first lets a single
     /// read of that row validate them all.
-    prefetched: Mutex<Vec<Prefetched>>,
+    prefetched: Mutex<Vec<PrefetchedPage>>,
 }
 
 /// Rows that were prefetched for a request, along with the permits for their memory.
-struct Prefetched {
+struct PrefetchedPage {
     range: KeyRange,
     spec: PageSpec,
-    stored: StoredPage,
-    _page_permit: Option<PagePermit>,
-    _memory: Vec<Permit<'static>>,
+    stored_page: StoredPage,
+    _page_permit: Option<PageMemoryPermit>,
+    _memory_permits: Vec<Permit<'static>>,
 }
 
 impl<'a> View<'a> {
     /// Returns a linearizable view, whose revision is fixed by a read of the head (the keyspace's metadata row) that
     /// begins after this call.
     pub fn new(cache: &'a KeyspaceCache, memory_timeout: Duration) -> View<'a> {
-        View { cache, head: OnceLock::new(), sequencer: None, memory_timeout, prefetched: Mutex::default() }
+        View { cache, head: OnceLock::new(), progress_observer: None, memory_timeout, prefetched: Mutex::default() }
     }
 
     /// Returns a view for the keyspace's write sequencer, as of `head` (the keyspace's metadata row). What is read
     /// through it is valid only once the sequencer has confirmed that the stored head still equals `head`.
-    pub fn for_sequencer(cache: &'a KeyspaceCache, head: Head, observer: &'a dyn ProgressObserver) -> View<'a> {
+    pub fn for_sequencer(cache: &'a KeyspaceCache, head: Head, observer: &'a dyn SequencerProgressObserver) -> View<'a> {
         View {
             cache,
             head: head.into(),
-            sequencer: Some(observer),
+            progress_observer: Some(observer),
             memory_timeout: Duration::ZERO,
             prefetched: Mutex::default(),
         }
     }
 
     pub fn is_for_sequencer(&self) -> bool {
-        self.sequencer.is_some()
+        self.progress_observer.is_some()
     }
 
     /// Tells the write sequencer that owns this view, if any, that a storage access has completed, so that it does not
     /// count as stalled.
     pub(super) fn record_progress(&self) {
-        self.sequencer.iter().for_each(|sequencer| sequencer.record_progress());
+        self.progress_observer.iter().for_each(|sequencer| sequencer.record_progress());
     }
 
     pub async fn head(&self) -> Result<&Head, Error> {
         if let Some(head) = self.head.get() {
             return Ok(head);
         }
-        let head = self.cache.sync_head().await?;
+        let head = self.cache.read_linearizable_head().await?;
         Ok(self.head.get_or_init(|| head))
     }
 
@@ -111,16 +111,16 @@ impl<'a> View<'a> {
             probe!(Etcd, !self.is_for_sequencer(), "a get of an etcd key is answered from its node's cache");
             return Ok(Some(kv));
         }
-        let kv = Box::pin(self.page(&KeyRange::of_key(key), PageSpec::Key, None)).await?.kvs.pop();
+        let kv = Box::pin(self.page(&KeyRange::of_key(key), PageSpec::SingleKey, None)).await?.kvs.pop();
         // Cache the result only for a client's read. The write path reads at a revision that its commit has yet to
         // confirm as the latest, so its result may be stale.
         if let Some(kv) = kv.as_ref().filter(|_| !self.is_for_sequencer()) {
-            self.cache.cache_key(kv, self.head().await?);
+            self.cache.cache_key_value(kv, self.head().await?);
         }
         Ok(kv)
     }
 
-    fn prefetched(&self) -> MutexGuard<'_, Vec<Prefetched>> {
+    fn prefetched(&self) -> MutexGuard<'_, Vec<PrefetchedPage>> {
         self.prefetched.lock().expect("lock poisoned")
     }
 
@@ -133,8 +133,8 @@ impl<'a> View<'a> {
         spec: PageSpec,
     ) -> Result<Option<(usize, Option<Vec<u8>>)>, Error> {
         let page_permit = match spec {
-            PageSpec::Key => None,
-            _ if self.prefetched().iter().all(|entry| entry.spec == PageSpec::Key) => {
+            PageSpec::SingleKey => None,
+            _ if self.prefetched().iter().all(|entry| entry.spec == PageSpec::SingleKey) => {
                 Some(self.cache.read_queues().acquire_page(self.memory_timeout).await?)
             }
             _ => match self.cache.read_queues().try_acquire_page() {
@@ -144,7 +144,7 @@ impl<'a> View<'a> {
         };
         let entry = self.read_rows(range, spec, page_permit).await?;
         assert!(self.head.get().is_none(), "rows must be prefetched before the head is read");
-        let found = (entry.stored.page.bytes(), entry.stored.page.next.clone());
+        let found = (entry.stored_page.page.bytes(), entry.stored_page.page.next_page_start.clone());
         self.prefetched().push(entry);
         Ok(Some(found))
     }
@@ -154,7 +154,7 @@ impl<'a> View<'a> {
         let index = entries.iter().position(|entry| entry.spec == spec && entry.range == *range)?;
         // Keep the prefetched row of a single key for reuse, because a transaction often both compares and reads the
         // same key. A page of a range is used only once.
-        Some(if spec == PageSpec::Key { entries[index].stored.clone() } else { entries.remove(index).stored })
+        Some(if spec == PageSpec::SingleKey { entries[index].stored_page.clone() } else { entries.remove(index).stored_page })
     }
 
     /// Reads the stored rows of a page, and charges them to the memory for responses. The charge is needed because the
@@ -164,19 +164,19 @@ impl<'a> View<'a> {
         &self,
         range: &KeyRange,
         spec: PageSpec,
-        mut page_permit: Option<PagePermit>,
-    ) -> Result<Prefetched, Error> {
+        mut page_permit: Option<PageMemoryPermit>,
+    ) -> Result<PrefetchedPage, Error> {
         let before = match self.cache.cached_head() {
             Some(head) => head,
-            None => self.cache.sync_head().await?,
+            None => self.cache.read_linearizable_head().await?,
         };
-        let stored = StoredPage::read(self.cache, range, spec, &before, self.cache.read_queues().queue()).await?;
+        let stored = StoredPage::read(self.cache, range, spec, &before, self.cache.read_queues().client_scan_queue()).await?;
         let bytes = stored.page.bytes();
         page_permit.iter_mut().for_each(|page_permit| page_permit.shrink(bytes));
-        let pool = if spec == PageSpec::Key { Pool::Responses } else { Pool::RangeReads };
+        let pool = if spec == PageSpec::SingleKey { Pool::Responses } else { Pool::RangeReads };
         let mut budget = Budget::new(self.cache.host(), pool, usize::MAX);
         budget.charge(bytes)?;
-        Ok(Prefetched { range: range.clone(), spec, stored, _page_permit: page_permit, _memory: budget.into_permits() })
+        Ok(PrefetchedPage { range: range.clone(), spec, stored_page: stored, _page_permit: page_permit, _memory_permits: budget.into_permits() })
     }
 
     /// Returns the stored rows of a page, and a head (the keyspace's metadata row) that was read after them.
@@ -194,19 +194,19 @@ impl<'a> View<'a> {
             }
         }
         let mut page_permit = None;
-        if spec != PageSpec::Key {
-            self.prefetched().retain(|entry| entry.spec == PageSpec::Key);
+        if spec != PageSpec::SingleKey {
+            self.prefetched().retain(|entry| entry.spec == PageSpec::SingleKey);
             page_permit = Some(self.cache.read_queues().acquire_page(self.memory_timeout).await?);
         }
         let entry = self.read_rows(range, spec, page_permit).await?;
-        let head = self.cache.sync_head().await?;
-        Ok((entry.stored, head))
+        let head = self.cache.read_linearizable_head().await?;
+        Ok((entry.stored_page, head))
     }
 
     /// Returns the first page of `range` at `revision`, or at the view's revision if that is `None`.
-    pub async fn page(&self, range: &KeyRange, spec: PageSpec, revision: Option<i64>) -> Result<Page, Error> {
+    pub async fn page(&self, range: &KeyRange, spec: PageSpec, revision: Option<i64>) -> Result<KeyValuePage, Error> {
         for _ in 0..READ_ATTEMPTS {
-            let (StoredPage { mut page, generation, applied }, after) = self.rows_and_head(range, spec).await?;
+            let (StoredPage { mut page, keyspace_generation: generation, applied_revision: applied }, after) = self.rows_and_head(range, spec).await?;
             let view_head = self.head.get_or_init(|| after.clone());
             if view_head.generation != after.generation {
                 return Err(Cause::Compacted.into());
@@ -215,7 +215,7 @@ impl<'a> View<'a> {
                 planted!(EtcdReadWithoutLog, return Ok(page));
                 let revision = revision.unwrap_or(view_head.revision);
                 match self.correct_from_log(&mut page, range, spec, revision, applied, &after).await {
-                    Err(error) if error.is(Cause::Compacted) && revision >= self.cache.sync_head().await?.compacted => {
+                    Err(error) if error.is(Cause::Compacted) && revision >= self.cache.read_linearizable_head().await?.compacted => {
                     }
                     result => return result.map(|()| page),
                 }
@@ -229,7 +229,7 @@ impl<'a> View<'a> {
     /// adds too much data to it.
     async fn correct_from_log(
         &self,
-        page: &mut Page,
+        page: &mut KeyValuePage,
         range: &KeyRange,
         spec: PageSpec,
         revision: i64,
@@ -238,14 +238,14 @@ impl<'a> View<'a> {
     ) -> Result<(), Error> {
         let cache = self.cache;
         let after = applied.min(revision);
-        let window = KeyRange { start: range.start.clone(), end: page.next.clone().unwrap_or(range.end.clone()) };
+        let window = KeyRange { start: range.start.clone(), end: page.next_page_start.clone().unwrap_or(range.end.clone()) };
         if after >= head.revision || !window.contains(&window.start) {
             return Ok(());
         }
-        let page_bytes = cache.limits().part_bytes;
-        let is_costly = !matches!(spec, PageSpec::Key) && !cache.has_cached_log_after(after, head);
-        let shared = if is_costly { self.shared_overlay(range, revision, after, head) } else { None };
-        let new_page_overlay = || Overlay::new(head, revision, window.clone(), after, page_bytes);
+        let page_bytes = cache.limits().row_and_page_bytes_max;
+        let is_costly = !matches!(spec, PageSpec::SingleKey) && !cache.has_cached_log_after(after, head);
+        let shared = if is_costly { self.cached_or_new_overlay(range, revision, after, head) } else { None };
+        let new_page_overlay = || RevisionOverlay::new(head, revision, window.clone(), after, page_bytes);
         let mut overlay = self.extend_overlay(shared.unwrap_or_else(new_page_overlay), head).await?;
         // The overlay (the result of replaying the log) that all pages of this read share drops its last keys when it
         // grows too large. If it no longer covers this page, build a separate one.
@@ -256,7 +256,7 @@ impl<'a> View<'a> {
         if let Some(end) = end {
             probe!(Etcd, "the log ends a page of an etcd read early");
             page.kvs.retain(|kv| kv.key < end);
-            page.next = Some(end);
+            page.next_page_start = Some(end);
         }
         page.apply_changes(changes);
         if is_costly {
@@ -266,7 +266,7 @@ impl<'a> View<'a> {
     }
 
     /// Adds the log's events up to `head` to `overlay`.
-    async fn extend_overlay(&self, mut overlay: Overlay, head: &Head) -> Result<Overlay, Error> {
+    async fn extend_overlay(&self, mut overlay: RevisionOverlay, head: &Head) -> Result<RevisionOverlay, Error> {
         let range = overlay.range.clone();
         let until = overlay.last_replayed_revision;
         self.cache.visit_log(&range, until, head, |event| overlay.add(event)).await?;
@@ -276,14 +276,14 @@ impl<'a> View<'a> {
 
     /// Returns the overlay (the result of replaying the log) that an earlier page of the same range read has cached, or
     /// a new one for all of `range`. Returns `None` if there is no memory for a new one.
-    fn shared_overlay(&self, range: &KeyRange, revision: i64, after: i64, head: &Head) -> Option<Overlay> {
+    fn cached_or_new_overlay(&self, range: &KeyRange, revision: i64, after: i64, head: &Head) -> Option<RevisionOverlay> {
         let cache = self.cache;
-        if let Some(kept) = cache.with_overlays(|kept| kept.take(head, revision, range, after)) {
+        if let Some(kept) = cache.with_overlays(|kept| kept.take_matching_overlay(head, revision, range, after)) {
             probe!(Etcd, "a page of an etcd list uses the pass over the log of an earlier page");
             return Some(kept);
         }
-        let bytes_max = cache.limits().part_bytes.max(cache.tail_bytes() / 2);
+        let bytes_max = cache.limits().row_and_page_bytes_max.max(cache.log_tail_cache_bytes() / 2);
         let permit = cache.host().reserve_memory(Pool::Events, bytes_max)?;
-        Some(Overlay::new(head, revision, range.clone(), after, bytes_max).with_memory(permit))
+        Some(RevisionOverlay::new(head, revision, range.clone(), after, bytes_max).with_memory(permit))
     }
 }

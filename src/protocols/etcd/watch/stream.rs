@@ -22,16 +22,16 @@ use crate::{
         rows::Head,
     },
     host::{Pool, attach_permit},
-    mvcc::{KeyspaceCache, Listener},
+    mvcc::{KeyspaceCache, EventListener},
 };
 
 /// The watch id of a response that does not belong to a particular watcher.
-const NO_WATCHER: i64 = -1;
+const NO_WATCH_ID: i64 = -1;
 /// The interval of the progress notifications for idle watchers that have set `progress_notify`.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+const PROGRESS_NOTIFY_INTERVAL: Duration = Duration::from_secs(5);
 /// The response size after which [`WatchStream::run_round`] stops serving further watchers, so that the stream first
 /// waits for its client to read.
-const ROUND_BYTES: usize = 1 << 20;
+const RESPONSE_BYTES_PER_ROUND_MAX: usize = 1 << 20;
 
 /// The reason why a watcher was not created. The client receives the message as the cancel reason.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -54,19 +54,19 @@ enum CreateError {
 /// responses for the stream's watchers.
 pub(crate) struct WatchStream<'a> {
     cache: &'a KeyspaceCache,
-    listener: Listener,
+    listener: EventListener,
     watchers: BTreeMap<i64, Watcher>,
     /// The ids of the watchers that may have undelivered events. [`Self::run_round`] looks for events only for these.
     /// The others sleep until their subscriptions wake them.
-    awake: BTreeSet<i64>,
+    awake_watcher_ids: BTreeSet<i64>,
     next_id: i64,
     keyspace_generation: u64,
     /// The keyspace's revision at the time of the client's pending progress request, if there is one.
     progress_request_revision: Option<i64>,
     /// The time of the next periodic progress notification for idle watchers.
-    next_progress: Instant,
+    next_progress_notify_at: Instant,
     /// Whether the last call of [`Self::run_round`] served the watchers that are furthest behind.
-    served_slowest_last_round: bool,
+    last_round_served_laggards: bool,
     outbox: Vec<Bytes>,
 }
 
@@ -87,17 +87,17 @@ impl Drop for WatchStream<'_> {
 
 impl<'a> WatchStream<'a> {
     pub async fn open(cache: &'a KeyspaceCache) -> Result<WatchStream<'a>, Error> {
-        let generation = cache.sync_head().await?.generation;
+        let generation = cache.read_linearizable_head().await?.generation;
         Ok(WatchStream {
             cache,
             listener: cache.subscriptions().listen(),
             watchers: BTreeMap::new(),
-            awake: BTreeSet::new(),
+            awake_watcher_ids: BTreeSet::new(),
             next_id: 0,
             keyspace_generation: generation,
             progress_request_revision: None,
-            next_progress: cache.host().now() + PROGRESS_INTERVAL,
-            served_slowest_last_round: false,
+            next_progress_notify_at: cache.host().now() + PROGRESS_NOTIFY_INTERVAL,
+            last_round_served_laggards: false,
             outbox: Vec::new(),
         })
     }
@@ -107,8 +107,8 @@ impl<'a> WatchStream<'a> {
     }
 
     /// Resolves when a watcher that was up to date may have a new event.
-    pub async fn woken(&self) {
-        self.listener.woken().await;
+    pub async fn wait_for_new_events(&self) {
+        self.listener.wait_for_wakeup().await;
     }
 
     /// Removes and returns the pending responses, as gRPC frames.
@@ -119,28 +119,28 @@ impl<'a> WatchStream<'a> {
     /// Queues the responses for the next events that the watchers need, and any progress notifications that are due.
     pub async fn run_round(&mut self) -> Result<NextRoundTiming, Error> {
         let head =
-            self.cache.cached_head().expect("the keyspace's head was read when the stream opened").ensure_open()?;
+            self.cache.cached_head().expect("the keyspace's head was read when the stream opened").ensure_keyspace_open()?;
         // Collect the woken watchers only after reading the latest revision above, so that they include every watcher
         // with an event up to that revision.
-        for (id, next) in self.listener.take_woken() {
+        for (id, next) in self.listener.take_woken_subscriptions() {
             if let Some(watcher) = self.watchers.get_mut(&id) {
                 watcher.next_revision = watcher.next_revision.max(next);
-                self.awake.insert(id);
+                self.awake_watcher_ids.insert(id);
             }
         }
         // Alternate between the watchers that are nearly up to date and those that are far behind, so that neither
         // group starves.
-        self.served_slowest_last_round = !self.served_slowest_last_round;
+        self.last_round_served_laggards = !self.last_round_served_laggards;
         buggify!(Etcd, "etcd-watch-late");
         let has_all = self.deliver_events(&head).await;
         self.report_progress(&head);
         let now = self.cache.host().now();
-        if now >= self.next_progress {
-            self.next_progress = now + PROGRESS_INTERVAL;
+        if now >= self.next_progress_notify_at {
+            self.next_progress_notify_at = now + PROGRESS_NOTIFY_INTERVAL;
             self.notify_idle_watchers(&head);
         }
-        self.awake.retain(|id| !self.watchers[id].subscription.try_park(self.watchers[id].next_revision));
-        Ok(match (has_all, self.awake.is_empty()) {
+        self.awake_watcher_ids.retain(|id| !self.watchers[id].subscription.try_park(self.watchers[id].next_revision));
+        Ok(match (has_all, self.awake_watcher_ids.is_empty()) {
             (false, _) => NextRoundTiming::AfterDelay,
             (true, false) => NextRoundTiming::Immediately,
             (true, true) => NextRoundTiming::WhenWoken,
@@ -148,7 +148,7 @@ impl<'a> WatchStream<'a> {
     }
 
     fn respond(&mut self, watch_id: i64, revision: i64, response: WatchResponse) {
-        self.outbox.push(frame(&WatchResponse { header: self.cache.shared.header(revision), watch_id, ..response }));
+        self.outbox.push(frame(&WatchResponse { header: self.cache.shared_resources.header(revision), watch_id, ..response }));
     }
 
     /// Creates a watcher, or queues a response with the reason for rejecting it. A watcher without a start revision
@@ -163,7 +163,7 @@ impl<'a> WatchStream<'a> {
     /// Queues the rejection of a request to create a watcher. The other watchers of the stream are unaffected.
     pub fn refuse(&mut self, cancel_reason: String, head: &Head) {
         let refusal = WatchResponse { created: true, canceled: true, cancel_reason, ..Default::default() };
-        self.respond(NO_WATCHER, head.revision, refusal);
+        self.respond(NO_WATCH_ID, head.revision, refusal);
     }
 
     /// Cancels a watcher at the client's request.
@@ -185,7 +185,7 @@ impl<'a> WatchStream<'a> {
         }
         let key = if request.key.is_empty() { &[0][..] } else { &request.key };
         let range = key_range(key, &request.range_end).ok_or(CreateError::EmptyRange)?;
-        if range.start.len().max(range.end.len()) > cache.limits().key_bytes {
+        if range.start.len().max(range.end.len()) > cache.limits().key_bytes_max {
             return Err(CreateError::KeyTooLong);
         }
         if request.watch_id < 0 || request.filters.iter().any(|filter| ![PUT, DELETE].contains(filter)) {
@@ -194,7 +194,7 @@ impl<'a> WatchStream<'a> {
         if request.watch_id != 0 && self.watchers.contains_key(&request.watch_id) {
             return Err(CreateError::DuplicateId);
         }
-        let _permit = cache.shared.watcher_permit().ok_or(CreateError::TooManyWatchers)?;
+        let _permit = cache.shared_resources.watcher_permit().ok_or(CreateError::TooManyWatchers)?;
         let mut id = request.watch_id;
         if id == 0 {
             id = (self.next_id..).find(|id| !self.watchers.contains_key(id)).expect("an unused watch id exists");
@@ -209,7 +209,7 @@ impl<'a> WatchStream<'a> {
         let subscription = self.listener.subscribe(range, id);
         self.watchers
             .insert(id, Watcher { id, request, subscription, next_revision: next.max(2), is_idle: true, _permit });
-        self.awake.insert(id);
+        self.awake_watcher_ids.insert(id);
         cache.host().record_watch_metrics(1, 0);
         self.respond(id, head.revision, WatchResponse { created: true, ..WatchResponse::default() });
         if next < head.compacted {
@@ -219,7 +219,7 @@ impl<'a> WatchStream<'a> {
     }
 
     fn cancel(&mut self, id: i64, revision: i64, response: WatchResponse) {
-        self.awake.remove(&id);
+        self.awake_watcher_ids.remove(&id);
         if self.watchers.remove(&id).is_some() {
             self.cache.host().record_watch_metrics(-1, 0);
             self.respond(id, revision, WatchResponse { canceled: true, ..response });
@@ -250,20 +250,20 @@ impl<'a> WatchStream<'a> {
     /// Returns false if the stream must pause, because a read has failed or there is no memory.
     async fn deliver_events(&mut self, head: &Head) -> bool {
         self.cancel_if_keyspace_replaced(head);
-        let behind = self.awake.iter().map(|id| self.watchers[id].next_revision).filter(|next| *next <= head.revision);
-        let Some(first) = (if self.served_slowest_last_round { behind.min() } else { behind.max() }) else {
+        let behind = self.awake_watcher_ids.iter().map(|id| self.watchers[id].next_revision).filter(|next| *next <= head.revision);
+        let Some(first) = (if self.last_round_served_laggards { behind.min() } else { behind.max() }) else {
             return true;
         };
         let cache = self.cache;
         let mut failed = Vec::new();
         let mut has_all = true;
-        let batches = match cache.cached_log(first - 1, head) {
+        let batches = match cache.cached_log_batches_after(first - 1, head) {
             Some(batches) => Ok(batches),
             None => {
                 // Rows read from the cluster are valid only if the keyspace was not replaced in the meantime, so check
                 // the generation afterwards.
                 let batches = cache.read_log(first - 1, head).await;
-                if !cache.sync_head().await.is_ok_and(|after| after.generation == head.generation) {
+                if !cache.read_linearizable_head().await.is_ok_and(|after| after.generation == head.generation) {
                     return false;
                 }
                 batches
@@ -275,33 +275,33 @@ impl<'a> WatchStream<'a> {
                 // behind the events sent.
                 batches.retain(|batch| batch.row.after < head.revision);
                 let last = batches.last().map_or(first, |batch| batch.row.last);
-                let header = cache.shared.header(0).unwrap_or_default();
+                let header = cache.shared_resources.header(0).unwrap_or_default();
                 let mut bytes = 0;
-                for id in &self.awake {
+                for id in &self.awake_watcher_ids {
                     let watcher = self.watchers.get_mut(id).expect("a canceled watcher is not awake");
                     if !(first..=last).contains(&watcher.next_revision) {
                         continue;
                     }
                     // A large commit stores its events in separate part rows, whose number has no limit, so reserve
                     // memory before reading them. Ordinary log rows need no reservation, because their size is bounded.
-                    let staged = watcher.staged_bytes(cache, &batches);
-                    let granted = (staged > 0).then(|| cache.shared.reserve_memory(Pool::Events, staged));
+                    let staged = watcher.staged_event_bytes(cache, &batches);
+                    let granted = (staged > 0).then(|| cache.shared_resources.reserve_memory(Pool::Events, staged));
                     if matches!(granted, Some(None)) {
                         has_all = false;
                         break;
                     }
                     let responses = match watcher.responses(cache, &batches, &header).await {
                         Ok(responses) => responses,
-                        Err(DeliveryError { resume_at, error }) => {
+                        Err(DeliveryError { resume_revision: resume_at, error }) => {
                             failed.push((watcher.id, resume_at, error));
                             continue;
                         }
                     };
-                    if responses.events > 0 {
+                    if responses.event_count > 0 {
                         let enough =
                             granted.flatten().filter(|_| responses.bytes <= staged && staged <= 2 * responses.bytes);
                         let Some(permit) =
-                            enough.or_else(|| cache.shared.reserve_memory(Pool::Events, responses.bytes))
+                            enough.or_else(|| cache.shared_resources.reserve_memory(Pool::Events, responses.bytes))
                         else {
                             probe!(Etcd, "an etcd watcher finds no memory for its events");
 
@@ -311,11 +311,11 @@ impl<'a> WatchStream<'a> {
                         let mut frames = responses.frames;
                         let last_frame = frames.pop().map(|frame| attach_permit(frame, permit));
                         self.outbox.extend(frames.into_iter().chain(last_frame));
-                        cache.host().record_watch_metrics(0, responses.events);
+                        cache.host().record_watch_metrics(0, responses.event_count);
                         (watcher.is_idle, bytes) = (false, bytes + responses.bytes);
                     }
                     watcher.next_revision = last + 1;
-                    if bytes >= ROUND_BYTES {
+                    if bytes >= RESPONSE_BYTES_PER_ROUND_MAX {
                         break;
                     }
                 }
@@ -323,7 +323,7 @@ impl<'a> WatchStream<'a> {
             Err(error) => {
                 probe!(Etcd, error.is(Cause::Compacted), "a slow etcd watcher meets a log that is trimmed");
                 let waiting =
-                    self.awake.iter().map(|id| &self.watchers[id]).filter(|watcher| watcher.next_revision == first);
+                    self.awake_watcher_ids.iter().map(|id| &self.watchers[id]).filter(|watcher| watcher.next_revision == first);
                 failed.extend(waiting.map(|watcher| (watcher.id, first + 1, error.clone())));
             }
         }
@@ -344,7 +344,7 @@ impl<'a> WatchStream<'a> {
     /// reported revision, and so get events from before the requested start.
     fn is_caught_up(&self, watcher: &Watcher, head: &Head) -> bool {
         watcher.next_revision == head.revision + 1
-            || watcher.next_revision <= head.revision && !self.awake.contains(&watcher.id)
+            || watcher.next_revision <= head.revision && !self.awake_watcher_ids.contains(&watcher.id)
     }
 
     /// Responds to a pending progress request, once all watchers have received the events up to `head`.
@@ -356,7 +356,7 @@ impl<'a> WatchStream<'a> {
         planted!(EtcdProgressEarly, let has_all = true);
         if self.progress_request_revision.take_if(|_| has_all).is_some() && !self.watchers.is_empty() {
             probe!(Etcd, "an etcd watch stream reports its progress");
-            self.respond(NO_WATCHER, head.revision, WatchResponse::default());
+            self.respond(NO_WATCH_ID, head.revision, WatchResponse::default());
         }
     }
 

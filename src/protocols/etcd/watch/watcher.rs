@@ -19,7 +19,7 @@ use crate::{
 /// The protobuf field number of [`WatchResponse::events`].
 const EVENTS_FIELD: u32 = 11;
 /// The size at which a watch response is ended at the next revision boundary. Most clients accept at most 4 MiB.
-const RESPONSE_BYTES: usize = 1 << 20;
+const RESPONSE_TARGET_BYTES: usize = 1 << 20;
 
 pub(crate) struct Watcher {
     pub id: i64,
@@ -37,35 +37,35 @@ pub(crate) struct Watcher {
 #[derive(Default)]
 pub(crate) struct ResponseBuilder {
     pub frames: Vec<Bytes>,
-    pub events: u64,
+    pub event_count: u64,
     pub bytes: usize,
     /// The response under construction. It starts with space for its gRPC length prefix.
-    current: Vec<u8>,
+    current_response: Vec<u8>,
     /// The revision of the last event that was added.
-    revision: i64,
-    revision_bytes: usize,
+    last_event_revision: i64,
+    current_revision_bytes: usize,
     /// The previous contents of the keys that were put in earlier [parts](crate::format::rows::LogRow::parts) of a
     /// large commit, by revision and key. A later part of the same revision may delete such a key, and that event needs
     /// them as its `prev_kv`.
-    prev_kvs_in_parts: BTreeMap<(i64, Bytes), Option<KeyValue>>,
+    prev_kvs_in_staged_parts: BTreeMap<(i64, Bytes), Option<KeyValue>>,
 }
 
 /// The error for a log row whose events could not be delivered to a watcher.
 pub(crate) struct DeliveryError {
     /// The first revision after those in the log row whose events could not be delivered.
-    pub resume_at: i64,
+    pub resume_revision: i64,
     pub error: Error,
 }
 
 impl Watcher {
     /// Returns an upper bound for the bytes that this watcher's responses need for the events of `batches` that are
     /// stored in separate [part rows](crate::format::rows::LogRow::parts).
-    pub fn staged_bytes(&self, cache: &KeyspaceCache, batches: &[Arc<LogBatch>]) -> usize {
+    pub fn staged_event_bytes(&self, cache: &KeyspaceCache, batches: &[Arc<LogBatch>]) -> usize {
         let unseen = batches.iter().filter(|batch| batch.row.last >= self.next_revision);
         let limits = cache.limits();
         unseen
             .map(|batch| {
-                (batch.parts_in(&self.subscription.range).len() * limits.part_bytes).min(limits.response_bytes)
+                (batch.staged_parts_overlapping(&self.subscription.range).len() * limits.row_and_page_bytes_max).min(limits.read_response_bytes_max)
             })
             .sum()
     }
@@ -79,15 +79,15 @@ impl Watcher {
     ) -> Result<ResponseBuilder, DeliveryError> {
         let mut responses = ResponseBuilder::default();
         for batch in batches.iter().filter(|batch| batch.row.last >= self.next_revision) {
-            let undeliverable = |error| DeliveryError { resume_at: batch.row.last + 1, error };
-            for number in batch.parts_in(&self.subscription.range) {
-                let part = cache.read_part(batch, number).await.map_err(undeliverable)?;
+            let undeliverable = |error| DeliveryError { resume_revision: batch.row.last + 1, error };
+            for number in batch.staged_parts_overlapping(&self.subscription.range) {
+                let part = cache.read_staged_part(batch, number).await.map_err(undeliverable)?;
                 self.add_events(&mut responses, &part, cache, header).map_err(undeliverable)?;
                 for put in part.events_in(&self.subscription.range).filter(|it| self.request.prev_kv && it.kind == PUT)
                 {
                     let KeyValue { key, mod_revision, .. } = put.key_value();
                     responses
-                        .prev_kvs_in_parts
+                        .prev_kvs_in_staged_parts
                         .entry((*mod_revision, key.clone()))
                         .or_insert_with(|| put.prev_kv.clone());
                 }
@@ -110,7 +110,7 @@ impl Watcher {
         };
         for event in batch.events_in(&self.subscription.range).filter(is_wanted) {
             let prev_kv =
-                match responses.prev_kvs_in_parts.get(&(event.key_value().mod_revision, event.key_value().key.clone()))
+                match responses.prev_kvs_in_staged_parts.get(&(event.key_value().mod_revision, event.key_value().key.clone()))
                 {
                     Some(before) => before.clone(),
                     None => batch.prev_contents(event).filter(|_| self.request.prev_kv).cloned(),
@@ -118,22 +118,22 @@ impl Watcher {
             let event = &Event { kind: event.kind, kv: event.kv.clone(), prev_kv };
             let revision = event.key_value().mod_revision;
             let bytes = message::encoded_len(EVENTS_FIELD, event);
-            let is_same = revision == responses.revision;
-            if !is_same && responses.current.len() + bytes > RESPONSE_BYTES {
+            let is_same = revision == responses.last_event_revision;
+            if !is_same && responses.current_response.len() + bytes > RESPONSE_TARGET_BYTES {
                 self.finish_response(responses, header, false);
-            } else if self.request.fragment && responses.current.len() + bytes > cache.limits().request_bytes {
+            } else if self.request.fragment && responses.current_response.len() + bytes > cache.limits().request_bytes_max {
                 probe!(Etcd, "the events of an etcd revision come in fragments");
                 self.finish_response(responses, header, true);
             }
-            responses.revision_bytes = if is_same { responses.revision_bytes + bytes } else { bytes };
-            if responses.revision_bytes > cache.limits().response_bytes {
+            responses.current_revision_bytes = if is_same { responses.current_revision_bytes + bytes } else { bytes };
+            if responses.current_revision_bytes > cache.limits().read_response_bytes_max {
                 return Err(Error::exhausted(format_args!(
                     "the events of revision {revision} are too many for one watcher (limits.memory-max); read the keys again"
                 )));
             }
-            responses.current.resize(responses.current.len().max(PREFIX_BYTES), 0);
-            message::encode(EVENTS_FIELD, event, &mut responses.current);
-            (responses.revision, responses.events) = (revision, responses.events + 1);
+            responses.current_response.resize(responses.current_response.len().max(PREFIX_BYTES), 0);
+            message::encode(EVENTS_FIELD, event, &mut responses.current_response);
+            (responses.last_event_revision, responses.event_count) = (revision, responses.event_count + 1);
         }
         Ok(())
     }
@@ -141,10 +141,10 @@ impl Watcher {
     /// Finishes the response under construction, if it has any events. Protobuf allows any field order, so the
     /// remaining fields are appended after the events.
     fn finish_response(&self, responses: &mut ResponseBuilder, header: &ResponseHeader, fragment: bool) {
-        let mut frame = std::mem::take(&mut responses.current);
+        let mut frame = std::mem::take(&mut responses.current_response);
         if !frame.is_empty() {
             // Some clients resume after the revision in the header, so it must not be ahead of the events.
-            let header = Some(ResponseHeader { revision: responses.revision, ..header.clone() });
+            let header = Some(ResponseHeader { revision: responses.last_event_revision, ..header.clone() });
             WatchResponse { header, watch_id: self.id, fragment, ..WatchResponse::default() }.encode_raw(&mut frame);
             responses.bytes += frame.len();
             responses.frames.push(frame_in_place(frame));

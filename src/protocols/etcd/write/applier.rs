@@ -21,26 +21,26 @@ use crate::{
     format::{
         Cause, Error,
         proto::Event,
-        rows::{Head, current_value},
+        rows::{Head, encode_key_row_value},
     },
-    host::SpacePolicy,
+    host::DiskSpacePolicy,
     mvcc::KeyspaceCache,
 };
 
 /// How long commits may accumulate before they are copied from the log to the per-key rows. Waiting gives each
 /// transaction many rows, and lets a hot key be written only once.
-const BATCH_DELAY: Duration = Duration::from_millis(100);
+const APPLY_BATCH_DELAY: Duration = Duration::from_millis(100);
 /// The delay before retrying after a failed attempt to apply the log.
-const RETRY_DELAY: Duration = Duration::from_millis(200);
+const APPLY_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// The write sequencer's background task that copies committed events from the log to the per-key rows.
 pub(crate) struct Applier<'a> {
     writer: &'a Writer,
     cache: &'a KeyspaceCache,
     progress: &'a ApplyProgress,
-    fence: FencedWriter<'a>,
+    fenced_writer: FencedWriter<'a>,
     /// The disk space that the batch of log rows being applied may use.
-    space_policy: SpacePolicy,
+    space_policy: DiskSpacePolicy,
     /// Whether the last attempt to apply the log failed because the disk is full.
     lacks_space: bool,
 }
@@ -49,7 +49,7 @@ impl<'a> Applier<'a> {
     pub fn new(writer: &'a Writer, head: &Head, progress: &'a ApplyProgress) -> Applier<'a> {
         let cache = &*writer.cache;
         let fence = FencedWriter::new(cache, head.sequencer);
-        Applier { writer, cache, progress, fence, space_policy: SpacePolicy::OutsideReserve, lacks_space: false }
+        Applier { writer, cache, progress, fenced_writer: fence, space_policy: DiskSpacePolicy::MayNotUseReserve, lacks_space: false }
     }
 
     /// Applies the log until the sequencer (the task that orders a keyspace's writes) exits and drops this future.
@@ -59,16 +59,16 @@ impl<'a> Applier<'a> {
             buggify!(Etcd, "etcd-applier-late");
             match self.apply_next().await {
                 Ok(true) => {}
-                Ok(false) if self.lacks_space => host.sleep(RETRY_DELAY).await,
+                Ok(false) if self.lacks_space => host.sleep(APPLY_RETRY_DELAY).await,
                 Ok(false) => {
                     self.progress.next_commit().await;
-                    host.with_timeout(BATCH_DELAY, self.progress.backlog_ready()).await;
+                    host.with_timeout(APPLY_BATCH_DELAY, self.progress.wait_for_large_backlog()).await;
                 }
                 Err(error) => {
-                    if !error.is(Cause::Deposed) {
-                        log::warn!(keyspace = self.cache.name, %error, "failed to apply the log of an etcd keyspace; retrying");
+                    if !error.is(Cause::SequencerReplaced) {
+                        log::warn!(keyspace = self.cache.keyspace_name, %error, "failed to apply the log of an etcd keyspace; retrying");
                     }
-                    host.sleep(RETRY_DELAY).await;
+                    host.sleep(APPLY_RETRY_DELAY).await;
                 }
             }
         }
@@ -78,13 +78,13 @@ impl<'a> Applier<'a> {
     async fn apply_next(&mut self) -> Result<bool, Error> {
         let head = self.progress.head();
         let mut has_more = false;
-        if self.progress.applied() < head.revision {
+        if self.progress.applied_revision() < head.revision {
             // Decide whether applying the log may use the disk reserve. Doing so freely could use up more than half of
             // the reserve, after which even a compaction is rejected. So allow it only if it frees space: all removable
             // log rows are already gone, and more compacted rows become removable once they are applied.
-            let applied = self.progress.applied();
+            let applied = self.progress.applied_revision();
             let frees_space = head.compacted > applied && self.progress.trimmed_revision() >= applied;
-            self.space_policy = if frees_space { SpacePolicy::MayUseReserve } else { SpacePolicy::OutsideReserve };
+            self.space_policy = if frees_space { DiskSpacePolicy::MayUseReserve } else { DiskSpacePolicy::MayNotUseReserve };
             let applied = self.apply_pass(&head).await;
             self.lacks_space = applied.as_ref().is_err_and(|error| error.is(Cause::NoSpace));
             self.writer.state().set_applier_lacks_space(self.lacks_space);
@@ -105,26 +105,26 @@ impl<'a> Applier<'a> {
     /// backlog at which client writes are throttled, so that they can continue meanwhile.
     async fn apply_pass(&mut self, head: &Head) -> Result<i64, Error> {
         let mut writes = PendingWrites::default();
-        let mut done = self.progress.applied();
-        let last = self.progress.last_revision_of_next_pass().min(head.revision);
+        let mut done = self.progress.applied_revision();
+        let last = self.progress.next_apply_target_revision().min(head.revision);
         while done < last {
             let batches = self.cache.read_log(done, head).await?;
             for batch in batches.iter().take_while(|batch| batch.row.after < last) {
                 for number in 0..batch.row.parts.len() {
-                    let part = self.cache.read_part(batch, number).await?;
-                    self.add(&mut writes, &part.row.events).await?;
+                    let part = self.cache.read_staged_part(batch, number).await?;
+                    self.add_event_writes(&mut writes, &part.row.events).await?;
                 }
-                self.add(&mut writes, &batch.row.events).await?;
+                self.add_event_writes(&mut writes, &batch.row.events).await?;
                 done = batch.row.last;
             }
         }
-        self.fence.write(writes, self.space_policy).await?;
+        self.fenced_writer.write(writes, self.space_policy).await?;
         Ok(done)
     }
 
-    async fn add(&mut self, writes: &mut PendingWrites, events: &[Event]) -> Result<(), Error> {
-        let rows = &self.cache.rows;
-        let bytes_max = self.progress.bytes_per_apply_pass().max(self.cache.limits().part_bytes);
+    async fn add_event_writes(&mut self, writes: &mut PendingWrites, events: &[Event]) -> Result<(), Error> {
+        let rows = &self.cache.row_keys;
+        let bytes_max = self.progress.log_bytes_per_apply_pass().max(self.cache.limits().row_and_page_bytes_max);
         for event in events {
             let key = &event.key_value().key;
             let old_lease = event.prev_kv.as_ref().map_or(0, |kv| kv.lease);
@@ -132,15 +132,15 @@ impl<'a> Applier<'a> {
             // Always write the removal of the key's attachment to its old lease, even if the attachment is still among
             // the pending writes. Before a failover, another node may already have stored it.
             if old_lease != lease && old_lease != 0 {
-                writes.insert(rows.attachment(old_lease, key), Edit::Remove, 0);
+                writes.insert(rows.lease_attachment_key(old_lease, key), Edit::Remove, 0);
             }
             if old_lease != lease && lease != 0 {
-                writes.insert(rows.attachment(lease, key), Edit::Put(Bytes::new()), 0);
+                writes.insert(rows.lease_attachment_key(lease, key), Edit::Put(Bytes::new()), 0);
             }
-            let edit = event.new_contents().map_or(Edit::Remove, |kv| Edit::Put(current_value(kv)));
+            let edit = event.new_contents().map_or(Edit::Remove, |kv| Edit::Put(encode_key_row_value(kv)));
             writes.insert(rows.current_value_key(key), edit, event.prev_kv.as_ref().map_or(0, |kv| kv.value.len()));
             if writes.bytes() >= bytes_max {
-                self.fence.write(mem::take(writes), self.space_policy).await?;
+                self.fenced_writer.write(mem::take(writes), self.space_policy).await?;
             }
         }
         Ok(())

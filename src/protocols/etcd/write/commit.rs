@@ -13,7 +13,7 @@ use matrixkv_base::{
     planted,
     probe::probe,
     types::{Attempts, Instant},
-    wire::{Edit, Program, Step, StepResult, Test, Ttl, When},
+    wire::{Edit, Program, Step, StepResult, KeyCondition, Ttl, When},
 };
 use prost::Message;
 
@@ -21,9 +21,9 @@ use super::{lessor, progress::ApplyProgress, writer::Writer};
 use crate::{
     format::{
         Cause, Error,
-        rows::{Head, default_keyspace_owner_key, number_value},
+        rows::{Head, default_keyspace_owner_key, encode_number_row_value},
     },
-    host::SpacePolicy,
+    host::DiskSpacePolicy,
     mvcc::{KeyspaceCache, LogBatch},
 };
 
@@ -32,7 +32,7 @@ use crate::{
 const COMMIT_ATTEMPTS: usize = 3;
 /// The interval at which an idle keyspace persists the clock that lease checkpoints refer to. A failover loses the time
 /// since then, and so extends a lease with a checkpoint by at most this much.
-const LEASE_CLOCK_INTERVAL_MS: u64 = 1500;
+const LEASE_CLOCK_SAVE_INTERVAL_MS: u64 = 1500;
 
 /// Holds the head (the keyspace's metadata row) that a write sequencer wrote last, and replaces it by compare-and-swap.
 pub(super) struct Committer<'a> {
@@ -40,12 +40,12 @@ pub(super) struct Committer<'a> {
     cache: &'a KeyspaceCache,
     head: Head,
     /// The encoded value of the head (metadata) row, or `None` if the row does not exist yet.
-    head_row: Option<Bytes>,
+    encoded_head_row: Option<Bytes>,
     /// Roughly when the last commit began. The next commit adds the time since then to
     /// [`Head::next_compaction_age_ms`].
     committed_at: Instant,
-    retention: Duration,
-    progress: Arc<ApplyProgress>,
+    history_retention: Duration,
+    apply_progress: Arc<ApplyProgress>,
 }
 
 impl<'a> Committer<'a> {
@@ -54,19 +54,19 @@ impl<'a> Committer<'a> {
     pub async fn take_over(writer: &'a Writer, predecessor: u64) -> Result<Committer<'a>, Error> {
         let cache = &*writer.cache;
         let host = cache.host();
-        let head_row = cache.storage().get(cache.rows.head()).await?;
-        let head = Head::decode_row(head_row.as_ref())?.ensure_open()?;
+        let head_row = cache.storage().get(cache.row_keys.head_row_key()).await?;
+        let head = Head::decode_row(head_row.as_ref())?.ensure_keyspace_open()?;
         // Give up if another sequencer (the task that orders a keyspace's writes) has replaced `predecessor` in the
         // meantime. It may have acknowledged keep-alives that are missing from the lease timers which `predecessor`
         // handed over.
         if head.sequencer != predecessor {
-            return Err(Cause::Deposed.into());
+            return Err(Cause::SequencerReplaced.into());
         }
         probe!(Etcd, head.applied < head.revision, "a new etcd sequencer finds revisions that are not applied");
         let sequencer_id = host.random();
         let progress = Arc::new(ApplyProgress::from_head(cache, &head).await);
-        let retention = cache.shared.retention();
-        let mut committer = Committer { writer, cache, head, head_row, committed_at: host.now(), retention, progress };
+        let retention = cache.shared_resources.retention();
+        let mut committer = Committer { writer, cache, head, encoded_head_row: head_row, committed_at: host.now(), history_retention: retention, apply_progress: progress };
         let (lease_clock, lease_time) = lessor::initial_lease_clock(cache, &committer.head);
         let next = Head {
             sequencer: sequencer_id,
@@ -75,9 +75,9 @@ impl<'a> Committer<'a> {
             lease_time,
             ..committer.next_head()
         };
-        let applier = (cache.rows.applier(), Edit::Put(number_value(sequencer_id)));
-        committer.commit(next, None, vec![applier], SpacePolicy::MayUseReserve).await?;
-        committer.progress.abandon_failed_commit_parts(&committer.head);
+        let applier = (cache.row_keys.applier_id_key(), Edit::Put(encode_number_row_value(sequencer_id)));
+        committer.commit(next, None, vec![applier], DiskSpacePolicy::MayUseReserve).await?;
+        committer.apply_progress.schedule_failed_commit_cleanup(&committer.head);
         Ok(committer)
     }
 
@@ -86,31 +86,31 @@ impl<'a> Committer<'a> {
     }
 
     pub fn progress(&self) -> &Arc<ApplyProgress> {
-        &self.progress
+        &self.apply_progress
     }
 
     /// Reads the head (the keyspace's metadata row), and fails with [`Cause::Deposed`] if another writer has changed
     /// it.
     pub async fn confirm_head(&self) -> Result<(), Error> {
-        if self.cache.sync_head().await? == self.head { Ok(()) } else { Err(Cause::Deposed.into()) }
+        if self.cache.read_linearizable_head().await? == self.head { Ok(()) } else { Err(Cause::SequencerReplaced.into()) }
     }
 
     /// Does the periodic work of an idle sequencer (the task that orders a keyspace's writes): publishes the applied
     /// revision, runs automatic compaction, and detects a takeover. `active_for` is the time since this sequencer took
     /// over.
     pub async fn tick(&mut self, active_for: Duration) -> Result<(), Error> {
-        self.retention = self.cache.shared.retention();
+        self.history_retention = self.cache.shared_resources.retention();
         let next = self.next_head();
         let published_fields = |head: &Head| (head.applied, head.compacted, head.next_compaction);
         // Persist the lease clock at shorter intervals right after a takeover. Otherwise the clock would never advance
         // under frequent failovers, and leases would never expire.
-        let interval = LEASE_CLOCK_INTERVAL_MS.min(active_for.as_millis() as u64 / 3);
+        let interval = LEASE_CLOCK_SAVE_INTERVAL_MS.min(active_for.as_millis() as u64 / 3);
         let is_clock_due =
             next.lease_time >= self.head.lease_time + interval && self.writer.state().leases.has_checkpoints();
         if published_fields(&next) == published_fields(&self.head) && !is_clock_due {
             self.confirm_head().await
         } else {
-            self.commit(next, None, Vec::new(), SpacePolicy::MayUseReserve).await
+            self.commit(next, None, Vec::new(), DiskSpacePolicy::MayUseReserve).await
         }
     }
 
@@ -122,8 +122,8 @@ impl<'a> Committer<'a> {
         if !has_parts {
             return self.confirm_head().await;
         }
-        self.commit(self.next_head(), None, Vec::new(), SpacePolicy::MayUseReserve).await?;
-        self.progress.abandon_failed_commit_parts(&self.head);
+        self.commit(self.next_head(), None, Vec::new(), DiskSpacePolicy::MayUseReserve).await?;
+        self.apply_progress.schedule_failed_commit_cleanup(&self.head);
         Ok(())
     }
 
@@ -132,14 +132,14 @@ impl<'a> Committer<'a> {
         let elapsed = self.cache.host().now().since(self.committed_at).as_millis() as u64;
         let commits = self.head.commits + 1;
         let next_compaction_age_ms = self.head.next_compaction_age_ms + elapsed;
-        let mut next = Head { applied: self.progress.applied(), commits, next_compaction_age_ms, ..self.head.clone() };
+        let mut next = Head { applied: self.apply_progress.applied_revision(), commits, next_compaction_age_ms, ..self.head.clone() };
         let now = self.cache.host().now();
-        next.lease_time = self.writer.state().lease_time(self.head.sequencer, now).unwrap_or(next.lease_time);
+        next.lease_time = self.writer.state().lease_clock_millis(self.head.sequencer, now).unwrap_or(next.lease_time);
         let is_due =
             |retention: Duration| !retention.is_zero() && Duration::from_millis(next_compaction_age_ms) >= retention;
         // Also check the retention period as it is configured right now. `self.retention` is refreshed only by `tick`,
         // which does not run while writes keep arriving.
-        if is_due(self.retention) && is_due(self.cache.shared.retention()) {
+        if is_due(self.history_retention) && is_due(self.cache.shared_resources.retention()) {
             probe!(Etcd, next.next_compaction > next.compacted, "an etcd keyspace is compacted by its retention");
             next.compacted = next.compacted.max(next.next_compaction);
             (next.next_compaction, next.next_compaction_age_ms) = (next.revision, 0);
@@ -154,7 +154,7 @@ impl<'a> Committer<'a> {
         next: Head,
         row: Option<Bytes>,
         mut writes: Vec<(Bytes, Edit)>,
-        space: SpacePolicy,
+        space: DiskSpacePolicy,
     ) -> Result<(), Error> {
         assert!(next.commits > self.head.commits, "a commit must increase the commit count");
         assert!(next.revision >= self.head.revision, "a commit must not decrease the revision");
@@ -162,57 +162,57 @@ impl<'a> Committer<'a> {
             (self.head.applied..=next.revision).contains(&next.applied),
             "the applied revision must neither decrease nor exceed the latest revision"
         );
-        let rows = &self.cache.rows;
+        let rows = &self.cache.row_keys;
         let next_row = Bytes::from(next.encode_to_vec());
         let began = self.cache.host().now();
         let elapsed = began.since(self.committed_at);
-        writes.extend(row.clone().map(|row| (rows.log(next.revision), Edit::Put(row))));
-        writes.push((rows.head(), Edit::Put(next_row.clone())));
-        let unchanged = self.head_row.clone().map_or(Test::When(When::Absent), Test::Value);
-        planted!(EtcdCommitWithoutConflictCheck, let unchanged = Test::When(When::Always));
-        let mut conditions = vec![(rows.head(), unchanged)];
-        if row.is_some() && self.head.is_unused() && !self.cache.name.is_empty() {
+        writes.extend(row.clone().map(|row| (rows.log_row_key(next.revision), Edit::Put(row))));
+        writes.push((rows.head_row_key(), Edit::Put(next_row.clone())));
+        let unchanged = self.encoded_head_row.clone().map_or(KeyCondition::When(When::Absent), KeyCondition::Value);
+        planted!(EtcdCommitWithoutConflictCheck, let unchanged = KeyCondition::When(When::Always));
+        let mut conditions = vec![(rows.head_row_key(), unchanged)];
+        if row.is_some() && self.head.is_open_and_never_written() && !self.cache.keyspace_name.is_empty() {
             // The first write to a user's keyspace must not race with `ctl etcd give`, which assigns the default
             // keyspace to a user. If both succeeded, the user would have two keyspaces.
-            match self.cache.shared.read_default_owner().await? {
-                None => conditions.push((default_keyspace_owner_key(), Test::When(When::Absent))),
-                Some(owner) if *owner == self.cache.name => return Err(KeyspaceCache::replaced_error()),
+            match self.cache.shared_resources.read_default_keyspace_owner().await? {
+                None => conditions.push((default_keyspace_owner_key(), KeyCondition::When(When::Absent))),
+                Some(owner) if *owner == self.cache.keyspace_name => return Err(KeyspaceCache::replaced_error()),
                 Some(_) => {}
             }
         }
         let program = Program {
             conditions,
             then: writes.into_iter().map(|(key, edit)| Step::Write(key, edit, Ttl::Forever)).collect(),
-            otherwise: vec![Step::Get(rows.head())],
+            otherwise: vec![Step::Get(rows.head_row_key())],
         };
         probe!(Etcd, row.is_some(), "an etcd sequencer sends a commit with revisions");
-        self.swap_head(program, &next_row, space).await?;
+        self.swap_head_row(program, &next_row, space).await?;
         let now = self.cache.host().now();
         self.writer.state().record_commit(now.since(began), now);
         // Decode the log row from its encoded bytes before caching it. The original events are slices of request
         // buffers, which the cache would keep alive.
         let batch = row.map(|row| LogBatch::decode(row).expect("a log row that this node encoded is valid"));
         self.cache.update(Some(&self.head), &next, Vec::from_iter(batch.clone()));
-        self.progress.record_commit(&next, batch.as_deref());
+        self.apply_progress.record_commit(&next, batch.as_deref());
         // The time since `committed_at` was added to the head row's `next_compaction_age_ms` in whole milliseconds, so
         // advance `committed_at` by exactly that much. Setting it to the current time would lose a fraction of a
         // millisecond with every commit.
         self.committed_at = self.committed_at + Duration::from_millis(elapsed.as_millis() as u64);
         self.head = next;
-        self.head_row = Some(next_row);
+        self.encoded_head_row = Some(next_row);
         Ok(())
     }
 
     /// Runs the commit's transaction, and retries while its outcome is unknown. If a retry finds `next_row` already in
     /// place, an earlier attempt has succeeded.
-    async fn swap_head(&self, program: Program, next_row: &Bytes, space: SpacePolicy) -> Result<(), Error> {
+    async fn swap_head_row(&self, program: Program, next_row: &Bytes, space: DiskSpacePolicy) -> Result<(), Error> {
         let mut attempts = Attempts::default();
         for _ in 0..COMMIT_ATTEMPTS {
             match self.cache.storage().transact(program.clone(), space).await {
                 Ok(result) if result.conditions_held => return Ok(()),
                 Ok(_) if !attempts.may_have_happened() => {
                     probe!(Etcd, "an etcd sequencer finds that another one has taken over");
-                    return Err(Cause::Deposed.into());
+                    return Err(Cause::SequencerReplaced.into());
                 }
                 Ok(result) => {
                     let is_own = matches!(result.results.as_deref(), Some([StepResult::Found(Some(head))]) if head.value == next_row);

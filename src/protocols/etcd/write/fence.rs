@@ -17,25 +17,25 @@ use futures_util::future::join_all;
 use matrixkv_base::{
     probe::probe,
     threshold::{Threshold, threshold},
-    wire::{Edit, Test},
+    wire::{Edit, KeyCondition},
 };
 
 use crate::{
-    format::{Cause, Error, rows::number_value},
-    host::SpacePolicy,
+    format::{Cause, Error, rows::encode_number_row_value},
+    host::DiskSpacePolicy,
     mvcc::KeyspaceCache,
 };
 
 /// The maximum number of rows in one transaction that applies or trims the log. A transaction is limited to 1,024 keys.
 pub(super) const TXN_KEYS_MAX: Threshold<usize> = threshold!("etcd-apply-keys", 1000);
 /// The memory of a row in a [`PendingWrites`], in addition to its key and value.
-const ROW_OVERHEAD: usize = 128;
+const ROW_OVERHEAD_BYTES: usize = 128;
 
 /// The row changes collected in one pass over the log. Only the last change of each row is kept.
 #[derive(Default)]
 pub(super) struct PendingWrites {
     /// The edit for each row key, and the size of the row's old value, which a shard reads in order to lock the row.
-    rows: BTreeMap<Bytes, (Edit, usize)>,
+    edits_by_row_key: BTreeMap<Bytes, (Edit, usize)>,
     bytes: usize,
 }
 
@@ -46,11 +46,11 @@ impl PendingWrites {
 
     pub fn insert(&mut self, key: Bytes, edit: Edit, old_bytes: usize) {
         self.bytes += edit.bytes();
-        if let Some((last, _)) = self.rows.get_mut(&key) {
+        if let Some((last, _)) = self.edits_by_row_key.get_mut(&key) {
             self.bytes -= mem::replace(last, edit).bytes();
         } else {
-            self.bytes += key.len() + ROW_OVERHEAD;
-            self.rows.insert(key, (edit, old_bytes));
+            self.bytes += key.len() + ROW_OVERHEAD_BYTES;
+            self.edits_by_row_key.insert(key, (edit, old_bytes));
         }
     }
 }
@@ -63,23 +63,23 @@ pub(super) struct FencedWriter<'a> {
     sequencer_id: u64,
     /// The current fencing token. `None` if a new one is needed, because a transaction with the old one may still be in
     /// flight.
-    token: Option<u64>,
+    fencing_token: Option<u64>,
 }
 
 impl<'a> FencedWriter<'a> {
     pub fn new(cache: &'a KeyspaceCache, sequencer_id: u64) -> FencedWriter<'a> {
-        FencedWriter { cache, sequencer_id, token: None }
+        FencedWriter { cache, sequencer_id, fencing_token: None }
     }
 
     /// Writes all rows of `writes`, to several shards concurrently. After an error, some of the rows may have been
     /// written.
-    pub async fn write(&mut self, writes: PendingWrites, space: SpacePolicy) -> Result<(), Error> {
-        if writes.rows.is_empty() {
+    pub async fn write(&mut self, writes: PendingWrites, space: DiskSpacePolicy) -> Result<(), Error> {
+        if writes.edits_by_row_key.is_empty() {
             return Ok(());
         }
-        let token = self.token().await?;
-        let fences = self.cache.rows.fence_rows();
-        let shards = self.by_shard(writes);
+        let token = self.ensure_fencing_token().await?;
+        let fences = self.cache.row_keys.fence_rows();
+        let shards = self.split_into_shard_txns(writes);
         probe!(Etcd, shards.len() > 1, "an etcd applier writes several shards at once");
         let shards = Mutex::new(shards);
         let next_shard = || shards.lock().expect("lock poisoned").pop();
@@ -97,47 +97,47 @@ impl<'a> FencedWriter<'a> {
         let failures = Vec::from_iter(
             join_all(fences.map(run_transactions)).await.into_iter().filter_map(Result::<(), Error>::err),
         );
-        if failures.iter().any(|error| error.may_have_happened() || error.is(Cause::Deposed)) {
-            self.token = None;
+        if failures.iter().any(|error| error.may_have_happened() || error.is(Cause::SequencerReplaced)) {
+            self.fencing_token = None;
         }
         failures.into_iter().next().map_or(Ok(()), Err)
     }
 
     /// Returns the current fencing token. If there is none, first generates one and writes it to all fence rows, which
     /// each of this writer's transactions checks.
-    async fn token(&mut self) -> Result<u64, Error> {
-        if let Some(token) = self.token {
+    async fn ensure_fencing_token(&mut self) -> Result<u64, Error> {
+        if let Some(token) = self.fencing_token {
             return Ok(token);
         }
         let token = self.cache.host().random();
-        let rows = &self.cache.rows;
+        let rows = &self.cache.row_keys;
         let writes =
-            rows.fence_rows().chain([rows.legacy_fence()]).map(|fence| (fence, Edit::Put(number_value(token))));
+            rows.fence_rows().chain([rows.legacy_fencing_token_key()]).map(|fence| (fence, Edit::Put(encode_number_row_value(token))));
         // This write sets a new fencing token, and it is safe if it reports a failure but takes effect later. The new
         // token has never been used, so it authorizes no old transaction. A late write only invalidates the token in
         // use at that time, and the applier then replaces that token.
         let result = self
             .cache
             .storage()
-            .transact(self.cache.fenced_program(self.sequencer_id, writes), SpacePolicy::MayUseReserve)
+            .transact(self.cache.fenced_write_txn(self.sequencer_id, writes), DiskSpacePolicy::MayUseReserve)
             .await?;
-        if result.conditions_held { Ok(*self.token.insert(token)) } else { Err(Cause::Deposed.into()) }
+        if result.conditions_held { Ok(*self.fencing_token.insert(token)) } else { Err(Cause::SequencerReplaced.into()) }
     }
 
     /// Groups `writes` by shard, and splits each group into transactions.
-    fn by_shard(&self, writes: PendingWrites) -> Vec<Vec<Vec<(Bytes, Edit)>>> {
+    fn split_into_shard_txns(&self, writes: PendingWrites) -> Vec<Vec<Vec<(Bytes, Edit)>>> {
         let (rows, old_bytes): (Vec<_>, Vec<_>) =
-            writes.rows.into_iter().map(|(key, (edit, old))| ((key, edit), old)).unzip();
+            writes.edits_by_row_key.into_iter().map(|(key, (edit, old))| ((key, edit), old)).unzip();
         let groups = self.cache.storage().group_by_shard(&rows);
         let mut rows = rows.into_iter().zip(old_bytes);
-        groups.into_iter().map(|groups| self.transactions(rows.by_ref().take(groups.len()))).collect()
+        groups.into_iter().map(|groups| self.split_into_transactions(rows.by_ref().take(groups.len()))).collect()
     }
 
-    fn transactions(&self, rows: impl IntoIterator<Item = ((Bytes, Edit), usize)>) -> Vec<Vec<(Bytes, Edit)>> {
+    fn split_into_transactions(&self, rows: impl IntoIterator<Item = ((Bytes, Edit), usize)>) -> Vec<Vec<(Bytes, Edit)>> {
         let mut all: Vec<Vec<_>> = Vec::new();
         let mut bytes = 0;
         for ((key, edit), old_bytes) in rows {
-            if all.last().is_none_or(|last| last.len() >= TXN_KEYS_MAX.get() || bytes >= self.cache.limits().part_bytes)
+            if all.last().is_none_or(|last| last.len() >= TXN_KEYS_MAX.get() || bytes >= self.cache.limits().row_and_page_bytes_max)
             {
                 all.push(Vec::new());
                 bytes = 0;
@@ -153,15 +153,15 @@ impl<'a> FencedWriter<'a> {
         rows: Vec<(Bytes, Edit)>,
         fence: &Bytes,
         token: u64,
-        space: SpacePolicy,
+        space: DiskSpacePolicy,
     ) -> Result<(), Error> {
-        let mut program = self.cache.fenced_program(self.sequencer_id, rows);
+        let mut program = self.cache.fenced_write_txn(self.sequencer_id, rows);
         // By default, `fenced_program` checks a single row of the keyspace to fence off a deposed writer. Check for the
         // fencing token in the row `fence` instead. Each concurrent transaction has its own such row, so they do not
         // contend for a lock.
-        program.conditions = vec![(fence.clone(), Test::Value(number_value(token)))];
+        program.conditions = vec![(fence.clone(), KeyCondition::Value(encode_number_row_value(token)))];
         probe!(Etcd, "an etcd applier sends a transaction");
         let result = self.cache.storage().transact(program, space).await?;
-        if result.conditions_held { Ok(()) } else { Err(Cause::Deposed.into()) }
+        if result.conditions_held { Ok(()) } else { Err(Cause::SequencerReplaced.into()) }
     }
 }

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 
 use super::{
     forward::SEQUENCER_MOVE_CHECK_INTERVAL,
-    routing::{FOLLOW_TIMEOUT, SequencerLocator},
+    routing::{REVISION_POLL_TIMEOUT, SequencerLocator},
     writer::Writer,
 };
 use crate::format::call::Command;
@@ -26,27 +26,27 @@ pub(crate) async fn follow(writer: Arc<Writer>) {
         if cache.may_be_replaced_by_default() {
             // Check whether `ctl etcd give` has assigned the default keyspace to this keyspace's user. The result is
             // cached, and ends this keyspace's streams. After an error, the next iteration retries.
-            let _ = cache.shared.read_default_owner().await;
+            let _ = cache.shared_resources.read_default_keyspace_owner().await;
         }
         let before = cache.cached_head();
         let is_watched = cache.subscriptions().has_listeners();
         let revision = before.as_ref().map_or(0, |head| head.revision);
-        let target = locator.target(&writer);
-        let usual_target = SequencerLocator::default().target(&writer);
+        let target = locator.next_node_to_try(&writer);
+        let usual_target = SequencerLocator::default().next_node_to_try(&writer);
         // Poll faster while the sequencer (the task that orders the keyspace's writes) is moving to another node. If
         // its old node is frozen, pending calls to it are abandoned only once this node learns of the new one.
         let is_moving = before.as_ref().is_some_and(|head| head.node != 0 && Some(head.node) != usual_target);
         let pause = if is_moving {
             Some(RETRY_DELAY)
         } else {
-            (!is_watched && !locator.has_failed()).then_some(FOLLOW_TIMEOUT)
+            (!is_watched && !locator.has_sequencer_call_failed()).then_some(REVISION_POLL_TIMEOUT)
         };
         let request = async {
             if let Some(pause) = pause {
                 host.sleep(pause).await;
             }
             let command = Command::PollForRevisionAfter(if is_watched && !is_moving { revision } else { 0 });
-            locator.send(&writer, target, &command, FOLLOW_TIMEOUT * 2).await
+            locator.send(&writer, target, &command, REVISION_POLL_TIMEOUT * 2).await
         };
         let reply = tokio::select! {
             biased;
@@ -71,8 +71,8 @@ pub(crate) async fn follow(writer: Arc<Writer>) {
         };
         // Force a read of the keyspace's head (metadata) row if such reads have been failing. This node rejects
         // requests until one of them succeeds.
-        let must_sync = !is_current || cache.unreachable_for() > FOLLOW_TIMEOUT;
-        if must_sync && cache.sync_head().await.is_err() || has_failed {
+        let must_sync = !is_current || cache.unreachable_for() > REVISION_POLL_TIMEOUT;
+        if must_sync && cache.read_linearizable_head().await.is_err() || has_failed {
             host.sleep(RETRY_DELAY).await;
         }
     }
@@ -82,7 +82,7 @@ pub(crate) async fn follow(writer: Arc<Writer>) {
 async fn until_target_changes(writer: &Writer, target: Option<u64>) {
     loop {
         writer.host().sleep(SEQUENCER_MOVE_CHECK_INTERVAL).await;
-        if SequencerLocator::default().target(writer) != target {
+        if SequencerLocator::default().next_node_to_try(writer) != target {
             return;
         }
     }

@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// The maximum size of a write that is batched. A larger write gains nothing from batching, and is sent alone.
-const WRITE_BYTES_MAX: usize = 16 << 10;
+const BATCHED_WRITE_BYTES_MAX: usize = 16 << 10;
 
 /// The interval at which a pending call checks whether the sequencer (the task that orders a keyspace's writes) has
 /// moved to another node.
@@ -56,7 +56,7 @@ fn is_batchable_branch(branch: &[RequestOp]) -> bool {
 fn encode_if_batchable(command: &Command) -> Option<Bytes> {
     let (Command::Put(txn) | Command::Txn(txn)) = command else { return None };
     let may_share =
-        is_batchable_branch(&txn.success) && is_batchable_branch(&txn.failure) && txn.encoded_len() <= WRITE_BYTES_MAX;
+        is_batchable_branch(&txn.success) && is_batchable_branch(&txn.failure) && txn.encoded_len() <= BATCHED_WRITE_BYTES_MAX;
     may_share
         .then(|| ForwardedWrite { txn: txn.clone(), is_put: matches!(command, Command::Put(_)) }.encode_to_vec().into())
 }
@@ -72,10 +72,10 @@ pub(crate) async fn send(
     // Do not batch a retry that has already used up part of its timeout. A batch uses the shortest timeout of its
     // writes, so the retry would shorten the timeout of all the others.
     let Some(write) = encode_if_batchable(command).filter(|_| timeout > cache.limits().request_timeout * 9 / 10) else {
-        return Box::pin(call(cache, node, command.clone(), timeout)).await;
+        return Box::pin(call_remote_sequencer(cache, node, command.clone(), timeout)).await;
     };
     let (reply, replied) = oneshot::channel();
-    if writer.outbox.push(node, timeout, write, reply, cache.limits().part_bytes) {
+    if writer.outbox.push(node, timeout, write, reply, cache.limits().row_and_page_bytes_max) {
         cache.host().spawn("forward etcd writes", Box::pin(send_oldest_batch(writer.clone())));
     }
     replied.await.unwrap_or(Err(Error::UNKNOWN))
@@ -84,7 +84,7 @@ pub(crate) async fn send(
 /// Sends `command` to `node`, and gives up soon after another node has taken over the sequencer (the task that orders a
 /// keyspace's writes). A frozen node neither responds nor closes its connections, so the call would otherwise hang
 /// until its timeout.
-async fn call(cache: &KeyspaceCache, node: u64, command: Command, timeout: Duration) -> Result<Reply, Error> {
+async fn call_remote_sequencer(cache: &KeyspaceCache, node: u64, command: Command, timeout: Duration) -> Result<Reply, Error> {
     let host = cache.host();
     let sequencer = cache.cached_head().map(|head| head.sequencer);
     let replaced = async {
@@ -97,7 +97,7 @@ async fn call(cache: &KeyspaceCache, node: u64, command: Command, timeout: Durat
             }
         }
     };
-    match select(pin!(cache.call(node, command, timeout)), pin!(replaced)).await {
+    match select(pin!(cache.send_command_to_node(node, command, timeout)), pin!(replaced)).await {
         Either::Left((outcome, _)) => outcome,
         Either::Right(_) => Err(Error::UNKNOWN),
     }
@@ -108,9 +108,9 @@ async fn send_oldest_batch(writer: Arc<Writer>) {
     let cache = &writer.cache;
     cache.host().yield_now().await;
     buggify!(Etcd, "etcd-forwarding-late");
-    let ForwardBatch { node, timeout, writes: encoded, replies, .. } = writer.outbox.take_oldest();
+    let ForwardBatch { sequencer_node: node, timeout, writes: encoded, replies, .. } = writer.outbox.take_oldest();
     probe!(Etcd, encoded.len() > 1, "several etcd writes go to the sequencer in one call");
-    let mut outcomes = call(cache, node, Command::Writes(Writes { encoded }), timeout).await;
+    let mut outcomes = call_remote_sequencer(cache, node, Command::ForwardedWrites(Writes { encoded }), timeout).await;
     for (index, reply) in replies.into_iter().enumerate() {
         let outcome = match &mut outcomes {
             Ok(all) => all.outcomes.get_mut(index).map(mem::take).map_or(Err(Error::UNKNOWN), Reply::decode_outcome),
@@ -140,7 +140,7 @@ pub(crate) async fn execute(writer: &Arc<Writer>, writes: Vec<Bytes>, timeout: D
             let outcome = replied.await.unwrap_or(Err(Error::UNKNOWN));
             let is_read = outcome.as_ref().is_ok_and(is_read_only_reply);
             let mut outcome = Reply::encode_outcome(outcome);
-            if is_read && bytes > 0 && bytes + outcome.len() > cache.limits().part_bytes {
+            if is_read && bytes > 0 && bytes + outcome.len() > cache.limits().row_and_page_bytes_max {
                 probe!(Etcd, "the answer to a forwarded etcd transaction finds no room, so it is sent again");
                 outcome = Reply::encode_outcome(Err(Cause::Busy.into()));
             }

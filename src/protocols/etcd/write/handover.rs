@@ -23,13 +23,13 @@ use crate::{
 
 /// How long a new sequencer (the task that orders a keyspace's writes) waits for a response from the node of the
 /// sequencer that it replaces. A failover from an unresponsive node is delayed by this much.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+const PREVIOUS_SEQUENCER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a node waits for its sequencer (the task that orders a keyspace's writes) to finish the current batch of
 /// commands, after being asked to make it resign.
 pub(super) const FINISH_BATCH_TIMEOUT: Duration = Duration::from_millis(300);
 /// The minimum time without progress after which a sequencer (the task that orders a keyspace's writes) counts as
 /// stalled, assuming low network latency.
-const STALL_TIMEOUT: Duration = Duration::from_millis(800);
+const SEQUENCER_STALL_TIMEOUT: Duration = Duration::from_millis(800);
 /// How long a stopping node tries to hand over a sequencer (the task that orders a keyspace's writes). It keeps trying
 /// beyond that only while the sequencer is working on a batch of commands.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -55,11 +55,11 @@ pub(super) async fn ask_sequencer_to_resign(
     // Take over only if a linearizable read has confirmed since `began` that this node leads the shard with the
     // keyspace's head (metadata) row. A node with a hung disk still believes that it is the leader, and would keep
     // taking the keyspace back from the real one.
-    if !host.has_led_since(&cache.rows.head(), began) {
+    if !host.has_led_since(&cache.row_keys.head_row_key(), began) {
         return Err(Cause::NoLeader.into());
     }
     buggify!(Etcd, "etcd-resignation-lost", return Ok(BTreeMap::new()));
-    match cache.call(head.node, Command::Resign(head.sequencer), host.scale_timeout(RESPONSE_TIMEOUT)).await {
+    match cache.send_command_to_node(head.node, Command::Resign(head.sequencer), host.scale_timeout(PREVIOUS_SEQUENCER_TIMEOUT)).await {
         Ok(Reply { leases, remaining_millis, .. }) => {
             probe!(Etcd, !leases.is_empty(), "an etcd sequencer hands the timers of its leases over");
             Ok(leases.into_iter().zip(remaining_millis.into_iter().map(Duration::from_millis)).collect())
@@ -87,7 +87,7 @@ pub(super) fn resign(writer: &Writer, sequencer_id: u64) -> Reply {
 /// it resign.
 pub(super) fn resign_if_stalled(writer: &Writer, sequencer_id: u64) -> Result<Reply, Error> {
     let host = writer.host();
-    let timeout = host.scale_timeout(STALL_TIMEOUT);
+    let timeout = host.scale_timeout(SEQUENCER_STALL_TIMEOUT);
     let now = host.now();
     let state = writer.state();
     if state.is_active(sequencer_id) && !state.is_stalled(timeout, now) {
@@ -99,9 +99,9 @@ pub(super) fn resign_if_stalled(writer: &Writer, sequencer_id: u64) -> Result<Re
 }
 
 /// Returns the node that should run the sequencer (the task that orders a keyspace's writes), unless that is this node.
-fn successor(cache: &KeyspaceCache) -> Option<u64> {
+fn next_sequencer_node(cache: &KeyspaceCache) -> Option<u64> {
     let host = cache.host();
-    host.leader_of(&cache.rows.head(), 0).filter(|leader| *leader != host.cluster_and_node_id().1)
+    host.leader_of(&cache.row_keys.head_row_key(), 0).filter(|leader| *leader != host.cluster_and_node_id().1)
 }
 
 /// Asks `node` to start a write sequencer, which it does if it leads the shard of the head (the keyspace's metadata
@@ -109,7 +109,7 @@ fn successor(cache: &KeyspaceCache) -> Option<u64> {
 async fn request_takeover(cache: &KeyspaceCache, node: u64) {
     // Ignore the result: the caller reads the head (the keyspace's metadata row) to see whether the write sequencer has
     // moved.
-    let _ = cache.call(node, Command::PollForRevisionAfter(0), cache.host().scale_timeout(RESPONSE_TIMEOUT)).await;
+    let _ = cache.send_command_to_node(node, Command::PollForRevisionAfter(0), cache.host().scale_timeout(PREVIOUS_SEQUENCER_TIMEOUT)).await;
 }
 
 /// Hands over the sequencer (the task that orders a keyspace's writes) of a stopping node, and waits until another node
@@ -121,11 +121,11 @@ pub(crate) async fn hand_over(writer: &Writer) {
     let began = cache.host().now();
     let is_alone = host.nodes().len() < 2;
     while !is_alone && (writer.state().is_processing_jobs() || host.now().since(began) < HANDOVER_TIMEOUT) {
-        if let Some(node) = successor(cache) {
+        if let Some(node) = next_sequencer_node(cache) {
             probe!(Etcd, "a stopping node hands an etcd sequencer over");
             request_takeover(cache, node).await;
         }
-        if let Some(Ok(head)) = host.with_timeout(HANDOVER_TIMEOUT, cache.sync_head()).await
+        if let Some(Ok(head)) = host.with_timeout(HANDOVER_TIMEOUT, cache.read_linearizable_head()).await
             && head.node != host.cluster_and_node_id().1
         {
             return;

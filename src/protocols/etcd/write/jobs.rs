@@ -13,7 +13,7 @@ use crate::format::{
 
 /// The maximum number of commands in one commit. Each command and each lease expiry may write a lease row, and a
 /// transaction is limited to 1,024 keys.
-const COMMANDS_MAX: usize = 500;
+const COMMANDS_PER_COMMIT_MAX: usize = 500;
 
 /// A command that is queued for the sequencer (the task that orders a keyspace's writes), with the channel for its
 /// result.
@@ -38,7 +38,7 @@ pub(super) struct Jobs {
     /// The jobs that are waiting for a later batch.
     pub queue: VecDeque<Job>,
     /// The jobs that the sequencer (the task that orders a keyspace's writes) is evaluating and committing together.
-    pub batch: VecDeque<Job>,
+    pub current_batch: VecDeque<Job>,
     /// Whether the commit of `batch` has been sent, so that it may take effect.
     pub is_commit_sent: bool,
 }
@@ -46,15 +46,15 @@ pub(super) struct Jobs {
 impl Jobs {
     /// Moves the jobs of the batch, starting at index `first`, back to the front of the queue.
     pub fn requeue_from(&mut self, first: usize) {
-        self.batch.drain(first..).rev().for_each(|job| self.queue.push_front(job));
+        self.current_batch.drain(first..).rev().for_each(|job| self.queue.push_front(job));
     }
 
     /// Fails all jobs, because the sequencer (the task that orders a keyspace's writes) has exited with `error`.
     pub fn fail(self, error: Error) {
         // A job that was not part of a commit certainly had no effect, so its caller may retry.
-        let not_done = if error.may_have_happened() { Cause::Deposed.into() } else { error };
+        let not_done = if error.may_have_happened() { Cause::SequencerReplaced.into() } else { error };
         let batch_error = if self.is_commit_sent { Error::UNKNOWN } else { not_done.clone() };
-        self.batch.into_iter().for_each(|job| job.respond(Err(batch_error.clone())));
+        self.current_batch.into_iter().for_each(|job| job.respond(Err(batch_error.clone())));
         self.queue.into_iter().for_each(|job| job.respond(Err(not_done.clone())));
     }
 }
@@ -74,10 +74,10 @@ pub(crate) fn take_resign_request(jobs: &mut VecDeque<Job>, sequencer_id: u64) -
 
 /// Removes the next batch of runnable jobs from `jobs`. Writes stay queued while the log applier lags, and jobs that
 /// are past their deadline are failed.
-pub(crate) fn take_batch(jobs: &mut VecDeque<Job>, capacity: WriteCapacity, now: Instant) -> VecDeque<Job> {
+pub(crate) fn take_runnable_jobs(jobs: &mut VecDeque<Job>, capacity: WriteCapacity, now: Instant) -> VecDeque<Job> {
     let mut batch = VecDeque::new();
     let mut deferred = Vec::new();
-    while batch.len() < COMMANDS_MAX
+    while batch.len() < COMMANDS_PER_COMMIT_MAX
         && let Some(job) = jobs.pop_front()
     {
         if job.deadline <= now || job.reply.is_closed() {

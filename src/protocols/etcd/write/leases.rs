@@ -27,9 +27,9 @@ use matrixkv_base::{
 use crate::format::rows::{LeaseCheckpoint, LeaseRow};
 
 /// The minimum TTL of a lease in seconds, as with etcd's default settings.
-pub(crate) const TTL_MIN: i64 = 2;
+pub(crate) const LEASE_TTL_SECONDS_MIN: i64 = 2;
 /// The maximum TTL of a lease in seconds, as in etcd.
-pub(crate) const TTL_MAX: i64 = 9_000_000_000;
+pub(crate) const LEASE_TTL_SECONDS_MAX: i64 = 9_000_000_000;
 
 /// If no keep-alive could be acknowledged for this long, that counts as an outage, for which leases are extended. It is
 /// less than two thirds of the minimum TTL, because clients renew a lease when two thirds of its TTL are left.
@@ -37,7 +37,7 @@ const OUTAGE_THRESHOLD: Duration = Duration::from_millis(1200);
 
 /// The TTL in seconds above which a lease counts as long. The expiry time of a long lease is stored in a checkpoint
 /// once the lease has not been renewed for this time or for half its TTL, whichever is shorter.
-const LONG_LEASE_SECONDS: Threshold<i64> = threshold!("etcd-long-lease-seconds", 10);
+const LONG_LEASE_TTL_SECONDS: Threshold<i64> = threshold!("etcd-long-lease-seconds", 10);
 
 /// The timer of one lease.
 #[derive(Clone, Copy)]
@@ -56,7 +56,7 @@ enum CheckpointState {
     /// The lease needs no checkpoint.
     NotNeeded,
     /// A checkpoint must be written at the given time.
-    Due(Instant),
+    DueAt(Instant),
     /// The given checkpoint has been written, or may have been.
     Written(LeaseCheckpoint),
 }
@@ -68,8 +68,8 @@ pub(super) struct LeaseClock {
     pub id: u64,
     /// The clock's reading at the instant `since`, in milliseconds. The clock does not advance during an outage, so
     /// each outage moves `since` forward by its duration.
-    pub time: u64,
-    pub since: Instant,
+    pub reading_millis: u64,
+    pub reading_taken_at: Instant,
 }
 
 /// The result of trying to restart the timer of a lease, which is the first step of a keep-alive.
@@ -82,7 +82,7 @@ pub(super) enum TimerRestart {
     CommitPending,
     /// The keep-alive must wait until the lease's checkpoint (its persisted expiry time) has been removed from the
     /// given lease row.
-    HasCheckpoint(LeaseRow),
+    AwaitsCheckpointRemoval(LeaseRow),
 }
 
 /// The timers of all committed leases of a keyspace.
@@ -99,24 +99,24 @@ pub(crate) struct Leases {
     ids_awaiting_commit: BTreeSet<i64>,
     /// The last time at which the cluster was available enough to acknowledge a keep-alive. A long gap since then is an
     /// outage.
-    last_available: Instant,
+    cluster_last_available_at: Instant,
     /// The clock for lease checkpoints, or `None` if checkpoints are disabled.
     clock: Option<LeaseClock>,
 }
 
 /// Converts a TTL in seconds to a duration, treating a negative TTL as zero.
-pub(crate) fn seconds(ttl: i64) -> Duration {
+pub(crate) fn ttl_to_duration(ttl: i64) -> Duration {
     Duration::from_secs(ttl.max(0) as u64)
 }
 
 /// Returns the minimum time that a long lease has left after a failover or an outage, so that its holder can reconnect.
-fn grace_period() -> Duration {
-    seconds(LONG_LEASE_SECONDS.get()) / 2
+fn failover_grace_period() -> Duration {
+    ttl_to_duration(LONG_LEASE_TTL_SECONDS.get()) / 2
 }
 
 impl LeaseClock {
     fn millis_at(self, moment: Instant) -> u64 {
-        self.time + moment.since(self.since).as_millis() as u64
+        self.reading_millis + moment.since(self.reading_taken_at).as_millis() as u64
     }
 
     /// Returns the remaining time of a lease with this `checkpoint` after a failover or an outage. That is at least the
@@ -125,13 +125,13 @@ impl LeaseClock {
     fn remaining(self, checkpoint: LeaseCheckpoint, now: Instant) -> Duration {
         let deadline = Duration::from_millis(checkpoint.deadline);
         let time = Duration::from_millis(self.millis_at(now));
-        (time + grace_period()).clamp(deadline, deadline + grace_period()).saturating_sub(time)
+        (time + failover_grace_period()).clamp(deadline, deadline + failover_grace_period()).saturating_sub(time)
     }
 }
 
 impl Leases {
     pub(super) fn new(clock: Option<LeaseClock>, now: Instant) -> Leases {
-        Leases { last_available: now, clock, ..Leases::default() }
+        Leases { cluster_last_available_at: now, clock, ..Leases::default() }
     }
 
     pub fn get(&self, id: i64) -> Option<Lease> {
@@ -146,7 +146,7 @@ impl Leases {
     /// Starts the timer of a newly granted lease.
     pub fn grant(&mut self, id: i64, ttl: i64, now: Instant) {
         let checkpoint_state = self.checkpoint_state_for(ttl, now);
-        self.insert(id, Lease { ttl, deadline: now + seconds(ttl), was_extended_by_outage: false, checkpoint_state });
+        self.insert(id, Lease { ttl, deadline: now + ttl_to_duration(ttl), was_extended_by_outage: false, checkpoint_state });
     }
 
     /// Starts the timer of a lease that a new sequencer (the task that orders a keyspace's writes) has loaded. Any
@@ -156,21 +156,21 @@ impl Leases {
         let by_checkpoint = row
             .checkpoint
             .zip(self.clock)
-            .map(|(checkpoint, clock)| clock.remaining(checkpoint, now).min(seconds(row.ttl)));
-        let deadline = now + remaining.or(by_checkpoint).unwrap_or(seconds(row.ttl));
+            .map(|(checkpoint, clock)| clock.remaining(checkpoint, now).min(ttl_to_duration(row.ttl)));
+        let deadline = now + remaining.or(by_checkpoint).unwrap_or(ttl_to_duration(row.ttl));
         // After a failover, store the expiry time in a checkpoint immediately. Each failover resets a lease without one
         // to its full TTL, so frequent failovers would keep it alive forever.
         let checkpoint_state = match row.checkpoint {
             Some(checkpoint) => CheckpointState::Written(checkpoint),
-            None if remaining.is_none() && self.clock.is_some() => CheckpointState::Due(now),
+            None if remaining.is_none() && self.clock.is_some() => CheckpointState::DueAt(now),
             None => self.checkpoint_state_for(row.ttl, now),
         };
         self.insert(row.id, Lease { ttl: row.ttl, deadline, was_extended_by_outage: false, checkpoint_state });
     }
 
     fn checkpoint_state_for(&self, ttl: i64, time: Instant) -> CheckpointState {
-        if self.clock.is_some() && ttl > LONG_LEASE_SECONDS.get() {
-            CheckpointState::Due(time)
+        if self.clock.is_some() && ttl > LONG_LEASE_TTL_SECONDS.get() {
+            CheckpointState::DueAt(time)
         } else {
             CheckpointState::NotNeeded
         }
@@ -182,7 +182,7 @@ impl Leases {
         self.by_deadline.insert((lease.deadline, id));
         match lease.checkpoint_state {
             CheckpointState::NotNeeded => {}
-            CheckpointState::Due(time) => drop(self.by_checkpoint_time.insert((time, id))),
+            CheckpointState::DueAt(time) => drop(self.by_checkpoint_time.insert((time, id))),
             CheckpointState::Written(_) => self.checkpointed_lease_count += 1,
         }
         invariant!(
@@ -196,7 +196,7 @@ impl Leases {
         self.by_deadline.remove(&(lease.deadline, id));
         match lease.checkpoint_state {
             CheckpointState::NotNeeded => {}
-            CheckpointState::Due(time) => drop(self.by_checkpoint_time.remove(&(time, id))),
+            CheckpointState::DueAt(time) => drop(self.by_checkpoint_time.remove(&(time, id))),
             CheckpointState::Written(_) => self.checkpointed_lease_count -= 1,
         }
     }
@@ -207,14 +207,14 @@ impl Leases {
         let restart = match self.get(id) {
             None => TimerRestart::Restarted(0),
             Some(Lease { ttl, checkpoint_state: CheckpointState::Written(checkpoint), .. }) => {
-                TimerRestart::HasCheckpoint(LeaseRow { id, ttl, checkpoint: Some(checkpoint) })
+                TimerRestart::AwaitsCheckpointRemoval(LeaseRow { id, ttl, checkpoint: Some(checkpoint) })
             }
             Some(Lease { ttl, .. }) => {
                 let checkpoint_state =
-                    self.checkpoint_state_for(ttl, now + (seconds(ttl) / 2).min(seconds(LONG_LEASE_SECONDS.get())));
+                    self.checkpoint_state_for(ttl, now + (ttl_to_duration(ttl) / 2).min(ttl_to_duration(LONG_LEASE_TTL_SECONDS.get())));
                 self.insert(
                     id,
-                    Lease { ttl, deadline: now + seconds(ttl), was_extended_by_outage: false, checkpoint_state },
+                    Lease { ttl, deadline: now + ttl_to_duration(ttl), was_extended_by_outage: false, checkpoint_state },
                 );
                 TimerRestart::Restarted(ttl)
             }
@@ -226,30 +226,30 @@ impl Leases {
     /// The first outage since a lease's last keep-alive gives a short lease its full TTL back. Further outages add only
     /// their own duration, because otherwise no lease would ever expire in a permanently slow cluster.
     pub fn record_cluster_available(&mut self, now: Instant) {
-        let lost = now.since(self.last_available).saturating_sub(OUTAGE_THRESHOLD);
-        self.last_available = now;
+        let lost = now.since(self.cluster_last_available_at).saturating_sub(OUTAGE_THRESHOLD);
+        self.cluster_last_available_at = now;
         if lost.is_zero() {
             return;
         }
         probe!(Etcd, !self.by_id.is_empty(), "an outage gives the etcd leases their TTL again");
         if let Some(clock) = &mut self.clock {
-            clock.since = clock.since + lost;
+            clock.reading_taken_at = clock.reading_taken_at + lost;
         }
         for lease in self.by_id.values_mut() {
             let remaining_min = match (lease.checkpoint_state, self.clock) {
                 _ if lease.was_extended_by_outage => None,
-                (CheckpointState::NotNeeded, _) => Some(seconds(lease.ttl)),
+                (CheckpointState::NotNeeded, _) => Some(ttl_to_duration(lease.ttl)),
                 (CheckpointState::Written(checkpoint), Some(clock)) => {
-                    Some(clock.remaining(checkpoint, now).min(grace_period()))
+                    Some(clock.remaining(checkpoint, now).min(failover_grace_period()))
                 }
-                _ => Some(grace_period()),
+                _ => Some(failover_grace_period()),
             };
             lease.deadline = lease.deadline + lost;
             if let Some(remaining_min) = remaining_min {
                 // A lease that was renewed during the outage could now have more than its TTL left, so cap the
                 // remaining time at the TTL.
                 lease.deadline =
-                    lease.deadline.clamp(now + remaining_min.min(seconds(lease.ttl)), now + seconds(lease.ttl));
+                    lease.deadline.clamp(now + remaining_min.min(ttl_to_duration(lease.ttl)), now + ttl_to_duration(lease.ttl));
             }
             lease.was_extended_by_outage = true;
         }
@@ -258,7 +258,7 @@ impl Leases {
 
     /// Returns the next value of [`crate::format::rows::Head::lease_time`], excluding the time of an ongoing outage.
     pub fn lease_clock_millis(&self, now: Instant) -> Option<u64> {
-        self.clock.map(|clock| clock.millis_at(now.min(self.last_available + OUTAGE_THRESHOLD)))
+        self.clock.map(|clock| clock.millis_at(now.min(self.cluster_last_available_at + OUTAGE_THRESHOLD)))
     }
 
     /// Returns whether any lease has a checkpoint (its persisted expiry time). If so, the keyspace's persisted lease
@@ -310,7 +310,7 @@ impl Leases {
             .get(row.id)
             .filter(|lease| Some(lease.checkpoint_state) == row.checkpoint.map(CheckpointState::Written))
         {
-            self.insert(row.id, Lease { checkpoint_state: CheckpointState::Due(time), ..lease });
+            self.insert(row.id, Lease { checkpoint_state: CheckpointState::DueAt(time), ..lease });
         }
     }
 
@@ -320,7 +320,7 @@ impl Leases {
         self.by_deadline
             .first()
             .map(|(deadline, _)| *deadline)
-            .filter(|_| now.since(self.last_available) <= OUTAGE_THRESHOLD)
+            .filter(|_| now.since(self.cluster_last_available_at) <= OUTAGE_THRESHOLD)
     }
 
     /// Returns up to `count_max` expired leases, oldest first, and marks them as [changing](Self::ids_awaiting_commit).
@@ -335,13 +335,13 @@ impl Leases {
     }
 
     /// Marks leases that the write sequencer's pending commit may grant or revoke, so that their keep-alives wait.
-    pub fn mark_changing(&mut self, ids: impl IntoIterator<Item = i64>) {
+    pub fn mark_awaiting_commit(&mut self, ids: impl IntoIterator<Item = i64>) {
         self.ids_awaiting_commit.extend(ids);
     }
 
     /// Clears the set of changing leases, once the outcome of the write sequencer's commit is known. Returns whether
     /// there were any.
-    pub fn clear_changing_leases(&mut self) -> bool {
+    pub fn clear_leases_awaiting_commit(&mut self) -> bool {
         !mem::take(&mut self.ids_awaiting_commit).is_empty()
     }
 
@@ -381,7 +381,7 @@ mod tests {
 
     #[test]
     fn a_lease_that_is_renewed_in_an_outage_gains_no_more_than_its_ttl() {
-        let clock = |time, since| Some(LeaseClock { id: 1, time, since: at(since) });
+        let clock = |time, since| Some(LeaseClock { id: 1, reading_millis: time, reading_taken_at: at(since) });
         let mut leases = Leases::new(clock(0, 0), at(0));
         leases.start(LeaseRow { ttl: 20, ..short_lease(7) }, None, at(9000));
         let row = leases.take_checkpoints(at(9000), 9, |_| 0)[0];

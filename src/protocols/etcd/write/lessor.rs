@@ -10,7 +10,7 @@ use std::{collections::BTreeMap, convert::Infallible, time::Duration};
 use matrixkv_base::{
     planted,
     probe::probe,
-    wire::{Edit, Program, Step, Test, Ttl},
+    wire::{Edit, Program, Step, KeyCondition, Ttl},
 };
 use prost::Message;
 
@@ -23,9 +23,9 @@ use crate::{
     format::{
         Cause, Error,
         call::Reply,
-        rows::{Head, LeaseRow, lease_value},
+        rows::{Head, LeaseRow, encode_lease_row_value},
     },
-    host::{PAGE_ROWS, Scan, SpacePolicy},
+    host::{SCAN_PAGE_ROWS_MAX, Scan, DiskSpacePolicy},
     mvcc::KeyspaceCache,
 };
 
@@ -43,10 +43,10 @@ pub(super) fn initial_lease_clock(cache: &KeyspaceCache, head: &Head) -> (u64, u
 
 /// Returns the current value of [`crate::format::rows::LeaseCheckpoint::rollbacks`] for the lease `id`, or `None` if a
 /// shard's route is unknown.
-pub(super) fn rollback_count(cache: &KeyspaceCache, id: i64) -> Option<u64> {
+pub(super) fn lease_data_rollback_count(cache: &KeyspaceCache, id: i64) -> Option<u64> {
     let host = cache.host();
-    let recoveries = host.recovery_count(&cache.rows.head())? + host.recovery_count(&cache.rows.lease(id))?;
-    Some(host.restore_number().wrapping_add(recoveries))
+    let recoveries = host.quorum_loss_recovery_count(&cache.row_keys.head_row_key())? + host.quorum_loss_recovery_count(&cache.row_keys.lease_key(id))?;
+    Some(host.restore_generation().wrapping_add(recoveries))
 }
 
 /// Loads the leases for the new write sequencer of `head`. Each lease gets its full TTL, unless it has a valid
@@ -56,10 +56,10 @@ pub(super) async fn load_leases(
     head: &Head,
     remaining: BTreeMap<i64, Duration>,
 ) -> Result<Leases, Error> {
-    let mut range = cache.rows.leases();
+    let mut range = cache.row_keys.lease_key_range();
     let mut granted = Vec::new();
     loop {
-        let page = cache.storage().scan(Scan::values(range.clone(), PAGE_ROWS.get(), cache.limits().part_bytes));
+        let page = cache.storage().scan(Scan::with_values(range.clone(), SCAN_PAGE_ROWS_MAX.get(), cache.limits().row_and_page_bytes_max));
         let (rows, next) = page.await?;
         for (_, row) in rows {
             granted.push(LeaseRow::decode(row).map_err(|_| Error::corrupt("the row of a lease is malformed"))?);
@@ -69,7 +69,7 @@ pub(super) async fn load_leases(
     }
     let now = cache.host().now();
     let clock =
-        (head.lease_clock != 0).then_some(LeaseClock { id: head.lease_clock, time: head.lease_time, since: now });
+        (head.lease_clock != 0).then_some(LeaseClock { id: head.lease_clock, reading_millis: head.lease_time, reading_taken_at: now });
     let mut leases = Leases::new(clock, now);
     for mut row in granted {
         let id = row.id;
@@ -79,7 +79,7 @@ pub(super) async fn load_leases(
             // it was written. If the shard's number of rollbacks is unknown, fail rather than ignore the checkpoint. A
             // keep-alive would not remove an ignored checkpoint from the lease's row, so after the next failover it
             // could count as valid and expire the lease early.
-            let rollbacks = rollback_count(cache, id)
+            let rollbacks = lease_data_rollback_count(cache, id)
                 .ok_or_else(|| Error::unavailable("the route to a lease's shard is not known yet"))?;
             row.checkpoint.take_if(|stored| stored.rollbacks != rollbacks);
         }
@@ -109,10 +109,10 @@ pub(super) async fn keep_alive(writer: &Writer, id: i64) -> Result<Reply, Error>
             }
             LeaseRenewalResult::HasCheckpoint(row) => clear_checkpoint(writer, row).await?,
             LeaseRenewalResult::Renewed { sequencer, ttl } => {
-                let head = writer.cache.sync_head().await?;
+                let head = writer.cache.read_linearizable_head().await?;
                 planted!(EtcdConfirmAfterTakeover, let sequencer = head.sequencer);
                 if head.sequencer != sequencer {
-                    return Err(Cause::Deposed.into());
+                    return Err(Cause::SequencerReplaced.into());
                 }
                 return Ok(Reply { revision: head.revision, ttl, ..Reply::default() });
             }
@@ -125,13 +125,13 @@ pub(super) async fn keep_alive(writer: &Writer, id: i64) -> Result<Reply, Error>
 /// extend a lease.
 async fn clear_checkpoint(writer: &Writer, row: LeaseRow) -> Result<(), Error> {
     probe!(Etcd, "an etcd keep-alive clears the checkpoint of its lease");
-    let key = writer.cache.rows.lease(row.id);
+    let key = writer.cache.row_keys.lease_key(row.id);
     let program = Program {
-        conditions: vec![(key.clone(), Test::Value(row.encode_to_vec().into()))],
-        then: vec![Step::Write(key, Edit::Put(lease_value(row.id, row.ttl)), Ttl::Forever)],
+        conditions: vec![(key.clone(), KeyCondition::Value(row.encode_to_vec().into()))],
+        then: vec![Step::Write(key, Edit::Put(encode_lease_row_value(row.id, row.ttl)), Ttl::Forever)],
         otherwise: Vec::new(),
     };
-    writer.cache.storage().transact(program, SpacePolicy::MayUseReserve).await?;
+    writer.cache.storage().transact(program, DiskSpacePolicy::MayUseReserve).await?;
     let now = writer.host().now();
     let mut state = writer.state();
     state.leases.forget_checkpoint(row, now);
@@ -164,8 +164,8 @@ async fn can_ack_keep_alive(writer: &Writer, sequencer: u64) -> bool {
     // be in a different shard than the keyspace's head (metadata) row, so check that it is reachable too.
     let read_row = async {
         let Some(id) = blocked else { return true };
-        cache.storage().get(cache.rows.lease(id)).await.is_ok()
+        cache.storage().get(cache.row_keys.lease_key(id)).await.is_ok()
     };
-    let (head, has_row) = tokio::join!(cache.sync_head(), read_row);
+    let (head, has_row) = tokio::join!(cache.read_linearizable_head(), read_row);
     has_row && head.is_ok_and(|head| head.sequencer == sequencer)
 }

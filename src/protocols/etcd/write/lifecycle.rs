@@ -25,7 +25,7 @@ const DISK_FULL_BACKOFF: Duration = Duration::from_millis(300);
 
 /// The stage of its lifecycle that a keyspace's sequencer (the task that orders its writes) has reached on this node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Phase {
+enum SequencerPhase {
     /// No sequencer (the task that orders a keyspace's writes) runs on this node.
     #[default]
     NotRunning,
@@ -72,7 +72,7 @@ pub(super) enum LeaseRenewalResult {
 /// The state of a keyspace's write sequencer on this node.
 #[derive(Default)]
 pub(super) struct SequencerState {
-    phase: Phase,
+    phase: SequencerPhase,
     /// The id of the write sequencer that owns the timers in `leases`. The timers outlive that sequencer, so that its
     /// successor can take them over.
     sequencer_id: u64,
@@ -87,35 +87,35 @@ pub(super) struct SequencerState {
     /// Whether the log applier's last pass failed because the disk is full.
     applier_lacks_space: bool,
     /// The number of log bytes that deletions have written to the disk reserve since the last compaction.
-    disk_reserve_used: usize,
+    disk_reserve_used_bytes: usize,
 }
 
 impl SequencerState {
-    fn transition(&mut self, from: Phase, to: Phase) {
+    fn transition(&mut self, from: SequencerPhase, to: SequencerPhase) {
         // Never leave the phase `Resigned`. Another node can force a resignation at any time, and the resigned task may
         // still attempt a transition before it exits.
-        if self.phase != Phase::Resigned {
+        if self.phase != SequencerPhase::Resigned {
             assert_eq!(self.phase, from, "invalid sequencer transition to {to:?}");
             self.phase = to;
         }
     }
 
     pub fn has_sequencer(&self) -> bool {
-        self.phase != Phase::NotRunning
+        self.phase != SequencerPhase::NotRunning
     }
 
     pub fn is_processing_jobs(&self) -> bool {
-        self.phase == Phase::ProcessingJobs
+        self.phase == SequencerPhase::ProcessingJobs
     }
 
     pub fn has_resigned(&self) -> bool {
-        self.phase == Phase::Resigned
+        self.phase == SequencerPhase::Resigned
     }
 
     /// Returns whether the write sequencer with the id `sequencer_id` is running on this node and has loaded its
     /// leases.
     pub fn is_active(&self, sequencer_id: u64) -> bool {
-        matches!(self.phase, Phase::Idle | Phase::ProcessingJobs) && self.sequencer_id == sequencer_id
+        matches!(self.phase, SequencerPhase::Idle | SequencerPhase::ProcessingJobs) && self.sequencer_id == sequencer_id
     }
 
     /// Begins a takeover if no sequencer (the task that orders a keyspace's writes) is running. Returns whether the
@@ -123,7 +123,7 @@ impl SequencerState {
     pub fn try_start(&mut self) -> bool {
         let may_start = !self.has_sequencer();
         if may_start {
-            self.phase = Phase::TakingOver;
+            self.phase = SequencerPhase::TakingOver;
         }
         may_start
     }
@@ -131,21 +131,21 @@ impl SequencerState {
     /// Completes the takeover. The id `sequencer_id` must already be committed to the head (the keyspace's metadata
     /// row), and `leases` must have been read after that commit.
     pub fn activate(&mut self, sequencer_id: u64, leases: Leases, now: Instant) {
-        self.transition(Phase::TakingOver, Phase::Idle);
+        self.transition(SequencerPhase::TakingOver, SequencerPhase::Idle);
         self.last_progress = now;
         self.sequencer_id = sequencer_id;
         self.leases = leases;
     }
 
-    pub fn begin_round(&mut self) {
-        self.transition(Phase::Idle, Phase::ProcessingJobs);
+    pub fn begin_job_batch(&mut self) {
+        self.transition(SequencerPhase::Idle, SequencerPhase::ProcessingJobs);
     }
 
     /// Ends a round, the evaluation and commit of one batch of jobs, once its outcome is known. Returns whether
     /// keep-alives may be waiting for that outcome.
-    pub fn end_round(&mut self) -> bool {
-        self.transition(Phase::ProcessingJobs, Phase::Idle);
-        self.leases.clear_changing_leases()
+    pub fn end_job_batch(&mut self) -> bool {
+        self.transition(SequencerPhase::ProcessingJobs, SequencerPhase::Idle);
+        self.leases.clear_leases_awaiting_commit()
     }
 
     pub fn record_progress(&mut self, now: Instant) {
@@ -170,7 +170,7 @@ impl SequencerState {
     pub fn on_exit(&mut self, is_replaced: bool) {
         assert!(self.has_sequencer(), "a sequencer exited although none was running");
         let SequencerState { sequencer_id, leases, phase, .. } = mem::take(self);
-        if !is_replaced && phase != Phase::Resigned {
+        if !is_replaced && phase != SequencerPhase::Resigned {
             self.sequencer_id = sequencer_id;
             self.leases = leases;
         }
@@ -183,26 +183,26 @@ impl SequencerState {
             return BTreeMap::new();
         }
         if self.is_active(sequencer_id) {
-            self.phase = Phase::Resigned;
+            self.phase = SequencerPhase::Resigned;
         }
         self.leases.hand_over(now)
     }
 
     /// Returns the next value of [`crate::format::rows::Head::lease_time`], if the write sequencer with the id
     /// `sequencer_id` is active and uses lease checkpoints.
-    pub fn lease_time(&self, sequencer_id: u64, now: Instant) -> Option<u64> {
+    pub fn lease_clock_millis(&self, sequencer_id: u64, now: Instant) -> Option<u64> {
         self.leases.lease_clock_millis(now).filter(|_| self.is_active(sequencer_id))
     }
 
     /// Tries to restart the timer of the lease `id`.
     pub fn renew(&mut self, id: i64, now: Instant) -> LeaseRenewalResult {
         match self.phase {
-            Phase::NotRunning => LeaseRenewalResult::NoSequencer,
-            Phase::TakingOver | Phase::Resigned => LeaseRenewalResult::MustWait,
-            Phase::Idle | Phase::ProcessingJobs => match self.leases.renew(id, now) {
+            SequencerPhase::NotRunning => LeaseRenewalResult::NoSequencer,
+            SequencerPhase::TakingOver | SequencerPhase::Resigned => LeaseRenewalResult::MustWait,
+            SequencerPhase::Idle | SequencerPhase::ProcessingJobs => match self.leases.renew(id, now) {
                 TimerRestart::Restarted(ttl) => LeaseRenewalResult::Renewed { sequencer: self.sequencer_id, ttl },
                 TimerRestart::CommitPending => LeaseRenewalResult::MustWait,
-                TimerRestart::HasCheckpoint(row) => LeaseRenewalResult::HasCheckpoint(row),
+                TimerRestart::AwaitsCheckpointRemoval(row) => LeaseRenewalResult::HasCheckpoint(row),
             },
         }
     }
@@ -231,16 +231,16 @@ impl SequencerState {
     /// Charges a deletion of `bytes` to the reserve of a full disk. Returns false if the total would exceed
     /// `bytes_max`.
     pub fn charge_disk_reserve(&mut self, bytes: usize, bytes_max: usize) -> bool {
-        let fits = self.disk_reserve_used + bytes <= bytes_max;
+        let fits = self.disk_reserve_used_bytes + bytes <= bytes_max;
         if fits {
-            self.disk_reserve_used += bytes;
+            self.disk_reserve_used_bytes += bytes;
         }
         fits
     }
 
     /// Resets the usage of the disk reserve, after a compaction or once the disks have free space again.
     pub fn reset_disk_reserve_usage(&mut self) {
-        self.disk_reserve_used = 0;
+        self.disk_reserve_used_bytes = 0;
     }
 }
 

@@ -9,11 +9,11 @@ use tokio::sync::oneshot;
 use crate::format::{Error, call::Reply};
 
 /// The maximum number of writes in one forwarded batch.
-const WRITES_MAX: usize = 64;
+const WRITES_PER_BATCH_MAX: usize = 64;
 
 /// A batch of encoded writes for one call to the write sequencer's node, with the channels for their results.
 pub(super) struct ForwardBatch {
-    pub node: u64,
+    pub sequencer_node: u64,
     pub timeout: Duration,
     pub writes: Vec<Bytes>,
     bytes: usize,
@@ -37,10 +37,10 @@ impl Outbox {
     ) -> bool {
         let mut batches = self.0.lock().expect("lock poisoned");
         let is_open =
-            |last: &ForwardBatch| last.node == node && last.writes.len() < WRITES_MAX && last.bytes < bytes_max;
+            |last: &ForwardBatch| last.sequencer_node == node && last.writes.len() < WRITES_PER_BATCH_MAX && last.bytes < bytes_max;
         let is_new = !batches.last().is_some_and(is_open);
         if is_new {
-            batches.push(ForwardBatch { node, timeout, writes: Vec::new(), bytes: 0, replies: Vec::new() });
+            batches.push(ForwardBatch { sequencer_node: node, timeout, writes: Vec::new(), bytes: 0, replies: Vec::new() });
         }
         let batch = batches.last_mut().expect("an element was pushed if the list was empty");
         (batch.timeout, batch.bytes) = (batch.timeout.min(timeout), batch.bytes + write.len());

@@ -17,7 +17,7 @@ use crate::{
 pub(crate) struct ApplyProgress {
     state: Mutex<ProgressState>,
     /// Notified after each commit.
-    committed: Notify,
+    commit_notifier: Notify,
     /// Notified when the backlog is large enough that the log applier should start immediately.
     backlog_ready: Notify,
     /// Notified when the trimmer has rows to remove.
@@ -32,20 +32,20 @@ pub(crate) struct ApplyProgress {
 struct ProgressState {
     /// The last committed head (the keyspace's metadata row).
     head: Head,
-    applied: i64,
+    applied_revision: i64,
     /// The last revision and the size in bytes of each commit that is not applied yet.
-    unapplied: VecDeque<(i64, usize)>,
+    unapplied_commits: VecDeque<(i64, usize)>,
     backlog_bytes: usize,
     /// The revision before which the log has been removed.
     log_trimmed_to_revision: i64,
     /// The failed commit attempts whose [staged parts](crate::format::rows::LogRow::parts) must be removed, because no
     /// log row can refer to them anymore.
-    abandoned: Vec<AbandonedAttempts>,
+    failed_commits_to_clean: Vec<FailedCommitAttempts>,
 }
 
 impl ProgressState {
     fn add(&mut self, revision: i64, bytes: usize) {
-        self.unapplied.push_back((revision, bytes));
+        self.unapplied_commits.push_back((revision, bytes));
         self.backlog_bytes += bytes;
     }
 
@@ -59,7 +59,7 @@ impl ProgressState {
 /// Identifies the failed commit attempts of a keyspace. Each attempt is based on a head (the keyspace's metadata row).
 /// An attempt has failed if its head has this `revision` and a commit count below `commits`.
 #[derive(Clone, Copy)]
-pub(super) struct AbandonedAttempts {
+pub(super) struct FailedCommitAttempts {
     pub head_revision: i64,
     pub commit_count_bound: u64,
 }
@@ -70,23 +70,23 @@ impl ApplyProgress {
     pub async fn from_head(cache: &KeyspaceCache, head: &Head) -> ApplyProgress {
         let state = ProgressState {
             head: head.clone(),
-            applied: head.applied,
-            unapplied: VecDeque::new(),
+            applied_revision: head.applied,
+            unapplied_commits: VecDeque::new(),
             backlog_bytes: 0,
             log_trimmed_to_revision: 1,
-            abandoned: Vec::new(),
+            failed_commits_to_clean: Vec::new(),
         };
         let progress = ApplyProgress {
             state: Mutex::new(state),
-            committed: Notify::new(),
+            commit_notifier: Notify::new(),
             backlog_ready: Notify::new(),
             has_rows_to_trim: Notify::new(),
-            backlog_bytes_max: cache.tail_bytes().div_ceil(2).max(1),
-            log_part_bytes_max: cache.limits().part_bytes,
+            backlog_bytes_max: cache.log_tail_cache_bytes().div_ceil(2).max(1),
+            log_part_bytes_max: cache.limits().row_and_page_bytes_max,
         };
         let mut done = head.applied;
         while done < head.revision
-            && !progress.is_behind()
+            && !progress.is_apply_backlog_full()
             && let Ok(batches) = cache.read_log(done, head).await
         {
             for batch in batches.iter().take_while(|batch| batch.row.after < head.revision) {
@@ -113,28 +113,28 @@ impl ApplyProgress {
         self.state.lock().expect("lock poisoned")
     }
 
-    pub fn applied(&self) -> i64 {
-        self.lock().applied
+    pub fn applied_revision(&self) -> i64 {
+        self.lock().applied_revision
     }
 
     /// Returns the number of log bytes that the log applier processes in one pass.
-    pub fn bytes_per_apply_pass(&self) -> usize {
+    pub fn log_bytes_per_apply_pass(&self) -> usize {
         self.backlog_bytes_max / 2
     }
 
     /// Returns the last revision of the log applier's next pass, which includes at least one commit.
-    pub fn last_revision_of_next_pass(&self) -> i64 {
+    pub fn next_apply_target_revision(&self) -> i64 {
         let state = self.lock();
         let mut bytes = 0;
-        let last = state.unapplied.iter().find(|(_, more)| {
+        let last = state.unapplied_commits.iter().find(|(_, more)| {
             bytes += more;
-            bytes >= self.bytes_per_apply_pass()
+            bytes >= self.log_bytes_per_apply_pass()
         });
         last.map_or(state.head.revision, |(revision, _)| *revision)
     }
 
     /// Returns whether the log applier lags so far behind that writes must wait.
-    pub fn is_behind(&self) -> bool {
+    pub fn is_apply_backlog_full(&self) -> bool {
         self.lock().backlog_bytes >= self.backlog_bytes_max
     }
 
@@ -151,27 +151,27 @@ impl ApplyProgress {
         if state.next_trim_revision().is_some() {
             self.has_rows_to_trim.notify_one();
         }
-        self.committed.notify_one();
+        self.commit_notifier.notify_one();
     }
 
     /// Schedules the removal of the [part rows](crate::format::rows::LogRow::parts) in which failed commit attempts
     /// staged their events. `head` is the keyspace's metadata row, as committed after those attempts. It still has the
     /// revision at which they wrote their rows, which proves that none of them succeeded.
-    pub fn abandon_failed_commit_parts(&self, head: &Head) {
+    pub fn schedule_failed_commit_cleanup(&self, head: &Head) {
         self.lock()
-            .abandoned
-            .push(AbandonedAttempts { head_revision: head.revision, commit_count_bound: head.commits });
+            .failed_commits_to_clean
+            .push(FailedCommitAttempts { head_revision: head.revision, commit_count_bound: head.commits });
         self.has_rows_to_trim.notify_one();
     }
 
     /// Returns the oldest failed commit attempts whose [part rows](crate::format::rows::LogRow::parts) still have to be
     /// removed.
-    pub fn oldest_abandoned_attempts(&self) -> Option<AbandonedAttempts> {
-        self.lock().abandoned.first().copied()
+    pub fn oldest_failed_commit_attempts(&self) -> Option<FailedCommitAttempts> {
+        self.lock().failed_commits_to_clean.first().copied()
     }
 
-    pub fn pop_abandoned_attempts(&self) {
-        self.lock().abandoned.remove(0);
+    pub fn pop_failed_commit_attempts(&self) {
+        self.lock().failed_commits_to_clean.remove(0);
     }
 
     /// Returns the revision before which the log has been removed.
@@ -200,11 +200,11 @@ impl ApplyProgress {
 
     /// Resolves after the next commit.
     pub async fn next_commit(&self) {
-        self.committed.notified().await;
+        self.commit_notifier.notified().await;
     }
 
     /// Resolves when the backlog is so large that the log applier should not wait for more commits.
-    pub async fn backlog_ready(&self) {
+    pub async fn wait_for_large_backlog(&self) {
         self.backlog_ready.notified().await;
     }
 
@@ -212,11 +212,11 @@ impl ApplyProgress {
     pub fn advance(&self, applied: i64) {
         let mut state = self.lock();
         assert!(
-            (state.applied..=state.head.revision).contains(&applied),
+            (state.applied_revision..=state.head.revision).contains(&applied),
             "the applied revision must neither decrease nor exceed the latest revision"
         );
-        state.applied = applied;
-        while let Some((_, bytes)) = state.unapplied.pop_front_if(|(last, _)| *last <= applied) {
+        state.applied_revision = applied;
+        while let Some((_, bytes)) = state.unapplied_commits.pop_front_if(|(last, _)| *last <= applied) {
             state.backlog_bytes -= bytes;
         }
     }

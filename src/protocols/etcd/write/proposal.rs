@@ -10,7 +10,7 @@ use matrixkv_base::{buggify::buggify, probe::probe, types::Instant};
 
 use super::{
     jobs::Job,
-    leases::{TTL_MAX, TTL_MIN},
+    leases::{LEASE_TTL_SECONDS_MAX, LEASE_TTL_SECONDS_MIN},
     writer::Writer,
 };
 use crate::{
@@ -26,7 +26,7 @@ use crate::{
 
 /// The maximum number of leases that expire in one commit. Their reads are batched, so preparing the commit takes only
 /// a few round trips however many leases expire.
-const EXPIRIES_MAX: usize = 100;
+const LEASE_EXPIRIES_PER_COMMIT_MAX: usize = 100;
 
 /// The changes that the sequencer (the task that orders a keyspace's writes) has evaluated for its next commit.
 pub(super) struct Proposal<'a> {
@@ -65,7 +65,7 @@ impl<'a> Proposal<'a> {
             // A read at an explicit revision sees only committed data, and would miss the uncommitted changes of
             // earlier jobs in the same commit. It must therefore be the first job of its commit.
             let must_be_first = matches!(&job.command, Command::Txn(txn) if txn.has_explicit_revision());
-            if self.draft.is_full() || must_be_first && (!results.is_empty() || self.draft.has_revisions()) {
+            if self.draft.is_full() || must_be_first && (!results.is_empty() || self.draft.has_completed_revisions()) {
                 break;
             }
             let outcome = self.execute(&job.command).await;
@@ -73,7 +73,7 @@ impl<'a> Proposal<'a> {
             // out. Leave them to the next batch, which checks their deadlines.
             let has_waited = outcome.as_ref().is_err_and(|error| error.is_transient());
             results.push(outcome);
-            if has_waited || self.draft.is_revision_open() {
+            if has_waited || self.draft.is_revision_in_progress() {
                 break;
             }
         }
@@ -82,7 +82,7 @@ impl<'a> Proposal<'a> {
 
     /// Revokes the leases that had expired by `time`.
     pub async fn expire_leases(&mut self, time: Instant) -> Result<(), Error> {
-        let expired = self.writer.state().leases.take_expired(time, EXPIRIES_MAX);
+        let expired = self.writer.state().leases.take_expired(time, LEASE_EXPIRIES_PER_COMMIT_MAX);
         if expired.is_empty() {
             return Ok(());
         }
@@ -117,22 +117,22 @@ impl<'a> Proposal<'a> {
                 return Err(Cause::FutureRevision.into());
             }
             Command::Compact(revision) => self.compacted_revision = *revision,
-            Command::Grant(request) => reply = self.grant(request)?,
-            Command::Revoke(id) => Box::pin(self.revoke(*id)).await?,
+            Command::GrantLease(request) => reply = self.grant(request)?,
+            Command::RevokeLease(id) => Box::pin(self.revoke(*id)).await?,
             Command::RevokeLeaseWithinPrefixes(request) => Box::pin(self.revoke_if_within_prefixes(request)).await?,
-            Command::TimeToLive(request) => reply = Box::pin(self.time_to_live(request)).await?,
-            Command::Leases(_) => {
+            Command::LeaseTimeToLive(request) => reply = Box::pin(self.time_to_live(request)).await?,
+            Command::ListLeases(_) => {
                 reply.leases =
                     self.writer.state().leases.ids().filter(|id| !self.lease_changes.contains_key(id)).collect();
                 reply.leases.extend(self.lease_changes.iter().filter(|(_, ttl)| ttl.is_some()).map(|(id, _)| id));
             }
-            Command::KeepAlive(_)
+            Command::KeepLeaseAlive(_)
             | Command::PollForRevisionAfter(_)
             | Command::GetClientUrl(_)
             | Command::Repair(_)
             | Command::Resign(_)
             | Command::CountWatchers(_)
-            | Command::Writes(_) => {
+            | Command::ForwardedWrites(_) => {
                 unreachable!("this command is never evaluated as part of a commit")
             }
         }
@@ -154,7 +154,7 @@ impl<'a> Proposal<'a> {
         while id == 0 {
             id = Some((cache.host().random() >> 1) as i64).filter(|id| self.ttl_of(*id).is_none()).unwrap_or(0);
         }
-        if request.ttl > TTL_MAX {
+        if request.ttl > LEASE_TTL_SECONDS_MAX {
             return Err(Cause::TtlTooLarge.into());
         }
         if self.ttl_of(id).is_some() {
@@ -164,7 +164,7 @@ impl<'a> Proposal<'a> {
         if self.writer.state().leases.ids().len() >= leases_max {
             return Err(Error::exhausted(format_args!("the keyspace has {leases_max} leases (limits.memory-max)")));
         }
-        let ttl = request.ttl.max(TTL_MIN);
+        let ttl = request.ttl.max(LEASE_TTL_SECONDS_MIN);
         self.lease_changes.insert(id, Some(ttl));
         Ok(Reply { leases: vec![id], ttl, ..Reply::default() })
     }
@@ -205,7 +205,7 @@ impl<'a> Proposal<'a> {
         };
         let mut reply = Reply { ttl: remaining.as_secs() as i64, granted_ttl, ..Reply::default() };
         if request.keys {
-            let mut budget = Budget::new(cache.host(), Pool::Responses, cache.limits().write_response_bytes);
+            let mut budget = Budget::new(cache.host(), Pool::Responses, cache.limits().write_response_bytes_max);
             let mut keys = LeasedKeys::for_lease(&self.draft, request.id).await?;
             while let Some(kvs) = keys.next(&mut self.draft).await? {
                 budget.charge(kvs.iter().map(|kv| size_of::<Bytes>() + kv.key.len()).sum())?;

@@ -21,18 +21,18 @@ use crate::{
 const BACKOFF_MIN: Duration = Duration::from_millis(5);
 const BACKOFF_MAX: Duration = Duration::from_millis(160);
 /// How long [`Command::PollForRevisionAfter`] waits for a new revision.
-pub(super) const FOLLOW_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const REVISION_POLL_TIMEOUT: Duration = Duration::from_secs(1);
 /// The minimum number of attempts that an idempotent command gets. One attempt may take at most the request timeout
 /// divided by this number.
 const ATTEMPTS_MIN: u32 = 3;
 /// No retry starts once the remaining time is less than the request timeout divided by this number.
-const RETRY_CUTOFF_DIVISOR: u32 = 10;
+const RETRY_TIME_LEFT_DIVISOR: u32 = 10;
 
 /// Tracks one caller's failed attempts to reach the sequencer (the task that orders a keyspace's writes), in order to
 /// choose the next node to try.
 #[derive(Default)]
 pub(super) struct SequencerLocator {
-    failures: usize,
+    failed_attempts: usize,
     /// The id of the write sequencer for which the last attempt failed, if any.
     failed_sequencer: Option<u64>,
     /// Whether the next attempt skips the leader of the shard that holds the keyspace's head (metadata) row, and goes
@@ -52,17 +52,17 @@ impl SequencerLocator {
 
     /// Returns the node to try next. Prefers the leader of the shard with the keyspace's head (metadata) row, because a
     /// write sequencer on a former leader may be frozen and would leave a write hanging.
-    pub fn target(&self, writer: &Writer) -> Option<u64> {
+    pub fn next_node_to_try(&self, writer: &Writer) -> Option<u64> {
         let host = writer.host();
-        let leader = |failures| host.leader_of(&writer.cache.rows.head(), failures);
-        let Some(node) = self.known_node(&writer.cache) else { return leader(self.failures) };
+        let leader = |failures| host.leader_of(&writer.cache.row_keys.head_row_key(), failures);
+        let Some(node) = self.known_node(&writer.cache) else { return leader(self.failed_attempts) };
         if self.has_leader_declined_takeover {
             return Some(node);
         }
         leader(0).or(Some(node))
     }
 
-    pub fn has_failed(&self) -> bool {
+    pub fn has_sequencer_call_failed(&self) -> bool {
         self.failed_sequencer.is_some()
     }
 
@@ -94,8 +94,8 @@ impl SequencerLocator {
                 SequencerLocator { has_leader_declined_takeover: true, ..SequencerLocator::default() }
             }
             Err(error) if error.is_transient() => {
-                let failures = if self.failed_sequencer == sequencer { self.failures + 1 } else { 0 };
-                SequencerLocator { failures, failed_sequencer: sequencer, has_leader_declined_takeover: false }
+                let failures = if self.failed_sequencer == sequencer { self.failed_attempts + 1 } else { 0 };
+                SequencerLocator { failed_attempts: failures, failed_sequencer: sequencer, has_leader_declined_takeover: false }
             }
             _ => SequencerLocator::default(),
         };
@@ -113,12 +113,12 @@ pub(crate) async fn send(writer: &Arc<Writer>, command: Command) -> Result<Reply
     let mut pause = BACKOFF_MIN;
     let mut locator = SequencerLocator::default();
     if cache.cached_head().is_none() {
-        cache.sync_head().await?;
+        cache.read_linearizable_head().await?;
     }
     loop {
         let remaining = deadline.since(host.now());
         let attempt_timeout = if command.is_idempotent() { remaining.min(timeout / ATTEMPTS_MIN) } else { remaining };
-        let error = match locator.send(writer, locator.target(writer), &command, attempt_timeout).await {
+        let error = match locator.send(writer, locator.next_node_to_try(writer), &command, attempt_timeout).await {
             Err(error) if error.may_have_happened() && command.is_idempotent() => error,
             Err(error) if !error.may_have_happened() && error.is_transient() => error,
             outcome => return outcome,
@@ -127,9 +127,9 @@ pub(crate) async fn send(writer: &Arc<Writer>, command: Command) -> Result<Reply
         pause = BACKOFF_MAX.min(pause * 2);
         // Find out which node runs the keyspace's write sequencer before retrying. Another node may have just taken
         // over, and a retry that went elsewhere could cause a second takeover.
-        host.with_timeout(deadline.since(host.now()), cache.sync_head()).await;
+        host.with_timeout(deadline.since(host.now()), cache.read_linearizable_head()).await;
         // Do not retry with almost no time left, because a write would then time out with an unknown outcome.
-        if deadline.since(host.now()) <= timeout / RETRY_CUTOFF_DIVISOR {
+        if deadline.since(host.now()) <= timeout / RETRY_TIME_LEFT_DIVISOR {
             return Err(error);
         }
     }
@@ -151,19 +151,19 @@ pub(crate) async fn execute(writer: &Arc<Writer>, command: Command, timeout: Dur
         // still there to be handed over.
         return reply.filter(Result::is_ok).unwrap_or_else(|| handover::resign_if_stalled(writer, sequencer_id));
     }
-    if !writer.has_sequencer() && host.leader_of(&cache.rows.head(), 0) != Some(host.cluster_and_node_id().1) {
+    if !writer.has_sequencer() && host.leader_of(&cache.row_keys.head_row_key(), 0) != Some(host.cluster_and_node_id().1) {
         return Err(Cause::NoLeader.into());
     }
-    if let Command::Writes(all) = command {
+    if let Command::ForwardedWrites(all) = command {
         return Box::pin(forward::execute(writer, all.encoded, timeout)).await;
     }
-    if let Command::KeepAlive(id) = command {
+    if let Command::KeepLeaseAlive(id) = command {
         sequencer::submit(writer, None);
         return host.with_timeout(timeout, lessor::keep_alive(writer, id)).await.unwrap_or(Err(Error::UNKNOWN));
     }
     if let Command::PollForRevisionAfter(revision) = command {
         sequencer::submit(writer, None);
-        cache.wait_for_revision_after(revision, FOLLOW_TIMEOUT).await;
+        cache.wait_for_revision_after(revision, REVISION_POLL_TIMEOUT).await;
         return Ok(Reply { head: cache.cached_head().map(Box::new), ..Reply::default() });
     }
     sequencer::submit_and_wait(writer, command, timeout).await.unwrap_or(Err(Error::UNKNOWN))

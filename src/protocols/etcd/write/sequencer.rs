@@ -21,7 +21,7 @@ use super::{
     applier::Applier,
     commit::Committer,
     handover,
-    jobs::{Job, Jobs, take_batch, take_resign_request},
+    jobs::{Job, Jobs, take_runnable_jobs, take_resign_request},
     lessor,
     lifecycle::WriteCapacity,
     proposal::Proposal,
@@ -32,9 +32,9 @@ use crate::{
     format::{
         Cause, Error,
         call::{Command, Reply},
-        rows::{LogRow, lease_value},
+        rows::{LogRow, encode_lease_row_value},
     },
-    host::SpacePolicy,
+    host::DiskSpacePolicy,
 };
 
 /// The interval at which an idle write sequencer checks or updates the head (the keyspace's metadata row).
@@ -43,7 +43,7 @@ const TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// clock advances even under frequent failovers.
 const FIRST_TICK_INTERVAL: Duration = Duration::from_millis(250);
 /// The maximum number of lease checkpoints in one commit. A transaction is limited to 1,024 keys.
-const CHECKPOINTS_MAX: usize = 1000;
+const LEASE_CHECKPOINTS_PER_COMMIT_MAX: usize = 1000;
 
 /// Queues `job`, if any, for the write sequencer on this node, and starts a sequencer if none is running.
 pub(super) fn submit(writer: &Arc<Writer>, job: Option<Job>) {
@@ -65,7 +65,7 @@ pub(super) async fn submit_and_wait(
 }
 
 async fn run(writer: Arc<Writer>) {
-    let keyspace = &writer.cache.name;
+    let keyspace = &writer.cache.keyspace_name;
     let mut jobs = Jobs::default();
     let error = match Sequencer::take_over(&writer).await {
         Ok(mut sequencer) => {
@@ -77,7 +77,7 @@ async fn run(writer: Arc<Writer>) {
                 biased;
                 // Poll this branch first, so that the task does no further work once it has handed the keyspace over to
                 // another node.
-                () = writer.resigned() => Cause::Deposed.into(),
+                () = writer.resigned() => Cause::SequencerReplaced.into(),
                 error = sequencer.serve(&mut jobs) => error,
                 never = lessor::watch_for_outages(&writer, sequencer_id) => match never {},
                 never = applier.run() => match never {},
@@ -87,7 +87,7 @@ async fn run(writer: Arc<Writer>) {
         Err(error) => error,
     };
     log::debug!(keyspace, %error, "the sequencer of an etcd keyspace has exited");
-    writer.on_exit(&mut jobs.queue, error.is(Cause::Deposed));
+    writer.on_exit(&mut jobs.queue, error.is(Cause::SequencerReplaced));
     jobs.fail(error);
 }
 
@@ -104,7 +104,7 @@ impl<'a> Sequencer<'a> {
     async fn take_over(writer: &'a Writer) -> Result<Sequencer<'a>, Error> {
         let cache = &*writer.cache;
         let began = writer.host().now();
-        let before = cache.sync_head().await?;
+        let before = cache.read_linearizable_head().await?;
         let remaining = handover::ask_sequencer_to_resign(writer, &before, began).await?;
         buggify!(Etcd, "etcd-takeover-late");
         let committer = Committer::take_over(writer, before.sequencer).await?;
@@ -130,11 +130,11 @@ impl<'a> Sequencer<'a> {
             if let Some(successor) = take_resign_request(&mut jobs.queue, sequencer_id) {
                 probe!(Etcd, "an etcd sequencer follows the leader of its shard");
                 successor.respond(Ok(handover::resign(self.writer, sequencer_id)));
-                return Cause::Deposed.into();
+                return Cause::SequencerReplaced.into();
             }
             let now = host.now();
             self.writer.state().record_progress(now);
-            let capacity = self.writer.state().write_capacity(self.committer.progress().is_behind(), now);
+            let capacity = self.writer.state().write_capacity(self.committer.progress().is_apply_backlog_full(), now);
             if capacity != WriteCapacity::DiskFull
                 && now >= next_checkpoints
                 && self.writer.state().leases.is_checkpoint_due(now)
@@ -146,20 +146,20 @@ impl<'a> Sequencer<'a> {
                 next_checkpoints = host.now() + host.now().since(now) * 9;
                 continue;
             }
-            jobs.batch = take_batch(&mut jobs.queue, capacity, now);
+            jobs.current_batch = take_runnable_jobs(&mut jobs.queue, capacity, now);
             let expiry = self.writer.state().leases.next_expiry(now).filter(|_| capacity == WriteCapacity::Available);
             let compacted = self.committer.head().compacted;
-            let outcome = if !jobs.batch.is_empty() || expiry.is_some_and(|expiry| expiry <= now) {
-                self.writer.state().begin_round();
+            let outcome = if !jobs.current_batch.is_empty() || expiry.is_some_and(|expiry| expiry <= now) {
+                self.writer.state().begin_job_batch();
                 // Call `end_round` only on success, because it unblocks the keep-alives that wait for this commit. A
                 // failed commit may still take effect, so they must wait until this task has exited.
-                self.run_round(jobs, capacity, now).await.map(|()| self.writer.finish_job_batch())
+                self.commit_job_batch(jobs, capacity, now).await.map(|()| self.writer.finish_job_batch())
             } else if now >= next_tick {
                 next_tick = now + now.since(began).min(TICK_INTERVAL);
                 self.committer.tick(now.since(began)).await
             } else {
                 let wake = expiry.map_or(next_tick, |expiry| expiry.min(next_tick));
-                host.with_timeout(wake.since(now), self.writer.work_available()).await;
+                host.with_timeout(wake.since(now), self.writer.wait_for_work()).await;
                 Ok(())
             };
             if let Err(error) = outcome {
@@ -173,14 +173,14 @@ impl<'a> Sequencer<'a> {
 
     /// Evaluates and commits the current batch of `jobs`, and the lease expiries up to `now`. Jobs that do not fit are
     /// returned to the queue.
-    async fn run_round(&mut self, jobs: &mut Jobs, capacity: WriteCapacity, now: Instant) -> Result<(), Error> {
+    async fn commit_job_batch(&mut self, jobs: &mut Jobs, capacity: WriteCapacity, now: Instant) -> Result<(), Error> {
         let is_full = capacity == WriteCapacity::DiskFull;
         let mut proposal = Proposal::new(self.writer, self.committer.head());
         let may_expire =
-            capacity == WriteCapacity::Available && (jobs.batch.is_empty() || !self.did_expiries_fill_last_commit);
+            capacity == WriteCapacity::Available && (jobs.current_batch.is_empty() || !self.did_expiries_fill_last_commit);
         let expired = if may_expire { proposal.expire_leases(now).await } else { Ok(()) };
-        let mut results = if expired.is_ok() { proposal.evaluate(&jobs.batch).await } else { Vec::new() };
-        self.did_expiries_fill_last_commit = may_expire && results.is_empty() && !jobs.batch.is_empty();
+        let mut results = if expired.is_ok() { proposal.evaluate(&jobs.current_batch).await } else { Vec::new() };
+        self.did_expiries_fill_last_commit = may_expire && results.is_empty() && !jobs.current_batch.is_empty();
         jobs.requeue_from(results.len());
         let Proposal { draft, lease_changes, compacted_revision: compacted, .. } = proposal;
         probe!(
@@ -188,30 +188,30 @@ impl<'a> Sequencer<'a> {
             results.len() > 1 && !lease_changes.is_empty(),
             "an etcd commit changes a lease beside other commands"
         );
-        let has_parts = draft.has_staged_part_rows();
+        let has_parts = draft.has_staged_parts();
         if is_no_space(&expired) {
             drop(draft);
-            return self.abandon_on_full_disk(has_parts).await;
+            return self.discard_changes_on_full_disk(has_parts).await;
         }
         expired?;
-        if draft.is_revision_open() {
+        if draft.is_revision_in_progress() {
             drop(draft);
             self.committer.abandon_draft(has_parts).await?;
             let (job, failure) =
-                jobs.batch.pop_back().zip(results.pop()).expect("the last evaluated job left the revision open");
+                jobs.current_batch.pop_back().zip(results.pop()).expect("the last evaluated job left the revision open");
             job.respond(failure);
             jobs.requeue_from(0);
             return Ok(());
         }
-        let adds_rows = draft.has_revisions() || lease_changes.values().any(Option::is_some);
-        let outcome = match draft.into_row().await? {
+        let adds_rows = draft.has_completed_revisions() || lease_changes.values().any(Option::is_some);
+        let outcome = match draft.into_log_row().await? {
             None if lease_changes.is_empty() && compacted == self.committer.head().compacted => {
                 self.committer.confirm_head().await
             }
             Some(row) if is_full && !self.charge_disk_reserve(&row) => Err(Cause::NoSpace.into()),
             row => {
                 let space =
-                    if adds_rows && !is_full { SpacePolicy::OutsideReserve } else { SpacePolicy::MayUseReserve };
+                    if adds_rows && !is_full { DiskSpacePolicy::MayNotUseReserve } else { DiskSpacePolicy::MayUseReserve };
                 jobs.is_commit_sent = true;
                 self.commit(row, lease_changes, compacted, space).await
             }
@@ -220,16 +220,16 @@ impl<'a> Sequencer<'a> {
         if is_full && adds_rows && is_no_space(&outcome) {
             // Reject the whole batch for lack of space. This fails no unrelated job, because on a full disk the only
             // batch that adds rows consists of a single deletion.
-            jobs.batch.drain(..).for_each(|job| job.respond(Err(Cause::NoSpace.into())));
+            jobs.current_batch.drain(..).for_each(|job| job.respond(Err(Cause::NoSpace.into())));
             return self.committer.abandon_draft(has_parts).await;
         }
         if adds_rows && is_no_space(&outcome) {
             // Requeue all jobs, because their results rest on changes that were not committed. The next batch rejects
             // the writes and reruns the other jobs.
             jobs.requeue_from(0);
-            return self.abandon_on_full_disk(has_parts).await;
+            return self.discard_changes_on_full_disk(has_parts).await;
         }
-        for (job, result) in jobs.batch.drain(..).zip(results) {
+        for (job, result) in jobs.current_batch.drain(..).zip(results) {
             job.respond(outcome.clone().and(result));
         }
         outcome
@@ -238,15 +238,15 @@ impl<'a> Sequencer<'a> {
     /// Writes the lease checkpoints that are due, in a commit of their own.
     async fn store_checkpoints(&mut self, now: Instant) -> Result<(), Error> {
         let cache = &self.writer.cache;
-        self.writer.state().begin_round();
+        self.writer.state().begin_job_batch();
         // If a shard's number of rollbacks is unknown, store an impossible number. The checkpoint is then ignored after
         // a failover, and the lease gets its full TTL.
-        let rollbacks = |id| lessor::rollback_count(cache, id).unwrap_or(u64::MAX);
-        let rows = self.writer.state().leases.take_checkpoints(now, CHECKPOINTS_MAX, rollbacks);
-        let writes = rows.iter().map(|row| (cache.rows.lease(row.id), Edit::Put(row.encode_to_vec().into())));
+        let rollbacks = |id| lessor::lease_data_rollback_count(cache, id).unwrap_or(u64::MAX);
+        let rows = self.writer.state().leases.take_checkpoints(now, LEASE_CHECKPOINTS_PER_COMMIT_MAX, rollbacks);
+        let writes = rows.iter().map(|row| (cache.row_keys.lease_key(row.id), Edit::Put(row.encode_to_vec().into())));
         let outcome = self
             .committer
-            .commit(self.committer.next_head(), None, writes.collect(), SpacePolicy::OutsideReserve)
+            .commit(self.committer.next_head(), None, writes.collect(), DiskSpacePolicy::MayNotUseReserve)
             .await;
         if is_no_space(&outcome) {
             let mut state = self.writer.state();
@@ -262,8 +262,8 @@ impl<'a> Sequencer<'a> {
     /// Counts `row`, the log row of a deletion, against this keyspace's share of the disk reserve, the space that
     /// remains usable on a full disk. Returns false if the row does not fit.
     fn charge_disk_reserve(&self, row: &LogRow) -> bool {
-        let shared = &self.writer.cache.shared;
-        let bytes_max = shared.keyspace_share(shared.limits.disk_reserve_bytes);
+        let shared = &self.writer.cache.shared_resources;
+        let bytes_max = shared.per_keyspace_bytes(shared.limits.disk_reserve_bytes);
         let fits = row.parts.is_empty() && self.writer.state().charge_disk_reserve(row.encoded_len(), bytes_max);
         probe!(Etcd, fits, "an etcd deletion uses the reserve of a full disk");
         fits
@@ -271,7 +271,7 @@ impl<'a> Sequencer<'a> {
 
     /// Discards the evaluated changes after their commit was rejected on a full disk, and records that the disk is
     /// full.
-    async fn abandon_on_full_disk(&mut self, has_parts: bool) -> Result<(), Error> {
+    async fn discard_changes_on_full_disk(&mut self, has_parts: bool) -> Result<(), Error> {
         probe!(Etcd, "a full disk refuses the commit of an etcd sequencer");
         self.committer.abandon_draft(has_parts).await?;
         self.writer.state().record_full_disk(self.writer.host().now());
@@ -283,20 +283,20 @@ impl<'a> Sequencer<'a> {
         row: Option<LogRow>,
         leases: BTreeMap<i64, Option<i64>>,
         compacted: i64,
-        space: SpacePolicy,
+        space: DiskSpacePolicy,
     ) -> Result<(), Error> {
         let mut next = self.committer.next_head();
         next.revision = row.as_ref().map_or(next.revision, |row| row.last);
         next.compacted = next.compacted.max(compacted);
         let write = |(id, ttl): (&i64, &Option<i64>)| {
-            (self.writer.cache.rows.lease(*id), ttl.map_or(Edit::Remove, |ttl| Edit::Put(lease_value(*id, ttl))))
+            (self.writer.cache.row_keys.lease_key(*id), ttl.map_or(Edit::Remove, |ttl| Edit::Put(encode_lease_row_value(*id, ttl))))
         };
         let writes = leases.iter().map(write).collect();
-        self.writer.state().leases.mark_changing(leases.keys().copied());
+        self.writer.state().leases.mark_awaiting_commit(leases.keys().copied());
         self.committer.commit(next, row.map(|row| row.encode_to_vec().into()), writes, space).await?;
         let now = self.writer.host().now();
         let mut state = self.writer.state();
-        if space == SpacePolicy::OutsideReserve {
+        if space == DiskSpacePolicy::MayNotUseReserve {
             state.reset_disk_reserve_usage();
         }
         for (id, ttl) in leases {

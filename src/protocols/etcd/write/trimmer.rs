@@ -13,7 +13,7 @@ use matrixkv_base::{buggify::buggify, log, probe::probe, types::KeyRange, wire::
 
 use super::{
     fence::TXN_KEYS_MAX,
-    progress::{AbandonedAttempts, ApplyProgress},
+    progress::{FailedCommitAttempts, ApplyProgress},
 };
 use crate::{
     format::{Cause, Error, rows::Head},
@@ -27,7 +27,7 @@ const FIRST_TRIM_BATCH_ROWS: usize = 8;
 /// The delay before a failed read or removal is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// How long log rows are kept after their compaction, so that watchers that are keeping up still receive their events.
-const TRIM_DELAY: Duration = Duration::from_secs(3);
+const TRIM_DELAY_AFTER_COMPACTION: Duration = Duration::from_secs(3);
 
 /// The write sequencer's background task that removes the rows of compacted history.
 pub(super) struct Trimmer<'a> {
@@ -37,10 +37,10 @@ pub(super) struct Trimmer<'a> {
     sequencer_id: u64,
     /// The revision before which all [part rows](crate::format::rows::LogRow::parts) of large commits have been
     /// removed.
-    commit_parts_trimmed_to: i64,
+    staged_parts_trim_revision: i64,
     /// The number of rows to remove in the next transaction. It doubles after a fast removal, and shrinks after a slow
     /// or failed one.
-    removal_rows: usize,
+    rows_per_removal: usize,
 }
 
 impl<'a> Trimmer<'a> {
@@ -49,45 +49,45 @@ impl<'a> Trimmer<'a> {
             cache,
             progress,
             sequencer_id,
-            commit_parts_trimmed_to: 0,
-            removal_rows: FIRST_TRIM_BATCH_ROWS.min(TXN_KEYS_MAX.get()),
+            staged_parts_trim_revision: 0,
+            rows_per_removal: FIRST_TRIM_BATCH_ROWS.min(TXN_KEYS_MAX.get()),
         }
     }
 
     /// Trims the log until the sequencer (the task that orders a keyspace's writes) exits and drops this future.
     pub async fn run(mut self) -> Infallible {
-        let rows = &self.cache.rows;
+        let rows = &self.cache.row_keys;
         loop {
-            while let Some(AbandonedAttempts { head_revision: revision, commit_count_bound: commits }) =
-                self.progress.oldest_abandoned_attempts()
+            while let Some(FailedCommitAttempts { head_revision: revision, commit_count_bound: commits }) =
+                self.progress.oldest_failed_commit_attempts()
             {
-                self.remove(rows.staged_part_key(revision, 0, 0), rows.staged_part_key(revision, commits, 0)).await;
-                self.progress.pop_abandoned_attempts();
+                self.remove_rows_in_range(rows.staged_part_key(revision, 0, 0), rows.staged_part_key(revision, commits, 0)).await;
+                self.progress.pop_failed_commit_attempts();
             }
             match self.progress.next_trim_revision() {
-                Some(bound) => self.trim(bound).await,
+                Some(bound) => self.trim_log_before(bound).await,
                 None => self.progress.wait_for_rows_to_trim().await,
             }
         }
     }
 
     /// Removes the log rows before the revision `bound`, along with their part rows.
-    async fn trim(&mut self, bound: i64) {
-        let rows = &self.cache.rows;
-        self.cache.host().sleep(TRIM_DELAY).await;
-        self.remove(rows.log(self.progress.trimmed_revision()), rows.log(bound)).await;
+    async fn trim_log_before(&mut self, bound: i64) {
+        let rows = &self.cache.row_keys;
+        self.cache.host().sleep(TRIM_DELAY_AFTER_COMPACTION).await;
+        self.remove_rows_in_range(rows.log_row_key(self.progress.trimmed_revision()), rows.log_row_key(bound)).await;
         let first_parts =
-            self.oldest_needed_part_revision(bound, &self.progress.head()).await.max(self.commit_parts_trimmed_to);
-        self.remove(rows.staged_part_key(self.commit_parts_trimmed_to, 0, 0), rows.staged_part_key(first_parts, 0, 0))
+            self.oldest_needed_staged_part_revision(bound, &self.progress.head()).await.max(self.staged_parts_trim_revision);
+        self.remove_rows_in_range(rows.staged_part_key(self.staged_parts_trim_revision, 0, 0), rows.staged_part_key(first_parts, 0, 0))
             .await;
-        self.commit_parts_trimmed_to = first_parts;
+        self.staged_parts_trim_revision = first_parts;
         self.progress.record_trimmed_revision(bound);
     }
 
     /// Returns the lowest revision whose [part rows](crate::format::rows::LogRow::parts) (the overflow rows of large
     /// commits) must be kept when trimming the log to `bound`. It is below `bound`, because part rows are keyed by the
     /// revision that precedes their commit.
-    async fn oldest_needed_part_revision(&self, bound: i64, head: &Head) -> i64 {
+    async fn oldest_needed_staged_part_revision(&self, bound: i64, head: &Head) -> i64 {
         loop {
             match self.cache.read_log(bound - 1, head).await {
                 Ok(batches) => return batches[0].row.after,
@@ -100,7 +100,7 @@ impl<'a> Trimmer<'a> {
     }
 
     /// Removes all rows from `start` to `end`, retrying until it succeeds.
-    async fn remove(&mut self, mut start: Bytes, end: Bytes) {
+    async fn remove_rows_in_range(&mut self, mut start: Bytes, end: Bytes) {
         while start < end {
             match self.remove_page(KeyRange { start: start.to_vec(), end: end.to_vec() }).await {
                 Ok(Some(next)) => start = next,
@@ -115,7 +115,7 @@ impl<'a> Trimmer<'a> {
     async fn remove_page(&mut self, range: KeyRange) -> Result<Option<Bytes>, Error> {
         let host = self.cache.host();
         let storage = self.cache.storage();
-        let (rows, next) = storage.scan(Scan::keys(range, self.removal_rows, self.cache.limits().part_bytes)).await?;
+        let (rows, next) = storage.scan(Scan::keys(range, self.rows_per_removal, self.cache.limits().row_and_page_bytes_max)).await?;
         let mut removals = Vec::from_iter(rows.into_iter().map(|(key, _)| (key, Edit::Remove)));
         let Some(first_shard) = storage.group_by_shard(&removals).first().cloned() else { return Ok(next) };
         let next = removals.drain(first_shard.end..).next().map(|(key, _)| key).or(next);
@@ -125,14 +125,14 @@ impl<'a> Trimmer<'a> {
         let rows = removals.len();
         let removed = self.cache.write_fenced(self.sequencer_id, removals).await;
         let is_quick = removed.is_ok() && host.now().since(began) < self.cache.limits().request_timeout / 4;
-        self.removal_rows =
-            if is_quick { self.removal_rows.max(2 * rows).min(TXN_KEYS_MAX.get()) } else { rows.div_ceil(4) };
+        self.rows_per_removal =
+            if is_quick { self.rows_per_removal.max(2 * rows).min(TXN_KEYS_MAX.get()) } else { rows.div_ceil(4) };
         removed.map(|()| next)
     }
 
     async fn back_off(&self, error: Error) {
-        if !error.is(Cause::Deposed) {
-            log::warn!(keyspace = self.cache.name, %error, "failed to remove the compacted history of an etcd keyspace; retrying");
+        if !error.is(Cause::SequencerReplaced) {
+            log::warn!(keyspace = self.cache.keyspace_name, %error, "failed to remove the compacted history of an etcd keyspace; retrying");
         }
         self.cache.host().sleep(RETRY_DELAY).await;
     }

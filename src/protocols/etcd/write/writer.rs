@@ -12,7 +12,7 @@ use tokio::sync::Notify;
 use super::{jobs::Job, leases::Leases, lifecycle::SequencerState, outbox::Outbox};
 use crate::{
     host::Host,
-    mvcc::{KeyspaceCache, ProgressObserver},
+    mvcc::{KeyspaceCache, SequencerProgressObserver},
 };
 
 /// A node's handle to the write path of one keyspace, whether or not the sequencer (the task that orders its writes)
@@ -79,7 +79,7 @@ impl Writer {
     }
 
     /// Resolves after the next call of [`Self::wake_sequencer`].
-    pub(super) async fn work_available(&self) {
+    pub(super) async fn wait_for_work(&self) {
         self.work_available.notified().await;
     }
 
@@ -90,7 +90,7 @@ impl Writer {
     }
 
     pub(super) fn finish_job_batch(&self) {
-        if self.state().end_round() {
+        if self.state().end_job_batch() {
             self.sequencer_or_leases_changed.notify_waiters();
         }
     }
@@ -132,7 +132,7 @@ impl Writer {
     }
 }
 
-impl ProgressObserver for Writer {
+impl SequencerProgressObserver for Writer {
     fn record_progress(&self) {
         let now = self.host().now();
         self.state().record_progress(now);

@@ -8,9 +8,9 @@ use bytes::Bytes;
 use http::StatusCode;
 use matrixkv_base::{
     config::Limits,
-    wire::{Edit, Op, Read, ReadDetail, Ttl, When, Write, WriteDetail},
+    wire::{Edit, Op, Read, ReadDetail, Ttl, When, Write, WriteReplyDetail},
 };
-use matrixkv_client::api::batch::{PARTS_MAX, Part, PartKind, Text};
+use matrixkv_client::api::batch::{PARTS_MAX, Part, PartKind, BorrowedJsonString};
 use matrixkv_node::access::Caller;
 
 use super::{json::BYTE_ORDER_MARK, session::ClientSession};
@@ -70,22 +70,22 @@ impl BatchParser<'_> {
                 if [&if_match, &if_none_match, &client_session, &idempotency_key].iter().any(|field| field.is_some()) {
                     return Err(bad_request("get takes only a key; conditions and retry ids are for set and delete"));
                 }
-                return Ok(Op::Read(Read { key, detail: self.detail }));
+                return Ok(Op::Read(Read { key, requested_fields: self.detail }));
             }
         };
         check_value_bytes("", edit.bytes(), self.limits)?;
-        let ttl = ttl.map_or(Ok(Ttl::Forever), |Text(ttl)| parse::ttl(&ttl))?;
+        let ttl = ttl.map_or(Ok(Ttl::Forever), |BorrowedJsonString(ttl)| parse::parse_ttl_duration(&ttl))?;
         let when = condition(if_match, if_none_match)?;
-        let write = Write { when, ttl, detail: WriteDetail::Version, ..Write::plain(key, edit) };
-        if idempotency_key.as_ref().is_some_and(|Text(name)| !(1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&name.len())) {
+        let write = Write { when, ttl, detail: WriteReplyDetail::Version, ..Write::plain(key, edit) };
+        if idempotency_key.as_ref().is_some_and(|BorrowedJsonString(name)| !(1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&name.len())) {
             return Err(bad_request(format!("idempotency-key: must be 1 to {IDEMPOTENCY_KEY_BYTES_MAX} bytes long")));
         }
         // Derive the write id as `/kv/KEY` does, so that a write can be retried through either route.
         Ok(Op::Write(match (client_session, idempotency_key) {
-            (Some(Text(session)), _) => {
-                write.in_session(ClientSession::parse(&session)?.sequence(self.caller, self.unix_time)?)
+            (Some(BorrowedJsonString(session)), _) => {
+                write.in_session(ClientSession::parse(&session)?.to_write_sequence(self.caller, self.unix_time)?)
             }
-            (None, Some(Text(name))) => write.with_idempotency_key(name.as_bytes()),
+            (None, Some(BorrowedJsonString(name))) => write.with_idempotency_key(name.as_bytes()),
             (None, None) => write,
         }))
     }
@@ -94,14 +94,14 @@ impl BatchParser<'_> {
     fn field_bytes(
         &self,
         name: &str,
-        text: Option<Text<'_>>,
-        base64: Option<Text<'_>>,
+        text: Option<BorrowedJsonString<'_>>,
+        base64: Option<BorrowedJsonString<'_>>,
     ) -> Result<Option<Bytes>, ApiError> {
         Ok(match (text, base64) {
             (Some(_), Some(_)) => return Err(bad_request(format!("{name} and {name}-base64 exclude each other"))),
-            (Some(Text(Cow::Borrowed(text))), None) => Some(self.body.slice_ref(text.as_bytes())),
-            (Some(Text(Cow::Owned(text))), None) => Some(text.into()),
-            (None, Some(Text(base64))) => Some(
+            (Some(BorrowedJsonString(Cow::Borrowed(text))), None) => Some(self.body.slice_ref(text.as_bytes())),
+            (Some(BorrowedJsonString(Cow::Owned(text))), None) => Some(text.into()),
+            (None, Some(BorrowedJsonString(base64))) => Some(
                 BASE64_STANDARD
                     .decode(&*base64)
                     .map_err(|error| bad_request(format!("{name}-base64: {error}")))?
@@ -114,21 +114,21 @@ impl BatchParser<'_> {
 
 /// Parses one line of a batch. `number` is the line's number, for the error message.
 fn parse_line(number: usize, line: &str) -> Result<Part<'_>, ApiError> {
-    const EXPECTED: &str = "each line of a batch is one JSON object";
+    const EXPECTED_FORMAT_MESSAGE: &str = "each line of a batch is one JSON object";
     let malformed = |reason: &str| bad_request(format!("line {number}: {reason}"));
     // Require an object explicitly, because serde would also accept the fields as a positional array.
     if !line.trim_ascii_start().starts_with('{') {
-        return Err(malformed(EXPECTED));
+        return Err(malformed(EXPECTED_FORMAT_MESSAGE));
     }
     serde_json::from_str(line).map_err(|error| {
         // Drop serde's line number: it sees only this line, so it always reports line 1.
         let cause = super::json::describe_error(line.as_bytes(), &error).replace(" at line 1 column ", " at column ");
         let cause: String = cause.chars().take(ERROR_CHARS_MAX).collect();
-        if error.is_data() { malformed(&cause) } else { malformed(&format!("{cause}; {EXPECTED}")) }
+        if error.is_data() { malformed(&cause) } else { malformed(&format!("{cause}; {EXPECTED_FORMAT_MESSAGE}")) }
     })
 }
 
-fn condition(if_match: Option<Text<'_>>, if_none_match: Option<Text<'_>>) -> Result<When, ApiError> {
+fn condition(if_match: Option<BorrowedJsonString<'_>>, if_none_match: Option<BorrowedJsonString<'_>>) -> Result<When, ApiError> {
     match (if_match.as_ref().map(|text| &*text.0), if_none_match.as_ref().map(|text| &*text.0)) {
         (None, None) => Ok(When::Always),
         (Some(_), Some(_)) => Err(bad_request("if-match and if-none-match exclude each other")),

@@ -57,7 +57,7 @@ impl Conditions {
 
     /// Returns whether one conditional write to the shard, with the condition from [`Self::first_attempt`], is always
     /// enough to evaluate these conditions. Other conditions, such as a list of several ETags, may need a retry.
-    pub fn need_only_one_attempt(&self) -> bool {
+    pub fn fit_one_conditional_write(&self) -> bool {
         match (&self.if_match, &self.if_none_match) {
             (None, None | Some(EtagList::Any)) | (Some(EtagList::Any), None) => true,
             (Some(EtagList::Versions(versions)), _) => versions.len() <= 1,
@@ -93,7 +93,7 @@ impl Conditions {
 
     /// Returns the shard-level condition for a write's first attempt. A shard can compare only one version, so this may
     /// be stricter than the request's conditions, but it always implies them.
-    pub fn first_attempt(&self) -> When {
+    pub fn initial_write_condition(&self) -> When {
         match (&self.if_match, &self.if_none_match) {
             (None, None) => When::Always,
             (None, Some(_)) => When::Absent,
@@ -108,7 +108,7 @@ impl Conditions {
 
     /// Returns the shard-level condition for the next attempt, after one failed and found the key at `version`. Returns
     /// `None` if the request's conditions do not hold at that version.
-    pub fn next_attempt(&self, version: Option<u64>) -> Option<When> {
+    pub fn condition_for_retry(&self, version: Option<u64>) -> Option<When> {
         // Versions only increase. Once the key's version is higher than all versions listed in `If-None-Match`, that
         // header holds whatever other clients write, so the next attempt need not compare versions for it.
         let is_past =
@@ -138,7 +138,7 @@ impl EtagList {
                 || format!("{name}: {line:?} is not an ETag; expected * or quoted ETags, as returned by a read");
             let tags = parse_etags(line.as_bytes()).ok_or_else(|| ApiError::bad_request("", reason()))?;
             let comparable = tags.into_iter().filter(|(is_weak, _)| !is_weak || name == header::IF_NONE_MATCH);
-            versions.extend(comparable.filter_map(|(_, tag)| version(tag)));
+            versions.extend(comparable.filter_map(|(_, tag)| parse_etag_version(tag)));
         }
         Ok(Some(EtagList::Versions(versions)))
     }
@@ -160,7 +160,7 @@ fn parse_etags(mut rest: &[u8]) -> Option<Vec<(bool, &[u8])>> {
 }
 
 /// Parses the text of an ETag as a version. ETags are compared as strings, so `"017"` does not match version 17.
-fn version(tag: &[u8]) -> Option<u64> {
+fn parse_etag_version(tag: &[u8]) -> Option<u64> {
     str::from_utf8(tag).ok()?.parse().ok().filter(|version: &u64| version.to_string().as_bytes() == tag)
 }
 
@@ -212,11 +212,11 @@ mod tests {
         let all = forms.iter().flat_map(|wanted| forms.map(|unwanted| headers(wanted, unwanted)));
         for conditions in all.filter_map(|headers| Conditions::for_write(&headers).ok()) {
             for (first, step) in (0..states.len()).flat_map(|first| (0..4).map(move |step| (first, step))) {
-                let mut when = Some(conditions.first_attempt());
+                let mut when = Some(conditions.initial_write_condition());
                 for tries in 0.. {
                     let version = states[(first + tries * step).min(states.len() - 1)];
                     let is_done = when.unwrap().holds(version);
-                    when = conditions.next_attempt(version);
+                    when = conditions.condition_for_retry(version);
                     if is_done || when.is_none() {
                         assert_eq!(
                             is_done,

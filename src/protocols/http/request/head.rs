@@ -6,7 +6,7 @@ use matrixkv_client::{KEY_PATH, api::batch};
 
 use crate::{
     error::ApiError,
-    parse::{IDEMPOTENCY_KEY, TTL, body_too_long},
+    parse::{IDEMPOTENCY_KEY, TTL_HEADER, body_too_long},
 };
 
 /// Values of `Content-Encoding` that mean an unencoded body. Some clients put the character set into this header.
@@ -16,7 +16,7 @@ const IDENTITY_ENCODINGS: [&str; 6] = ["", "identity", "utf-8", "utf8", "binary"
 const CONDITIONAL_HEADERS: [HeaderName; 3] = [header::IF_MATCH, header::IF_NONE_MATCH, header::IF_UNMODIFIED_SINCE];
 
 /// Returns whether `method` is read-only, that is, GET or HEAD.
-pub fn is_read(method: &Method) -> bool {
+pub fn is_read_only_method(method: &Method) -> bool {
     matches!(*method, Method::GET | Method::HEAD)
 }
 
@@ -27,7 +27,7 @@ pub fn content_length(headers: &HeaderMap) -> Option<usize> {
 
 /// Runs the header checks that apply to all routes. Also rejects headers meant for single-key writes, such as
 /// `If-Match` and `Idempotency-Key`, on routes that do not support them.
-pub fn check(head: &Parts, limits: &Limits) -> Result<(), ApiError> {
+pub fn validate_headers(head: &Parts, limits: &Limits) -> Result<(), ApiError> {
     let headers = &head.headers;
     if content_length(headers).is_some_and(|bytes| bytes > limits.body_bytes_max) {
         return Err(body_too_long(limits));
@@ -38,7 +38,7 @@ pub fn check(head: &Parts, limits: &Limits) -> Result<(), ApiError> {
     if !header_has_only(headers, &header::EXPECT, &["", "100-continue"]) {
         return Err(ApiError::new(StatusCode::EXPECTATION_FAILED, "", "expect: only 100-continue is supported"));
     }
-    if is_read(&head.method) { Ok(()) } else { check_write(head) }
+    if is_read_only_method(&head.method) { Ok(()) } else { check_write(head) }
 }
 
 fn check_write(Parts { method, uri, headers, .. }: &Parts) -> Result<(), ApiError> {
@@ -51,7 +51,7 @@ fn check_write(Parts { method, uri, headers, .. }: &Parts) -> Result<(), ApiErro
         &[header::CONTENT_RANGE, header::RANGE],
         "a write changes the whole value, not a part of it",
     )?;
-    reject_headers(headers, &[TTL], "a TTL is a parameter, as in ?ttl=30s")?;
+    reject_headers(headers, &[TTL_HEADER], "a TTL is a parameter, as in ?ttl=30s")?;
     let path = uri.path();
     if path.starts_with(KEY_PATH) || matches!(path, "/set" | "/delete" | "/import") {
         return Ok(());

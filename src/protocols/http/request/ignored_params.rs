@@ -10,21 +10,21 @@ use http::HeaderValue;
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
 
 /// Maximum number of parameter names in a warning. nginx returns 502 if the response headers exceed 4 KB.
-const NAMES_MAX: usize = 16;
+const IGNORED_PARAM_NAMES_MAX: usize = 16;
 /// Maximum length of each parameter name in a warning, in characters.
-const NAME_CHARS_MAX: usize = 64;
+const IGNORED_PARAM_NAME_CHARS_MAX: usize = 64;
 
 /// Bytes that are percent-encoded in a warning, because they would end a name or the quoted text.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b'"').add(b'\\').add(b',');
 
 /// Removes the harmless unknown parameters from `request`. Returns a `Warning` header value that lists them, if there
 /// were any.
-pub fn strip(request: &mut Request) -> Option<HeaderValue> {
+pub fn strip_ignored_params(request: &mut Request) -> Option<HeaderValue> {
     let query = request.uri().query()?;
     let path = request.uri().path();
     let is_ignored = |pair: &&str| is_harmless(path, pair);
     let pairs = || query.split('&').filter(|pair| !pair.is_empty());
-    let names: Vec<_> = pairs().filter(is_ignored).take(NAMES_MAX).map(name_for_warning).collect();
+    let names: Vec<_> = pairs().filter(is_ignored).take(IGNORED_PARAM_NAMES_MAX).map(name_for_warning).collect();
     if names.is_empty() {
         return None;
     }
@@ -40,7 +40,7 @@ fn name_and_value(pair: &str) -> (&str, &str) {
 }
 
 fn name_for_warning(pair: &str) -> String {
-    utf8_percent_encode(name_and_value(pair).0, ESCAPED).flat_map(str::chars).take(NAME_CHARS_MAX).collect()
+    utf8_percent_encode(name_and_value(pair).0, ESCAPED).flat_map(str::chars).take(IGNORED_PARAM_NAME_CHARS_MAX).collect()
 }
 
 fn is_harmless(path: &str, pair: &str) -> bool {
@@ -56,7 +56,7 @@ fn is_harmless(path: &str, pair: &str) -> bool {
 /// Returns whether `name` looks like `can-stop`, allowing for case, punctuation, typos and a suffix.
 fn resembles_can_stop_param(name: &str) -> bool {
     const LETTERS_OF_CAN_STOP: &str = "canstop";
-    let letters = percent_decode_str(name).filter(u8::is_ascii_alphanumeric).take(NAME_CHARS_MAX);
+    let letters = percent_decode_str(name).filter(u8::is_ascii_alphanumeric).take(IGNORED_PARAM_NAME_CHARS_MAX);
     let name: String = letters.map(|letter| char::from(letter.to_ascii_lowercase())).collect();
     name.starts_with(LETTERS_OF_CAN_STOP)
         || name.len().abs_diff(LETTERS_OF_CAN_STOP.len()) <= 1 && strsim::osa_distance(&name, LETTERS_OF_CAN_STOP) <= 2

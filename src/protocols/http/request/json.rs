@@ -22,7 +22,7 @@ pub fn fields(body: &[u8], known: &[&str]) -> Result<Map<String, Value>, ApiErro
     let text = text.map_err(|_| ApiError::bad_request("", "the body is not UTF-8"))?;
     let expected = || format!("expected a JSON object with {}", known.join(" and "));
     let mut reader = serde_json::Deserializer::from_str(text);
-    let value = ShallowVisitor(known).deserialize(&mut reader).and_then(|value| reader.end().map(|()| value));
+    let value = KnownFieldsVisitor(known).deserialize(&mut reader).and_then(|value| reader.end().map(|()| value));
     let value = value.map_err(|error| {
         let cause = if text.trim().is_empty() {
             "the body is empty".to_owned()
@@ -67,7 +67,7 @@ pub fn describe_error(body: &[u8], error: &serde_json::Error) -> String {
     }
     // serde rejects an array or an object before it reads the bracket, so the last byte read may be the field's colon.
     let before = if after.starts_with(b":") { &line[..=before.len()] } else { before };
-    let (Some(field), Some(mismatch)) = (last_field(before), TypeMismatch::detect(error, after)) else {
+    let (Some(field), Some(mismatch)) = (last_field_name(before), TypeMismatch::detect(error, after)) else {
         return message;
     };
     let example = match mismatch {
@@ -106,7 +106,7 @@ impl TypeMismatch {
 }
 
 /// Returns the name of the last JSON field in `before`, the text that precedes a parse error.
-fn last_field(before: &[u8]) -> Option<&str> {
+fn last_field_name(before: &[u8]) -> Option<&str> {
     let near = &before[before.len().saturating_sub(2 * NAME_CHARS_MAX)..];
     let colon = near.iter().rposition(|byte| *byte == b':')?;
     let name = near[..colon].trim_ascii_end().strip_suffix(b"\"")?.rsplit(|byte| *byte == b'"').next()?;
@@ -115,9 +115,9 @@ fn last_field(before: &[u8]) -> Option<&str> {
 
 /// A JSON visitor that keeps only a string, or an object with the listed fields and the name of the first unknown one.
 /// All other values become null.
-struct ShallowVisitor<'a>(&'a [&'a str]);
+struct KnownFieldsVisitor<'a>(&'a [&'a str]);
 
-impl<'de> DeserializeSeed<'de> for ShallowVisitor<'_> {
+impl<'de> DeserializeSeed<'de> for KnownFieldsVisitor<'_> {
     type Value = Value;
 
     fn deserialize<D: Deserializer<'de>>(self, reader: D) -> Result<Value, D::Error> {
@@ -131,7 +131,7 @@ macro_rules! as_null {
     };
 }
 
-impl<'de> Visitor<'de> for ShallowVisitor<'_> {
+impl<'de> Visitor<'de> for KnownFieldsVisitor<'_> {
     type Value = Value;
 
     fn expecting(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -145,7 +145,7 @@ impl<'de> Visitor<'de> for ShallowVisitor<'_> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Value, A::Error> {
-        while list.next_element_seed(ShallowVisitor(&[]))?.is_some() {}
+        while list.next_element_seed(KnownFieldsVisitor(&[]))?.is_some() {}
         Ok(Value::Null)
     }
 
@@ -153,7 +153,7 @@ impl<'de> Visitor<'de> for ShallowVisitor<'_> {
         let mut fields = Map::new();
         let mut unknown = None;
         while let Some((name, value)) =
-            object.next_entry_seed(std::marker::PhantomData::<String>, ShallowVisitor(&[]))?
+            object.next_entry_seed(std::marker::PhantomData::<String>, KnownFieldsVisitor(&[]))?
         {
             if !self.0.contains(&name.as_str()) {
                 unknown.get_or_insert_with(|| name.chars().take(NAME_CHARS_MAX).collect::<String>());

@@ -7,7 +7,7 @@ use matrixkv_client::api::{
     keys::{Border, DeleteRange},
     watch::Watch,
 };
-use matrixkv_node::watch::{AbridgedToken, WatchStart};
+use matrixkv_node::watch::{CompressedResumeToken, WatchStart};
 
 use crate::{
     error::ApiError,
@@ -65,9 +65,9 @@ pub fn watch_start(watch: Watch, headers: &HeaderMap, limits: &Limits) -> Result
     };
     let Some(token) = last_event_id(headers)?.or(watch.token.as_deref()) else {
         let range = range.unwrap_or_default();
-        return Ok(if watch.list == Some(true) { WatchStart::List(range) } else { WatchStart::Now(range) });
+        return Ok(if watch.list == Some(true) { WatchStart::List(range) } else { WatchStart::ChangesFromNow(range) });
     };
-    let (token, abridged) = AbridgedToken::decode(token).map_err(|error| bad_request(error.to_string()))?;
+    let (token, abridged) = CompressedResumeToken::decode(token).map_err(|error| bad_request(error.to_string()))?;
     if range.is_some_and(|range| range.start != token.start || range.end != token.end) {
         return Err(bad_request(
             "the token belongs to a watch of other keys; omit key, prefix and range when resuming",
@@ -125,7 +125,7 @@ pub fn range_to_delete(request: DeleteRange, limits: &Limits) -> Result<KeyRange
 }
 
 /// Returns the shard boundary key from the body of `POST /merge` or `POST /presplit`.
-pub fn boundary(Border { key, key_base64 }: Border, limits: &Limits) -> Result<Vec<u8>, ApiError> {
+pub fn parse_shard_boundary(Border { key, key_base64 }: Border, limits: &Limits) -> Result<Vec<u8>, ApiError> {
     let key = field_bytes("key", key, key_base64, limits)?.ok_or_else(|| bad_request("the field key is missing"))?;
     check_key_bytes("", &key, limits)?;
     Ok(key)

@@ -4,7 +4,7 @@ use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use matrixkv_base::{
     config::Limits,
-    wire::{Edit, Program, Step, Test, Ttl, When},
+    wire::{Edit, Program, Step, KeyCondition, Ttl, When},
 };
 use matrixkv_client::api::txn::{self, Condition, StepKind, Transaction};
 
@@ -24,9 +24,9 @@ pub fn program(body: &[u8], limits: &Limits) -> Result<Program, ApiError> {
         let Transaction { conditions, then, otherwise } = Transaction::parse(body)
             .map_err(|error| bad_request(format!("the body is not a transaction: {}", describe_error(body, &error))))?;
         Ok(Program {
-            conditions: convert_entries("if", conditions, |entry| condition(entry, limits))?,
-            then: convert_entries("then", then, |entry| step(entry, limits))?,
-            otherwise: convert_entries("else", otherwise, |entry| step(entry, limits))?,
+            conditions: convert_entries("if", conditions, |entry| parse_condition(entry, limits))?,
+            then: convert_entries("then", then, |entry| parse_step(entry, limits))?,
+            otherwise: convert_entries("else", otherwise, |entry| parse_step(entry, limits))?,
         })
     };
     read().map_err(|error: ApiError| ApiError { error: error.error.chars().take(ERROR_CHARS_MAX).collect(), ..error })
@@ -53,21 +53,21 @@ fn convert_entries<T, U>(
     Ok(all)
 }
 
-fn condition(entry: Condition, limits: &Limits) -> Result<(Bytes, Test), ApiError> {
-    let key = key(required_field("key", field_bytes("key", entry.key, entry.key_base64)?)?, limits)?;
+fn parse_condition(entry: Condition, limits: &Limits) -> Result<(Bytes, KeyCondition), ApiError> {
+    let key = checked_key(required_field("key", field_bytes("key", entry.key, entry.key_base64)?)?, limits)?;
     let test = match (entry.exists, entry.version, field_bytes("value", entry.value, entry.value_base64)?) {
-        (Some(exists), None, None) => Test::When(if exists { When::Present } else { When::Absent }),
-        (None, Some(digits), None) => Test::When(When::Version(version(&digits)?)),
-        (None, None, Some(wanted)) => Test::Value(value(wanted, limits)?),
+        (Some(exists), None, None) => KeyCondition::When(if exists { When::Present } else { When::Absent }),
+        (None, Some(digits), None) => KeyCondition::When(When::Version(parse_key_version(&digits)?)),
+        (None, None, Some(wanted)) => KeyCondition::Value(checked_value(wanted, limits)?),
         _ => return Err(bad_request("a condition has one of exists, version and value")),
     };
     Ok((key, test))
 }
 
-fn step(entry: txn::Step, limits: &Limits) -> Result<Step, ApiError> {
-    let key = key(required_field("key", field_bytes("key", entry.key, entry.key_base64)?)?, limits)?;
+fn parse_step(entry: txn::Step, limits: &Limits) -> Result<Step, ApiError> {
+    let key = checked_key(required_field("key", field_bytes("key", entry.key, entry.key_base64)?)?, limits)?;
     let mut given =
-        field_bytes("value", entry.value, entry.value_base64)?.map(|given| value(given, limits)).transpose()?;
+        field_bytes("value", entry.value, entry.value_base64)?.map(|given| checked_value(given, limits)).transpose()?;
     let mut from = field_bytes("from", entry.from, entry.from_base64)?;
     let mut ttl = entry.ttl.as_deref().map(step_ttl).transpose()?;
     let mut by = entry.by;
@@ -79,7 +79,7 @@ fn step(entry: txn::Step, limits: &Limits) -> Result<Step, ApiError> {
         StepKind::Get => Step::Get(key),
         StepKind::Delete => Step::Write(key, Edit::Remove, Ttl::Forever),
         StepKind::Expire => Step::Write(key, Edit::Keep, required_field("ttl", ttl.take())?),
-        StepKind::Copy => Step::Copy { from: self::key(required_field("from", from.take())?, limits)?, to: key },
+        StepKind::Copy => Step::Copy { from: self::checked_key(required_field("from", from.take())?, limits)?, to: key },
     };
     let unused = [("value", given.is_some()), ("from", from.is_some()), ("ttl", ttl.is_some()), ("by", by.is_some())];
     match unused.into_iter().find(|(_, is_unused)| *is_unused) {
@@ -104,15 +104,15 @@ fn required_field<T>(name: &str, field: Option<T>) -> Result<T, ApiError> {
     field.ok_or_else(|| bad_request(format!("the field {name} is missing")))
 }
 
-fn key(key: Bytes, limits: &Limits) -> Result<Bytes, ApiError> {
+fn checked_key(key: Bytes, limits: &Limits) -> Result<Bytes, ApiError> {
     check_key_bytes("", &key, limits).map(|()| key)
 }
 
-fn value(value: Bytes, limits: &Limits) -> Result<Bytes, ApiError> {
+fn checked_value(value: Bytes, limits: &Limits) -> Result<Bytes, ApiError> {
     check_value_bytes("", value.len(), limits).map(|()| value)
 }
 
-fn version(digits: &str) -> Result<u64, ApiError> {
+fn parse_key_version(digits: &str) -> Result<u64, ApiError> {
     let version = digits.parse().ok().filter(|version: &u64| version.to_string() == digits);
     version.ok_or_else(|| bad_request("version: expected the digits of an ETag, without its quotes"))
 }
@@ -121,7 +121,7 @@ fn step_ttl(ttl: &str) -> Result<Ttl, ApiError> {
     match ttl {
         "none" => Ok(Ttl::Forever),
         "keep" => Ok(Ttl::Keep),
-        _ => parse::ttl(ttl).map_err(|error| bad_request(format!("{}; none and keep are also accepted", error.error))),
+        _ => parse::parse_ttl_duration(ttl).map_err(|error| bad_request(format!("{}; none and keep are also accepted", error.error))),
     }
 }
 
@@ -149,9 +149,9 @@ mod tests {
         let raw = || Bytes::from_static(b"\xff");
         let wanted = Program {
             conditions: vec![
-                (a(), Test::When(When::Absent)),
-                (raw(), Test::When(When::Version(17))),
-                (a(), Test::Value(Bytes::new())),
+                (a(), KeyCondition::When(When::Absent)),
+                (raw(), KeyCondition::When(When::Version(17))),
+                (a(), KeyCondition::Value(Bytes::new())),
             ],
             then: vec![
                 Step::Write(a(), Edit::Put(raw()), Ttl::Forever),

@@ -15,17 +15,17 @@ pub fn requested_range(headers: &HeaderMap, tag: &str, length: usize) -> Option<
         return None;
     }
     match range.trim().split_once('-')? {
-        ("", count) => Some(length.saturating_sub(number(count)?)..length),
-        (first, "") => Some(number(first)?..length),
+        ("", count) => Some(length.saturating_sub(parse_saturating_number(count)?)..length),
+        (first, "") => Some(parse_saturating_number(first)?..length),
         (first, last) => {
-            let first = number(first)?;
-            let last = number(last)?;
+            let first = parse_saturating_number(first)?;
+            let last = parse_saturating_number(last)?;
             (first <= last).then(|| first..last.saturating_add(1).min(length))
         }
     }
 }
 
-fn number(digits: &str) -> Option<usize> {
+fn parse_saturating_number(digits: &str) -> Option<usize> {
     let is_number = !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit());
     is_number.then(|| digits.parse().unwrap_or(usize::MAX))
 }

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use http::{HeaderMap, HeaderName};
-use matrixkv_base::wire::Sequence;
+use matrixkv_base::wire::SessionSequence;
 use matrixkv_node::access::Caller;
 
 use crate::error::ApiError;
@@ -16,7 +16,7 @@ const NAME_BYTES_MAX: usize = 255;
 /// How far a session's sequence number may exceed the Unix time in microseconds (by 142 years). A shard accepts a new
 /// session only if its number is higher than those of all expired sessions. With a fixed maximum, one request that used
 /// it would block all new sessions forever, so the limit moves with the clock.
-const SEQUENCE_AHEAD_MAX: u64 = 1 << 52;
+const SEQUENCE_AHEAD_OF_CLOCK_MAX: u64 = 1 << 52;
 
 /// A parsed `Client-Session` header: the session's name and the write's sequence number.
 pub struct ClientSession {
@@ -48,12 +48,12 @@ impl ClientSession {
 
     /// Returns the [`Sequence`] that identifies this write among the sessions of `caller`. Fails if the number is too
     /// far ahead of the clock.
-    pub fn sequence(&self, caller: &Caller, unix_time: Duration) -> Result<Sequence, ApiError> {
-        let max = unix_time.as_micros() as u64 + SEQUENCE_AHEAD_MAX;
+    pub fn to_write_sequence(&self, caller: &Caller, unix_time: Duration) -> Result<SessionSequence, ApiError> {
+        let max = unix_time.as_micros() as u64 + SEQUENCE_AHEAD_OF_CLOCK_MAX;
         if self.number > max {
             let valid = format!("the number must be at most {max}; use the Unix time in microseconds, for example");
             return Err(ApiError::bad_request("", format!("{CLIENT_SESSION}: {valid}")));
         }
-        Ok(Sequence::new(caller.name(), self.name.as_bytes(), self.number))
+        Ok(SessionSequence::new(caller.name(), self.name.as_bytes(), self.number))
     }
 }

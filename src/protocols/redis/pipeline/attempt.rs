@@ -13,7 +13,7 @@ use super::{
     plan::{GroupPlan, REPLIES_BYTES_MAX, keys_to_read},
 };
 use crate::{
-    batch::{BYTES_WITHOUT_RESERVATION_MAX, CommandBatch, CommandError, ReservedReply},
+    batch::{UNCHARGED_BUFFER_BYTES_MAX, CommandBatch, CommandError, ReservedReply},
     draft::{PerKeyCommand, is_read},
     group_limits::CommandGroup,
     single_key::SingleKeyCommand,
@@ -38,7 +38,7 @@ impl CommandBatch {
     /// Chooses the next group of commands from `lane` (a sequence of pipelined commands that must run in order), and
     /// makes one attempt to execute it.
     pub(super) async fn try_next_group(&self, lane: &[&PipelinedCommand<'_>]) -> GroupOutcome {
-        let group = CommandGroup::choose(
+        let group = CommandGroup::longest_atomic_prefix(
             lane,
             &self.pipeline_limits,
             RepeatedWriteSupport::for_cluster(&self.gateway),
@@ -46,10 +46,10 @@ impl CommandBatch {
         );
         let commands = &lane[..group.commands];
         if let [command] = commands {
-            return GroupOutcome { group, results: Vec::from_iter(self.run_alone(command.per_key).await) };
+            return GroupOutcome { group, results: Vec::from_iter(self.run_ungrouped_command(command.command).await) };
         }
         let results = match Box::pin(self.run_atomically(commands, group)).await {
-            Ok(None) => Vec::from_iter(self.run_alone(commands[0].per_key).await),
+            Ok(None) => Vec::from_iter(self.run_ungrouped_command(commands[0].command).await),
             Ok(Some(replies)) => replies.into_iter().map(Ok).collect(),
             Err(CommandError::NeedsMemory(_)) => Vec::new(),
             Err(CommandError::Failed(failure)) => self.errors_for_failed_group(commands, group, &failure),
@@ -61,9 +61,9 @@ impl CommandBatch {
     /// Runs one command by itself. Returns `None` if there is no memory for its reply while other lanes (independent
     /// command sequences of the pipeline) are running. Waiting would not help then, since those lanes keep the memory
     /// of their replies until this command has returned.
-    async fn run_alone(&self, command: &PerKeyCommand) -> Option<Result<ReservedReply, Error>> {
-        if self.running_lanes == 1 {
-            return Some(self.retry_until_memory(|| self.run_per_key_command(command)).await);
+    async fn run_ungrouped_command(&self, command: &PerKeyCommand) -> Option<Result<ReservedReply, Error>> {
+        if self.running_pipeline_lanes == 1 {
+            return Some(self.retry_on_memory_shortage(|| self.run_per_key_command(command)).await);
         }
         match self.run_per_key_command(command).await {
             Ok(reply) => Some(Ok(reply)),
@@ -80,16 +80,16 @@ impl CommandBatch {
         group: CommandGroup,
         failure: &Error,
     ) -> Vec<Result<ReservedReply, Error>> {
-        if failure.is_unknown() || self.has_timed_out() {
+        if failure.is_outcome_unknown() || self.has_timed_out() {
             let own_failure = |command: &&PipelinedCommand| {
-                Err(if is_read(command.per_key) { failure.clone().mark_not_done() } else { failure.clone() })
+                Err(if is_read(command.command) { failure.clone().mark_not_done() } else { failure.clone() })
             };
             return commands.iter().map(own_failure).collect();
         }
         // Do not retry after a full disk: the write has already waited for space, and a second wait would use up its
         // timeout.
         let is_disk_full = group.is_one_shard && matches!(failure.cause(), Cause::DiskFull { .. });
-        let needs_space = commands[0].is_plain_write && commands[0].per_key.0[0].1 != SingleKeyCommand::Remove;
+        let needs_space = commands[0].is_plain_write && commands[0].command.0[0].1 != SingleKeyCommand::Remove;
         if is_disk_full && needs_space { vec![Err(failure.clone())] } else { Vec::new() }
     }
 
@@ -100,7 +100,7 @@ impl CommandBatch {
         commands: &[&PipelinedCommand<'_>],
         group: CommandGroup,
     ) -> Result<Option<Vec<ReservedReply>>, CommandError> {
-        let _in_flight = self.admit(commands.iter().all(|command| is_read(command.per_key))).await?;
+        let _in_flight = self.acquire_request_slot(commands.iter().all(|command| is_read(command.command))).await?;
         let keys = keys_to_read(commands);
         let UnlockedRead { key_states: observed, is_atomic } = self.read_unlocked_keys(&keys).await?;
         let mut plan = GroupPlan::new(commands, &keys, observed, self.clock(), self.gateway.limits.value_bytes_max);
@@ -114,11 +114,11 @@ impl CommandBatch {
         let done = if let Some(program) = plan.take_program() {
             let mut values = Reservation::default();
             let grown_bytes =
-                plan.write_amplification_bytes.saturating_sub(BYTES_WITHOUT_RESERVATION_MAX / self.running_lanes);
-            self.gateway.budget.requests.resize(&mut values, grown_bytes).map_err(Error::from)?;
+                plan.write_amplification_bytes.saturating_sub(UNCHARGED_BUFFER_BYTES_MAX / self.running_pipeline_lanes);
+            self.gateway.budget.request_body_bytes.resize(&mut values, grown_bytes).map_err(Error::from)?;
             let is_conditional = !program.conditions.is_empty();
             results =
-                self.with_deadline(false, self.gateway.write_once(program, group.runs_writes_one_by_one())).await?;
+                self.with_deadline(false, self.gateway.write_without_retry(program, group.runs_writes_one_by_one())).await?;
             let is_done = !results.is_empty();
             probe!(Transactions, is_done && !group.is_one_shard, "a stretch of a pipeline writes to several shards");
             probe!(
@@ -155,17 +155,17 @@ impl CommandBatch {
         for (_, needs_value) in &mut keys {
             *needs_value = false;
         }
-        let unchanged = plan.commands_unchanged_in(&self.read_unlocked_keys(&keys).await?.key_states);
+        let unchanged = plan.count_leading_unchanged_commands(&self.read_unlocked_keys(&keys).await?.key_states);
         probe!(Transactions, unchanged < plan.command_count(), "a key of a pipeline changes between its two reads");
         // A read of a single key is atomic by itself. So if the first command reads only one key, accept its result
         // even if the second read found that key changed.
-        Ok(if commands[0].per_key.0.len() == 1 { unchanged.max(1) } else { unchanged })
+        Ok(if commands[0].command.0.len() == 1 { unchanged.max(1) } else { unchanged })
     }
 
     async fn read_unlocked_keys(&self, keys: &[(Bytes, bool)]) -> Result<UnlockedRead, CommandError> {
         if keys.is_empty() {
             return Ok(UnlockedRead { key_states: Vec::new(), is_atomic: true });
         }
-        self.with_deadline(true, self.gateway.read_once(keys, REPLIES_BYTES_MAX.get())).await
+        self.with_deadline(true, self.gateway.try_read_without_locks(keys, REPLIES_BYTES_MAX.get())).await
     }
 }

@@ -24,7 +24,7 @@ pub(super) const GROUP_BYTES_MAX: Threshold<usize> = threshold!("pipeline-stretc
 pub(super) struct PipelinedCommand<'a> {
     /// The index of the command in the pipeline.
     pub index: usize,
-    pub per_key: &'a PerKeyCommand,
+    pub command: &'a PerKeyCommand,
     /// The shard of the command's first key, if its route is known.
     pub shard: Option<ShardId>,
     /// The shards of the command's keys outside `shard`, possibly with duplicates.
@@ -64,8 +64,8 @@ impl<'a> PipelinedCommand<'a> {
         let mut shards = shards.take(parts.len());
         let shard = shards.next().flatten();
         let other_shards = shards.filter(|other| *other != shard).collect();
-        let is_plain_write = !is_read(per_key) && parts.iter().all(|(key, part)| part.to_step(key, clock).is_some());
-        PipelinedCommand { index, per_key, shard, other_shards, is_plain_write, can_be_grouped }
+        let is_plain_write = !is_read(per_key) && parts.iter().all(|(key, part)| part.to_txn_step(key, clock).is_some());
+        PipelinedCommand { index, command: per_key, shard, other_shards, is_plain_write, can_be_grouped }
     }
 }
 
@@ -95,26 +95,26 @@ impl RepeatedWriteSupport {
 impl CommandGroup {
     /// Returns the longest prefix of `lane` (a sequence of pipelined commands that must run in order) that can run as
     /// one atomic group. The group always has at least one command.
-    pub(super) fn choose(
+    pub(super) fn longest_atomic_prefix(
         lane: &[&PipelinedCommand],
         limits: &PipelineLimits,
         supported: RepeatedWriteSupport,
         clock: CommandClock,
     ) -> CommandGroup {
         let mut chosen =
-            CommandGroup { commands: 1, keys: lane[0].per_key.0.len(), is_one_shard: true, has_repeated_writes: false };
-        let mut longer = CommandGroup { commands: 0, keys: 0, ..chosen };
+            CommandGroup { commands: 1, key_count: lane[0].command.0.len(), is_one_shard: true, has_repeated_writes: false };
+        let mut longer = CommandGroup { commands: 0, key_count: 0, ..chosen };
         let mut written = BTreeSet::new();
         let mut bytes = 0;
         let mut has_second_value = false;
         let mut has_multi_key_write = false;
         let mut are_all_plain = true;
         for command in lane {
-            let (parts, _) = command.per_key;
+            let (parts, _) = command.command;
             longer.commands += 1;
-            longer.keys += parts.len();
+            longer.key_count += parts.len();
             longer.is_one_shard &= command.shard == lane[0].shard && command.other_shards.is_empty();
-            if !command.can_be_grouped || longer.keys > limits.keys_max(longer.is_one_shard) {
+            if !command.can_be_grouped || longer.key_count > limits.keys_max(longer.is_one_shard) {
                 break;
             }
             for (key, part) in parts {
@@ -124,7 +124,7 @@ impl CommandGroup {
                     has_second_value |= !changes_only_ttl(part, clock);
                 }
             }
-            has_multi_key_write |= parts.len() > 1 && !is_read(command.per_key);
+            has_multi_key_write |= parts.len() > 1 && !is_read(command.command);
             are_all_plain &= command.is_plain_write;
             let can_run = if longer.is_one_shard {
                 // Keep multi-key writes out of a group that writes a key twice. A shard runs such a group step by step
@@ -192,7 +192,7 @@ pub(super) mod tests {
     fn first_group(pipeline: &'static str, supported: RepeatedWriteSupport) -> (usize, bool) {
         let commands = parsed(pipeline);
         let commands = described(&commands);
-        let group = CommandGroup::choose(
+        let group = CommandGroup::longest_atomic_prefix(
             &Vec::from_iter(&commands),
             &PipelineLimits::new(PipelineOrder::Connection),
             supported,

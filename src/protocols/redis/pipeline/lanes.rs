@@ -14,11 +14,11 @@ pub(super) fn split_into_lanes<'a, 'b>(
     commands: &'a [PipelinedCommand<'b>],
     order: PipelineOrder,
 ) -> Vec<Vec<&'a PipelinedCommand<'b>>> {
-    planted!(OvertakeInPipeline, let order = PipelineOrder::Shard);
+    planted!(OvertakeInPipeline, let order = PipelineOrder::PerShard);
     if order == PipelineOrder::Connection {
         return vec![commands.iter().collect()];
     }
-    let mut joined = JoinedShards::default();
+    let mut joined = ShardUnionFind::default();
     for command in commands {
         for other in &command.other_shards {
             joined.join(command.shard, *other);
@@ -33,9 +33,9 @@ pub(super) fn split_into_lanes<'a, 'b>(
 
 /// A union-find structure over shards. Every shard except the lowest in its set points to a lower one.
 #[derive(Default)]
-struct JoinedShards(BTreeMap<Option<ShardId>, Option<ShardId>>);
+struct ShardUnionFind(BTreeMap<Option<ShardId>, Option<ShardId>>);
 
-impl JoinedShards {
+impl ShardUnionFind {
     fn find_root(&mut self, shard: Option<ShardId>) -> Option<ShardId> {
         let mut lowest = shard;
         while let Some(lower) = self.0.get(&lowest) {
@@ -73,7 +73,7 @@ mod tests {
                 .map(|lane| lane.iter().map(|command| command.index).collect())
                 .collect()
         };
-        assert_eq!(lane_indexes(PipelineOrder::Shard), [vec![0, 3], vec![1, 2, 4, 5, 6], vec![7]]);
+        assert_eq!(lane_indexes(PipelineOrder::PerShard), [vec![0, 3], vec![1, 2, 4, 5, 6], vec![7]]);
         assert_eq!(lane_indexes(PipelineOrder::Connection), [Vec::from_iter(0..8)]);
     }
 }

@@ -24,7 +24,7 @@ use matrixkv_node::error::Error;
 
 use self::{attempt::GroupOutcome, group::PipelinedCommand};
 use super::{
-    batch::{CONCURRENT_LANES_MAX, CommandBatch, ReservedReply},
+    batch::{CONCURRENT_PIPELINE_LANES_MAX, CommandBatch, ReservedReply},
     draft::{PerKeyCommand, is_read},
     name::CommandName,
     socket::Socket,
@@ -46,7 +46,7 @@ impl Pipeline {
         match &self.commands[..] {
             [] => Ok(()),
             [(name, command)] => {
-                let result = batch.retry_until_memory(|| batch.run_per_key_command(command)).await;
+                let result = batch.retry_on_memory_shortage(|| batch.run_per_key_command(command)).await;
                 let reply = reply_to(command, result, batch);
                 push_reply(*name, reply, batch, protocol, socket);
                 socket.flush_if_due(batch).await
@@ -62,19 +62,19 @@ impl Pipeline {
         let lanes = lanes::split_into_lanes(&commands, batch.pipeline_limits.order);
         let mut lanes: Vec<&[&PipelinedCommand]> = lanes.iter().map(Vec::as_slice).collect();
         let mut replies: Vec<Option<ReservedReply>> = commands.iter().map(|_| None).collect();
-        let mut lanes_max = CONCURRENT_LANES_MAX.get();
+        let mut lanes_max = CONCURRENT_PIPELINE_LANES_MAX.get();
         let mut written = 0;
         while written < commands.len() {
             lanes.retain(|lane| !lane.is_empty());
             lanes.sort_unstable_by_key(|lane| lane[0].index);
-            batch.running_lanes = lanes.len().min(lanes_max);
-            let outcomes = try_lanes(&lanes[..batch.running_lanes], batch).await;
-            batch.running_lanes = 1;
+            batch.running_pipeline_lanes = lanes.len().min(lanes_max);
+            let outcomes = try_next_group_per_lane(&lanes[..batch.running_pipeline_lanes], batch).await;
+            batch.running_pipeline_lanes = 1;
 
             // If memory ran out, run only one lane (independent command sequence) in the next round. A command may wait
             // for memory only if no other lane is running.
             let lacks_memory = outcomes.iter().any(|(_, outcome)| outcome.lacks_memory());
-            lanes_max = if lacks_memory { 1 } else { CONCURRENT_LANES_MAX.get().min(2 * lanes_max) };
+            lanes_max = if lacks_memory { 1 } else { CONCURRENT_PIPELINE_LANES_MAX.get().min(2 * lanes_max) };
             let waited = batch.elapsed();
             batch
                 .pipeline_limits
@@ -83,7 +83,7 @@ impl Pipeline {
                 let (completed, rest) = lanes[lane].split_at(outcome.results.len());
                 lanes[lane] = rest;
                 for (command, result) in completed.iter().zip(outcome.results) {
-                    replies[command.index] = Some(reply_to(command.per_key, result, batch));
+                    replies[command.index] = Some(reply_to(command.command, result, batch));
                 }
             }
 
@@ -103,7 +103,7 @@ impl Pipeline {
 
 /// Concurrently attempts the next group of commands of each lane (an independent command sequence of the pipeline).
 /// Returns the outcomes, each with the index of its lane.
-async fn try_lanes(lanes: &[&[&PipelinedCommand<'_>]], batch: &CommandBatch) -> Vec<(usize, GroupOutcome)> {
+async fn try_next_group_per_lane(lanes: &[&[&PipelinedCommand<'_>]], batch: &CommandBatch) -> Vec<(usize, GroupOutcome)> {
     if let [lane] = lanes {
         return vec![(0, batch.try_next_group(lane).await)];
     }
@@ -124,7 +124,7 @@ fn reply_to(command: &PerKeyCommand, result: Result<ReservedReply, Error>, batch
 }
 
 fn push_reply(name: CommandName, reply: ReservedReply, batch: &mut CommandBatch, protocol: u8, socket: &mut Socket) {
-    name.probe(reply.reply.is_error());
+    name.record_coverage(reply.reply.is_error());
     if matches!(name, CommandName::Get | CommandName::Mget) {
         batch.record_hits(&reply.reply);
     }

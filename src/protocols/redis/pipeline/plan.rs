@@ -8,7 +8,7 @@
 use bytes::Bytes;
 use matrixkv_base::{
     threshold::{Threshold, threshold},
-    wire::{Change, ObservedKey, Program, Step, StepResult, Test, When},
+    wire::{Change, ObservedKey, Program, Step, StepResult, KeyCondition, When},
 };
 
 use super::group::{GROUP_BYTES_MAX, PipelinedCommand};
@@ -25,7 +25,7 @@ pub(super) const REPLIES_BYTES_MAX: Threshold<usize> = threshold!("pipeline-repl
 /// Returns the sorted keys that must be read before `commands` run, each with whether its value is needed.
 pub(super) fn keys_to_read(commands: &[&PipelinedCommand]) -> Vec<(Bytes, bool)> {
     let parts_of = |is_plain| {
-        commands.iter().filter(move |command| command.is_plain_write == is_plain).flat_map(|command| &command.per_key.0)
+        commands.iter().filter(move |command| command.is_plain_write == is_plain).flat_map(|command| &command.command.0)
     };
     let mut keys = Vec::from_iter(parts_of(false).map(|(key, part)| (key.clone(), part.key_use().needs_value)));
     // Deduplication keeps the first of equal keys, so sort the entries that need the value first.
@@ -54,17 +54,17 @@ struct PlannedKeyCommand {
     /// The reply if this node has computed it, or `None` if it depends on the result of the write that is sent to the
     /// shard.
     reply: Option<Reply>,
-    has_step: bool,
+    has_txn_step: bool,
 }
 
 /// The execution plan for a prefix of a group of pipelined commands: the transaction steps to send to the shards, and
 /// the replies that are already known.
 pub(super) struct GroupPlan {
     read_keys: Vec<PrefetchedKey>,
-    parts: Vec<PlannedKeyCommand>,
+    planned_key_commands: Vec<PlannedKeyCommand>,
     steps: Vec<Step>,
     /// For each command, the total number of transaction steps of that command and all earlier ones.
-    cumulative_steps: Vec<usize>,
+    cumulative_step_counts: Vec<usize>,
     /// The total size in bytes of the replies computed locally.
     pub reply_bytes: usize,
     /// How many more bytes the commands write than they were sent with, for example through the zero padding of
@@ -91,25 +91,25 @@ impl GroupPlan {
         });
         let mut plan = GroupPlan {
             read_keys: read.collect(),
-            parts: Vec::with_capacity(commands.len()),
+            planned_key_commands: Vec::with_capacity(commands.len()),
             steps: Vec::new(),
-            cumulative_steps: Vec::with_capacity(commands.len()),
+            cumulative_step_counts: Vec::with_capacity(commands.len()),
             reply_bytes: 0,
             write_amplification_bytes: 0,
         };
         for command in commands {
-            let before = (plan.parts.len(), plan.steps.len(), plan.reply_bytes, plan.write_amplification_bytes);
-            let is_added = command.per_key.0.iter().all(|(key, part)| plan.add(key, part, clock, value_bytes_max));
+            let before = (plan.planned_key_commands.len(), plan.steps.len(), plan.reply_bytes, plan.write_amplification_bytes);
+            let is_added = command.command.0.iter().all(|(key, part)| plan.add(key, part, clock, value_bytes_max));
             if !is_added
                 || plan.reply_bytes > REPLIES_BYTES_MAX.get()
                 || plan.write_amplification_bytes > GROUP_BYTES_MAX.get()
             {
-                plan.parts.truncate(before.0);
+                plan.planned_key_commands.truncate(before.0);
                 plan.steps.truncate(before.1);
                 (plan.reply_bytes, plan.write_amplification_bytes) = (before.2, before.3);
                 break;
             }
-            plan.cumulative_steps.push(plan.steps.len());
+            plan.cumulative_step_counts.push(plan.steps.len());
         }
         plan
     }
@@ -117,16 +117,16 @@ impl GroupPlan {
     /// Plans the next command for one of its keys. Returns `false` if the command has to run alone.
     fn add(&mut self, key: &Bytes, part: &SingleKeyCommand, clock: CommandClock, value_bytes_max: usize) -> bool {
         let Ok(index) = self.read_keys.binary_search_by(|read| read.key.cmp(key)) else {
-            let Some(step) = part.to_step(key, clock) else { return false };
+            let Some(step) = part.to_txn_step(key, clock) else { return false };
             self.steps.push(step);
-            self.parts.push(PlannedKeyCommand { reply: None, has_step: true });
+            self.planned_key_commands.push(PlannedKeyCommand { reply: None, has_txn_step: true });
             return true;
         };
         let read = &mut self.read_keys[index];
-        if read.observed.is_in_doubt {
+        if read.observed.may_be_stale {
             return false;
         }
-        read.first_use.get_or_insert(self.cumulative_steps.len());
+        read.first_use.get_or_insert(self.cumulative_step_counts.len());
         let existed = read.working_key.exists();
         let reply = part.apply(&mut read.working_key, clock, value_bytes_max);
         let change = read.working_key.take_change();
@@ -136,7 +136,7 @@ impl GroupPlan {
             return false;
         }
         self.reply_bytes += reply.bytes();
-        self.parts.push(PlannedKeyCommand { reply: Some(reply), has_step: change.is_some() });
+        self.planned_key_commands.push(PlannedKeyCommand { reply: Some(reply), has_txn_step: change.is_some() });
         if let Some(change) = change {
             self.write_amplification_bytes += change.bytes().saturating_sub(part.bytes());
             let (edit, ttl) = to_edit_and_ttl(change);
@@ -147,7 +147,7 @@ impl GroupPlan {
 
     /// Returns the number of commands in the plan.
     pub fn command_count(&self) -> usize {
-        self.cumulative_steps.len()
+        self.cumulative_step_counts.len()
     }
 
     /// Takes the conditional transaction that applies the planned changes, or returns `None` if there are no changes.
@@ -159,7 +159,7 @@ impl GroupPlan {
         for read in &self.read_keys {
             if read.first_use.is_some_and(|index| index < self.command_count()) {
                 let when = read.observed.found.as_ref().map_or(When::Absent, |found| When::Version(found.version));
-                program.conditions.push((read.key.clone(), Test::When(when)));
+                program.conditions.push((read.key.clone(), KeyCondition::When(when)));
             }
         }
         Some(program)
@@ -170,14 +170,14 @@ impl GroupPlan {
     pub fn commands_completed_by(&self, steps: usize) -> usize {
         // If no step has run, the transaction's version checks may have failed. The values that were read may then be
         // stale, so not even the leading read-only commands count as complete.
-        if steps == 0 { 0 } else { self.cumulative_steps.partition_point(|until| *until <= steps) }
+        if steps == 0 { 0 } else { self.cumulative_step_counts.partition_point(|until| *until <= steps) }
     }
 
     /// Returns the number of leading commands whose keys are unchanged in `later`, a second read of the same keys.
-    pub fn commands_unchanged_in(&self, later: &[ObservedKey]) -> usize {
+    pub fn count_leading_unchanged_commands(&self, later: &[ObservedKey]) -> usize {
         let mut commands = self.command_count();
         for (read, later) in self.read_keys.iter().zip(later) {
-            if later.is_in_doubt || !later.is_unchanged_since(&read.observed) {
+            if later.may_be_stale || !later.is_unchanged_since(&read.observed) {
                 commands = commands.min(read.first_use.unwrap_or(commands));
             }
         }
@@ -186,13 +186,13 @@ impl GroupPlan {
 
     /// Builds the replies to `commands`, a prefix of the planned commands, from the `results` of their steps.
     pub fn into_replies(self, commands: &[&PipelinedCommand], results: Vec<StepResult>) -> Vec<Reply> {
-        let mut planned = self.parts.into_iter();
+        let mut planned = self.planned_key_commands.into_iter();
         let mut results = results.into_iter();
         let mut replies = Vec::with_capacity(commands.len());
         for command in commands {
-            let (parts, combine) = command.per_key;
+            let (parts, combine) = command.command;
             let mut key_replies = Vec::with_capacity(parts.len());
-            for ((_, part), PlannedKeyCommand { reply, has_step }) in parts.iter().zip(&mut planned) {
+            for ((_, part), PlannedKeyCommand { reply, has_txn_step: has_step }) in parts.iter().zip(&mut planned) {
                 let result = if has_step { results.next() } else { None };
                 key_replies.push(reply.unwrap_or_else(|| part.step_reply(result)));
             }
@@ -219,7 +219,7 @@ mod tests {
             expires_at_ms: None,
             revision: version,
             last_removal_revision: 0,
-            is_in_doubt,
+            may_be_stale: is_in_doubt,
             unix_time: None,
         }
     }
@@ -236,7 +236,7 @@ mod tests {
         let mut plan =
             plan("INCR a; INCR b; EXISTS b; SET b 1 NX; DEL c; GET d", vec![observed(3, false), observed(4, true)]);
         let program = plan.take_program().unwrap();
-        assert_eq!(program.conditions, [("b".into(), Test::When(When::Version(3)))]);
+        assert_eq!(program.conditions, [("b".into(), KeyCondition::When(When::Version(3)))]);
         assert_eq!(program.then[0], Step::Write("a".into(), Edit::Add(1), Ttl::Keep));
         assert_eq!(program.then[1], Step::Write("b".into(), Edit::Put("8".into()), Ttl::Keep));
         assert_eq!([0, 1, 2, 3].map(|steps| plan.commands_completed_by(steps)), [0, 1, 4, 5]);
@@ -245,8 +245,8 @@ mod tests {
     #[test]
     fn reads_are_valid_up_to_the_first_changed_key() {
         let plan = plan("GET c; GET a; MGET c b; GET a", vec![observed(1, false); 3]);
-        assert_eq!(plan.commands_unchanged_in(&[observed(1, false), observed(1, false), observed(1, false)]), 4);
-        assert_eq!(plan.commands_unchanged_in(&[observed(1, false), observed(2, false), observed(1, false)]), 2);
-        assert_eq!(plan.commands_unchanged_in(&[observed(1, true), observed(2, false), observed(1, false)]), 1);
+        assert_eq!(plan.count_leading_unchanged_commands(&[observed(1, false), observed(1, false), observed(1, false)]), 4);
+        assert_eq!(plan.count_leading_unchanged_commands(&[observed(1, false), observed(2, false), observed(1, false)]), 2);
+        assert_eq!(plan.count_leading_unchanged_commands(&[observed(1, true), observed(2, false), observed(1, false)]), 1);
     }
 }

@@ -13,9 +13,9 @@ use matrixkv_node::gateway::Gateway;
 const STEPS_MAX: u64 = 20_000_000;
 /// The time limit for the scripts of a transaction. Counting steps is not enough, since one instruction may copy or
 /// compare megabytes.
-const TIME_MAX: Duration = Duration::from_secs(1);
+const SCRIPT_RUN_TIME_MAX: Duration = Duration::from_secs(1);
 /// The maximum size of a Lua state in bytes, however much memory the node has.
-const MEMORY_MAX: usize = 64 << 20;
+const LUA_MEMORY_BYTES_MAX: usize = 64 << 20;
 
 /// The steps, time and memory that the scripts of a transaction may still use.
 pub struct ScriptBudget {
@@ -34,9 +34,9 @@ impl ScriptBudget {
         let env = gateway.env.clone();
         ScriptBudget {
             steps_left: Cell::new(STEPS_MAX),
-            deadline: env.now() + TIME_MAX,
+            deadline: env.now() + SCRIPT_RUN_TIME_MAX,
             now: Box::new(move || env.now()),
-            memory_max: gateway.budget.responses.size().min(MEMORY_MAX),
+            memory_max: gateway.budget.response_bytes.size().min(LUA_MEMORY_BYTES_MAX),
             rng: RefCell::new(rng),
             abort_reason: RefCell::new(None),
         }
@@ -49,7 +49,7 @@ impl ScriptBudget {
         };
         self.steps_left.set(left);
         if self.abort_reason.borrow().is_some() || (self.now)() > self.deadline {
-            return Err(self.abort(format!("the script takes more than {TIME_MAX:?}")));
+            return Err(self.abort(format!("the script takes more than {SCRIPT_RUN_TIME_MAX:?}")));
         }
         Ok(())
     }

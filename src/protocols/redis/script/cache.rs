@@ -25,7 +25,7 @@ use crate::{
 
 /// The maximum size of a script in bytes. Lua's compiler cannot be interrupted, and takes quadratic time on some
 /// inputs.
-const SOURCE_BYTES_MAX: usize = 64 << 10;
+const SCRIPT_SOURCE_BYTES_MAX: usize = 64 << 10;
 /// The maximum number of scripts in one cache. A new script evicts the one with the lowest [`EvictionRank`].
 const SCRIPTS_MAX: usize = 4096;
 /// The maximum total size in bytes of the scripts in one cache.
@@ -78,7 +78,7 @@ pub struct ScriptCall {
 
 impl ScriptCall {
     /// Returns the declared keys with their kinds of access, possibly with duplicates.
-    pub fn uses(&self) -> impl Iterator<Item = (&Bytes, KeyUse)> {
+    pub fn declared_key_uses(&self) -> impl Iterator<Item = (&Bytes, KeyUse)> {
         self.script.keys.iter().map(|key| (key, if self.script.may_write { KeyUse::UPDATE } else { KeyUse::READ }))
     }
 }
@@ -117,7 +117,7 @@ impl Scripts {
     }
 
     /// Returns the number of cached scripts, and their total size in bytes.
-    pub fn size(&self) -> (usize, usize) {
+    pub fn count_and_bytes(&self) -> (usize, usize) {
         let ScriptCaches { for_writers, for_readers } = &*self.caches();
         (for_writers.by_sha.len() + for_readers.by_sha.len(), for_writers.bytes + for_readers.bytes)
     }
@@ -184,8 +184,8 @@ impl Scripts {
         is_used_by_hash: bool,
         batch: &CommandBatch,
     ) -> Result<Result<String, InvalidCommand>, CommandError> {
-        if source.len() > SOURCE_BYTES_MAX {
-            let text = format!("ERR script: {} bytes; the maximum is {SOURCE_BYTES_MAX}", source.len());
+        if source.len() > SCRIPT_SOURCE_BYTES_MAX {
+            let text = format!("ERR script: {} bytes; the maximum is {SCRIPT_SOURCE_BYTES_MAX}", source.len());
             return Ok(Err(InvalidCommand::Other(text)));
         }
         let sha = sha1_hex(source);
@@ -252,9 +252,9 @@ mod tests {
         let mut cache = ScriptCache::default();
         (0..=SCRIPTS_MAX).for_each(|number| cache.add(&number.to_string(), &"return".into(), true));
         assert_eq!((cache.by_sha.len(), cache.by_sha.contains_key("0")), (SCRIPTS_MAX, false));
-        let long = Bytes::from(vec![b' '; SOURCE_BYTES_MAX]);
+        let long = Bytes::from(vec![b' '; SCRIPT_SOURCE_BYTES_MAX]);
         (0..100).for_each(|number| cache.add(&format!("long {number}"), &long, true));
-        assert_eq!((cache.bytes, cache.by_rank.len()), (CACHE_BYTES_MAX, CACHE_BYTES_MAX / SOURCE_BYTES_MAX));
+        assert_eq!((cache.bytes, cache.by_rank.len()), (CACHE_BYTES_MAX, CACHE_BYTES_MAX / SCRIPT_SOURCE_BYTES_MAX));
     }
 
     #[test]

@@ -39,7 +39,7 @@ struct Parser<'a> {
 }
 
 /// An array or an object whose closing bracket has not been read yet.
-struct OpenTable {
+struct UnclosedContainer {
     table: Table,
     /// The expected closing bracket, `]` or `}`.
     closing_bracket: u8,
@@ -74,7 +74,7 @@ impl<'a> Parser<'a> {
 
     /// Parses the start of the next value. An array or an object is returned as an empty table, and pushed onto `open`
     /// to be filled.
-    fn begin_value(&mut self, open: &mut Vec<OpenTable>) -> Result<Value, DecodeError> {
+    fn begin_value(&mut self, open: &mut Vec<UnclosedContainer>) -> Result<Value, DecodeError> {
         self.budget.spend(1)?;
         let closing_bracket = match self.peek() {
             Some(b'[') => b']',
@@ -87,7 +87,7 @@ impl<'a> Parser<'a> {
         }
         self.offset += 1;
         let table = self.lua.create_table()?;
-        open.push(OpenTable { table: table.clone(), closing_bracket, item_count: 0 });
+        open.push(UnclosedContainer { table: table.clone(), closing_bracket, item_count: 0 });
         Ok(Value::Table(table))
     }
 

@@ -4,7 +4,7 @@
 use std::ops::Range;
 
 /// The maximum recursion depth of a match. Each repetition and capture takes one stack frame.
-const DEPTH_MAX: usize = 200;
+const MATCH_RECURSION_DEPTH_MAX: usize = 200;
 const CAPTURES_MAX: usize = 32;
 /// The number of steps that accumulate before they are charged to the script's budget.
 const UNCHARGED_STEPS_MAX: u64 = 4096;
@@ -87,7 +87,7 @@ impl<'a> PatternMatcher<'a> {
 
     /// Matches `pattern` at the offset `at`, and returns the end of the match.
     fn match_at(&mut self, mut at: usize, mut pattern: &[u8], depth: usize) -> Result<Option<usize>, MatchError> {
-        if depth > DEPTH_MAX {
+        if depth > MATCH_RECURSION_DEPTH_MAX {
             return Err(MatchError::TooDeep);
         }
         loop {
@@ -216,7 +216,7 @@ impl<'a> PatternMatcher<'a> {
         let length = match pattern {
             [b'%'] => return Err(MatchError::InvalidPattern("malformed pattern (ends with '%')")),
             [b'%', ..] => 2,
-            [b'[', ..] => set_length(pattern).ok_or(MatchError::InvalidPattern("malformed pattern (missing ']')"))?,
+            [b'[', ..] => bracket_class_len(pattern).ok_or(MatchError::InvalidPattern("malformed pattern (missing ']')"))?,
             _ => 1,
         };
         self.charge_steps(length - 1).map(|()| pattern.split_at(length))
@@ -228,7 +228,7 @@ impl<'a> PatternMatcher<'a> {
 }
 
 /// Returns the length of the set at the start of `pattern`, including its brackets. The first member may itself be `]`.
-fn set_length(pattern: &[u8]) -> Option<usize> {
+fn bracket_class_len(pattern: &[u8]) -> Option<usize> {
     let mut at = if pattern.get(1) == Some(&b'^') { 2 } else { 1 };
     loop {
         at += if *pattern.get(at)? == b'%' { 2 } else { 1 };

@@ -18,7 +18,7 @@ use super::{
     pattern::{Capture, MatchError, PatternMatcher},
 };
 use crate::{
-    draft::{KeyCommand, TxnDraft},
+    draft::{KeyCommand, TxnWorkingSet},
     empty_key,
     name::CommandName,
     other_types::unsupported_type_hint,
@@ -29,9 +29,9 @@ use crate::{
 
 /// The number of Lua instructions between checks of the budget. It is low because one comparison of long strings can
 /// take a tenth of a second.
-const BUDGET_CHECK_INSTRUCTIONS: u32 = 20;
+const INSTRUCTIONS_PER_BUDGET_CHECK: u32 = 20;
 /// The maximum number of bytes of script-supplied text quoted in an error message or a log line.
-const QUOTED_BYTES_MAX: usize = 256;
+const ERROR_EXCERPT_BYTES_MAX: usize = 256;
 /// The chunk name under which a script appears in Lua's error messages.
 const CHUNK_NAME: &str = "@user_script";
 
@@ -50,29 +50,29 @@ pub(super) fn compile(source: &[u8], budget: &ScriptBudget) -> Result<(), Invali
     let compiled = new_state(StdLib::NONE, budget).and_then(|lua| load_function(&lua, source).map(drop));
     compiled.map_err(|error| {
         let reason = if let mlua::Error::SyntaxError { message, .. } = error { message } else { error.to_string() };
-        let reason = printable_prefix(reason.as_bytes(), QUOTED_BYTES_MAX);
+        let reason = printable_prefix(reason.as_bytes(), ERROR_EXCERPT_BYTES_MAX);
         InvalidCommand::Other(format!("ERR Error compiling script (new function): {reason}"))
     })
 }
 
 /// Runs a script on the keys in `draft`. As in Redis, a script that raises an error keeps its earlier writes, and the
 /// error becomes its reply. After an `Err`, the whole transaction must be aborted.
-pub fn run(script: &Script, draft: &mut TxnDraft, budget: &Rc<ScriptBudget>) -> Result<Reply, Error> {
+pub fn run(script: &Script, draft: &mut TxnWorkingSet, budget: &Rc<ScriptBudget>) -> Result<Reply, Error> {
     let result = evaluate(script, draft, budget);
     if matches!(result, Err(mlua::Error::MemoryError(_))) {
         budget.abort_out_of_memory();
     }
     let result = budget.abort_reason().map_or_else(|| result.map_err(|error| error.to_string()), Err);
     result.map_err(|reason| {
-        Error::invalid(format!("nothing is done: {}", printable_prefix(reason.as_bytes(), 2 * QUOTED_BYTES_MAX)))
+        Error::invalid(format!("nothing is done: {}", printable_prefix(reason.as_bytes(), 2 * ERROR_EXCERPT_BYTES_MAX)))
     })
 }
 
 /// Returns whether `command` is a `SELECT` or a `COPY` that names a database other than 0.
 fn names_other_database(command: &Command) -> bool {
     match command {
-        Command::Invalid(reason) => *reason == InvalidCommand::NoDatabase,
-        Command::Other(CommandName::Select, args) => check_database(&args[0]) == Err(InvalidCommand::NoDatabase),
+        Command::Invalid(reason) => *reason == InvalidCommand::DbIndexOutOfRange,
+        Command::Other(CommandName::Select, args) => check_database(&args[0]) == Err(InvalidCommand::DbIndexOutOfRange),
         _ => false,
     }
 }
@@ -88,7 +88,7 @@ fn load_function(lua: &Lua, source: &[u8]) -> mlua::Result<Function> {
     lua.load(source).set_name(CHUNK_NAME).set_mode(ChunkMode::Text).into_function()
 }
 
-fn evaluate(script: &Script, draft: &mut TxnDraft, budget: &Rc<ScriptBudget>) -> mlua::Result<Reply> {
+fn evaluate(script: &Script, draft: &mut TxnWorkingSet, budget: &Rc<ScriptBudget>) -> mlua::Result<Reply> {
     let lua = new_state(StdLib::STRING | StdLib::TABLE | StdLib::MATH, budget)?;
     let mut reply_builder = ReplyBuilder { budget, bytes_left: draft.limits.body_bytes_max };
     let commands = RefCell::new(CommandRunner { script, declared_keys: script.keys.iter().collect(), draft, budget });
@@ -100,9 +100,9 @@ fn evaluate(script: &Script, draft: &mut TxnDraft, budget: &Rc<ScriptBudget>) ->
         let runner: Function = lua.load(include_str!("prelude.lua")).set_name("=library").call(&host)?;
         let counted = budget.clone();
         let count = move |_: &Lua, _: &mlua::debug::Debug| {
-            counted.spend(BUDGET_CHECK_INSTRUCTIONS.into()).map(|()| VmState::Continue)
+            counted.spend(INSTRUCTIONS_PER_BUDGET_CHECK.into()).map(|()| VmState::Continue)
         };
-        lua.set_hook(HookTriggers::new().every_nth_instruction(BUDGET_CHECK_INSTRUCTIONS), count)?;
+        lua.set_hook(HookTriggers::new().every_nth_instruction(INSTRUCTIONS_PER_BUDGET_CHECK), count)?;
         runner.call(load_function(&lua, &script.source)?)
     })?;
     // Check the time limit once more after the script has ended. The Lua hook checks it only every `BUDGET_CHECK_INSTRUCTIONS`
@@ -134,7 +134,7 @@ fn host_function_table(lua: &Lua, script: &Script, budget: &Rc<ScriptBudget>) ->
         |_, budget, is_fatal| if is_fatal { Err(budget.abort_out_of_memory()) } else { budget.spend(0) },
     )?;
     functions.add("lack", |_, budget, name: String| Err::<(), _>(budget.abort(format!("scripts have no '{name}'"))))?;
-    functions.add("search", search)?;
+    functions.add("search", find_pattern)?;
     functions.add("random", |_, budget, ()| Ok(budget.rng.borrow_mut().below(1 << 53) as f64 / 2f64.powi(53)))?;
     functions.add("seed", |_, budget, seed| {
         *budget.rng.borrow_mut() = Rng::new(seed);
@@ -142,7 +142,7 @@ fn host_function_table(lua: &Lua, script: &Script, budget: &Rc<ScriptBudget>) ->
     })?;
     functions.add("sha1", |_, _, text: LuaString| Ok(sha1_hex(&text.as_bytes())))?;
     functions.add("line", |lua, _, ()| Ok(script_line(lua)))?;
-    functions.add("quote", quote)?;
+    functions.add("quote", quote_json_string)?;
     functions.add("decode", |lua, budget, text: LuaString| match json::decode(lua, budget, &text.as_bytes()) {
         Ok(value) => (true, value).into_lua_multi(lua),
         Err(DecodeError::LimitExceeded(_)) => Err(budget.abort_out_of_memory()),
@@ -150,7 +150,7 @@ fn host_function_table(lua: &Lua, script: &Script, budget: &Rc<ScriptBudget>) ->
     })?;
     functions.add("log", |_, _, text: LuaString| {
         // Log at debug level only. At a higher level, any client could fill the node's log.
-        log::debug!(text = printable_prefix(&text.as_bytes(), QUOTED_BYTES_MAX), "log message from a Lua script");
+        log::debug!(text = printable_prefix(&text.as_bytes(), ERROR_EXCERPT_BYTES_MAX), "log message from a Lua script");
         Ok(())
     })?;
     Ok(host)
@@ -184,7 +184,7 @@ fn script_line(lua: &Lua) -> Option<usize> {
 /// Searches `text` for a Lua pattern, starting at the zero-based offset `from`. Returns `true` followed by the first
 /// and last position of the match and its captures, or by nil if there is no match. In the mode `each`, used by
 /// `gmatch`, `^` is not an anchor. In the mode `find`, a lone `)` is a literal.
-fn search(
+fn find_pattern(
     lua: &Lua,
     budget: &ScriptBudget,
     (text, pattern, from, mode): (LuaString, LuaString, usize, LuaString),
@@ -218,7 +218,7 @@ fn search(
 }
 
 /// Quotes a string as `cjson.encode` does, leaving non-ASCII bytes unchanged.
-fn quote(lua: &Lua, budget: &ScriptBudget, text: LuaString) -> mlua::Result<(bool, LuaString)> {
+fn quote_json_string(lua: &Lua, budget: &ScriptBudget, text: LuaString) -> mlua::Result<(bool, LuaString)> {
     budget.spend(text.as_bytes().len() as u64)?;
     let mut quoted = vec![b'"'];
     for byte in text.as_bytes().iter().copied() {
@@ -240,7 +240,7 @@ fn quote(lua: &Lua, budget: &ScriptBudget, text: LuaString) -> mlua::Result<(boo
 struct CommandRunner<'a> {
     script: &'a Script,
     declared_keys: BTreeSet<&'a Bytes>,
-    draft: &'a mut TxnDraft,
+    draft: &'a mut TxnWorkingSet,
     budget: &'a ScriptBudget,
 }
 
@@ -260,7 +260,7 @@ impl CommandRunner<'_> {
                 match server::stateless_reply(name, &args, Duration::from_millis(self.draft.clock.unix_millis)) {
                     Some(reply) => Ok(reply),
                     None if must_be_known => {
-                        let command = printable_prefix(&request[0], QUOTED_BYTES_MAX);
+                        let command = printable_prefix(&request[0], ERROR_EXCERPT_BYTES_MAX);
                         let reason =
                             unsupported_type_hint(&request[0]).map(|reason| format!(" {reason}")).unwrap_or_default();
                         Err(self.budget.abort(format!("scripts have no command '{command}'{reason}")))
@@ -288,11 +288,11 @@ impl CommandRunner<'_> {
     }
 
     fn run_key_command(&mut self, command: &KeyCommand) -> mlua::Result<Reply> {
-        if !self.script.may_write && command.uses().any(|(_, key_use)| key_use.may_write) {
+        if !self.script.may_write && command.key_uses().any(|(_, key_use)| key_use.may_write) {
             return Ok(Reply::Error("ERR Write commands are not allowed from read-only scripts.".into()));
         }
-        if let Some((key, _)) = command.uses().find(|(key, _)| !self.declared_keys.contains(key)) {
-            let key = printable_prefix(&empty_key::to_client_key(key.clone()), QUOTED_BYTES_MAX);
+        if let Some((key, _)) = command.key_uses().find(|(key, _)| !self.declared_keys.contains(key)) {
+            let key = printable_prefix(&empty_key::to_client_key(key.clone()), ERROR_EXCERPT_BYTES_MAX);
             return Err(self.budget.abort(format!("the script uses the key '{key}', which is not among its KEYS")));
         }
         let reply = self.draft.run(command).map_err(|failure| self.budget.abort(failure.to_string()))?;

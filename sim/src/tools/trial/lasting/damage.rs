@@ -8,7 +8,7 @@ use madsim::{
     time::sleep,
 };
 use matrixkv::{
-    engine::{Engine, EngineError, LiveBytes, ShrinkJob, Table},
+    engine::{Engine, EngineError, LiveDataSize, ShrinkJob, Table},
     env::{Signal, SignalSender},
 };
 use serde_json::json;
@@ -192,7 +192,7 @@ fn page_of(world: &World, node: usize, key: &[u8]) -> Result<Option<std::ops::Ra
     let (disk, path) = (world.disk(node), Path::new(STORE));
     disk.revive();
     let engine = Engine::open(&disk.mount(), path)?;
-    let mut shrinking = ShrinkJob::new(LiveBytes::default(), u64::MAX, 0, 0.0);
+    let mut shrinking = ShrinkJob::new(LiveDataSize::default(), u64::MAX, 0, 0.0);
     while !shrinking.is_done() {
         while engine.flush()? {}
         shrinking = engine.shrink(&disk.mount(), path, shrinking)?;

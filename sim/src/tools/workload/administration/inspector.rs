@@ -38,7 +38,7 @@ pub async fn inspect(world: World, until: Duration) {
             let is_calm = world.model().is_calm_since(world.now());
             let judged = match rng.below(12) {
                 0 if node < world.knobs().prophet_nodes => views::look_at_member(&world, node, is_calm).await,
-                0..5 => mistakes::make(&world, node, rng.id()).await,
+                0..5 => mistakes::make(&world, node, rng.nonzero_id()).await,
                 _ => views::look(&world, node, pick(&mut rng, &PATHS), is_calm).await,
             };
             judged.unwrap_or_else(|why| world.misleads(why));

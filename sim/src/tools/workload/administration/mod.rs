@@ -5,7 +5,7 @@ mod inspector;
 mod mistakes;
 mod views;
 
-use matrixkv::{probe::Area, types::Rng};
+use matrixkv::{probe::Subsystem, types::Rng};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -35,42 +35,42 @@ impl Workload for Administration {
             weight: 2,
             knobs: |knobs, _| knobs.set(Administration { is_inspected: true }),
             faults: &["configure", "cut-leader", "drain", "slow-disk", "cut-link", "bad-frames"],
-            areas: &[Area::Prophet, Area::Relay],
+            areas: &[Subsystem::Prophet, Subsystem::Relay],
         },
         Family {
             name: "removals",
             weight: 3,
             knobs: make_space_for_moves,
             faults: &["remove-store", "remove-member", "drain", "remove-replica", "kill", "isolate"],
-            areas: &[Area::Membership],
+            areas: &[Subsystem::Membership],
         },
         Family {
             name: "rash removals",
             weight: 2,
             knobs: make_space_for_moves,
             faults: &["remove-voter", "remove-store"],
-            areas: &[Area::Membership],
+            areas: &[Subsystem::Membership],
         },
         Family {
             name: "maintenance",
             weight: 2,
             knobs: make_space_for_moves,
             faults: &["replace-disks", "rolling-restart", "drain"],
-            areas: &[Area::Bootstrap, Area::Prophet],
+            areas: &[Subsystem::Bootstrap, Subsystem::Prophet],
         },
         Family {
             name: "lost folders",
             weight: 2,
             knobs: make_space_for_moves,
             faults: &["empty-folder", "drain"],
-            areas: &[Area::Bootstrap],
+            areas: &[Subsystem::Bootstrap],
         },
         Family {
             name: "old folders",
             weight: 1,
             knobs: make_space_for_moves,
             faults: &["old-folder"],
-            areas: &[Area::Fencing],
+            areas: &[Subsystem::Fencing],
         },
         Family {
             name: "disasters",
@@ -79,7 +79,7 @@ impl Workload for Administration {
                 knobs.replicas = if knobs.nodes == 5 && rng.chance(0.4) { 5 } else { knobs.replicas.max(3) };
             },
             faults: &["lose-majority", "split-at", "configure"],
-            areas: &[Area::Recovery],
+            areas: &[Subsystem::Recovery],
         },
     ];
 

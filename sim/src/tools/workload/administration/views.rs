@@ -140,7 +140,7 @@ impl Look<'_> {
                 demand(view["events"].is_array() && times.is_sorted(), "it is unsorted")
             }
             ("/metrics", _) => metrics(&text),
-            ("/version", _) => demand(view["wire"] == matrixkv::wire::VERSION, "it is another version"),
+            ("/version", _) => demand(view["wire"] == matrixkv::wire::ENCODING_VERSION, "it is another version"),
             ("/openapi.json", _) => demand(view["paths"]["/openapi.json"].is_object(), "it does not describe itself"),
             ("/ui/", _) => demand(text.contains("app.js"), "the page has no script"),
             _ => demand(!text.is_empty(), "the file is empty"),

@@ -83,12 +83,12 @@ impl Content {
             self.rows.keys().filter(|key| range.contains(key)).filter_map(|key| rows::RowKeys::keyspace_of(key));
         let mut parts = Vec::new();
         for rows in BTreeSet::from_iter(names).into_iter().map(rows::RowKeys::for_keyspace) {
-            let head = self.rows.get(&rows.head()[..]).map(|(value, _)| value.clone().into());
+            let head = self.rows.get(&rows.head_row_key()[..]).map(|(value, _)| value.clone().into());
             let Ok(Head { applied, .. }) = Head::decode_row(head.as_ref()) else { continue };
             let dead = [
-                (rows.log(0), rows.log(applied + 1).into()),
+                (rows.log_row_key(0), rows.log_row_key(applied + 1).into()),
                 (rows.staged_part_key(0, 0, 0), rows.staged_part_key(applied, 0, 0).into()),
-                (rows.legacy_fence(), KeyRange::of_prefix(&rows.legacy_fence()).end),
+                (rows.legacy_fencing_token_key(), KeyRange::of_prefix(&rows.legacy_fencing_token_key()).end),
             ];
             for (start, end) in dead {
                 parts.push(KeyRange { start: std::mem::replace(&mut range.start, end), end: start.into() });

@@ -9,7 +9,7 @@ use futures_util::future::{Either, select};
 use matrixkv::{
     client::{Client as Program, Failure},
     env::{Disk, Platform, SignalSender, within},
-    probe::Area,
+    probe::Subsystem,
     types::{KeyRange, Rng},
 };
 use matrixkv_backup::{Backup, Moments, Pace, Place, Progress, back_up_since, is_file_of_backup, points::Chain};
@@ -194,7 +194,7 @@ pub async fn with_failing_calls<T>(world: &World, copying: impl Future<Output = 
     if !world.knobs().get::<Backups>().fails_backup_calls {
         return copying.await;
     }
-    let failing = InnerCalls::early_in(&[Area::Backups]).inflict(world.clone());
+    let failing = InnerCalls::early_in(&[Subsystem::Backups]).inflict(world.clone());
     match select(pin!(failing), Box::pin(copying)).await {
         Either::Left(((), copying)) => copying.await,
         Either::Right((copied, _)) => copied,

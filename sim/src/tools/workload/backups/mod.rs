@@ -7,7 +7,7 @@ mod restore;
 mod ttls;
 mod undo;
 
-use matrixkv::{probe::Area, types::Rng};
+use matrixkv::{probe::Subsystem, types::Rng};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -46,7 +46,7 @@ impl Workload for Backups {
         weight: 4,
         knobs: back_up,
         faults: &["split-at", "merge-at", "merge-and-split", "kill-leader", "add-replica", "configure"],
-        areas: &[Area::Backups, Area::ConsistentSnapshots],
+        areas: &[Subsystem::Backups, Subsystem::ConsistentSnapshots],
     }];
 
     fn check(&self, _: &Knobs) -> Result<(), String> {

@@ -6,7 +6,7 @@ use futures_util::future::{Either, select};
 use matrixkv::{
     client::{Client as Program, token_hash_hex},
     env::Platform,
-    etcd_layer::rows::RESERVED,
+    etcd_layer::rows::RESERVED_RANGE_START,
     wire::Versioned,
 };
 use matrixkv_backup::{
@@ -70,7 +70,7 @@ pub(super) async fn demand_equal_restore(first: &World, BackedUp { disk, mut con
     };
     let longest = content.rows.values().map(|(value, _)| value.len()).max().unwrap_or_default();
     // The restored cluster is read over HTTP, which hides the keyspaces of etcd's API.
-    content.rows.retain(|key, _| !key.starts_with(RESERVED));
+    content.rows.retain(|key, _| !key.starts_with(RESERVED_RANGE_START));
     let losses = first.model().shards.iter().map(|shard| shard.epoch.quorum_losses()).max().unwrap_or(0);
     // The first cluster could still be recovered, and would then hand out the versions of one more generation.
     let unused_from = (losses + 2) << GENERATION_BIT;

@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use matrixkv::{
     client::{Client, Failure, Versioned, When},
     env::Platform,
-    probe::Area,
+    probe::Subsystem,
     types::Rng,
 };
 use serde::{Deserialize, Serialize};
@@ -53,7 +53,7 @@ impl Workload for Batches {
         weight: 3,
         knobs: |knobs, _| knobs.set(Batches { gathers_calls: true }),
         faults: &["kill-leader", "isolate", "pause", "reset"],
-        areas: &[Area::Client, Area::Retries],
+        areas: &[Subsystem::Client, Subsystem::Retries],
     }];
 
     async fn simulate(self, world: World, plan: Plan, _: Phases) {

@@ -2,7 +2,7 @@
 
 mod bursts;
 
-use matrixkv::{probe::Area, types::Rng};
+use matrixkv::{probe::Subsystem, types::Rng};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -31,7 +31,7 @@ impl Workload for Bulk {
         weight: 2,
         knobs: make_bulky,
         faults: &["kill", "power-loss", "add-replica", "checkpoint-crash", "slow-disk"],
-        areas: &[Area::Engine, Area::DiskSpace, Area::RangeDeletions, Area::Overload, Area::Reads],
+        areas: &[Subsystem::Engine, Subsystem::DiskSpace, Subsystem::RangeDeletions, Subsystem::Overload, Subsystem::Reads],
     }];
 
     fn check(&self, _: &Knobs) -> Result<(), String> {

@@ -7,7 +7,7 @@ use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use matrixkv::{
     api::keys::Scanned,
-    client::{Client as Program, http::reason, parse_page},
+    client::{Client as Program, http::format_error_response, parse_page},
     env::within,
     types::Rng,
 };
@@ -149,7 +149,7 @@ async fn pages<G: Cluster>(
         let start = percent_encode(start.as_bytes(), NON_ALPHANUMERIC);
         let path = format!("/scan?start-base64={start}&limit={rows}&{flag}=true");
         let answer = program.request("GET", &path, None, &[]).await.map_err(|error| error.to_string())?;
-        let page = parse_page(&answer.body).ok_or_else(|| reason(answer.status, &answer.body))?;
+        let page = parse_page(&answer.body).ok_or_else(|| format_error_response(answer.status, &answer.body))?;
         keys.extend(page.rows.into_iter().filter(|(_, value)| value.is_empty()).map(|(key, _)| key));
         count += serde_json::from_slice::<Scanned>(&answer.body).ok().and_then(|page| page.count).unwrap_or(0);
         next = page.next;

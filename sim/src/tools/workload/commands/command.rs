@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use matrixkv::wire::{KEYS_MAX, When};
+use matrixkv::wire::{PROGRAM_KEYS_MAX, When};
 
 use super::turn::{Keys, Lane};
 use crate::{
@@ -260,7 +260,7 @@ impl<G: Cluster> Lane<G> {
     /// A command that names more keys than one request to a shard may lock. All but the client's two keys are missing.
     pub fn draw_on_too_many(&mut self, keys: &Keys) -> Command {
         let name = pick(&mut self.rng, &["DEL", "UNLINK"]);
-        let missing = (0..KEYS_MAX).map(|number| Bytes::from(format!("{}none/{number}", keys[0].prefix)));
+        let missing = (0..PROGRAM_KEYS_MAX).map(|number| Bytes::from(format!("{}none/{number}", keys[0].prefix)));
         let [first, last] = [0, 1].map(|slot| keys[slot].name.clone());
         let words = words![name, first].into_iter().chain(missing).chain([last]).collect();
         Command { words, actions: [0, 1].map(|slot| (slot, Action::Remove(When::Present))).into(), shape: Shape::Count }

@@ -97,7 +97,7 @@ impl<G: Cluster> Lane<G> {
 
     /// A transaction after `WATCH`. In between the connection may write to the key itself, or end the watch.
     fn draw_watched(&mut self, keys: &Keys, time: Option<Duration>) -> Vec<Batch> {
-        let (slot, number) = (self.draw_slot(), self.rng.id());
+        let (slot, number) = (self.draw_slot(), self.rng.nonzero_id());
         let watch = || words!["WATCH", keys[slot].name];
         let mut batches = vec![vec![Line { words: watch(), expects: Expects::Watch(slot, number) }]];
         match self.rng.below(10) {
@@ -113,7 +113,7 @@ impl<G: Cluster> Lane<G> {
             1 => (vec![begins(words!["UNWATCH"], "OK")], Watches::default()),
             2 => (vec![begins(words!["MULTI"], "OK"), begins(words!["DISCARD"], "OK")], Watches::default()),
             3 | 4 => {
-                let (other, number) = (1 - slot, self.rng.id());
+                let (other, number) = (1 - slot, self.rng.nonzero_id());
                 batches.push(vec![Line {
                     words: words!["WATCH", keys[other].name],
                     expects: Expects::Watch(other, number),
@@ -131,7 +131,7 @@ impl<G: Cluster> Lane<G> {
     /// A key is missing at its `WATCH` and at the `EXEC`, and was written in between. Only a replica's memory of removals
     /// shows that, and removals of the other key may push it out.
     fn draw_come_and_gone(&mut self, keys: &Keys) -> Vec<Batch> {
-        let (slot, number) = (self.draw_slot(), self.rng.id());
+        let (slot, number) = (self.draw_slot(), self.rng.nonzero_id());
         let watch = Line { words: words!["WATCH", keys[slot].name], expects: Expects::Watch(slot, number) };
         let mut batches = vec![vec![on_keys(Command::delete(keys, slot))], vec![watch]];
         for written in [slot, 1 - slot, 1 - slot].into_iter().take(pick(&mut self.rng, &[1, 3])) {

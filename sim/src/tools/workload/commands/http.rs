@@ -187,7 +187,7 @@ impl<G: Cluster> Lane<G> {
 
     /// A write that may be sent any number of times.
     pub fn draw_once(&mut self, key: &Key) -> Write {
-        Write { id: Some(self.rng.id()), ..self.draw_write(key) }
+        Write { id: Some(self.rng.nonzero_id()), ..self.draw_write(key) }
     }
 
     /// Deletes a key that no model judges any longer.
@@ -199,7 +199,7 @@ impl<G: Cluster> Lane<G> {
         let ttl_text = ttl.map(|ttl| format!("{}ms", ttl.as_millis()));
         let mut request = carry(&mut self.rng, &key.name, value.as_ref(), ttl_text);
         // The copies of a write have the same headers.
-        request.headers.extend(condition(when, id.unwrap_or_else(|| self.rng.id())));
+        request.headers.extend(condition(when, id.unwrap_or_else(|| self.rng.nonzero_id())));
         request.headers.extend(id.map(|id| ("idempotency-key", format!("{id:x}"))));
         let has_version = !(matches!(&*request.path, "/set" | "/delete") && request.headers.is_empty());
         let claims = |answer: &Answer| {

@@ -11,7 +11,7 @@ mod request;
 mod turn;
 mod wrong;
 
-use matrixkv::probe::Area;
+use matrixkv::probe::Subsystem;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -41,7 +41,7 @@ impl Workload for Commands {
             knobs.orders_by_shard = !knobs.old_builds && seeded_rng(knobs.seed, "pipeline order").chance(0.25);
         },
         faults: &["kill-leader", "cut-leader", "reset", "delay", "pause", "split-at", "rude-clients"],
-        areas: &[Area::Protocols, Area::Writes],
+        areas: &[Subsystem::Protocols, Subsystem::Writes],
     }];
 
     fn clients<G: Cluster>(&self, cluster: &G, plan: &Plan) -> Vec<Job> {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use matrixkv::{probe::Area, types::Rng};
+use matrixkv::{probe::Subsystem, types::Rng};
 
 use super::marks::{Marks, draw_boundary};
 use crate::{
@@ -38,7 +38,7 @@ pub async fn found(world: &World, marks: &Marks, rng: &mut Rng) -> Option<()> {
 /// faults wait for their probes.
 pub async fn harm(world: &World, most: u64, rng: Rng) {
     let others = ["armed-crash", "power-loss-all", "isolate", "cut-link", "held-messages"];
-    let areas = [Area::Fencing, Area::Bootstrap, Area::Recovery];
+    let areas = [Subsystem::Fencing, Subsystem::Bootstrap, Subsystem::Recovery];
     second::harm(world, &[["at-probe"; 5], others].concat(), &areas, most, rng).await;
 }
 
@@ -85,6 +85,6 @@ pub fn others(world: &World, those: &[usize]) -> Vec<usize> {
 
 /// `nodes` in a random order.
 pub fn shuffled(mut nodes: Vec<usize>, rng: &mut Rng) -> Vec<usize> {
-    nodes.sort_by_cached_key(|_| rng.id());
+    nodes.sort_by_cached_key(|_| rng.nonzero_id());
     nodes
 }

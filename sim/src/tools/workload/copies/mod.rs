@@ -11,7 +11,7 @@ mod snapshots;
 
 use std::time::Duration;
 
-use matrixkv::{probe::Area, types::Rng};
+use matrixkv::{probe::Subsystem, types::Rng};
 use serde::{Deserialize, Serialize};
 
 use self::marks::Marks;
@@ -77,7 +77,7 @@ impl Workload for Copies {
             knobs.starts.fill(Duration::ZERO);
         },
         faults: &["restart", "kill", "pause", "new-ports"],
-        areas: &[Area::Fencing],
+        areas: &[Subsystem::Fencing],
     }];
 
     fn draw(rng: &mut Rng) -> Self {

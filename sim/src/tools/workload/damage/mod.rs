@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use matrixkv::{probe::Area, types::Rng};
+use matrixkv::{probe::Subsystem, types::Rng};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -41,41 +41,41 @@ impl Workload for Damage {
             weight: 4,
             knobs: flush_values,
             faults: &["bit-rot", "kill", "isolate", "add-replica", "split-at", "transfer-leader"],
-            areas: &[Area::Corruption],
+            areas: &[Subsystem::Corruption],
         },
         Family {
             name: "damaged files",
             weight: 3,
             knobs: flush_values,
             faults: &["bit-flip", "drain"],
-            areas: &[Area::Refills, Area::Bootstrap],
+            areas: &[Subsystem::QuarantineRecovery, Subsystem::Bootstrap],
         },
         Family {
             name: "quarantine",
             weight: 1,
             knobs: |knobs, _| knobs.replicas = knobs.replicas.max(3),
             faults: &["damage"],
-            areas: &[Area::Membership, Area::Corruption],
+            areas: &[Subsystem::Membership, Subsystem::Corruption],
         },
         Family {
             name: "read errors",
             weight: 2,
             knobs: grow_tree,
             faults: &["read-errors", "disk-error"],
-            areas: &[Area::Corruption, Area::Refills],
+            areas: &[Subsystem::Corruption, Subsystem::QuarantineRecovery],
         },
         Family {
             name: "full disks",
             weight: 3,
             knobs: fill_disks,
             faults: &["disk-full", "full-start", "disk-stall", "add-replica", "isolate", "kill"],
-            areas: &[Area::DiskSpace],
+            areas: &[Subsystem::DiskSpace],
         },
     ];
 
     async fn simulate(self, world: World, _: Plan, phases: Phases) {
         if self.delays_repairs {
-            madsim::task::spawn(InnerCalls::delays_in(&[Area::Corruption, Area::Refills]).inflict(world.clone()));
+            madsim::task::spawn(InnerCalls::delays_in(&[Subsystem::Corruption, Subsystem::QuarantineRecovery]).inflict(world.clone()));
         }
         phases.wait_for(Phase::Idle).await;
         let marked = || world.nodes_up().into_iter().find(|node| world.disk(*node).has_file(DAMAGE_MARK));

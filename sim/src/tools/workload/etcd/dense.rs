@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use matrixkv::{probe::Area, types::Rng};
+use matrixkv::{probe::Subsystem, types::Rng};
 
 use super::Etcd;
 use crate::{
@@ -23,7 +23,7 @@ pub(super) const FAMILY: Family = Family {
     weight: 0,
     knobs: shape,
     faults: &["isolate", "kill-leader", "restart", "reset"],
-    areas: &[Area::Etcd],
+    areas: &[Subsystem::Etcd],
 };
 
 /// Probes that each of these seeds reaches again and again on the node of the sequencer.

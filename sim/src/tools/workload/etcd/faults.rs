@@ -46,7 +46,7 @@ pub async fn harm_keyspace(mut caller: Caller, plan: &Plan) {
     let knobs = world.knobs().get::<Etcd>();
     if knobs.is_dense && !knobs.stays_in_one_shard && plan.allows_more_faults(world.knobs()) {
         world.sleep_until(world.now() + millis(500)).await;
-        split_at(world, &rows_of(world).log(0), &mut caller.rng).await;
+        split_at(world, &rows_of(world).log_row_key(0), &mut caller.rng).await;
     }
     while plan.allows_more_faults(world.knobs()) {
         let at = world.now() + caller.rng.duration(millis(500), INTERVAL_MAX);
@@ -68,7 +68,7 @@ fn rows_of(world: &World) -> RowKeys {
 }
 
 fn shard_of_head(world: &World) -> Option<Shard> {
-    let (observer, head) = (&world.record().observer, rows_of(world).head());
+    let (observer, head) = (&world.record().observer, rows_of(world).head_row_key());
     observer
         .model()
         .shards
@@ -91,8 +91,8 @@ pub async fn move_leader(world: &World, rng: &mut Rng) {
 }
 
 async fn split(world: &World, rows: &RowKeys, rng: &mut Rng) {
-    let (current, logged) = (rows.current_value_key(&key(rng.below(KEYS))), rows.log(rng.below(100) as i64));
-    let boundaries = [current, rows.log(0), logged, rows.head(), rows.lease(0), rows.applier()];
+    let (current, logged) = (rows.current_value_key(&key(rng.below(KEYS))), rows.log_row_key(rng.below(100) as i64));
+    let boundaries = [current, rows.log_row_key(0), logged, rows.head_row_key(), rows.lease_key(0), rows.applier_id_key()];
     split_at(world, pick(rng, &boundaries.each_ref()), rng).await;
 }
 

@@ -7,7 +7,7 @@ use matrixkv::{
     client::key_path,
     etcd_layer::{
         proto::{Empty, LeaseLeasesResponse},
-        rows::RESERVED,
+        rows::RESERVED_RANGE_START,
     },
 };
 
@@ -30,8 +30,8 @@ pub async fn race(mut caller: Caller, until: Duration) -> Option<String> {
     // The first write has no call beside it, and shows how long a write takes.
     let (mut step, mut took) = (0, None::<Duration>);
     while step <= STEPS && world.now() < until / 2 {
-        let path = key_path(&[RESERVED, format!("racer/{step}").as_bytes()].concat());
-        let (began, node) = (world.now(), caller.rng.id());
+        let path = key_path(&[RESERVED_RANGE_START, format!("racer/{step}").as_bytes()].concat());
+        let (began, node) = (world.now(), caller.rng.nonzero_id());
         let write = async { (Call::new("PUT", &path, "plain").to_any(world, node).await, world.now() - began) };
         let reserve = async {
             let Some(took) = took else { return };
@@ -58,7 +58,7 @@ pub async fn race(mut caller: Caller, until: Duration) -> Option<String> {
 pub async fn delete_until_reserved(mut caller: Caller, open_write: Option<String>, until: Duration) {
     let (Some(path), world) = (open_write, &caller.world) else { return };
     let deletion = Call::new("DELETE", path, "");
-    while world.now() < until && deletion.to_any(world, caller.rng.id()).await.status() != Some(403) {
+    while world.now() < until && deletion.to_any(world, caller.rng.nonzero_id()).await.status() != Some(403) {
         world.sleep_until(world.now() + BACK_OFF.1).await;
     }
 }

@@ -42,7 +42,7 @@ pub async fn share(mut caller: Caller, end_at: Duration) {
     user["prefixes-apply"] = false.into();
     while world.knobs().has_users && world.now() < end_at / 2 {
         caller.think(millis(2000)).await;
-        if Call::post("/users", user.clone()).to_any(world, caller.rng.id()).await.status() == Some(200) {
+        if Call::post("/users", user.clone()).to_any(world, caller.rng.nonzero_id()).await.status() == Some(200) {
             world.record().count("etcd keyspaces shared", 1);
             caller.login = (SHARER, SHARER);
             let limited = Caller::new(world, &caller.history, "limited sharer".into());
@@ -58,7 +58,7 @@ async fn stay_within_prefixes(mut caller: Caller, mut user: Value) {
     user["name"] = LIMITED.into();
     user["token-sha256"] = token_hash_hex(LIMITED.as_bytes()).into();
     user["prefixes-apply"] = Value::Null;
-    if Call::post("/users", user).to_any(world, caller.rng.id()).await.status() != Some(200) {
+    if Call::post("/users", user).to_any(world, caller.rng.nonzero_id()).await.status() != Some(200) {
         return;
     }
     caller.login = (LIMITED, LIMITED);

@@ -10,7 +10,7 @@ mod set;
 
 use std::time::Duration;
 
-use matrixkv::{probe::Area, types::Rng};
+use matrixkv::{probe::Subsystem, types::Rng};
 use serde::{Deserialize, Serialize};
 
 pub use self::registers::serve_all;
@@ -64,14 +64,14 @@ impl Workload for Keys {
             weight: 3,
             knobs: contend,
             faults: &["cut-leader", "kill-leader", "old-messages", "held-messages", "at-vote", "at-transfer", "pause"],
-            areas: &[Area::Raft, Area::Routing, Area::Commits, Area::Relay],
+            areas: &[Subsystem::Raft, Subsystem::Routing, Subsystem::Commits, Subsystem::Relay],
         },
         Family {
             name: "deleted ranges",
             weight: 2,
             knobs: sweep_slowly,
             faults: &["split-at", "merge-at", "add-replica", "kill-leader", "cut-leader", "slow-disk", "rush", "reset"],
-            areas: &[Area::RangeDeletions],
+            areas: &[Subsystem::RangeDeletions],
         },
         Family {
             name: "detours",
@@ -81,14 +81,14 @@ impl Workload for Keys {
                 knobs.think_max = millis(pick(rng, &[20, 40, 60])) * knobs.clients as u32;
             },
             faults: &["cut-link", "cut-pair", "loss", "reset", "bad-link"],
-            areas: &[Area::Relay],
+            areas: &[Subsystem::Relay],
         },
         Family {
             name: "long values",
             weight: 2,
             knobs: lengthen,
             faults: &["checkpoint-crash", "armed-crash", "slow-disk", "add-replica", "overload"],
-            areas: &[Area::Engine, Area::DiskSpace, Area::Overload],
+            areas: &[Subsystem::Engine, Subsystem::DiskSpace, Subsystem::Overload],
         },
         Family {
             name: "snapshots",
@@ -99,7 +99,7 @@ impl Workload for Keys {
                 knobs.set(Keys { repeats_writes: true, ..knobs.get() });
             },
             faults: &["at-chunk", "at-moment", "isolate", "kill", "add-replica", "remove-replica", "split-at"],
-            areas: &[Area::Snapshots, Area::Membership, Area::SplitsAndMerges],
+            areas: &[Subsystem::Snapshots, Subsystem::Membership, Subsystem::SplitsAndMerges],
         },
         Family {
             name: "retries",
@@ -109,7 +109,7 @@ impl Workload for Keys {
                 knobs.set(Keys { repeats_writes: true, bursts: true, ..knobs.get() });
             },
             faults: &["split-at", "merge-at", "merge-and-split", "add-replica", "kill-leader", "clock-jump", "rush"],
-            areas: &[Area::Retries, Area::Writes, Area::Client],
+            areas: &[Subsystem::Retries, Subsystem::Writes, Subsystem::Client],
         },
     ];
 

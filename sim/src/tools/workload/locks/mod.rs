@@ -5,7 +5,7 @@ mod holders;
 mod progress;
 
 use futures_util::future::join;
-use matrixkv::probe::Area;
+use matrixkv::probe::Subsystem;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -28,7 +28,7 @@ impl Workload for Locks {
         weight: 4,
         knobs: |knobs, _| knobs.set(Locks { takes_locks: true }),
         faults: &["kill-leader", "isolate", "pause", "reset", "add-replica"],
-        areas: &[Area::Client, Area::Retries, Area::Ttls],
+        areas: &[Subsystem::Client, Subsystem::Retries, Subsystem::Ttls],
     }];
 
     async fn simulate(self, world: World, plan: Plan, phases: Phases) {

@@ -6,7 +6,7 @@ mod tide;
 
 use std::time::Duration;
 
-use matrixkv::{probe::Area, types::Rng};
+use matrixkv::{probe::Subsystem, types::Rng};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -41,7 +41,7 @@ impl Workload for Merges {
         weight: 5,
         knobs: come_and_go,
         faults: &["merge-at", "merge-and-split", "split-at", "at-moment", "rush", "pause"],
-        areas: &[Area::SplitsAndMerges, Area::RangeDeletions],
+        areas: &[Subsystem::SplitsAndMerges, Subsystem::RangeDeletions],
     }];
 
     fn clients<G: Cluster>(&self, cluster: &G, plan: &Plan) -> Vec<Job> {

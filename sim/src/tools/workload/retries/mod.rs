@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use matrixkv::{
     client::{Client as Program, Failure},
     env::Platform,
-    probe::Area,
+    probe::Subsystem,
     types::Rng,
 };
 use serde::{Deserialize, Serialize};
@@ -58,7 +58,7 @@ impl Workload for Retries {
         weight: 0,
         knobs: |knobs, _| knobs.set(Retries { retries_writes: true }),
         faults: &["kill-leader", "transfer-leader", "reset", "cut-link", "old-messages", "restart"],
-        areas: &[Area::Client, Area::Retries, Area::Writes, Area::Transactions],
+        areas: &[Subsystem::Client, Subsystem::Retries, Subsystem::Writes, Subsystem::Transactions],
     }];
 
     async fn simulate(self, world: World, plan: Plan, _: Phases) {

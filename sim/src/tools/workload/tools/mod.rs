@@ -5,7 +5,7 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::future::join;
-use matrixkv::{env::SignalSender, probe::Area, types::Rng};
+use matrixkv::{env::SignalSender, probe::Subsystem, types::Rng};
 use matrixkv_backup::{Entry, Pairs, Sums, Tries, load};
 use serde::{Deserialize, Serialize};
 
@@ -48,7 +48,7 @@ impl Workload for Tools {
             knobs.thresholds.insert("load-group-keys".into(), rng.between(1, 2));
         },
         faults: &["split-at", "merge-at", "kill-leader", "reset"],
-        areas: &[Area::Retries, Area::Client],
+        areas: &[Subsystem::Retries, Subsystem::Client],
     }];
 
     async fn simulate(self, world: World, plan: Plan, phases: Phases) {

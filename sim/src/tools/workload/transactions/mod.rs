@@ -16,7 +16,7 @@ mod teller;
 
 use std::time::Duration;
 
-use matrixkv::{probe::Area, types::ClusterVersion};
+use matrixkv::{probe::Subsystem, types::ClusterVersion};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -89,7 +89,7 @@ impl Workload for Transactions {
                 }
             },
             faults: &["at-moment", "kill-leader", "reset", "bad-link", "pause", "merge-at"],
-            areas: &[Area::Transactions, Area::ConsistentSnapshots],
+            areas: &[Subsystem::Transactions, Subsystem::ConsistentSnapshots],
         },
         Family {
             name: "stripes",
@@ -97,7 +97,7 @@ impl Workload for Transactions {
             weight: 0,
             knobs: |knobs, _| knobs.set(Transactions { writes_stripes: true, ..knobs.get() }),
             faults: &["kill-leader", "reset", "pause", "transfer-leader"],
-            areas: &[Area::Transactions, Area::ConsistentSnapshots, Area::Reads],
+            areas: &[Subsystem::Transactions, Subsystem::ConsistentSnapshots, Subsystem::Reads],
         },
     ];
 

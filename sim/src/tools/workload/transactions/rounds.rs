@@ -47,7 +47,7 @@ pub(super) async fn work<G: Cluster>(
         }
         for _ in 0..teller.rng.between(1, ROW_MAX) {
             let is_divided = cluster.knobs().mix == Mix::Divided;
-            teller.node = if is_divided { place } else { teller.rng.id() as usize } % cluster.knobs().nodes;
+            teller.node = if is_divided { place } else { teller.rng.nonzero_id() as usize } % cluster.knobs().nodes;
             if !teller.ask_any(is_divided.then_some(place % 2 == 1)).await {
                 cluster.sleep(teller.rng.duration(BACK_OFF.0, BACK_OFF.1)).await;
                 break;

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use matrixkv::{probe::Area, types::Rng};
+use matrixkv::{probe::Subsystem, types::Rng};
 
 pub use self::outage::Outage;
 use super::{
@@ -67,7 +67,7 @@ impl Workload for Ttls {
             "clock-freeze",
             "wall-clock-step",
         ],
-        areas: &[Area::Ttls, Area::Writes],
+        areas: &[Subsystem::Ttls, Subsystem::Writes],
     }];
 
     fn draw(rng: &mut Rng) -> Self {

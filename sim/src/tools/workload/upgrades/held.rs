@@ -17,10 +17,10 @@ pub(super) async fn finish(world: World, heal_at: Duration, end_at: Duration) {
     let mut rng = seeded_rng(world.knobs().seed, "finish the upgrade");
     world.sleep_until(rng.duration(heal_at * 2 / 3, heal_at)).await;
     while world.now() < end_at {
-        let shown = Call::get("/upgrade").to_any(&world, rng.id()).await.json();
+        let shown = Call::get("/upgrade").to_any(&world, rng.nonzero_id()).await.json();
         if shown["cluster-version"].is_u64() && !world.model().member_replicas.is_empty() {
             world.intend(|intents| intents.holds_upgrade = false);
-            let called = Call::post("/upgrade", json!({ "command": "finish" })).to_any(&world, rng.id()).await;
+            let called = Call::post("/upgrade", json!({ "command": "finish" })).to_any(&world, rng.nonzero_id()).await;
             let answer = called.json();
             if called.status() == Some(200) && answer["cluster-version"] == answer["newest-version"] {
                 return world.record().count("held upgrades that have ended", 1);

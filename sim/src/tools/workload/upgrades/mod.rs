@@ -4,7 +4,7 @@ mod archives;
 mod held;
 mod migration;
 
-use matrixkv::{probe::Area, types::ClusterVersion};
+use matrixkv::{probe::Subsystem, types::ClusterVersion};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -31,7 +31,7 @@ impl Workload for Upgrades {
             knobs.set(Upgrades { migrates: rng.chance(0.3) });
         },
         faults: &["rolling-restart", "restart", "kill", "kill-loop", "power-loss-all"],
-        areas: &[Area::Upgrades],
+        areas: &[Subsystem::Upgrades],
     }];
 
     fn check(&self, knobs: &Knobs) -> Result<(), String> {

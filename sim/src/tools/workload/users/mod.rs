@@ -16,7 +16,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use futures_util::future::join;
 use madsim::task::spawn;
-use matrixkv::{probe::Area, types::Rng};
+use matrixkv::{probe::Subsystem, types::Rng};
 use serde::{Deserialize, Serialize};
 
 use self::{
@@ -71,7 +71,7 @@ impl Workload for Rights {
             knobs.set(Rights { changes_users: knobs.has_users, ..knobs.get() });
         },
         faults: &["restart", "power-loss", "isolate", "cut-leader", "duplicate", "stranger"],
-        areas: &[Area::Users],
+        areas: &[Subsystem::Users],
     }];
 
     fn draw(rng: &mut Rng) -> Self {

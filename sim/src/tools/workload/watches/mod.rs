@@ -5,7 +5,7 @@ mod stream;
 mod subject;
 mod watcher;
 
-use matrixkv::probe::Area;
+use matrixkv::probe::Subsystem;
 use serde::{Deserialize, Serialize};
 
 use self::watcher::Watchers;
@@ -42,7 +42,7 @@ impl Workload for Watches {
             "restart",
             "bad-link",
         ],
-        areas: &[Area::Etcd, Area::Watches],
+        areas: &[Subsystem::Etcd, Subsystem::Watches],
     }];
 
     async fn simulate(self, world: World, plan: Plan, phases: Phases) {

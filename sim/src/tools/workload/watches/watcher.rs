@@ -168,7 +168,7 @@ impl Watcher {
         let opened = within(&self.env, world.knobs().request_deadline + SILENCE_MAX, opening).await;
         let ended = match opened.unwrap_or_else(|| Err(Refusal { status: None, why: "no answer in time".into() })) {
             Ok(stream) => {
-                match watch.position.content() {
+                match watch.position.decoded_token() {
                     Some(_) => world.record().count("watches resumed", 1),
                     None => (watch.watched.asked, watch.watched.began) = (asked, world.now()),
                 }
@@ -276,7 +276,7 @@ impl Watcher {
         let behind = match judged {
             Err(Wrong::Event(why)) => return Err(why),
             _ if due.is_none() => return Ok(false),
-            _ if watch.position.content().is_none() => "it has not begun".into(),
+            _ if watch.position.decoded_token().is_none() => "it has not begun".into(),
             Err(Wrong::Behind(why)) => why,
             Ok(()) => match self.compare(watch).await {
                 Ok(()) => {
@@ -325,7 +325,7 @@ impl Watch {
     fn advance(&mut self, message: &Message) -> Result<(), String> {
         let before = self.position.clone();
         self.position.apply(message).map_err(|why| why.to_string())?;
-        let tokens = before.content().zip(self.position.content());
+        let tokens = before.decoded_token().zip(self.position.decoded_token());
         let Some((old, new)) = tokens.filter(|_| !matches!(message.event, Event::ReadAgain { .. })) else {
             return Ok(());
         };

@@ -41,7 +41,7 @@ impl Clocks {
                 self.stops.push((at, Some(left.range.clone())));
             }
             TraceEvent::RowChanged { shard, change, .. } => {
-                self.lead = self.lead.max((Duration::from_millis(change.time).saturating_sub(at), *shard));
+                self.lead = self.lead.max((Duration::from_millis(change.shard_time_millis).saturating_sub(at), *shard));
             }
             _ => {}
         }

@@ -93,7 +93,7 @@ impl Rows {
 
     pub(super) fn fact(&mut self, fact: &TraceEvent) {
         let TraceEvent::RowChanged { shard, index, command, step, ref change, .. } = *fact else { return };
-        let RowChange { key, epoch, is_locked, after, time, .. } = change;
+        let RowChange { key, epoch, is_locked, after, shard_time_millis: time, .. } = change;
         let left = Left {
             shard,
             losses: epoch.quorum_losses(),

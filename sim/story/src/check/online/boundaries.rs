@@ -18,7 +18,7 @@ pub struct Boundaries {
 impl Check for Boundaries {
     fn fact(&mut self, Seen { node, fact, model, .. }: Seen) -> Found {
         if let TraceEvent::Split { right, .. } = fact
-            && (is_primary_lock(&right.range.start) || WriteId::is_bucket(&right.range.start))
+            && (is_primary_lock(&right.range.start) || WriteId::is_overflow_bucket_key(&right.range.start))
         {
             return Some((Invariant::Ranges, format!("node{node} splits at a private row: {}", show::shard(right))));
         }

@@ -38,7 +38,7 @@ impl Unfinished {
     /// From now on each part of `nodes` has to report once that it has no unfinished work.
     pub fn ask(&mut self, nodes: &[usize]) {
         let parts =
-            nodes.iter().flat_map(|node| [NodeComponent::Store, NodeComponent::Calls].map(|part| (*node, part)));
+            nodes.iter().flat_map(|node| [NodeComponent::Store, NodeComponent::Rpcs].map(|part| (*node, part)));
         self.last = parts.map(|key| (key, None)).collect();
     }
 
@@ -76,7 +76,7 @@ mod tests {
         assert!(
             describe(NodeComponent::Store, &[]).unwrap().contains("has not reported the unfinished work of its Calls")
         );
-        assert_eq!(describe(NodeComponent::Calls, &[]), None);
+        assert_eq!(describe(NodeComponent::Rpcs, &[]), None);
         assert_eq!(describe(NodeComponent::Store, &[("splits", 1)]), None);
     }
 }

@@ -156,7 +156,7 @@ impl Chain {
         change: &RowChange,
         commands: &RangeCommands,
     ) -> Found {
-        let (losses, time, after) = (change.epoch.quorum_losses(), change.time, change.after);
+        let (losses, time, after) = (change.epoch.quorum_losses(), change.shard_time_millis, change.after);
         // The last changes before a lost majority may be lost with it.
         let before = self.links.range(..place).next_back().filter(|(_, link)| link.losses == losses);
         if let Some((earlier, link)) = before.filter(|(_, link)| link.after != change.before) {
@@ -230,7 +230,7 @@ impl Chain {
         }
     }
 
-    fn judge_id(&mut self, RowChange { cause, time, .. }: &RowChange) -> Option<String> {
+    fn judge_id(&mut self, RowChange { cause, shard_time_millis: time, .. }: &RowChange) -> Option<String> {
         let (ChangeCause::Write { id: Some(id), .. } | ChangeCause::Transaction { id: Some(id) }) = cause else {
             return None;
         };
@@ -256,7 +256,7 @@ fn judge_lock(RowChange { cause, before, after, is_locked, .. }: &RowChange) -> 
 /// A merge keeps a value and its lock, and leaves it no more of its TTL than it had at its last change. The
 /// clients find a TTL that has become shorter.
 fn judge_merge(change: &RowChange, time_before: Option<u64>, was_locked: bool) -> Option<String> {
-    let RowChange { cause, time, before, after, is_locked, .. } = change;
+    let RowChange { cause, shard_time_millis: time, before, after, is_locked, .. } = change;
     let earlier = time_before.filter(|_| *cause == ChangeCause::Merge)?;
     let had = before.expiry.map(|expiry| expiry.saturating_sub(earlier));
     let has = after.expiry.map(|expiry| expiry.saturating_sub(*time));
@@ -266,7 +266,7 @@ fn judge_merge(change: &RowChange, time_before: Option<u64>, was_locked: bool) -
     (!is_kept).then(|| format!("makes {after} at {time} ms by a merge, of {before} at {earlier} ms or later"))
 }
 
-fn judge_time(RowChange { cause, time, before, after, .. }: &RowChange, time_before: Option<u64>) -> Option<String> {
+fn judge_time(RowChange { cause, shard_time_millis: time, before, after, .. }: &RowChange, time_before: Option<u64>) -> Option<String> {
     if let Some(earlier) = time_before.filter(|earlier| earlier > time) {
         return Some(format!("goes back from the shard's time {earlier} ms to {time} ms"));
     }
@@ -302,7 +302,7 @@ mod tests {
         RowChange {
             key: "k".into(),
             epoch: Epoch::FIRST,
-            time,
+            shard_time_millis: time,
             cause,
             before,
             after,

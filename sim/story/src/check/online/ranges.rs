@@ -329,7 +329,7 @@ mod tests {
         let change = RowChange {
             key: "x".into(),
             epoch,
-            time: 0,
+            shard_time_millis: 0,
             cause: ChangeCause::Lock,
             before: row,
             after: row,

@@ -75,7 +75,7 @@ impl Known {
             }
             TraceEvent::Disk(DiskEvent::Failed(reason)) => format!("the disk failed: {reason}"),
             TraceEvent::Disk(DiskEvent::ValueLost(key)) => format!("takes the value of \"{key}\" for lost"),
-            TraceEvent::Disk(DiskEvent::Flushing(file)) => format!("a flush to {file} begins"),
+            TraceEvent::Disk(DiskEvent::FlushStarted(file)) => format!("a flush to {file} begins"),
             TraceEvent::Disk(DiskEvent::Flushed(file)) => format!("the flush to {file} ends"),
             TraceEvent::Disk(DiskEvent::CommitBypassedWal(file)) => {
                 format!("a commit flushes all rows to {file} at once")

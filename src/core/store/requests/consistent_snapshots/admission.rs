@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use super::{ConsistentSnapshots, IDLE_TIMEOUT};
+use super::{ConsistentSnapshots, SNAPSHOT_IDLE_TIMEOUT};
 use crate::{
     probe::probe,
     store::context::Context,
@@ -28,7 +28,7 @@ const SHARED_SNAPSHOT_AGE_MAX: Duration = Duration::from_secs(2);
 
 /// The delay before a coordinator retries when the store is at its limit of consistent snapshots. It is short because
 /// most scans release their shared snapshot within a few requests.
-const SLOT_RETRY_DELAY: Duration = Duration::from_millis(2);
+const SNAPSHOT_LIMIT_RETRY_DELAY: Duration = Duration::from_millis(2);
 
 /// Who a consistent snapshot is taken for, which determines its priority.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -61,13 +61,13 @@ impl ConsistentSnapshots {
             SnapshotPurpose::User if self.admin_reservation.is_some_and(|(_, until)| cx.now < until) => {
                 return Some(ConsistentSnapshotReply::RetryLater(format!(
                     "{} keeps its next pause for an administrator's cut",
-                    cx.id
+                    cx.store_id
                 )));
             }
             SnapshotPurpose::User | SnapshotPurpose::SharedByScans => {}
         }
         if self.is_paused() || cx.now < self.next_pause_allowed_at || self.pinned.contains_key(&id) {
-            return Some(ConsistentSnapshotReply::RetryLater(format!("{} has just paused for another cut", cx.id)));
+            return Some(ConsistentSnapshotReply::RetryLater(format!("{} has just paused for another cut", cx.store_id)));
         }
         self.check_view_limit(purpose, cx)
     }
@@ -84,20 +84,20 @@ impl ConsistentSnapshots {
             let old = self
                 .pinned
                 .iter()
-                .filter(|(_, snapshot)| snapshot.purpose == SnapshotPurpose::SharedByScans && is_old(snapshot.since));
+                .filter(|(_, snapshot)| snapshot.purpose == SnapshotPurpose::SharedByScans && is_old(snapshot.pinned_at));
             if let Some((&unused, _)) = old.min_by_key(|(_, snapshot)| snapshot.last_request_at) {
                 probe!(ConsistentSnapshots, "a shared cut gives its slot to the next one");
                 self.release(unused, &mut cx.out);
             }
         }
         let is_ready = !self.is_paused() && self.check_view_limit(SnapshotPurpose::SharedByScans, cx).is_none();
-        ConsistentSnapshotReply::RetryAfter(if is_ready { Duration::ZERO } else { SLOT_RETRY_DELAY })
+        ConsistentSnapshotReply::RetryAfter(if is_ready { Duration::ZERO } else { SNAPSHOT_LIMIT_RETRY_DELAY })
     }
 
     /// Checks that another view may be pinned for this purpose. Returns the rejection if the store has reached its
     /// limit of consistent snapshots.
     pub(super) fn check_view_limit(&self, purpose: SnapshotPurpose, cx: &Context) -> Option<ConsistentSnapshotReply> {
-        let without_view = self.pause.iter().filter(|pause| pause.ticket.is_some()).map(|pause| pause.purpose);
+        let without_view = self.write_pause.iter().filter(|pause| pause.ticket.is_some()).map(|pause| pause.purpose);
         let purposes = Vec::from_iter(self.pinned.values().map(|snapshot| snapshot.purpose).chain(without_view));
         let is_reserved_slot_taken = purposes.contains(&SnapshotPurpose::SharedByScans);
         if purpose == SnapshotPurpose::SharedByScans && !is_reserved_slot_taken {
@@ -107,8 +107,8 @@ impl ConsistentSnapshots {
         if purposes.len() - usize::from(is_reserved_slot_taken) < limit {
             return None;
         }
-        let reason = format!("{} has {limit} cuts already (limits.memory-max)", cx.id);
-        let remedy = format!("release one, or wait until it has been unused for {} s", IDLE_TIMEOUT.as_secs());
+        let reason = format!("{} has {limit} cuts already (limits.memory-max)", cx.store_id);
+        let remedy = format!("release one, or wait until it has been unused for {} s", SNAPSHOT_IDLE_TIMEOUT.as_secs());
         Some(ConsistentSnapshotReply::RetryLater(format!("{reason}; {remedy}")))
     }
 }

@@ -15,26 +15,26 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use matrixkv_base::{
     log,
-    wire::{Edit, Program, Step, Test, Ttl, When},
+    wire::{Edit, Program, Step, KeyCondition, Ttl, When},
 };
 use prost::Message;
 
-use self::repair::Repair;
+use self::repair::KeyspaceRepair;
 use super::shared::SharedResources;
 use crate::{
     format::{
         Cause, Error,
         call::{Call, Command},
         proto::Empty,
-        rows::{self, number_value},
+        rows::{self, encode_number_row_value},
     },
-    host::{SpacePolicy, Storage},
+    host::{DiskSpacePolicy, Storage},
 };
 
 /// The interval at which a waiting node checks whether the repair after a restore from snapshots is complete.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The timeout for asking another node to start the repair.
-const CALL_TIMEOUT: Duration = Duration::from_millis(500);
+const REPAIR_REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 /// The delay before a failed repair may be retried.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -43,12 +43,12 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// range is reserved.
 pub(crate) async fn wait_for_repair(shared: &Arc<SharedResources>) -> Result<(), Error> {
     let host = &*shared.host;
-    let restore = host.restore_number();
+    let restore = host.restore_generation();
     if restore == 0 {
         return Ok(());
     }
     let deadline = host.now() + shared.limits.request_timeout / 2;
-    while !is_done(shared.storage.get(rows::repair_status_key()).await?.as_ref(), restore) {
+    while !is_repair_done(shared.storage.get(rows::repair_status_key()).await?.as_ref(), restore) {
         if host.now() >= deadline {
             return Err(Error::unavailable("the keyspaces are being repaired after a restore from snapshots"));
         }
@@ -57,7 +57,7 @@ pub(crate) async fn wait_for_repair(shared: &Arc<SharedResources>) -> Result<(),
                 let call = Call { command: Some(Command::Repair(Empty {})), ..Call::default() };
                 // Ignore the result: the next iteration reads the repair's status row, which shows whether the repair
                 // is done.
-                let _ = host.call(node, call.encode_to_vec().into(), host.scale_timeout(CALL_TIMEOUT)).await;
+                let _ = host.call(node, call.encode_to_vec().into(), host.scale_timeout(REPAIR_REQUEST_TIMEOUT)).await;
             }
             _ => start_repair(shared),
         }
@@ -72,7 +72,7 @@ pub(crate) async fn wait_for_repair(shared: &Arc<SharedResources>) -> Result<(),
 pub(crate) fn start_repair(shared: &Arc<SharedResources>) {
     let host = &shared.host;
     let leads = host.leader_of(&rows::repair_status_key(), 0) == Some(host.cluster_and_node_id().1);
-    if !leads || host.restore_number() == 0 {
+    if !leads || host.restore_generation() == 0 {
         return;
     }
     let Some(permit) = shared.repair_permit() else { return };
@@ -87,23 +87,23 @@ pub(crate) fn start_repair(shared: &Arc<SharedResources>) {
     host.spawn("repair the etcd keyspaces", Box::pin(task));
 }
 
-fn is_done(row: Option<&Bytes>, restore: u64) -> bool {
-    row.is_some_and(|row| *row == number_value(restore))
+fn is_repair_done(row: Option<&Bytes>, restore: u64) -> bool {
+    row.is_some_and(|row| *row == encode_number_row_value(restore))
 }
 
 async fn repair_all(shared: &SharedResources) -> Result<(), Error> {
     let host = &*shared.host;
-    let restore = host.restore_number();
+    let restore = host.restore_generation();
     let mut fence =
-        RepairFence { storage: &*shared.storage, row: shared.storage.get(rows::repair_status_key()).await? };
+        RepairFence { storage: &*shared.storage, expected_status_row: shared.storage.get(rows::repair_status_key()).await? };
     // Stop if the keyspaces are already repaired for this restore. If the row has a higher restore number, stop too:
     // this node has not learned of the latest restore yet.
-    if fence.row.as_ref().is_some_and(|row| *row >= number_value(restore)) {
+    if fence.expected_status_row.as_ref().is_some_and(|row| *row >= encode_number_row_value(restore)) {
         return Ok(());
     }
-    fence.replace_status_row([number_value(0), number_value(host.random())].concat().into()).await?;
+    fence.replace_status_row([encode_number_row_value(0), encode_number_row_value(host.random())].concat().into()).await?;
     for name in shared.keyspace_names().await? {
-        match Repair::new(shared, &fence, &name).run(restore).await {
+        match KeyspaceRepair::new(shared, &fence, &name).run(restore).await {
             // Skip a corrupt keyspace. It serves no requests, and must not block the other keyspaces or `ctl restore`.
             Err(error) if error.is(Cause::Corrupt) => {
                 log::error!(keyspace = name, %error, "cannot repair a corrupt etcd keyspace")
@@ -111,20 +111,20 @@ async fn repair_all(shared: &SharedResources) -> Result<(), Error> {
             outcome => outcome?,
         }
     }
-    fence.replace_status_row(number_value(restore)).await
+    fence.replace_status_row(encode_number_row_value(restore)).await
 }
 
 /// Makes each write of a repair conditional on the [row with the repair's status](rows::repair_status_key) being
 /// unchanged, so that the writes of a superseded repair fail.
 struct RepairFence<'a> {
     storage: &'a dyn Storage,
-    row: Option<Bytes>,
+    expected_status_row: Option<Bytes>,
 }
 
 impl RepairFence<'_> {
     async fn replace_status_row(&mut self, row: Bytes) -> Result<(), Error> {
         self.write(vec![(rows::repair_status_key(), Edit::Put(row.clone()))]).await?;
-        self.row = Some(row);
+        self.expected_status_row = Some(row);
         Ok(())
     }
 
@@ -135,14 +135,14 @@ impl RepairFence<'_> {
         let program = Program {
             conditions: vec![(
                 rows::repair_status_key(),
-                self.row.clone().map_or(Test::When(When::Absent), Test::Value),
+                self.expected_status_row.clone().map_or(KeyCondition::When(When::Absent), KeyCondition::Value),
             )],
             then: writes.into_iter().map(|(key, edit)| Step::Write(key, edit, Ttl::Forever)).collect(),
             otherwise: Vec::new(),
         };
         // Allow this write to use the reserved space of a full disk. Only a compaction can free space, and compactions
         // have to wait until this keyspace repair has finished.
-        let result = self.storage.transact(program, SpacePolicy::MayUseReserve).await?;
+        let result = self.storage.transact(program, DiskSpacePolicy::MayUseReserve).await?;
         if result.conditions_held { Ok(()) } else { Err(Error::unavailable("another node has taken over the repair")) }
     }
 }

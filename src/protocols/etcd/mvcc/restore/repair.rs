@@ -18,40 +18,40 @@ use crate::{
     format::{
         Error,
         proto::{Event, KeyValue},
-        rows::{Head, LogRow, RowKeys, current_value, lease_value},
+        rows::{Head, LogRow, RowKeys, encode_key_row_value, encode_lease_row_value},
     },
     host::Scan,
     mvcc::{LogBatch, SharedResources},
 };
 
 /// The number of rows that are read in one batch. A transaction writes at most twice as many.
-const BATCH_ROWS: usize = 128;
+const ROWS_PER_BATCH: usize = 128;
 /// The TTL, in seconds, of a lease that has keys but whose row was lost. It gives the holder time to reconnect.
 const LOST_LEASE_TTL: i64 = 60;
 
 /// The repair of one keyspace after a restore from volume snapshots.
-pub(super) struct Repair<'a> {
-    shared: &'a SharedResources,
-    fence: &'a RepairFence<'a>,
-    name: &'a str,
-    rows: RowKeys,
+pub(super) struct KeyspaceRepair<'a> {
+    shared_resources: &'a SharedResources,
+    repair_fence: &'a RepairFence<'a>,
+    keyspace_name: &'a str,
+    row_keys: RowKeys,
     /// The highest revision seen in any row so far.
     highest_seen_revision: i64,
     /// The latest event of each key that has not been compared with its per-key row yet, by row key.
     events: BTreeMap<Bytes, Event>,
-    event_bytes: usize,
+    pending_event_bytes: usize,
 }
 
-impl<'a> Repair<'a> {
-    pub fn new(shared: &'a SharedResources, fence: &'a RepairFence<'a>, name: &'a str) -> Repair<'a> {
-        Repair {
-            shared,
-            fence,
-            name,
-            rows: RowKeys::for_keyspace(name),
+impl<'a> KeyspaceRepair<'a> {
+    pub fn new(shared: &'a SharedResources, fence: &'a RepairFence<'a>, name: &'a str) -> KeyspaceRepair<'a> {
+        KeyspaceRepair {
+            shared_resources: shared,
+            repair_fence: fence,
+            keyspace_name: name,
+            row_keys: RowKeys::for_keyspace(name),
             highest_seen_revision: 0,
             events: BTreeMap::new(),
-            event_bytes: 0,
+            pending_event_bytes: 0,
         }
     }
 
@@ -59,7 +59,7 @@ impl<'a> Repair<'a> {
     /// malformed head (metadata row) is a permanent error. Other malformed rows are skipped, because otherwise the
     /// revision would never be raised.
     pub async fn run(mut self, restore: u64) -> Result<(), Error> {
-        let head = Head::decode_row(self.shared.storage.get(self.rows.head()).await?.as_ref())?;
+        let head = Head::decode_row(self.shared_resources.storage.get(self.row_keys.head_row_key()).await?.as_ref())?;
         // Skip a keyspace that is already repaired. Also skip one that an admin tool has closed for a restore, an
         // import or a deletion, because that tool will replace all of its rows.
         if head.is_closed || head.generation == restore {
@@ -69,12 +69,12 @@ impl<'a> Repair<'a> {
         // with a key's row may be older than the snapshot that recorded the applied revision.
         let trimmed = self.last_trimmed_revision(&head).await?;
         self.replay_after(trimmed).await?;
-        self.attach_keys().await?;
+        self.reattach_keys_to_leases().await?;
         let head = Head { revision: head.revision.max(self.highest_seen_revision), ..head };
         // Do not raise the revision of a keyspace that was never written, because it would then count as used. If `ctl
         // etcd give` has assigned the default keyspace to this keyspace's user, that user would lose access to the
         // default keyspace.
-        if head.is_unused() {
+        if head.is_open_and_never_written() {
             return Ok(());
         }
         let (raised, _) = head.with_bumped_revision(0);
@@ -84,11 +84,11 @@ impl<'a> Repair<'a> {
         // is not contiguous with the older log rows, and this gap keeps a later repair from replaying their events.
         let row = LogRow { after: revision - 1, last: revision, ..LogRow::default() };
         let writes = vec![
-            (self.rows.log(revision), Edit::Put(row.encode_to_vec().into())),
-            (self.rows.head(), Edit::Put(raised.encode_to_vec().into())),
+            (self.row_keys.log_row_key(revision), Edit::Put(row.encode_to_vec().into())),
+            (self.row_keys.head_row_key(), Edit::Put(raised.encode_to_vec().into())),
         ];
-        self.fence.write(writes).await?;
-        log::info!(keyspace = self.name, revision, "repaired an etcd keyspace after the restore");
+        self.repair_fence.write(writes).await?;
+        log::info!(keyspace = self.keyspace_name, revision, "repaired an etcd keyspace after the restore");
         Ok(())
     }
 
@@ -97,8 +97,8 @@ impl<'a> Repair<'a> {
     /// them would resurrect keys that were deleted within the gap. Other gaps do not count. They contain only writes
     /// made after the oldest snapshot, so the events before them are still needed.
     async fn last_trimmed_revision(&self, head: &Head) -> Result<i64, Error> {
-        let storage = &self.shared.storage;
-        let mut rest = Some(self.log_after(0));
+        let storage = &self.shared_resources.storage;
+        let mut rest = Some(self.log_key_range_after(0));
         let mut trimmed = 0;
         let mut end = 0;
         while let Some(page) = self.next_page(&mut rest).await? {
@@ -108,12 +108,12 @@ impl<'a> Repair<'a> {
                     // at or below the compacted revision. It also did if the missing row would be in the same shard as
                     // this row: that shard received the earlier row before this one, so only a compaction can have
                     // removed it.
-                    let neighbours = [row.after, row.last].map(|revision| (self.rows.log(revision), Edit::Remove));
+                    let neighbours = [row.after, row.last].map(|revision| (self.row_keys.log_row_key(revision), Edit::Remove));
                     if row.after <= head.compacted || storage.group_by_shard(&neighbours).len() == 1 {
                         trimmed = row.after;
                     }
                 }
-                if row.last <= head.compacted && !self.has_all_parts(&row).await? {
+                if row.last <= head.compacted && !self.has_all_staged_parts(&row).await? {
                     trimmed = row.last;
                 }
                 end = row.last;
@@ -122,14 +122,14 @@ impl<'a> Repair<'a> {
         Ok(trimmed)
     }
 
-    async fn has_all_parts(&self, row: &LogRow) -> Result<bool, Error> {
-        let key = |number| self.rows.staged_part_key(row.after, row.commits, number).into();
+    async fn has_all_staged_parts(&self, row: &LogRow) -> Result<bool, Error> {
+        let key = |number| self.row_keys.staged_part_key(row.after, row.commits, number).into();
         let parts = row.parts.len();
-        Ok(parts == 0 || self.shared.storage.count(KeyRange { start: key(0), end: key(parts) }).await? == parts as u64)
+        Ok(parts == 0 || self.shared_resources.storage.count(KeyRange { start: key(0), end: key(parts) }).await? == parts as u64)
     }
 
     async fn replay_after(&mut self, revision: i64) -> Result<(), Error> {
-        let mut rest = Some(self.log_after(revision));
+        let mut rest = Some(self.log_key_range_after(revision));
         while let Some(page) = self.next_page(&mut rest).await? {
             for (_, row) in page {
                 let Ok(batch) = LogBatch::decode(row) else { continue };
@@ -137,27 +137,27 @@ impl<'a> Repair<'a> {
                 self.highest_seen_revision = self.highest_seen_revision.max(row.last);
                 // Skip a large commit that has lost one of its part rows, because replaying the rest would apply half a
                 // transaction.
-                if !self.has_all_parts(row).await? {
+                if !self.has_all_staged_parts(row).await? {
                     continue;
                 }
                 for number in 0..row.parts.len() {
                     let part =
-                        self.shared.storage.get(self.rows.staged_part_key(row.after, row.commits, number)).await?;
+                        self.shared_resources.storage.get(self.row_keys.staged_part_key(row.after, row.commits, number)).await?;
                     if let Some(Ok(part)) = part.map(LogBatch::decode) {
-                        self.add(&part.row.events).await?;
+                        self.buffer_events(&part.row.events).await?;
                     }
                 }
-                self.add(&row.events).await?;
+                self.buffer_events(&row.events).await?;
             }
         }
         self.flush().await
     }
 
-    async fn add(&mut self, events: &[Event]) -> Result<(), Error> {
+    async fn buffer_events(&mut self, events: &[Event]) -> Result<(), Error> {
         for event in events {
-            self.event_bytes += event.encoded_len();
-            self.events.insert(self.rows.current_value_key(&event.key_value().key), event.clone());
-            if self.events.len() >= BATCH_ROWS || self.event_bytes >= self.shared.limits.part_bytes {
+            self.pending_event_bytes += event.encoded_len();
+            self.events.insert(self.row_keys.current_value_key(&event.key_value().key), event.clone());
+            if self.events.len() >= ROWS_PER_BATCH || self.pending_event_bytes >= self.shared_resources.limits.row_and_page_bytes_max {
                 self.flush().await?;
             }
         }
@@ -167,28 +167,28 @@ impl<'a> Repair<'a> {
     /// Applies the buffered events to the per-key rows, except where a row is already newer.
     async fn flush(&mut self) -> Result<(), Error> {
         let events = mem::take(&mut self.events);
-        self.event_bytes = 0;
-        let found = try_join_all(events.keys().map(|key| self.shared.storage.get(key.clone()))).await?;
+        self.pending_event_bytes = 0;
+        let found = try_join_all(events.keys().map(|key| self.shared_resources.storage.get(key.clone()))).await?;
         let mut writes = Vec::new();
         for ((key, event), row) in events.into_iter().zip(found) {
             let old = row.clone().and_then(|row| KeyValue::decode(row).ok()).unwrap_or_default();
-            let new_row = event.new_contents().map(current_value);
+            let new_row = event.new_contents().map(encode_key_row_value);
             if old.mod_revision > event.key_value().mod_revision || new_row == row {
                 continue;
             }
             if old.lease != 0 {
-                writes.push((self.rows.attachment(old.lease, &event.key_value().key), Edit::Remove));
+                writes.push((self.row_keys.lease_attachment_key(old.lease, &event.key_value().key), Edit::Remove));
             }
             writes.push((key, new_row.map_or(Edit::Remove, Edit::Put)));
         }
-        self.fence.write(writes).await
+        self.repair_fence.write(writes).await
     }
 
     /// For each key with a lease, recreates the lease's row and the row that attaches the key to it, if they are
     /// missing. Without either of them, the key would never expire. A stale attachment is harmless, because the key's
     /// own row is authoritative.
-    async fn attach_keys(&mut self) -> Result<(), Error> {
-        let prefix = self.rows.current_value_key(&[]);
+    async fn reattach_keys_to_leases(&mut self) -> Result<(), Error> {
+        let prefix = self.row_keys.current_value_key(&[]);
         let mut rest = Some(KeyRange::of_prefix(&prefix));
         while let Some(page) = self.next_page(&mut rest).await? {
             let mut needed = BTreeSet::new();
@@ -196,27 +196,27 @@ impl<'a> Repair<'a> {
                 let Ok(KeyValue { mod_revision, lease, .. }) = KeyValue::decode(row) else { continue };
                 self.highest_seen_revision = self.highest_seen_revision.max(mod_revision);
                 if lease != 0 {
-                    needed.insert((self.rows.attachment(lease, &key[prefix.len()..]), Bytes::new()));
-                    needed.insert((self.rows.lease(lease), lease_value(lease, LOST_LEASE_TTL)));
+                    needed.insert((self.row_keys.lease_attachment_key(lease, &key[prefix.len()..]), Bytes::new()));
+                    needed.insert((self.row_keys.lease_key(lease), encode_lease_row_value(lease, LOST_LEASE_TTL)));
                 }
             }
-            let found = try_join_all(needed.iter().map(|(key, _)| self.shared.storage.get(key.clone()))).await?;
+            let found = try_join_all(needed.iter().map(|(key, _)| self.shared_resources.storage.get(key.clone()))).await?;
             let missing = needed.into_iter().zip(found).filter(|(_, row)| row.is_none());
             let writes = missing.map(|((key, value), _)| (key, Edit::Put(value))).collect();
-            self.fence.write(writes).await?;
+            self.repair_fence.write(writes).await?;
         }
         Ok(())
     }
 
-    fn log_after(&self, revision: i64) -> KeyRange {
-        KeyRange { start: self.rows.log(revision + 1).into(), end: self.rows.head().into() }
+    fn log_key_range_after(&self, revision: i64) -> KeyRange {
+        KeyRange { start: self.row_keys.log_row_key(revision + 1).into(), end: self.row_keys.head_row_key().into() }
     }
 
     /// Reads the next page of the range `rest`, and advances `rest` past it. Returns `None` at the end.
     async fn next_page(&self, rest: &mut Option<KeyRange>) -> Result<Option<Vec<(Bytes, Bytes)>>, Error> {
         let Some(range) = rest.take() else { return Ok(None) };
-        let SharedResources { storage, limits, .. } = self.shared;
-        let (rows, next) = storage.scan(Scan::values(range.clone(), BATCH_ROWS, limits.part_bytes)).await?;
+        let SharedResources { storage, limits, .. } = self.shared_resources;
+        let (rows, next) = storage.scan(Scan::with_values(range.clone(), ROWS_PER_BATCH, limits.row_and_page_bytes_max)).await?;
         *rest = next.map(|start| KeyRange { start: start.into(), end: range.end });
         Ok(Some(rows))
     }

@@ -178,9 +178,9 @@ async fn leave_behind(world: &World, marks: &Marks, node: usize, rng: &mut Rng) 
 async fn split_or_merge(world: &World, rng: &mut Rng) {
     let key = draw_boundary(rng);
     if world.model().shards.iter().any(|shard| shard.range.start == key.as_bytes()) {
-        world.record().count("merges between snapshots of volumes", merge(world, rng.id(), &key).await.into());
+        world.record().count("merges between snapshots of volumes", merge(world, rng.nonzero_id(), &key).await.into());
     } else {
-        world.record().count("splits between snapshots of volumes", split(world, rng.id(), &key).await.into());
+        world.record().count("splits between snapshots of volumes", split(world, rng.nonzero_id(), &key).await.into());
     }
 }
 
