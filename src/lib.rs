@@ -12,7 +12,7 @@ pub mod cli;
 #[doc(inline)]
 pub use {matrixkv_base::config, matrixkv_client as client, matrixkv_env as env};
 
-/// Another path to the low-level HTTP client.
+/// Re-exports the low-level HTTP client as `http::client`.
 pub mod http {
     pub use matrixkv_client::http as client;
 }

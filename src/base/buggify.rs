@@ -26,7 +26,7 @@ use crate::probe::Subsystem;
 /// | no further argument | The task is delayed. |
 /// | `variable` | The task is delayed. The variable is boxed meanwhile, so that the task's future does not grow. |
 /// | `return error` | The enclosing function returns `error`. |
-/// | `\|pause\| return error` | The function returns. The expression can await a [`Pause`], and then make the call. |
+/// | `\|pause\| return error` | The function returns. The expression can await a [`InjectedDelay`], and then make the call. |
 ///
 /// The last two forms accept a condition before the `return`.
 #[macro_export]

@@ -6,7 +6,7 @@
 //! its own thread, and are only kept after [`listen`]. In production a probe costs a single load, and its condition is
 //! not evaluated.
 //!
-//! A probe is identified by its description and its [`Area`]. No seed depends on the file or line, so moving code does
+//! A probe is identified by its description and its [`Subsystem`]. No seed depends on the file or line, so moving code does
 //! not change trace hashes.
 //!
 //! The probes for HTTP routes and Redis commands are generated from the tables and enums that dispatch requests
@@ -22,7 +22,7 @@ use std::{
 #[doc(hidden)]
 pub use inventory::submit;
 
-/// Declares a probe, which is a situation that some simulator seed must reach, in an [`Area`]:
+/// Declares a probe, which is a situation that some simulator seed must reach, in an [`Subsystem`]:
 /// `probe!(Reads, "a read waits")`, or with a condition, `probe!(Reads, has_timed_out, "a read waits")`.
 #[macro_export]
 macro_rules! declare_probe {

@@ -33,7 +33,7 @@ pub struct KeyState {
 /// A report of the rows that a store saw when it acted on them. The simulator checks it against its model.
 #[derive(Clone, Debug)]
 pub enum ReadTrace {
-    /// A read of the range found exactly these rows.
+    /// A read of the given key range, at the given position in the shard's log, found exactly these rows.
     Read(ReadPosition, KeyRange, Vec<(Bytes, KeyState)>),
     /// While scanning its shard after an election, a leader found a TTL or a lock at this key. A
     /// [`ReadTrace::TtlScanStep`] follows.
@@ -47,7 +47,8 @@ pub enum ReadTrace {
         term: u64,
         /// The range that remained to be scanned before this step.
         remaining: KeyRange,
-        /// Whether the leader considers the scan complete, with all TTLs and locks found.
+        /// Whether the leader considers its scan of the shard's rows complete, meaning that it has found all keys with
+        /// a TTL or a lock.
         is_done: bool,
     },
     /// The store deletes the rows that it has kept from a former replica in this range, because a shard serves these

@@ -54,7 +54,8 @@ macro_rules! tagged_fields {
 /// A struct that can gain tagged fields without breaking its encoding. Implement it with
 /// [`tagged_fields!`](crate::tagged_fields).
 pub trait Tagged: Sized {
-    /// Returns a value in which every tagged field is missing, and every other field has its default.
+    /// Returns the value from which decoding starts. Each tagged field has the value that applies when its tag is
+    /// absent, and every other field has its default.
     fn blank() -> Self;
 
     /// Encodes the tagged fields that are set, and omits those that have their default.

@@ -36,11 +36,12 @@ pub async fn address_warning(config: &Config) -> Option<String> {
         return None;
     }
     let found = join_all(peers.iter().map(|peer| resolve(peer))).await;
-    // Warn if this node is a plain store although it runs on the machine of a listed peer. Skip the check if the node's
-    // own name did not resolve in time, since its machine is then unknown.
+    // Warn if this node is not a Prophet member although it runs on the machine of one of the configured peers. Skip
+    // the check if the node's own host name did not resolve in time, since its machine is then unknown.
     if is_store && !own.is_empty() {
-        // Compare peers with all of this machine's addresses only if the node's own name is loopback. A node with a
-        // distinct address may be a deliberate second node on the machine of a Prophet member.
+        // A peer is on this machine if it resolves to an address of this node's own name. If that name resolves only to
+        // loopback, any other address of this machine counts too. It does not count otherwise, because a node with its
+        // own distinct address may be a deliberate second node on the machine of a Prophet member.
         let is_local = |ip: &IpAddr| !ip.is_loopback() && std::net::UdpSocket::bind((*ip, 0)).is_ok();
         let is_own = |ip: &IpAddr| own.contains(ip) || own.iter().all(IpAddr::is_loopback) && is_local(ip);
         if let Some((peer, _)) = peers.iter().zip(&found).find(|(_, ips)| ips.iter().any(is_own)) {
@@ -52,8 +53,9 @@ pub async fn address_warning(config: &Config) -> Option<String> {
             ));
         }
     }
-    // A peer's name may not resolve yet. Such a peer counts as remote only if this node binds 127.0.1.1, which Debian
-    // assigns to the machine's own host name.
+    // A peer's name may not resolve yet, in which case it has no IP addresses. Treat such a peer as being on another
+    // machine only if this node binds 127.0.1.1, the loopback address that Debian assigns to the machine's own host
+    // name.
     let is_distant =
         |ips: &Vec<IpAddr>| if ips.is_empty() { bound.contains(&DEBIAN_HOSTNAME_IP.into()) } else { !is_loopback(ips) };
     (is_loopback(&bound) && found.iter().any(is_distant)).then(|| {

@@ -121,8 +121,8 @@ pub(super) struct QueuedPartHandle<'a> {
 }
 
 impl BatchQueue {
-    /// Queues `part`. If the returned flag is `true`, the caller must spawn a task that [takes](Self::take) and sends
-    /// it.
+    /// Queues `part`, a single request, to be sent in a batch. If the returned flag is `true`, no sender task is
+    /// pending, and the caller must spawn one that [takes](Self::take) the queued requests and sends them.
     pub fn push(&self, part: BatchPart, timeout: Duration) -> (QueuedPartHandle<'_>, bool) {
         let (caller, outcome) = oneshot::channel();
         let mut state = self.state();

@@ -193,7 +193,7 @@ impl<E: Env> Client<E> {
     }
 
     /// Returns up to `rows_max` rows of a range or prefix, in descending key order. To get the next page, use
-    /// [`Page::next`] as the end of `keys`. Each page is read at a single point in time.
+    /// [`Page::next_page_start`] as the end of `keys`. Each page is read at a single point in time.
     ///
     /// ```no_run
     /// # mod matrixkv { pub use {matrixkv_client as client, matrixkv_env as env}; }
@@ -240,8 +240,8 @@ impl<E: Env> Client<E> {
         self.retrying(|| self.read_once(request)).await
     }
 
-    /// Makes one read attempt. If the connection breaks before the timeout, the read is repeated once, since there may
-    /// be no other node to fail over to.
+    /// Sends a read without the client's usual retries. The one exception is a connection that breaks before the
+    /// timeout: the read is then repeated once, since there may be no other node to fail over to.
     async fn read_once(&self, request: Request<'_>) -> Result<Answer, Failure> {
         let deadline = self.nodes.env.now() + self.nodes.timeout;
         let response = match self.nodes.send(request).await {

@@ -32,7 +32,8 @@ impl LeaderCache {
         if let Some((range, leader)) = hint.remote_leader {
             return self.insert(range, leader);
         }
-        // The responding node leads the key itself, or knows no leader. Drop any entry that points to another node.
+        // The hint names no remote leader, so the responding node either leads the key's shard itself or knows no
+        // leader. Drop the cached leader of the key if it is another node.
         if let Some((range, _)) = self.entry_containing(key).filter(|(_, leader)| *leader != hint.node) {
             let start = range.start.clone();
             self.0.remove(&start);

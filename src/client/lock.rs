@@ -96,8 +96,8 @@ impl Lock {
     /// TTL.
     pub async fn unlock(self) -> Result<bool, Failure> {
         let (released, result) = oneshot::channel();
-        // Sending fails only if the renewal task's runtime has shut down. `result` then fails too, and reports the
-        // error.
+        // Ask the lock's renewal task to release the lock. Ignore a send error: it means that the task's runtime has
+        // shut down, and awaiting `result` below reports that.
         let _ = self.release.send(released);
         result.await.unwrap_or_else(|_| Err(runtime_shut_down_error()))
     }

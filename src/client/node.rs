@@ -69,7 +69,7 @@ struct NodeClientState {
     /// The time from which the node counts as unresponsive, so that requests prefer other nodes. Any response clears
     /// it.
     unresponsive_from: Option<Instant>,
-    /// The time of the node's last response, if that response said that it is unavailable.
+    /// When the node last responded, if that response reported the node as unavailable. Otherwise `None`.
     unavailable_at: Option<Instant>,
     /// The earliest time for the next readiness check.
     next_readiness_check: Instant,
@@ -86,8 +86,8 @@ pub(super) enum NodePriority {
     /// The node reported at this time that it is unavailable. The oldest report sorts first, so such nodes are tried in
     /// rotation.
     Unavailable(Instant),
-    /// The node has been unresponsive since this time. The node that stopped responding most recently sorts first,
-    /// because it may only be waiting for an election.
+    /// The node has been unresponsive since this time. Among unresponsive nodes, the one that stopped responding most
+    /// recently is tried first, because it may only be waiting for an election.
     Unresponsive(Reverse<Instant>),
 }
 
@@ -294,7 +294,7 @@ impl NodeClient {
         host_of(&self.address)
     }
 
-    /// Records that the node rejected or ended a watch stream, which lowers its rank.
+    /// Records that the node rejected or ended a watch stream, so that the client prefers other nodes.
     pub fn record_unavailable(&self, now: Instant) {
         self.state().unavailable_at = Some(now);
     }

@@ -108,8 +108,9 @@ impl NodePool {
         let now = self.env.now();
         let last_response_as_leader =
             |node: &NodeClient| node.reported_name().filter(|(name, _)| *name == leader).map(|(_, at)| at);
-        // A node that has not responded recently may be paused and no longer the leader. A write sent to it would have
-        // an unknown outcome, although any other node could serve it.
+        // Send a request directly to the cached leader only if that node has responded recently. Otherwise it may be
+        // paused and no longer the leader, and a write sent to it would have an unknown outcome, although any other
+        // node could have served it.
         let is_fresh =
             |node: &NodeClient| last_response_as_leader(node).is_some_and(|at| now.since(at) < UNRESPONSIVE_AFTER);
         let index = nodes.iter().position(|node| is_fresh(node) && node.rank(now) == NodePriority::Serving);

@@ -18,7 +18,7 @@ use super::{Client, Failure, Keys};
 /// Number of rows requested per page.
 const SCAN_PAGE_ROWS: Threshold<usize> = threshold!("client-page-rows", 1000);
 /// Number of rows in the first page of a reverse scan, whose caller usually wants only the newest few. Each later page
-/// is four times as large, up to [`PAGE_ROWS`].
+/// is four times as large, up to [`SCAN_PAGE_ROWS`].
 const REVERSE_FIRST_PAGE_ROWS: usize = 16;
 
 /// A stream of the keys and values in a range, in scan order. Each page is read at a single point in time, but the next

@@ -77,9 +77,10 @@ impl SessionPool {
     /// Leases a session for one write, with a sequence number of `at_least` or higher.
     pub fn lease(&self, unix_time: Duration, at_least: u64) -> SessionLease<'_> {
         let mut state = self.state();
-        // Derive sequence numbers from the clock. A shard cannot tell a new session from an expired one, so it rejects
-        // numbers that expired sessions have reached, and clock-based numbers stay above those. If this machine's clock
-        // is behind, one write is rejected, and the rejection tells the client how much to add.
+        // Derive sequence numbers from the wall clock. A shard cannot tell a new session from one that has expired, so
+        // it rejects any number that an expired session has already reached. Numbers based on the clock stay above
+        // those. If this machine's clock is behind, one write is rejected, and the rejection tells the client how much
+        // to add to its clock.
         let micros = unix_time.as_micros() as u64;
         state.clock_offset_micros = state.clock_offset_micros.max(at_least.saturating_sub(micros));
         state.last_sequence_number = micros.saturating_add(state.clock_offset_micros).max(state.last_sequence_number.saturating_add(1));

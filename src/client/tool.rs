@@ -103,8 +103,8 @@ impl ToolClient {
         parse_json_response(&self.send_read_with_retries(Request::get(path)).await.map_err(ResponseError::new)?)
     }
 
-    /// Sends a single-key write in a session, and retries it until it succeeds or fails permanently. The response
-    /// accounts for all attempts.
+    /// Sends a single-key write in a client session, which deduplicates retries, and retries it until it succeeds or
+    /// fails permanently. The result describes the outcome of all attempts together, not just that of the last one.
     pub async fn write(&self, request: Request<'_>) -> Result<Answer, Failure> {
         buggify!(Backups, "tool-write-late");
         let attempts = Mutex::new(Attempts::default());

@@ -51,8 +51,8 @@ impl<E: Env> Transaction<'_, E> {
         }
         let found = self.client.get(key).await?;
         let mut read_write_set = lock(&self.read_write_set);
-        // If two gets of a key race, the commit validates only the first recorded version, so both must return that
-        // value.
+        // Keep the value that a concurrent get of the same key may have recorded first, and return that one. The commit
+        // validates only the recorded version, so all gets of the key must return its value.
         read_write_set.reads.entry(key.to_vec()).or_insert(found);
         Ok(read_write_set.cached_value(key).flatten())
     }

@@ -84,7 +84,9 @@ impl Goal {
 
 /// Returns whether the shards fail to cover the whole key space.
 fn has_key_space_gap(known: &Shards) -> bool {
-    // Without a gap, each shard's end is another shard's start. The empty key is both the first start and the last end.
+    // If the shards cover the whole key space, each shard's end key is another shard's start key, so the sorted start
+    // keys equal the sorted end keys. This also holds for the first start key and the last end key, which are both
+    // empty.
     let ranges = known.all().iter().map(|shard| (shard.range.start_key(), shard.range.end_key()));
     let (mut starts, mut ends): (Vec<_>, Vec<_>) = ranges.unzip();
     starts.sort();

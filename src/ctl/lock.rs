@@ -79,8 +79,9 @@ pub(super) async fn lock(env: &Platform, client: &Client<Platform>, options: Loc
         released = within(env, if was_held { options.ttl } else { grace }, lock.unlock()) => released,
         Some(_) = signals.next() => None,
     };
-    // If the lock's key is gone this soon after the command exited, its TTL cannot have expired yet. So another client
-    // deleted it, possibly while the command was running.
+    // Detect whether another client deleted the lock's key, possibly while the command was running. That is the case if
+    // the unlock finds the key gone within `grace` of the command's exit, because its TTL cannot have expired that
+    // soon.
     let was_taken_away = released == Some(Ok(false)) && env.now().since(ended) < grace;
     if !was_held || was_taken_away {
         print_to_stderr(format!("the lock {} was lost while the command ran", printable(&options.name)));

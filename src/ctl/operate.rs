@@ -363,8 +363,8 @@ impl AdminClient<'_> {
                 let goal = Goal::StoreInState { store: store.clone(), state: StoreState::Draining };
                 self.is_reached(&goal).await
             }
-            // Count these goals as in progress. Prophet runs an operator for each of them, and the caller checks the
-            // state of that operator itself.
+            // Always report these goals as still in progress. Prophet runs an operator for each of them, and the caller
+            // checks separately whether that operator is still running.
             Goal::IsLeader { .. } | Goal::HasVoter { .. } | Goal::HasNoReplica { .. } => true,
             Goal::SplitAt { .. }
             | Goal::MergedAt { .. }
@@ -374,8 +374,8 @@ impl AdminClient<'_> {
         }
     }
 
-    /// Prints Prophet's explanation of why the goal is not reached. For a store that is being drained, the first
-    /// remaining shard stands in for all.
+    /// Prints Prophet's explanation of why the cluster has not reached `goal`, the state that the command should bring
+    /// about. For a store that is being drained, only the first shard that remains on it is explained.
     async fn explain_unmet_goal(&self, goal: &Goal) {
         let shard = match goal {
             Goal::StoreEmpty { store } => self.shards_on(store).await.ok().and_then(|shards| shards.first().copied()),

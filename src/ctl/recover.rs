@@ -246,7 +246,7 @@ fn print_unresponsive(name: &str) {
     print_line!("{} does not answer either: start it first, or give it up as well", json(name));
 }
 
-/// Returns the shards whose outcome may still improve as a replica catches up.
+/// Returns the shards whose predicted recovery outcome is not final, because a surviving replica may still catch up.
 fn shards_with_provisional_outcome(preview: &Recovery) -> impl Iterator<Item = &Outlook> {
     preview.shards.iter().filter(|shard| !shard.is_final)
 }
@@ -304,8 +304,9 @@ fn print_quarantined_files(preview: &Recovery, impact: &RecoveryImpact) {
     impact.recovered_ranges.iter().for_each(|keys| {
         print_line!("  they may have the only copy of acknowledged writes to the keys {}", describe_range(keys));
     });
-    // Suggest `take-back` only if Prophet has lost its quorum. Otherwise a node that quarantined its files has already
-    // registered a new store, after which the old store's files cannot be put back.
+    // Suggest `take-back`, which puts quarantined files back into use, only if Prophet has lost its quorum. While
+    // Prophet is available, a node that quarantines its files registers as a new store, and the files of its old store
+    // can then no longer be used.
     if !preview.prophet_keeps_majority {
         print_line!(
             "  if they are whole, `matrixkv take-back` on a stopped node loses no write; not after this recovery"

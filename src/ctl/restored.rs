@@ -50,8 +50,8 @@ impl AdminClient<'_> {
     async fn await_restore_plan(&self, without: Vec<String>, accept_loss: bool) -> Result<Restored> {
         let deadline = self.env.now() + self.timeout;
         let mut restore: Restored = self.get("/restored").await?;
-        // Do not send the confirmation again if the restore is already decided, so that a script can safely rerun the
-        // command.
+        // Do not send the administrator's confirmation of the restore again if the nodes have already agreed on a
+        // restore plan, so that a script can safely rerun the command.
         let is_given_up = |name: &String| {
             restore.given_up.iter().any(|store| store.name == *name || store.store_id.to_string() == *name)
         };

@@ -211,7 +211,8 @@ impl<'a> RowParser<'a> {
             if self.layout.is_none() && !first_line.trim().is_empty() {
                 self.layout = Some(self.detect_layout(first_line, rest)?);
             }
-            // In a file with a single row, a CR may be part of the value.
+            // If the file has only a single row, a carriage return in it may be part of the value rather than a line
+            // ending.
             let is_one_row = rest.len() == chunk.len() && !rest[first_line.len()..].contains(['\t', '\r']);
             let is_data = matches!(self.layout, Some(DelimitedFormat::Tsv)) && (!has_cr_ends || is_one_row);
             let (line, others) = rest.split_at(if is_data { rest.len() } else { first_line.len() });
@@ -261,8 +262,9 @@ impl<'a> RowParser<'a> {
         let line = line.strip_suffix('\r').unwrap_or(line);
         let row = self.reader.row(line);
         self.has_escaped_rows |= self.reader.is_escaped;
-        // Only `ctl scan` writes this exact header, and it ends the block of rows with a closing line. Other tools
-        // write a longer header and no such line.
+        // Track whether a block of rows still lacks its closing line, which would mean that the file is truncated. Only
+        // `ctl scan` writes this exact header, and it always ends the block with a closing line. Other tools write a
+        // longer header and no closing line.
         if line == FILE_HEADER_LINE {
             self.open_escape_block_line.get_or_insert(self.row_line);
         } else if !self.reader.is_escaped {

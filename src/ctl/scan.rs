@@ -189,8 +189,8 @@ impl ScanPager {
         self.read(client, limit).await
     }
 
-    /// Runs `print`, which blocks while the consumer of the output is slow, and keeps the consistent snapshot alive in
-    /// the meantime.
+    /// Calls the closure `print`, which may block on a slow consumer of the output. While it blocks, keeps the scan's
+    /// consistent snapshot from expiring.
     async fn print(
         &self,
         client: &Client<Platform>,

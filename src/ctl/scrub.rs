@@ -85,8 +85,9 @@ fn all_stores_done(verified: &Verified) -> bool {
     verified.stores.iter().all(|store| store.state == ScrubState::Done)
 }
 
-/// Merges the `earlier` comparison into `later`. A shard stays undecided only if both left it so, and differs if either
-/// found a difference.
+/// Merges the result of an `earlier` comparison of replicas into `later`. A shard stays undecided only if neither
+/// comparison could decide whether its replicas are equal. It counts as different if either comparison found a
+/// difference.
 fn merge_comparisons(later: &mut Compared, earlier: &Compared) {
     let shards = later.equal + later.different.len() + later.undecided.len();
     later.undecided.retain(|shard| earlier.undecided.contains(shard));

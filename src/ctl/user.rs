@@ -223,8 +223,9 @@ async fn add(env: &Platform, nodes: &[String], user: User) -> CommandStatus {
         warn_of_empty_keyspace(env, nodes, &name, keyspace.as_deref()).await;
     }
     let before = find_user(env, nodes, &name).await;
-    // Send `prefixes_apply` although it is the default. A node of an older build then rejects the unknown field,
-    // instead of granting the whole etcd keyspace.
+    // Send `prefixes_apply`, which limits the user's etcd access to its prefixes, even though it is the default. A node
+    // of an older build does not know the field and rejects the request. Without the field, that node would give the
+    // user the whole etcd keyspace.
     let prefixes_apply = user.prefixes_apply.then_some(true);
     let put = |token_hash| Change::Put { name, token_hash, role, read, write, keyspace, prefixes_apply, backup };
     let exit_status = issue_token(env, nodes, &user.name, put).await;
@@ -326,8 +327,8 @@ async fn warn_of_empty_keyspace(env: &Platform, nodes: &[String], name: &str, sh
     let names = Vec::from_iter(keyspaces.iter().map(|keyspace| printable(&keyspace.name))).join(", ");
     match shared {
         Some(shared) if shared == name => {}
-        // The name given with `--keyspace` matches no keyspace in use. It may still be right, because that user may own
-        // the keyspace that is listed as `default`.
+        // The user name given with `--keyspace` matches no keyspace in use. It may still be correct, because that user
+        // may own the default keyspace, which is listed as `default` and not under the user's name.
         Some(shared) if keyspaces.iter().any(|keyspace| keyspace.name == Keyspace::DEFAULT) => eprintln!(
             "matrixkv: warning: unless {shared:?} has got the keyspace default, it names none of those in use: {names}"
         ),

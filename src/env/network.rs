@@ -64,11 +64,12 @@ pub struct SharedIdentity {
     identity: Arc<Mutex<Identity>>,
     /// The number of the last durable write batch, for each engine file in the data directory.
     durable_batch_counters: Vec<Arc<AtomicU64>>,
-    /// The range of recent write batches that this node leaves out of the count of durable batches which it announces
-    /// in each outgoing envelope, see [`Self::hide_last_batch_from_peers`]. As long as the real count equals the range's `end`,
-    /// envelopes announce its `start` instead.
+    /// Recent write batches that this node does not announce to its peers yet, see
+    /// [`Self::withhold_last_batch_from_peers`]. Each outgoing envelope carries the node's count of durable batches. While
+    /// the real count equals this range's `end`, envelopes carry its `start` instead.
     unannounced_write_batches: Arc<Mutex<std::ops::Range<u64>>>,
-    /// Whether this node sends a hello that builds below [`matrixkv_base::types::ClusterVersion::OLDEST`] reject.
+    /// Whether this node locks out old builds. If so, it sends a handshake message that every build older than
+    /// [`matrixkv_base::types::ClusterVersion::OLDEST`] rejects.
     locks_out_old_builds: Arc<AtomicBool>,
 }
 
@@ -96,16 +97,16 @@ impl SharedIdentity {
 
     /// Returns the count of write batches that this node announces in its outgoing messages. Peers remember the count,
     /// and recognize a stale copy of this data directory by a lower one. It includes all durable batches, except the
-    /// latest ones if they were hidden with [`Self::hide_last_batch_from_peers`].
+    /// latest ones if they were hidden with [`Self::withhold_last_batch_from_peers`].
     pub fn announced_batch_count(&self) -> u64 {
         let batches = self.durable_batch_count();
         let hidden = self.unannounced_write_batches.lock().expect("lock poisoned");
         if batches == hidden.end { hidden.start } else { batches }
     }
 
-    /// Outgoing envelopes announce this node's count of write batches. This method leaves the batch that the caller
-    /// just committed out of that count. Otherwise idle nodes would keep each other writing: a peer persists every
-    /// count that it receives, that write raises the peer's own count, and this node persists that in turn.
+    /// Leaves the write batch that the caller has just committed out of the count of batches that this node announces
+    /// in its outgoing messages. Without this, idle nodes would keep each other writing: a peer persists every count
+    /// that it receives, that write raises the peer's own count, and this node persists the new count in turn.
     ///
     /// `before` is the count before the caller's commit. No peer may depend on the omitted batch being durable. As soon
     /// as any other batch is committed, all batches are announced.
@@ -266,8 +267,8 @@ impl LinkFailure {
 pub struct SentWrites {
     /// The call ids of the most recent writes.
     pub recent_call_ids: BTreeSet<CallId>,
-    /// The highest call id among the writes that have been evicted from `recent`. Any call up to this id may have been
-    /// sent.
+    /// The highest call id that has been evicted from `recent`. Any write whose id is at most this one may have been
+    /// sent on the connection.
     pub highest_evicted_call: CallId,
 }
 

@@ -72,9 +72,9 @@ impl Context {
         }
         let before = self.identity.durable_batch_count();
         self.save_address_book().await?;
-        // This write batch only recorded how many batches the peers have written, so leave it out of the batch count
-        // that this node announces. Otherwise each peer would persist the new count, which raises its own, and idle
-        // nodes would keep each other writing.
+        // If only the peers' data directory versions (their counts of write batches) have changed, leave the batch that
+        // saved them out of the count that this node announces. Otherwise each peer would persist this node's new
+        // count, which would raise its own count in turn, and idle nodes would keep each other writing forever.
         if address_book == (AddressBook { versions, ..saved }) {
             self.identity.withhold_last_batch_from_peers(before);
         }

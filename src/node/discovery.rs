@@ -65,7 +65,8 @@ impl DynHandler for DiscoveryHandler {
         Box::pin(async move { self.respond(&request) })
     }
 
-    /// All routes are cheap, so they are served even beyond the port's connection limit.
+    /// Never rejects a request. All routes of the discovery port are cheap, so they are served even on a connection
+    /// beyond the port's connection limit.
     fn refuse_unless_probe(&self, _: &Request, _: Error) -> Option<Response> {
         None
     }

@@ -54,7 +54,7 @@ pub enum Cause {
     Contended,
     /// The key already records the maximum number of `Idempotency-Key`s.
     IdempotencyLimitReached {
-        /// Seconds until the written key can record another `Idempotency-Key`.
+        /// Seconds until the key that the request writes has room to record another `Idempotency-Key`.
         seconds: u64,
     },
     /// A limit on requests, connections or watchers has been reached.
@@ -156,8 +156,8 @@ impl Error {
         Error::unknown_outcome(self.cause, format!("{part}: {self}"))
     }
 
-    /// Marks the request as not done. Use this for a step that changes no value even if it was applied, such as taking
-    /// a lock.
+    /// Marks the failed request as having had no effect. Use this for a step that changes no value even if it was
+    /// applied, such as taking a lock.
     #[must_use]
     pub fn mark_not_done(self) -> Error {
         match (self.outcome, self.is_permanent()) {

@@ -13,7 +13,7 @@ pub trait Keyspaces: Send + Sync {
     /// Returns the statistics of all keyspaces in the cluster.
     fn report(&self) -> BoxFuture<'_, Result<Vec<Keyspace>, Error>>;
 
-    /// Returns the statistics that this node has without asking another one.
+    /// Returns the statistics of the keyspaces as far as this node knows them, without querying other nodes.
     fn local_report(&self) -> Vec<Keyspace>;
 
     /// Waits until the keyspaces are repaired after a restore. An admin tool must not write before then, or the repair

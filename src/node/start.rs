@@ -376,8 +376,9 @@ impl Node {
             }
         };
         within(&self.context.env, LEADER_TRANSFER_TIMEOUT, handed_over).await;
-        // A protocol's duties, such as assigning the revisions of an etcd keyspace, belong to the leader of a shard. So
-        // hand them over only after the leaderships have moved.
+        // Hand over the duties of the client protocols, such as assigning the revisions of an etcd keyspace, only now
+        // that the shard leaderships have moved. Each duty runs on the node that leads a certain shard, and must follow
+        // that leadership.
         let roles_moved = join_all(self.services.iter().map(|service| service.hand_over_duties()));
         within(&self.context.env, DRAIN_TIMEOUT, join(self.clients_drained.recv(), roles_moved)).await;
         planted!(CloseConnectionsWithWritesInFlight, return);
@@ -414,7 +415,8 @@ async fn run_startup_checks(
         restore::wait_for_pending_restore(&context).await
     };
     if let Err(error) = prepared.await {
-        // Dropping `may_start` would raise the signal, and so let the store start before the node has exited.
+        // Leak `may_start`, because dropping it would signal the store to start, and the store could then start before
+        // the node has exited with this error.
         std::mem::forget(may_start);
         return Err(error);
     }
@@ -440,7 +442,8 @@ async fn serve_discovery(
     let port = Port::open(&context.env, PortType::Tool, &address)
         .await
         .map_err(|error| NodeError::StartupFailed(error.to_string()))?;
-    // Discovery is not client traffic, so the port shares neither the status nor the metrics of the client ports.
+    // This port serves member discovery rather than clients, so it gets its own status and metrics instead of sharing
+    // those of the client ports.
     let port_context = PortContext {
         limits: context.config.limits.clone(),
         status: Arc::default(),

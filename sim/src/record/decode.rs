@@ -163,7 +163,7 @@ impl Captured {
         Some(Decoded { exchange, events: answer.events, deleted })
     }
 
-    /// `None` if not even its head has arrived. The body of a success is a value if the request `reads_value`.
+    /// `None` if not even its head has arrived. The body of a success is a value if the request `with_value_response_headers`.
     fn answer(&self, reads_value: bool, reader: &mut Reader) -> Option<Answer> {
         let mut headers = [EMPTY_HEADER; HEADERS_MAX];
         let mut head = httparse::Response::new(&mut headers);

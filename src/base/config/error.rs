@@ -105,7 +105,7 @@ pub enum Warning {
         file: String,
         /// The key with its section.
         key: String,
-        /// Explains both values, and the source of the one that applies.
+        /// A message that gives both values of the key, and says where the value that takes effect comes from.
         why: String,
     },
 }
@@ -145,7 +145,8 @@ pub struct OverruledSetting {
 impl fmt::Display for OverruledSetting {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let OverruledSetting { key, local_value: ours, cluster_value: theirs } = self;
-        // A shell would remove the quotes.
+        // If the value contains double quotes, wrap it in single quotes in the suggested command. A shell would
+        // otherwise remove the double quotes.
         let quote = if ours.contains('"') { "'" } else { "" };
         write!(
             f,

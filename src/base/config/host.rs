@@ -95,7 +95,8 @@ pub(super) fn derive_keys(settings: &mut Settings, mut start: StartContext) {
     settings.http_address = Some(format!("{client_bind_host}:{HTTP_PORT}"));
     derive_role(settings, &host, &peers);
 
-    // A loopback-only node cannot have shared a cluster with other machines, so skip the wait for an existing cluster.
+    // At its first start, a node normally waits for an existing cluster to contact it before it bootstraps a new one.
+    // Skip that wait if the node listens only on loopback, since it cannot have shared a cluster with other machines.
     let is_alone = has_only_defaults && peers.is_empty() && host == LOOPBACK && node_bind_host == LOOPBACK;
     if is_alone && settings.get_string("prophet.embed-etcd.initial-cluster-state") != "existing" {
         settings.set_if_absent(

@@ -119,7 +119,7 @@ impl Kind {
         self.parse_toml_value(&value)
     }
 
-    /// Describes the input that [`Self::read_text`] accepts, for error messages.
+    /// Describes the input that [`Self::parse_text`] accepts, for error messages.
     pub(super) fn describe_accepted_text(self) -> String {
         match self {
             Self::Labels => "NAME=VALUE, several with commas, each name once".into(),

@@ -20,8 +20,9 @@ impl SecurityConfig {
         self.has_tls() || self.insecure || !self.trusted_networks.is_empty()
     }
 
-    /// Records the hash of the token in the secret file. A cluster with such a token always has a user, so by default
-    /// its clients need no certificate.
+    /// Records the hash of the first administrator's token, which comes from the secret file. A cluster with such a
+    /// token always has a user, and so authenticates its clients by token. Client certificates are therefore not
+    /// required, unless the configuration asks for them.
     pub fn set_first_admin(&mut self, token_hash: [u8; 32]) {
         self.first_admin = Some(token_hash);
         if !self.is_client_cert_auth_given {

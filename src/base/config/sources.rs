@@ -78,8 +78,8 @@ impl Sources {
         warnings.extend(overrides::hidden_data_dir_warnings(&name, &file_settings, &self.variables, start, &settings));
         warnings.extend(overrides::changed_identity_warnings(&name, file_settings, &settings));
         if self.file.is_none() && file.as_deref() == Some(CONTAINER_CONFIG_FILE.as_ref()) {
-            // Bind all interfaces: published ports are forwarded to the container's address, and a file cannot set
-            // `--addr`.
+            // In a container, listen on all interfaces by default. Published ports are forwarded to the container's own
+            // address, and a configuration file has no way to set `--addr`.
             config.http_address.get_or_insert_with(|| format!("{}:8080", host::ALL_INTERFACES));
         }
         let values = KEYS.iter().map(|key| sourced_value(key, &settings)).collect();

@@ -80,7 +80,7 @@ pub(super) fn check_unknown_variable(name: &str, value: &str) -> Result<Option<W
 /// could leave the node less protected than intended.
 fn suggest_security_variable(name: &str, rest: &str) -> Option<String> {
     let keys = KEYS.iter().filter(|key| key.section() == "security");
-    // Users often omit the section name.
+    // Also compare `name` with each known variable minus its `SECURITY_` part, because users often leave that part out.
     let distance = |known: &String| {
         let without_section = known.replacen("SECURITY_", "", 1);
         strsim::osa_distance(name, known).min(1 + strsim::osa_distance(name, &without_section))

@@ -133,8 +133,8 @@ bugs! {
     /// The router's retry delay depends on the host's clock, read before the simulation. (During a simulation, madsim
     /// intercepts `clock_gettime`.)
     LeakClock = "leak-real-clock",
-    /// After installing a snapshot, a replica persists the term of its old log truncation point, and reloads it on
-    /// restart.
+    /// After installing a snapshot, a replica persists the term of its previously truncated log entry instead of the
+    /// snapshot's term, and uses that wrong term after a restart.
     ForgetSnapshotTerm = "forget-snapshot-term",
     /// A new leader requests a read index before it has committed an entry in its term. raft-rs drops such a request.
     ReadIndexBeforeFirstCommit = "read-index-before-first-commit",
@@ -205,7 +205,8 @@ bugs! {
     ReadDuringInstall = "read-during-install",
     /// A follower serves the etcd layer's local reads, but no others, while a snapshot is replacing its rows.
     ReadLocallyDuringInstall = "read-locally-during-install",
-    /// A leader starts a ReadIndex round with the follower's own context, even for a duplicated request.
+    /// A leader uses the context from a follower's ReadIndex request as the context of its own ReadIndex round, even if
+    /// the request is a duplicate.
     ReuseReadContext = "reuse-read-context",
     /// A Prophet member that continues alone after losing its quorum ignores the metadata known to the other nodes.
     RecoverAlone = "recover-from-own-knowledge",
@@ -237,7 +238,8 @@ bugs! {
     ClearSnapshotRowsTwice = "clear-again-after-restart",
     /// A destroyed replica leaves its hard state behind for the next replica of the same shard on that store.
     LeaveHardState = "leave-hard-state-behind",
-    /// A flush that is resumed after a restart is recorded as covering the whole WAL instead of only its own segment.
+    /// A flush that is resumed after a restart writes the rows of one WAL segment, but records the whole WAL as
+    /// flushed.
     ResumedFlushCoversWholeWal = "resume-flush-with-last-mark",
     /// The router reports the outcome of a retried write from the last attempt alone, although an earlier one may have
     /// succeeded.
@@ -286,8 +288,8 @@ bugs! {
     WritePointerBeforeValueSync = "place-before-value",
     /// Value log garbage collection rewrites a value that the same flush replaces.
     GcRewritesReplacedValue = "collect-replaced",
-    /// A row in the WAL stores its value as a reference to a raft entry in the previous WAL segment, which may be
-    /// reused first.
+    /// To avoid storing a value twice, a WAL record refers to the raft entry that contains it, although that entry is
+    /// in the previous WAL segment. That segment may be overwritten while the reference is still needed.
     ReferenceOtherWalSegment = "quote-other-segment",
     /// When a row is deleted, the memtable drops both the deletion and the row's last write, although redb still has an
     /// older version of the row.
@@ -392,7 +394,8 @@ bugs! {
     MergeWaitsForStaleReplicas = "leave-old-owners",
     /// A merge destroys a local replica that owns the absorbed keys at a newer epoch.
     MergeDestroysNewerReplica = "evict-newer",
-    /// A merge command that has no effect still destroys the local replicas that own its keys.
+    /// A merge command that turns out to be a no-op still destroys the local replicas that own the keys it would have
+    /// merged.
     NoOpMergeDestroysReplicas = "void-absorb-evicts",
     /// A shard is split before all of its replicas have applied its last merge.
     SplitBeforeMergeIsConfirmed = "split-while-grown",
@@ -426,7 +429,8 @@ bugs! {
     SnapshotKeepsWatchHistory = "snapshot-keeps-floor",
     /// A watch history is still treated as complete after its oldest changes are evicted.
     TrustTrimmedWatchHistory = "trim-keeps-floor",
-    /// The new shard of a split inherits the start revision of the watch history, but not its changes.
+    /// After a split, the new shard's watch history claims to reach back as far as its parent's, but lacks the parent's
+    /// changes.
     SplitLosesHistory = "split-loses-history",
     /// After a merge, the watch history is treated as complete for the absorbed keys.
     TrustWatchHistoryAfterMerge = "merge-without-floor",
@@ -438,7 +442,7 @@ bugs! {
     WatchListingReportsLaterRevision = "list-ahead",
     /// A key's expiry produces no watch event.
     SilentExpiry = "silent-expiry",
-    /// A watch moves back to the revision of a lagging replica.
+    /// A watch that polls a lagging replica lowers its own revision to that replica's older one.
     WatchRevisionGoesBack = "span-goes-back",
     /// A watch accepts changes that do not come after its current revision.
     WatchAcceptsOldChanges = "take-any-answer",
@@ -505,7 +509,8 @@ bugs! {
     ScrubReportsFalseRepair = "verify-passes-damage",
     /// Quarantined files are put back into use although a new store has replaced the store that they belong to.
     ReuseQuarantinedFilesUnchecked = "take-back-unchecked",
-    /// A leader announces that a membership change is committed before it has persisted that itself.
+    /// A leader tells its followers that a membership change is committed before that commit is durable on its own
+    /// disk.
     AnnounceUnsavedChange = "announce-unsaved-change",
     /// Committed entries that were waiting to be applied are applied after a snapshot that already covers them.
     ApplyBehindSnapshot = "apply-behind-snapshot",
@@ -537,7 +542,7 @@ bugs! {
     HealthCheckMissesSplitShards = "lose-trouble-on-split",
     /// Prophet's leader rejects an unknown store without confirming its leadership with a quorum.
     RejectStoreWithoutQuorum = "refuse-unconfirmed",
-    /// A Prophet member cannot respond to a member that is missing from its own metadata.
+    /// A Prophet member cannot respond to a raft message if its own metadata does not list the sender as a member.
     IgnoreUnknownMember = "ignore-unknown-member",
     /// A new Prophet leader whose node should avoid leading transfers the leadership away immediately, even to a member
     /// that is about to be removed.

@@ -9,7 +9,7 @@ use crate::{
 /// The bit that distinguishes the call id of a handshake challenge ([`challenge_call_id`]) from those of real RPCs,
 /// which a node numbers from 1.
 const CHALLENGE_CALL_ID_BIT: u64 = 1 << 63;
-/// The reserved call id that marks a response as a [`HandshakeMessage::Proof`].
+/// The reserved call id that marks a response as a [`HandshakeMessage::ChallengeResponse`].
 const CHALLENGE_RESPONSE_CALL_ID: CallId = CallId(u64::MAX);
 /// The reserved call id that marks a response as a [`HandshakeMessage::RequestChallenge`].
 const REQUEST_CHALLENGE_CALL_ID: CallId = CallId(u64::MAX - 1);
@@ -23,7 +23,7 @@ pub enum HandshakeMessage {
     Challenge {
         /// The remembered version of the receiver's data directory, or `None` if the sender has none.
         version: Option<DataDirVersion>,
-        /// Whether the receiver has a pending call that waits for this challenge.
+        /// Whether this challenge is the response to a call on which the receiver is still waiting.
         is_awaited: bool,
     },
     /// Sent instead of a challenge if the receiver's store was removed from the cluster or abandoned.
@@ -61,11 +61,13 @@ impl HandshakeMessage {
 /// because the challenge may reach a different one: the node at the dialed address may have restarted with a new
 /// directory.
 pub fn challenge_call_id(node: NodeToken) -> CallId {
-    // Clear the token's two highest bits, so that the id never collides with `PROOF` or `REQUEST_CHALLENGE`.
+    // Clear the two highest bits of the node token, so that the resulting call id never equals the reserved ids `CHALLENGE_RESPONSE_CALL_ID`
+    // or `REQUEST_CHALLENGE_CALL_ID`.
     CallId(CHALLENGE_CALL_ID_BIT | (node.0 & (u64::MAX >> 2)))
 }
 
-/// Builds the message that requests a challenge from the receiver.
+/// Builds the fencing handshake message that asks the receiver for a challenge. By answering the challenge, the sender
+/// proves that its data directory is not a stale copy.
 pub fn request_challenge() -> Body {
     Body::Response { call: REQUEST_CHALLENGE_CALL_ID, response: Response::DataDirVersion(None) }
 }

@@ -38,8 +38,8 @@ use crate::{
 /// A sentinel at the end of a list of names, which signals that tagged fields follow. No configured name can equal it.
 const TAGGED_FIELDS_SENTINEL: &str = "\0fields";
 
-/// A type whose encoding was fixed by a release. The encoding reserves one sentinel to signal that tagged fields
-/// follow.
+/// A type whose encoding must stay as it is, because a released build reads it. New fields are appended as tagged
+/// fields, and a reserved sentinel value within the old encoding signals that they follow.
 trait ReleasedEncoding: Tagged {
     type EncodedForm: Serialize + DeserializeOwned;
 

@@ -1,5 +1,5 @@
 //! The released encoding of a refusal: one enum variant for each original cause, most with a message. All later causes
-//! share the variant `Any`.
+//! share the variant `WithExplicitCause`.
 
 use serde::{Deserialize, Serialize};
 

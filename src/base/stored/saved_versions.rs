@@ -7,12 +7,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::{DataDirVersion, Incarnation, NodeToken};
 
-/// The reserved token under which [`SavedVersions::refusal`] is stored among the versions of the peers.
+/// The reserved token under which [`SavedVersions::fence_reason`] is stored among the versions of the peers.
 const REFUSAL_ENTRY_TOKEN: NodeToken = NodeToken::NONE;
 
 type EncodedSavedVersions = BTreeMap<NodeToken, DataDirVersion>;
 
-/// The fencing state that a node persists across restarts.
+/// The state that a node persists across restarts in order to keep stale copies of data directories out of the cluster
+/// (fencing).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Form", into = "Form")]
 pub struct SavedVersions {

@@ -1,6 +1,8 @@
-//! The released encoding of the cluster settings. The original settings begin with `max_replicas`. Each group of
-//! settings that was added later is omitted while it has its defaults. Otherwise the group comes first, introduced by a
-//! zero in place of `max_replicas`, for which zero is never valid. A third zero signals that tagged fields follow.
+//! The encoding of the cluster settings that released builds use.
+//!
+//! The original encoding begins with `max_replicas`, which is never zero. A leading zero therefore marks an extension:
+//! it introduces a group of settings that was added later, which precedes the original settings. Such a group is
+//! omitted while it has its defaults. A third zero signals that tagged fields follow.
 
 use std::{fmt, time::Duration};
 

@@ -1,5 +1,6 @@
-//! The released encoding of a write id. The original encoding is a 16-byte hash. Each later encoding begins with a
-//! reserved hash that no write can have.
+//! The encoding of a write id that released builds use, and that must stay compatible with them. Originally, an id was
+//! encoded as just its 16-byte hash. Each encoding that was added later starts with a reserved 16-byte value in place
+//! of the hash. No real write has such a hash, so a decoder can tell the encodings apart.
 
 use std::fmt;
 
@@ -23,8 +24,9 @@ const STORED_RESULTS_SENTINEL: [u8; 16] = [0xfe; 16];
 /// A reserved value that is encoded in place of a write id's hash. It signals that an `Idempotency-Key` follows that is
 /// [scoped to a user](WriteId::scoped_to_user).
 const USER_SCOPED_SENTINEL: [u8; 16] = [0xfd; 16];
-/// The sentinel hash that introduces an `Idempotency-Key` that [may be stored in an overflow row](WriteId::with_overflow_allowed)
-/// when the written key's own row holds too many ids.
+/// A reserved value that is encoded in place of a write id's hash. It signals that an `Idempotency-Key` follows that
+/// [may be stored in an overflow row](WriteId::with_overflow_allowed) when the written key's own row holds too many
+/// ids.
 const OVERFLOW_ALLOWED_SENTINEL: [u8; 16] = [0xfc; 16];
 /// The sentinel hash that encodes [`RecentWrite::OverflowedToBucket`], the marker that a key has more write ids in overflow rows.
 const OVERFLOWED_SENTINEL: [u8; 16] = [0xfb; 16];
@@ -41,7 +43,8 @@ impl WriteId {
     }
 }
 
-/// A write id in its released encoding, and whether tagged fields follow.
+/// The serialized form of a write id that released builds can decode. The flag is set if tagged fields (optional fields
+/// that were added later) follow it.
 pub(super) struct EncodedWriteId(WriteId, bool);
 
 impl ReleasedEncoding for WriteId {
@@ -74,7 +77,8 @@ impl Serialize for EncodedWriteId {
 
 impl<'de> Deserialize<'de> for EncodedWriteId {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<EncodedWriteId, D::Error> {
-        // postcard writes no length for a tuple, so the second element may be absent.
+        // Decode a tuple of up to two elements. postcard stores no length for a tuple, so the visitor can stop after
+        // the first element if the id has no second one.
         deserializer.deserialize_tuple(2, WriteIdVisitor)
     }
 }

@@ -17,6 +17,7 @@ pub struct Freshness {
 pub struct StaleRead<T> {
     /// The rows that were read.
     pub rows: T,
-    /// The rows reflect every write that was committed before this time. `None` if the read was linearizable.
+    /// The bound on the staleness: `rows` reflects every write that was committed before this time. `None` if the read
+    /// was linearizable.
     pub as_of: Option<Instant>,
 }

@@ -79,7 +79,7 @@ pub struct Incarnation(pub u64);
 /// stale copies. The directory itself records the version at which each incarnation started.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct DataDirVersion {
-    /// The run of the node that wrote this version.
+    /// The incarnation (one run of the node, from start to exit) during which the data directory reached this version.
     pub incarnation: Incarnation,
     /// The number of batches committed to all files of the data directory.
     pub batch_count: u64,

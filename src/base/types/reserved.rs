@@ -10,10 +10,10 @@ use super::KeyRange;
 /// key falls into the range.
 pub const RESERVED_RANGE_START: &[u8] = &[0xff; 17];
 
-/// The value stored under the key [`RESERVED`] once the range has been reserved.
+/// The value that is stored under the key [`RESERVED_RANGE_START`] to record that the etcd layer has reserved its key range.
 pub const RESERVATION_VALUE: &[u8] = b"reserved for the etcd layer, format 1";
 
-/// Returns whether `key` lies in the reserved range, which starts at [`RESERVED`].
+/// Returns whether `key` lies in the reserved range, which starts at [`RESERVED_RANGE_START`].
 #[inline]
 pub fn is_reserved_key(key: &[u8]) -> bool {
     key.first() == Some(&0xff) && key.starts_with(RESERVED_RANGE_START)

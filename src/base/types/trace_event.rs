@@ -160,8 +160,8 @@ pub enum TraceEvent {
     StoreDownProposed {
         /// The store to be marked as down.
         store: StoreId,
-        /// How long the proposer has been Prophet's leader, by its own clock. It cannot have missed the store's
-        /// heartbeats for longer than that.
+        /// How long the member that made the proposal has been Prophet's leader, by its own clock. Only the leader
+        /// receives heartbeats, so it cannot have observed the store's silence for longer than this.
         led_for: Duration,
     },
     /// A replica was quarantined, because its rows are unreadable or its state is inconsistent.
@@ -259,12 +259,14 @@ pub enum TraceEvent {
         index: u64,
         /// The position of the command within the entry.
         command: u32,
-        /// The number of earlier changes to this key by the same command. The writes of a pipeline share one command.
+        /// The number of earlier changes to this key by the same command. A command can change a key more than once,
+        /// because pipelined writes are combined into one command.
         step: u32,
         /// The key, and its row before and after the change.
         change: RowChange,
     },
-    /// A store keeps an orphaned range, whose rows belong to none of its replicas, because it knows of no other copy.
+    /// A store keeps the rows of a former replica (an orphaned range) instead of deleting them, because it knows of no
+    /// other copy of those rows.
     OrphanedRangeKept {
         /// The keys of the orphaned rows.
         range: KeyRange,
@@ -436,8 +438,8 @@ pub struct RowState {
 }
 
 impl TraceEvent {
-    /// Returns whether the event takes effect before the store commits the write batch of the current ready cycle.
-    /// Messages that are sent ahead of the commit can already reveal its effect to other nodes.
+    /// Returns whether the event takes effect before the store commits the write batch of the current ready cycle. The
+    /// store sends some messages before that commit, so other nodes may already observe the effect of such an event.
     pub fn precedes_commit(&self) -> bool {
         matches!(
             self,
@@ -464,7 +466,8 @@ impl TraceEvent {
         )
     }
 
-    /// Returns the event, if any, to report before the commit that makes this event durable.
+    /// Returns the event that announces this one before it is committed to disk, if there is one. Only a vote is
+    /// announced in this way.
     pub fn pre_commit_event(&self) -> Option<TraceEvent> {
         match *self {
             TraceEvent::Voted { shard, replica, vote, .. } if !vote.is_none() => {

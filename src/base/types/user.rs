@@ -28,9 +28,9 @@ pub struct User {
     pub keyspace: Option<String>,
     /// The tokens that recent rotations have replaced. Some of them may have expired.
     pub old_tokens: Vec<OldToken>,
-    /// Released builds store `may_back_up`, `keyspace` and `old_tokens` as marker entries in a user's list of grants.
-    /// These are the positions of the markers in that list. Only used to convert to that row format, and empty for a
-    /// new user.
+    /// The positions of the pseudo-grants in the user's stored list of grants. Pseudo-grants are the special entries in
+    /// which released builds store `may_back_up`, `keyspace` and `old_tokens`. The positions are only used to encode
+    /// the user in that format, and are empty for a new user.
     pub pseudo_grant_positions: Vec<usize>,
     /// Whether the key prefixes in `grants` also restrict the user's etcd keys in [`Self::keyspace`]. Only set from
     /// cluster version [`super::ClusterVersion::SAFE_DEFAULTS`] on, since the prefixes of users created earlier are

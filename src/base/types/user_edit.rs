@@ -78,8 +78,8 @@ impl User {
         let mut kept = Vec::new();
         for OldToken { hash, expires_at } in self.old_tokens.iter().copied().chain([replaced]) {
             let expiry = expires_at.min(latest_expiry);
-            // Skip the new token itself. If the rotation is retried, that token is already the current one, and must
-            // not be listed as old.
+            // Never list the new token among the old ones. That could happen if the rotation is retried, because the
+            // token being replaced is then already the new one.
             if expiry > now && hash != token_hash {
                 // Truncate to milliseconds as the stored row does, so that a Prophet member that has reloaded the row
                 // handles the next rotation identically.
@@ -106,8 +106,8 @@ impl User {
     }
 
     fn revoke(&mut self, Rights { role, grants, may_back_up }: &Rights) -> Result<(), UserEditError> {
-        // Fail if the user lacks a permission to be revoked. Otherwise a typo would look like success, while the user
-        // keeps the permission that was meant.
+        // Fail if the user does not have one of the permissions that are being revoked. Otherwise a mistyped revocation
+        // would appear to succeed, while the user keeps the permission that the administrator meant to revoke.
         let lacks = |right: &str| Err(UserEditError::MissingRight { user: self.name.clone(), right: right.into() });
         if let Some(grant) = grants.iter().find(|grant| !self.grants.contains(grant)) {
             let option = if grant.may_write { "--write" } else { "--read" };

@@ -14,8 +14,8 @@ use crate::{
 /// The decisions of administrators, which Prophet cannot rebuild from heartbeats. Every node therefore persists a copy.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ClusterPolicy {
-    /// The version of the policy, which is the value of Prophet's id counter when the policy was read. Each change of
-    /// the policy allocates an id, so a policy with a higher version is never older.
+    /// The version number of this copy of the policy: the value of Prophet's id counter at the time of the copy. Every
+    /// change to the policy increments that counter, so a copy with a higher number is never older.
     pub version: u64,
     /// All users, sorted by name.
     pub users: Vec<User>,
@@ -41,7 +41,7 @@ pub struct ClusterKnowledge {
 }
 
 impl ClusterKnowledge {
-    /// Returns the policy's version, [`ClusterPolicy::stamp`], or zero if there is no policy.
+    /// Returns the policy's version, [`ClusterPolicy::version`], or zero if there is no policy.
     pub fn policy_version(&self) -> u64 {
         self.policy.as_ref().map_or(0, |policy| policy.version)
     }
@@ -51,7 +51,9 @@ impl ClusterKnowledge {
         if other.policy_version() > self.policy_version() {
             self.policy = other.policy;
         }
-        // Find the newer member list: a member added later has a higher id, and starts as a learner before it votes.
+        // Keep the newer of the two member lists. That is the list with the highest member id, because ids only
+        // increase. If those are equal, it is the list with more voters, because a member joins as a learner and is
+        // promoted later.
         let recency = |members: &[MemberInfo]| {
             (members.iter().map(|member| member.id).max(), members.iter().filter(|member| member.voter).count())
         };

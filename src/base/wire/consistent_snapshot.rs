@@ -16,8 +16,9 @@ use crate::types::{Incarnation, KeyRange, Order, ShardId, StoreId};
 pub struct ConsistentSnapshotId(pub u64);
 
 impl ConsistentSnapshotId {
-    /// Mask for the bits that hold the hash of the owner's name. The hash needs no secret key: a user who replaces it
-    /// with the hash of their own name gets a different id, which does not refer to this snapshot.
+    /// Mask for the bits of a snapshot id that hold the hash of the owner's user name. The hash needs no secret key. A
+    /// user who substitutes the hash of their own name merely gets a different id, which no longer refers to the
+    /// snapshot.
     const OWNER_HASH_MASK: u64 = (1 << 24) - 1;
 
     /// Creates the id of a new consistent snapshot owned by `user`.
@@ -76,7 +77,8 @@ pub enum ConsistentSnapshotStep {
         /// Approximate limit on the total size of the returned keys and values, in bytes.
         bytes_max: u32,
     },
-    /// Reads the committed writes that are stored in this transaction's primary lock.
+    /// Reads the writes of the given transaction from its primary lock, where they are stored once the transaction has
+    /// committed.
     CommittedWrites(LockOwner),
     /// Resumes writes and releases the pinned view.
     Release,
@@ -117,8 +119,9 @@ pub enum ConsistentSnapshotStep {
     /// Pauses writes for a snapshot that is shared by the scans of all nodes. A store holds a limited number of
     /// snapshots, and reserves one slot for a shared one. Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
     PauseForSharedSnapshot(Duration),
-    /// Creates this snapshot as a copy of one that the scans of all nodes share, reusing its pinned read view without
-    /// pausing writes again. Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
+    /// Creates the requested snapshot from an existing shared snapshot (one that the scans of all nodes use). The new
+    /// snapshot reuses the shared one's pinned read view, so writes need not be paused again. Requires
+    /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
     CopySharedSnapshot {
         /// The shared snapshot to copy.
         shared: ConsistentSnapshotId,
@@ -174,11 +177,12 @@ pub enum ConsistentSnapshotReply {
     /// Response to [`ConsistentSnapshotStep::AnnounceSharedSnapshot`]: how long to wait before retrying, or zero if the store
     /// is ready to pause.
     RetryAfter(Duration),
-    /// Response to [`ConsistentSnapshotStep::Pause`]: the store currently pauses writes only for snapshots that the
-    /// scans of all nodes share, so this snapshot must be a [`ConsistentSnapshotStep::CopySharedSnapshot`] of the next shared one.
-    /// Sent only by a store that has received [`ConsistentSnapshotStep::AnnounceSharedSnapshot`].
+    /// Response to [`ConsistentSnapshotStep::PauseWrites`]: the store refuses a separate write pause for this snapshot. It
+    /// currently pauses writes only for the snapshots that the scans of all nodes share. The requester must instead
+    /// copy the next shared snapshot with [`ConsistentSnapshotStep::CopySharedSnapshot`]. Sent only by a store that has
+    /// received [`ConsistentSnapshotStep::AnnounceSharedSnapshot`].
     MustUseSharedSnapshot,
-    /// A [`Self::Page`] together with its [`ConsistentSnapshotPage::ttl_base_unix_ms`]. Shards have a timestamp only from
+    /// A [`Self::ReadPage`] together with its [`ConsistentSnapshotPage::ttl_base_unix_millis`]. Shards have a timestamp only from
     /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`] on, so an older build never receives this variant or
     /// [`Self::RevisionsWithTimes`].
     PageWithTimestamp(ConsistentSnapshotPage, u64),
@@ -221,7 +225,7 @@ pub struct ShardViewTime {
     /// The time on the shard's replicated clock, which measures TTLs, at the moment of the snapshot, in milliseconds.
     pub time: u64,
     /// The Unix time in milliseconds from which the shard's remaining TTLs count, as in
-    /// [`ConsistentSnapshotPage::ttl_base_unix_ms`].
+    /// [`ConsistentSnapshotPage::ttl_base_unix_millis`].
     pub ttl_base_unix_millis: u64,
 }
 

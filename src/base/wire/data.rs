@@ -44,7 +44,7 @@ pub enum Op {
         view: Option<PinnedViewId>,
         /// Approximate limit on the total size of the returned keys and values, in bytes.
         bytes_max: u32,
-        /// Whether to include [`ExportedPage::ttls`]. The value in the first request applies to all pages.
+        /// Whether to include [`ExportedPage::ttl_millis_by_row_index`]. The value in the first request applies to all pages.
         wants_ttls: bool,
     },
     /// Splits the shard that contains `key`.
@@ -72,7 +72,7 @@ pub enum ScanDetail {
     /// The stored size of the rows in bytes, returned as [`OpResult::Counted`] in place of the count. Does not wait for
     /// locks.
     StoredBytes,
-    /// Keys, each with an encoded [`TimedValue`]. Served only by the leader. Requires
+    /// Keys, each with an encoded [`ValueWithTtl`]. Served only by the leader. Requires
     /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
     ValuesWithTtls,
 }

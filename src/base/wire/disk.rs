@@ -18,7 +18,7 @@ pub enum DiskRequest {
         key: Bytes,
         /// The expected hash of the key and the row.
         hash: u64,
-        /// The first bytes of the row, which contain its version.
+        /// The first bytes of the corrupt value's row, which contain its version.
         start: Bytes,
     },
     /// Requests the node's [`DiskReport`].
@@ -59,7 +59,7 @@ pub enum DiskReply {
     Report(Box<DiskReport>),
     /// The state hashes of each replica that has data.
     Hashes(Vec<ReplicaHashes>),
-    /// The store's first [`LeaderlessReplica::MAX`] orphaned ranges (rows kept from former replicas), in key order.
+    /// The store's first [`LeaderlessReplica::PER_HEARTBEAT_MAX`] orphaned ranges (rows kept from former replicas), in key order.
     OrphanedRanges(Vec<LeaderlessReplica>),
     /// Response to [`DiskRequest::Locks`].
     Locks(LockPage),
@@ -98,7 +98,8 @@ pub enum Fullness {
 /// The state of the attempt to repair a corrupt value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum RepairState {
-    /// A replica that may have a copy has not responded yet, or still has to catch up.
+    /// The search for an intact copy of the value continues: a replica that may have one has not responded yet, or
+    /// still has to catch up with the log.
     Searching,
     /// Another replica has already overwritten the value. The newer row will arrive through the raft log or a snapshot.
     Superseded,

@@ -25,7 +25,7 @@ type Key<'a> = Cow<'a, Bytes>;
 type Value<'a> = Cow<'a, Bytes>;
 type Rows<'a> = Cow<'a, [(Bytes, Bytes)]>;
 
-/// A put or a delete: the two edits that can be expressed without the [`Update`] form.
+/// A put or a delete: the two edits that can be expressed without the [`GeneralWrite`] form.
 #[derive(Serialize, Deserialize)]
 enum PutOrRemove<'a> {
     Put(Value<'a>),
@@ -139,8 +139,8 @@ impl Write {
         Write { id: Some(WriteId::from_hash(hash.to_be_bytes())), ..self }
     }
 
-    /// Returns this write with an id like [`Self::with_deduplication_id`], but makes the shard reject a different change that reuses
-    /// `name`.
+    /// Returns this write with a deduplication id derived from the idempotency key `name`, like
+    /// [`Self::with_deduplication_id`]. In addition, the shard rejects a different write that reuses `name`.
     pub fn with_idempotency_key(self, name: &[u8]) -> Write {
         let write = self.with_deduplication_id(name);
         Write { id: write.id.map(|id| id.with_idempotency_key(name)), ..write }

@@ -17,7 +17,7 @@ pub struct ForwardEnvelope {
     pub request: ForwardedRequest,
 }
 
-/// The requests that can be relayed. A [`Forward`] cannot itself be relayed, which rules out loops.
+/// The requests that can be relayed. A [`ForwardEnvelope`] cannot itself be relayed, which rules out loops.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum ForwardedRequest {
     /// A relayed [`super::Request::Ping`].

@@ -54,7 +54,8 @@ pub enum Ttl {
     Millis(u64),
     /// The key expires at an absolute time specified by the client.
     Until {
-        /// The remaining time in milliseconds. Only this field determines when the key expires.
+        /// The time left until the requested expiry, in milliseconds. The key expires by this duration alone,
+        /// regardless of `expires_at_ms`.
         millis: u64,
         /// The expiry that the client specified, as Unix time in milliseconds. Stored with the key only to be reported
         /// back to clients.
@@ -80,7 +81,8 @@ impl Ttl {
         if self == Ttl::Keep { before } else { self.millis().map(|millis| time.saturating_add(millis)) }
     }
 
-    /// Returns the key's client-specified absolute expiry after a write, given the one `before` the write.
+    /// Returns the key's absolute expiry time (Unix milliseconds, as specified by a client) after a write with this
+    /// TTL, if it has one. `before` is the key's absolute expiry time before the write.
     pub fn absolute_expiry(self, before: Option<u64>) -> Option<u64> {
         match self {
             Ttl::Keep => before,
@@ -104,7 +106,7 @@ pub struct Read {
 pub enum ReadDetail {
     /// Only the value.
     Value,
-    /// The value and its version.
+    /// The read returns the key's value and its version.
     Version,
     /// The value, its version and the remaining TTL.
     VersionAndTtl,
@@ -132,11 +134,11 @@ pub struct Write {
 pub enum WriteReplyDetail {
     /// Only whether the write was applied.
     AppliedOnly,
-    /// Adds the key's version.
+    /// Whether the write was applied, and also the key's version.
     Version,
-    /// Adds the numeric result of the edit, such as the sum of an addition.
+    /// Also returns the numeric result of the edit, such as the sum of an addition.
     NumericResult,
-    /// Adds the key's old value.
+    /// The write's result also includes the value that the key had before the write.
     OldValue,
 }
 
@@ -175,7 +177,7 @@ pub struct FoundValue {
     pub millis_left: Option<u64>,
 }
 
-/// The result of a [`Write`]. Fields beyond the requested [`WriteDetail`] are zero or `None`.
+/// The result of a [`Write`]. Fields beyond the requested [`WriteReplyDetail`] are zero or `None`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Written {
     /// Whether the condition held, and the version of the key.
@@ -185,7 +187,7 @@ pub struct Written {
     /// The value before the write, if the key existed.
     pub old_value: Option<Value>,
     /// Which fields of this result are filled in. This only selects the wire encoding, and may differ from the
-    /// [`WriteDetail`] that the write requested, so callers should rely on the one that they requested.
+    /// [`WriteReplyDetail`] that the write requested, so callers should rely on the one that they requested.
     pub detail_level: WriteReplyDetail,
 }
 
@@ -214,6 +216,6 @@ pub enum RecentWrite {
     /// The id of a write, and its result.
     Id(WriteId, ConditionResult),
     /// A marker that the key's row had no room for the id of a write, so the id was recorded in one of the key's
-    /// [overflow rows](WriteId::bucket).
+    /// [overflow rows](WriteId::overflow_bucket_key).
     OverflowedToBucket,
 }

@@ -144,7 +144,8 @@ pub enum Body {
     Removed(RemovalNotice),
     /// A store-level heartbeat, which replaces the raft heartbeats of all quiesced groups on the sending store.
     StoreAlive {
-        /// Shards that the heartbeat does not cover: both stores have a replica, but the sender's is out of service.
+        /// The shards for which this heartbeat does not replace raft heartbeats. Both stores have a replica of each of
+        /// them, but the sender's replica is out of service.
         excluded_shards: Vec<ShardId>,
     },
     /// An RPC request. The response carries the same call id.
@@ -180,8 +181,8 @@ pub enum Body {
     /// A store-level heartbeat like [`Self::StoreAlive`] that also carries the sender's wall clock. Requires
     /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
     AliveWithWallClock {
-        /// The shards for which this heartbeat is no sign of life: both stores have a replica of them, but the sender's
-        /// replica is out of service.
+        /// The shards that both stores replicate, but whose replica on the sender is out of service. The receiver must
+        /// not take this heartbeat as evidence that those replicas are alive.
         excluded_shards: Vec<ShardId>,
         /// The sender's wall clock, in milliseconds since the Unix epoch.
         unix_millis: u64,
@@ -242,8 +243,9 @@ pub struct RemovalNotice {
     pub shard: ShardId,
     /// The removed replica.
     pub replica: ReplicaId,
-    /// An epoch of the shard in which the removed replica is no longer a member. If another replica sent this message,
-    /// the sender holds the key range that the shard had at this epoch's `version`.
+    /// An epoch of the shard in which the removed replica is no longer a member. If the notice comes from another
+    /// replica, it also proves that the sender has the shard's rows, for the key range that the shard had at this
+    /// epoch's `version`.
     pub epoch: Epoch,
 }
 
@@ -386,7 +388,7 @@ pub enum Response {
     Traffic(Box<Traffic>),
     /// Response to [`Request::IsTxnActive`]: whether the node is still coordinating the transaction.
     IsTxnActive(bool),
-    /// Response to [`Request::LongLocks`].
+    /// Response to [`Request::LongHeldLocks`].
     LongLocks(Vec<LongHeldLock>),
     /// Response to [`Request::ConsistentSnapshot`] and [`Request::ReleaseSharedSnapshot`].
     ConsistentSnapshot(ConsistentSnapshotReply),
@@ -411,7 +413,7 @@ pub enum Response {
     /// Response to [`Request::Ping`] if the node is running but its store has made no progress for an election timeout,
     /// for example because of a hung disk.
     StoreStalled,
-    /// Response to [`Request::ShardLoad`], with the id of the responding store.
+    /// Response to [`Request::RequestCountsByShard`], with the id of the responding store.
     ShardLoad(crate::types::StoreId, Box<ShardLoad>),
     /// Response to [`Request::WallClock`]: the responding store, and its clock in milliseconds since the Unix epoch.
     WallClock(StoreId, u64),

@@ -28,7 +28,7 @@ pub struct StoreInfo {
     /// The `host:port` on which the store receives requests.
     pub client_address: String,
     /// The newest cluster version that the node's build supports. While `hold-upgrade` keeps a rollback possible, the
-    /// node reports an older version here, and the real one in [`Self::held_build`].
+    /// node reports an older version here, and the real one in [`Self::unreported_cluster_version`].
     pub supported_cluster_version: ClusterVersion,
     /// The cluster version of the store's data directory. A build that does not support this version refuses to open
     /// the directory.
@@ -58,8 +58,9 @@ pub struct StoreInfo {
     pub etcd_port: EtcdPort,
     /// The node's `etcd.auto-compaction-retention`, in whole milliseconds. Set only on a node that serves etcd clients.
     pub etcd_retention: Option<Duration>,
-    /// The first id allocated after the cluster's last restore from volume snapshots, if any. Every node reports the
-    /// highest value that it knows, so a new node learns it along with its first store addresses.
+    /// The first id that Prophet allocated after the cluster's last restore from volume snapshots, if any. Every node
+    /// reports the highest such id that it knows, so a new node learns it as soon as it learns the addresses of any
+    /// stores.
     pub restore_first_id: Option<u64>,
 }
 

@@ -124,14 +124,14 @@ pub enum StepResult {
         existed: bool,
         /// The version of the written key after the step, or `None` if the key does not exist.
         version: Option<u64>,
-        /// The numeric result of the edit, as returned by [`Edit::apply`].
+        /// The number that the edit produced, such as the new value after an increment. See [`Edit::apply`].
         number: i64,
     },
 }
 
 /// The working state of one key while a [`Program`] is evaluated.
 pub struct KeyEvaluationState {
-    /// The key that the slot tracks.
+    /// The key to which this state belongs.
     pub key: Bytes,
     /// The key's current value, or `None` if the key does not exist.
     pub found: Option<FoundValue>,

@@ -23,9 +23,10 @@ pub struct StoreHeartbeat {
     /// The store's quarantined replicas, in ascending order. The replica id is zero if the replica's row is unreadable.
     pub quarantined: Vec<(ShardId, ReplicaId)>,
     /// The store's replicas that have data but know no leader, sorted by shard and limited to
-    /// [`LeaderlessReplica::MAX`].
+    /// [`LeaderlessReplica::PER_HEARTBEAT_MAX`].
     pub leaderless_replicas: Vec<LeaderlessReplica>,
-    /// The shards in [`StoreHeartbeatResponse::lost_quorum_shards`], which have lost their quorum, for which this store has no data.
+    /// The shards for which this store has no data, out of those that Prophet has listed as having lost their quorum in
+    /// [`StoreHeartbeatResponse::lost_quorum_shards`].
     pub missing_shards: Vec<ShardId>,
 }
 
@@ -181,7 +182,7 @@ pub enum ProphetRequest {
     /// Requests the time of the last backup.
     LastBackup,
     /// The heartbeat of a store that has orphaned ranges (rows kept from former replicas), with the first
-    /// [`LeaderlessReplica::MAX`] of those ranges.
+    /// [`LeaderlessReplica::PER_HEARTBEAT_MAX`] of those ranges.
     StoreHeartbeatWithOrphans(Box<StoreHeartbeat>, Vec<LeaderlessReplica>),
     /// Records that a continuous backup can restore to this Unix time, in seconds.
     RecordRestorePoint(u64),
@@ -219,7 +220,7 @@ impl ProphetRequest {
 pub enum ProphetRefusal {
     /// An administrator has removed the store that sent the heartbeat.
     StoreRemoved,
-    /// The key in [`ProphetRequest::MayMerge`] lies inside a shard rather than at a shard boundary.
+    /// The key in [`ProphetRequest::CheckMergeAllowed`] lies inside a shard rather than at a shard boundary.
     KeyIsNotShardBoundary,
 }
 
@@ -305,7 +306,7 @@ pub enum ProphetReply {
     Policy(Option<Box<ClusterPolicy>>),
     /// Response to [`ProphetRequest::ClusterKnowledge`].
     ClusterKnowledge(Box<ClusterKnowledge>),
-    /// Response to [`ProphetRequest::Activity`]: the splits and merges that the store should execute.
+    /// Response to [`ProphetRequest::ReportStoreActivity`]: the splits and merges that the store should execute.
     SplitsAndMerges(Vec<SplitOrMergeCommand>),
     /// Response to [`ProphetRequest::HotKeys`], hottest key first.
     HotKeys(Vec<HotKey>),
@@ -464,7 +465,7 @@ impl OperatorOutcome {
 /// A description of a decision that Prophet made about a store, for administrators.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Decision {
-    /// A message that states the store, its new state and the reason.
+    /// A human-readable description of the decision: the store, its new state and the reason.
     pub description: String,
     /// Milliseconds since the decision.
     pub age_ms: u64,

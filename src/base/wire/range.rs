@@ -133,7 +133,8 @@ pub enum RangeReply {
     /// The keys before this key have been deleted, but this key is locked. The sender must delete it separately, which
     /// waits for the lock, and then resume the range deletion after it.
     Locked(Bytes),
-    /// The frozen shard has been absorbed, but some replica of the absorbing shard may not have its rows yet.
+    /// The left shard has taken over the keys of the right shard in a merge, but some replica of the left shard may not
+    /// have the right shard's rows yet.
     MergeUnconfirmed,
     /// A page of a scan, with its revision. A scan over several pages uses the revision to verify that the page has not
     /// changed while the others were read. Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].

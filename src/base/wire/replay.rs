@@ -55,7 +55,8 @@ impl RetryRecord {
         }
     }
 
-    /// Returns the results to record, if any.
+    /// Returns the transaction results that the shard must store so that a retry gets the same response, or `None` if
+    /// this record has no results.
     pub fn stored_results(&self) -> Option<&StoredTxnResults> {
         if let RetryRecord::Results(.., replay) = self { Some(replay) } else { None }
     }

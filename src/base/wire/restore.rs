@@ -25,8 +25,9 @@ pub enum RestoreQueryReply {
     Waiting(Box<RestoreReport>),
     /// The responding store has already adopted this plan for the restore.
     PlanDecided(StoreId, Box<RestorePlan>),
-    /// The responding store has already been started with this restore name, in an earlier restore or at its own first
-    /// start, and ignores it from then on.
+    /// The responding store has already been started with this name in its `restored` setting, either in an earlier
+    /// restore or at its very first start. A store ignores a name that it has used before, so it does not take part in
+    /// this restore.
     NameAlreadyUsed(StoreId),
 }
 
@@ -66,12 +67,12 @@ pub struct RestoreLoss {
 pub struct RestorePlan {
     /// The name of the restore, from the `restored` setting.
     pub name: String,
-    /// The Prophet member that continues as the only member after the restore. It has a new id, because members with an
-    /// id below [`Self::first_id`] never vote again.
+    /// The Prophet member that continues as the only member after the restore. It gets a new id, because the restore
+    /// bars all members with an id below [`Self::first_allocated_id`] from voting again.
     pub survivor: MemberInfo,
-    /// All stores, the shards in their data directories, the cluster version, the users and the settings. Each store is
-    /// either marked as lost or removed, or listed with the run of its node (its incarnation) that waited for the
-    /// restore.
+    /// The cluster state with which the restore continues: all stores, the shards in their data directories, the
+    /// cluster version, the users and the settings. Each store is either marked as lost or removed, or listed with the
+    /// incarnation (the run of its node) that waited for the restore.
     pub cluster_knowledge: ClusterKnowledge,
     /// The data losses that an administrator has accepted.
     pub losses: Vec<RestoreLoss>,

@@ -36,7 +36,7 @@ pub struct NodeRunInfo {
     pub node_name: String,
     /// The version of the node's binary.
     pub version: String,
-    /// The start time of the run, in milliseconds on the clock of [`TelemetryPage::now`].
+    /// The start time of the run, in milliseconds on the clock of [`TelemetryPage::sender_clock_ms`].
     pub started_at_ms: i64,
 }
 
@@ -45,13 +45,13 @@ pub struct NodeRunInfo {
 pub struct TelemetryRecord {
     /// The record's sequence number since the node's process started, beginning at 1.
     pub sequence_number: u64,
-    /// The time of the event or the end of the sample, in milliseconds on the clock of [`TelemetryPage::now`].
+    /// The time of the event or the end of the sample, in milliseconds on the clock of [`TelemetryPage::sender_clock_ms`].
     pub timestamp_ms: i64,
     /// The sample or the event.
     pub content: RecordContent,
 }
 
-/// The content of a [`Record`].
+/// The content of a [`TelemetryRecord`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RecordContent {
     /// A periodic sample of the node's load.

@@ -14,8 +14,8 @@ use super::{
 };
 use crate::types::{ClusterVersion, Incarnation, ShardId, StoreId};
 
-/// The number of steps that copy a whole value above which a program may produce far more bytes than its request
-/// contains. See [`TxnOp::may_amplify_bytes`].
+/// If more than this many steps of a transaction copy a whole value, the transaction may produce far more bytes than
+/// its request contains. See [`TxnOp::may_amplify_bytes`].
 const VALUE_COPY_STEPS_MAX: usize = 4;
 
 /// Identifies one attempt of a transaction, and the node that coordinates it.
@@ -60,9 +60,9 @@ pub struct ObservedKey {
     /// Whether the observed state may be stale, because a transaction may have a write to the key that is not visible
     /// yet, or because the key's TTL has expired. Never set for the transaction that holds the lock.
     pub may_be_stale: bool,
-    /// The shard's Unix time in milliseconds. Set in responses to [`TxnOp::ReadWithTime`] and [`TxnOp::Lock`] from
-    /// [`ClusterVersion::SAFE_DEFAULTS`] on. A response carries it once for all keys, and it is never written to the
-    /// raft log.
+    /// The current Unix time according to the shard, in milliseconds. Set in responses to [`TxnOp::ReadWithUnixTime`] and
+    /// [`TxnOp::Lock`], from the cluster version [`ClusterVersion::SAFE_DEFAULTS`] on. The field is not serialized with
+    /// each key: a response carries the time once for all its keys, and it is never written to the raft log.
     #[serde(skip)]
     pub unix_time: Option<u64>,
 }
@@ -73,7 +73,7 @@ impl ObservedKey {
         self.found.as_ref().map_or(0, |found| found.value.len())
     }
 
-    /// Creates the evaluation slot for `key` from the observed state.
+    /// Converts the observed state of `key` into the initial state against which a transaction's program is evaluated.
     pub fn to_evaluation_state(&self, key: &Bytes) -> KeyEvaluationState {
         KeyEvaluationState { key: key.clone(), found: self.found.clone(), next_version: self.revision, change: None }
     }
@@ -142,8 +142,8 @@ pub enum TxnOp {
     Read(Vec<(Bytes, bool)>),
     /// Locks keys and reads them.
     Lock(LockRequest),
-    /// Commits the transaction by storing all its writes in the primary lock. The keys in the same shard as the primary
-    /// lock are written and unlocked immediately.
+    /// Commits the transaction by storing all its writes in its primary lock, the row that decides the transaction's
+    /// outcome. The keys in the same shard as that row are written and unlocked immediately.
     Decide(LockOwner, #[serde(deserialize_with = "shared::keys")] KeysToUnlock),
     /// Applies a transaction's committed writes to the given keys, if it has any for them, and unlocks the keys.
     Settle(TxnId, #[serde(deserialize_with = "shared::keys")] KeysToUnlock),
@@ -189,8 +189,8 @@ impl TxnOp {
         }
     }
 
-    /// Returns whether this is a *swap*: a [`TxnOp::Commit`] without previously locked keys. A swap counts as committed
-    /// if its conditions hold.
+    /// Returns whether this is a [`TxnOp::Commit`] of a transaction that has not locked any keys beforehand, as in a
+    /// compare-and-swap. Such a transaction counts as committed if its conditions hold.
     pub fn is_commit_without_locks(&self) -> bool {
         matches!(self, TxnOp::Commit(.., locked) if locked.is_empty())
     }
@@ -302,7 +302,8 @@ impl TxnOp {
 pub enum TxnReply {
     /// The program was evaluated, with this result.
     Evaluated(ProgramResult),
-    /// The state of a prefix of the requested keys. For [`TxnOp::Lock`], these are the keys that were locked.
+    /// The states of the first requested keys, in request order. Later keys may be missing. For [`TxnOp::Lock`], these
+    /// are the keys that were locked.
     Observed(Vec<ObservedKey>),
     /// An earlier request with the same id was already executed, with this result. No key was locked.
     AlreadyExecuted(ConditionResult),
@@ -340,7 +341,8 @@ pub enum TxnReply {
 }
 
 impl TxnReply {
-    /// Sets the shard's Unix time on each observed key in the response.
+    /// If this response lists the observed state of keys, stamps each of them with `unix_time`, the Unix time according
+    /// to the shard's clock.
     pub fn set_unix_time(&mut self, unix_time: u64) {
         if let TxnReply::Observed(keys) = self {
             for observed in keys {

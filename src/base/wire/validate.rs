@@ -169,7 +169,7 @@ fn is_valid_data_request(DataRequest { epoch, op, .. }: &DataRequest) -> bool {
 
 fn is_valid_op(op: &Op) -> bool {
     match op {
-        // An empty scan is a valid request.
+        // Allow `start` to equal `end`: a scan of an empty range is a valid request.
         Op::Scan { range, .. } => range.end.is_empty() || range.start <= range.end,
         Op::Txn(op) => is_valid_txn_op(op),
         Op::Range(op) => match &**op {
@@ -182,8 +182,8 @@ fn is_valid_op(op: &Op) -> bool {
     }
 }
 
-/// Validates a transaction operation. The key limits allow one extra key for the primary lock, which must not be among
-/// the keys that a [`TxnOp::Decide`] settles.
+/// Validates a transaction operation. An operation may exceed the limit on its number of keys by one, to leave room for
+/// the key of the primary lock. That key must not be among the keys that a [`TxnOp::Decide`] writes and unlocks.
 fn is_valid_txn_op(op: &TxnOp) -> bool {
     let are_keys_valid =
         |max: usize| op.keys().is_sorted_by(|a, b| a < b) && (1..=max + 1).contains(&op.keys().count());
@@ -198,8 +198,8 @@ fn is_valid_txn_op(op: &TxnOp) -> bool {
         TxnOp::Resolve(owner) | TxnOp::QueryOutcomeOrAbort(owner, _) => is_plausible_number(owner.id.number),
         TxnOp::Commit(owner, program, locked) => {
             let keys = program.sorted_key_accesses();
-            // In the program's sorted keys, those that are already locked must all be at the start or at the end. The
-            // keys that this command locks then form one contiguous run between them.
+            // In the sorted list of the transaction's keys, the keys that are already locked must form a prefix, a
+            // suffix, or both. The remaining keys, which this command locks, are then contiguous.
             let is_same = |((key, _), (locked, _)): &(&(&Bytes, _), &(Bytes, _))| *key == locked;
             let before = keys.iter().zip(locked).take_while(is_same).count();
             let after = keys[before..].iter().rev().zip(locked[before..].iter().rev()).take_while(is_same).count();
@@ -260,7 +260,7 @@ fn is_valid_member_with_id(info: &MemberInfo) -> bool {
     is_assigned_id(info.id.0) && is_valid_member(info)
 }
 
-/// Returns whether the total length of `texts` is within [`TEXT_BYTES_MAX`].
+/// Returns whether the total length of `texts` is within [`NODE_INFO_BYTES_MAX`].
 fn are_within_text_limit<'a>(texts: impl IntoIterator<Item = &'a String>) -> bool {
     texts.into_iter().map(String::len).sum::<usize>() <= NODE_INFO_BYTES_MAX
 }

@@ -25,7 +25,7 @@ pub struct RevisionSpan {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WatchPoll {
     /// The watched key ranges, each with the revision after which changes are requested. There are at most
-    /// [`Poll::SPANS_MAX`], and they may overlap.
+    /// [`WatchPoll::SPANS_MAX`], and they may overlap.
     pub spans: Vec<RevisionSpan>,
     /// How long the store waits for changes before it responds without any. The wait may be up to one tick longer. With
     /// zero, the store responds immediately.
@@ -46,7 +46,7 @@ impl WatchPoll {
 /// several shards, and none if there are no changes and its revision has not advanced.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SpanUpdate {
-    /// The index in [`Poll::spans`] of the watched range that this result belongs to.
+    /// The index in [`WatchPoll::spans`] of the watched range that this result belongs to.
     pub span_index: u32,
     /// The part of the watched range that this result covers.
     pub range: KeyRange,

@@ -27,7 +27,7 @@ pub struct WriteId {
     /// Whether the id may be stored in an extra row when the written key's own row holds too many ids. See
     /// [`Self::with_overflow_allowed`].
     pub(crate) may_use_overflow_bucket: bool,
-    /// A hash of the `Idempotency-Key` alone. See [`Self::with_name`].
+    /// A hash of the `Idempotency-Key` alone. See [`Self::with_idempotency_key`].
     pub(crate) idempotency_key_hash: Option<[u8; 8]>,
 }
 
@@ -125,7 +125,7 @@ impl WriteId {
         WriteId { idempotency_key_hash: None, ..self }
     }
 
-    /// Returns whether the id includes the hash of its `Idempotency-Key`, as added by [`Self::with_name`].
+    /// Returns whether the id includes the hash of its `Idempotency-Key`, as added by [`Self::with_idempotency_key`].
     pub fn has_idempotency_key_hash(self) -> bool {
         self.idempotency_key_hash.is_some()
     }
@@ -149,13 +149,13 @@ impl WriteId {
         self.stores_txn_results
     }
 
-    /// Sets whether the id may be stored in an overflow [bucket](Self::bucket) when the written key's own row holds too
+    /// Sets whether the id may be stored in an overflow [bucket](Self::overflow_bucket_key) when the written key's own row holds too
     /// many ids. Has no effect on an id in a client session, which is not stored with the key.
     pub fn with_overflow_allowed(self, may_spill: bool) -> WriteId {
         WriteId { may_use_overflow_bucket: may_spill && self.is_stored_in_key_row(), ..self }
     }
 
-    /// Returns whether the id may be stored in an overflow [bucket](Self::bucket).
+    /// Returns whether the id may be stored in an overflow [bucket](Self::overflow_bucket_key).
     pub fn may_use_overflow_bucket(self) -> bool {
         self.may_use_overflow_bucket
     }
@@ -171,7 +171,7 @@ impl WriteId {
         [key, BUCKET_KEY_SEPARATOR, format!("{number:03x}").as_bytes()].concat().into()
     }
 
-    /// Returns the key of the last overflow [bucket](Self::bucket) of `key`, in sort order.
+    /// Returns the key of the last overflow [bucket](Self::overflow_bucket_key) of `key`, in sort order.
     pub fn last_overflow_bucket_key(key: &[u8]) -> Bytes {
         WriteId::with_scope([u8::MAX; 16], DeduplicationScope::AnyUser).overflow_bucket_key(key)
     }
@@ -184,7 +184,7 @@ impl WriteId {
         (0..position.len()).filter(move |end| position[*end..] <= *last).map(|end| &position[..end])
     }
 
-    /// Returns whether `key` has the form of an overflow [bucket](Self::bucket)'s key.
+    /// Returns whether `key` has the form of an overflow [bucket](Self::overflow_bucket_key)'s key.
     pub fn is_overflow_bucket_key(key: &[u8]) -> bool {
         key.len().checked_sub(BUCKET_NUMBER_HEX_DIGITS).is_some_and(|end| key[..end].ends_with(BUCKET_KEY_SEPARATOR))
     }

@@ -75,7 +75,7 @@ async fn exposed_ports(config: &Config) -> Vec<&'static str> {
         |key: &str| ["--addr", "redis.addr", "etcd.addr", "prophet.embed-etcd.client-urls"].contains(&key);
     let mut ports = config.bound_addresses();
     ports.extend(config.http_address.as_deref().map(|address| ("--addr", address)));
-    // The monitoring port is exempt, since it exposes no keys.
+    // Leave out the monitoring port. It serves no keys, so it may be reachable from other machines without protection.
     ports.retain(|(key, _)| *key != "monitor.addr" && (!config.security.has_tls() || is_for_clients(key)));
     let resolved = join_all(ports.iter().map(|(_, address)| resolve(address))).await;
     // Treat a name that does not resolve as exposed: it may resolve to any address by the time the node binds it.

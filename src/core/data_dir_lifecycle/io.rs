@@ -55,7 +55,7 @@ pub struct UnquarantineFilesPermit {
     pub file_set_number: u32,
 }
 
-/// The next action that the node must perform on its data directory. An action completes with [`Event::Done`] unless it
+/// The next action that the node must perform on its data directory. An action completes with [`Event::ActionCompleted`] unless it
 /// specifies another event.
 #[derive(Debug)]
 pub enum Action {
@@ -148,7 +148,7 @@ pub enum Event {
     Rechecked(Option<ReadFault>),
     /// The health poll of all nodes ([`Action::SurveyCluster`]) has finished with this result.
     Surveyed(ClusterSurvey),
-    /// [`Action::Verify`] has finished. Carries the stores that read all their data and have no corruption left, or the
+    /// [`Action::VerifyAllStores`] has finished. Carries the stores that read all their data and have no corruption left, or the
     /// reason why a store failed.
     StoresVerified(Result<BTreeSet<StoreId>, Rejection>),
 }

@@ -12,8 +12,9 @@ use crate::{
 pub(super) const PERSISTENT_READ_ERROR_THRESHOLD: usize = 3;
 /// The maximum number of read errors that the corruption marker file keeps.
 const RECORDED_READ_ERRORS_MAX: usize = 256;
-/// The factor by which the number of neighbouring replicas that stop applying entries
-/// ([`CorruptionMarker::neighbour_witness_count`]) grows with each additional corrupt shard.
+/// After hitting a corrupt page, a node stops applying entries to the affected shard and to some neighbouring replicas
+/// ([`CorruptionMarker::neighbour_witness_count`]). The number of those neighbours grows by this factor with each
+/// additional corrupt shard.
 const WITNESS_RADIUS_GROWTH: usize = 8;
 
 /// A read error that made the node exit or restart, stored as one line of the corruption marker file `store.damaged`.
@@ -115,8 +116,9 @@ impl CorruptionMarker {
         WITNESS_RADIUS_GROWTH.saturating_pow(shards.len().saturating_sub(1) as u32) - 1
     }
 
-    /// Returns whether the replicas that hit the errors must become witnesses, which stop applying entries. A single
-    /// I/O error is not enough: it may have hit all replicas of a shard, and then none of them would serve requests.
+    /// Returns whether the replicas that hit the recorded read errors must become witnesses, which still vote but apply
+    /// no entries. A single I/O error is not enough: the same transient error may have hit all replicas of a shard, and
+    /// if all became witnesses, none would serve requests.
     pub fn must_stop_applying_entries(&self) -> bool {
         self.proves_corruption() || self.failed_runs() > 1
     }

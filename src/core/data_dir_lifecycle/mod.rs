@@ -20,9 +20,9 @@
 //! single identity: corruption in either abandons both.
 //!
 //! The engine replaces a file with a complete copy when it shrinks, repairs or migrates that file. Apart from that,
-//! renaming or deleting a data file requires a [`FilePermit`], which only this module can create:
+//! renaming or deleting a data file requires a [`FileChangePermit`], which only this module can create:
 //!
-//! - [`AbandonFiles`] requires a cluster that is built to survive the loss of a node ([`DataDirStatus::has_peers`],
+//! - [`AbandonFiles`] requires a cluster that is built to survive the loss of a node ([`DataDirStatus::has_peers_file`],
 //!   maintained by `node::corruption::contacts`). A data directory that fails to open because of wrong bytes is then
 //!   abandoned without consulting the peers, since its node cannot run and so contributes to no quorum. All other cases
 //!   require persistent corruption, a quorum for every shard and for Prophet without this node, and a *verification*:
@@ -35,7 +35,7 @@
 //!   because a recovery makes a cluster healthy by losing writes. Only files that carry this cluster's id are deleted.
 //!   Their rows are not compared with the cluster's, so an administrator who starts a quorum from stale copies of its
 //!   data directories loses the later writes.
-//! - [`UnquarantineFiles`] requires an administrator, and an [`UnquarantineEvidence`] showing that the store has no
+//! - [`UnquarantineFilesPermit`] requires an administrator, and an [`UnquarantineEvidence`] showing that the store has no
 //!   successor, was not given up, and has all writes that the other nodes know of. `node::corruption::take_back` starts
 //!   one only for intact files.
 //!
@@ -74,7 +74,8 @@ use crate::{
 
 /// The interval at which a node polls the state of its files and its peers.
 pub const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// The maximum backoff between two attempts that each read all data of a store.
+/// The maximum delay before repeating an expensive operation that reads all data of a store, such as a check for
+/// corruption.
 pub const BACKOFF_MAX: Duration = Duration::from_secs(600);
 /// The delays in seconds between attempts to open files after an I/O error.
 const OPEN_RETRY_DELAYS_SECS: [u64; 4] = [1, 2, 4, 8];
@@ -93,7 +94,7 @@ pub enum DataDirState {
     Closed,
     /// The engines are being opened.
     Opening {
-        /// The number of attempts that have failed with a read error.
+        /// The number of attempts to open the engines that have failed with a read error.
         failures: usize,
     },
     /// The engines are open, and the store has not started yet.
@@ -149,7 +150,8 @@ pub enum RedundancyCheckPhase {
     Surveying,
     /// All stores read all their data to check it for corruption.
     Verifying,
-    /// A second health poll confirms the first, because the cluster may have changed while the stores read their data.
+    /// The node polls the health of the cluster a second time, because the cluster may have changed while the stores
+    /// were checking their data for corruption.
     Confirming,
 }
 
@@ -185,11 +187,12 @@ pub struct DataDirLifecycle {
     error_message: String,
     /// The reason why the node is keeping its corrupt or quarantined files.
     reason_to_keep_files: Option<String>,
-    /// The stores that read all their data in the last [`Action::Verify`].
+    /// The stores that read all their data in the last [`Action::VerifyAllStores`].
     verified_stores: BTreeSet<StoreId>,
     /// When this node may next reread its own files ([`Action::Recheck`]).
     recheck_retry: RetrySchedule,
-    /// When this node may next have all stores read their data ([`Action::Verify`]).
+    /// The backoff that determines when this node may next ask all stores to check their data for corruption
+    /// ([`Action::VerifyAllStores`]).
     verification_retry: RetrySchedule,
 }
 
@@ -208,7 +211,7 @@ impl Default for DataDirLifecycle {
 }
 
 impl DataDirLifecycle {
-    /// Takes the result of the previous action, and returns the next action. The first event must be [`Event::Done`].
+    /// Takes the result of the previous action, and returns the next action. The first event must be [`Event::ActionCompleted`].
     /// [`Event::ReadFailed`] may occur once, instead of the result of an action that [changes no
     /// files](Action::changes_files).
     pub fn step(&mut self, now: Instant, event: Event, local: &DataDirStatus) -> Action {
@@ -273,8 +276,8 @@ impl DataDirLifecycle {
         }
     }
 
-    /// Authorizes an administrator's request to restore the most recently quarantined files, whose set has this
-    /// `number`. Fails with the reason if the cluster may have moved on without them.
+    /// Authorizes an administrator's request to put the most recently quarantined files, `damaged-N.*` with `number` as
+    /// N, back into use. Fails with the reason if the cluster may have moved on without those files.
     pub fn authorize_unquarantine(
         &self,
         number: u32,
@@ -307,8 +310,8 @@ impl DataDirLifecycle {
         self.error_message = message;
         match fault {
             ReadFault::Unreadable => self.try_to_abandon_files(AbandonCause::Unreadable),
-            // Corrupt files will never open, so this node can never vote with them again. Abandoning them therefore
-            // cannot cost any shard its quorum.
+            // Files with corrupt contents can never be opened, so this node's replicas can never vote again. Abandoning
+            // the files therefore cannot make any shard lose its quorum.
             ReadFault::WrongBytes => self.abandon_files(),
         }
     }
@@ -322,7 +325,8 @@ impl DataDirLifecycle {
         Action::WaitPollInterval
     }
 
-    /// Treats the files in use as healthy, and moves on to any quarantined files.
+    /// Marks the current data files as healthy. If quarantined files exist as well, starts waiting until they can be
+    /// deleted.
     fn mark_files_healthy(&mut self, local: &DataDirStatus) -> Action {
         assert!(self.marker.is_none(), "cannot trust a data directory that has a corruption marker");
         (self.reason_to_keep_files, self.verification_retry) = (None, RetrySchedule::default());
@@ -349,8 +353,8 @@ impl DataDirLifecycle {
         if !local.has_peers_file {
             return Action::Exit(Exit::DiskError(message));
         }
-        // Write the corruption marker file before anything else, because after a restart the node must know which shard
-        // hit the bad page, so that it can stop applying that shard's entries.
+        // Record the error in the corruption marker file before doing anything else. After a restart, the node reads
+        // from that file which shard hit the corrupt page, and stops applying that shard's log entries.
         let marker = self.marker.take().unwrap_or_default().with_error(line);
         (self.state, self.marker, self.error_message, self.reason_to_keep_files) =
             (DataDirState::Corrupt(fault), Some(marker.clone()), message, None);
@@ -394,9 +398,9 @@ impl DataDirLifecycle {
         if marker.has_zeroed_block() {
             return self.on_rechecked(now, failed_checks, Some(ReadFault::WrongBytes), local);
         }
-        // A node that exits during a flush leaves free blocks without valid checksums, which are harmless. So when the
-        // files are reread, a checksum mismatch counts as corruption only if the corruption marker shows that a running
-        // engine has hit one too.
+        // Reread the data files. A checksum mismatch alone does not prove corruption, because a node that exits during
+        // a flush leaves harmless free blocks without valid checksums. Count a mismatch as corruption only if the
+        // corruption marker file shows that a running engine has hit one too.
         Action::Recheck { counts_wrong_bytes: marker.proves_corruption() }
     }
 
@@ -460,8 +464,8 @@ impl DataDirLifecycle {
             }
             (RedundancyCheckPhase::WaitingToRetry, Event::ActionCompleted) => return self.try_to_abandon_files(cause),
             (RedundancyCheckPhase::Surveying, Event::Surveyed(survey)) => match survey.can_spare_node() {
-                // Have the other stores read all their data first, because their replicas may have corruption that no
-                // read has detected yet.
+                // Before this node abandons its corrupt files, have the other stores verify all their data. Their
+                // replicas may have corruption too, which no read has detected yet.
                 Ok(()) => {
                     log::info!("waiting for the other stores to verify their data");
                     self.state = DataDirState::Leaving(cause, RedundancyCheckPhase::Verifying);
@@ -469,9 +473,10 @@ impl DataDirLifecycle {
                 }
                 Err(reason) => reason,
             },
-            // From this state on, the node's disk report announces that it is about to abandon its files. If two nodes
-            // get here, the one that polls the cluster last sees the other's announcement and backs off. A node whose
-            // files do not open announces nothing, but the others count it as down.
+            // From the `Confirming` phase on, this node's disk report tells other nodes that it is about to abandon its
+            // files. It then polls the cluster once more, so if two nodes reach this phase together, the later poll
+            // sees the other node's report, and its node backs off. A node whose files do not open sends no such
+            // report, but the other nodes count it as down.
             (RedundancyCheckPhase::Verifying, Event::StoresVerified(Ok(stores))) => {
                 (self.state, self.verified_stores) =
                     (DataDirState::Leaving(cause, RedundancyCheckPhase::Confirming), stores);
@@ -501,7 +506,8 @@ impl DataDirLifecycle {
                 if phase != RedundancyCheckPhase::Surveying {
                     self.verification_retry.postpone(now);
                 }
-                // While the files are kept, continue to recheck them, because the read error may still go away.
+                // The node keeps its corrupt files for now. Return to the state in which it periodically rereads them,
+                // because the read error may still go away.
                 self.state = DataDirState::Suspect { failed_checks: PERSISTENT_READ_ERROR_THRESHOLD };
             }
             AbandonCause::EngineFailed { attempts_left } => {
@@ -574,7 +580,7 @@ impl DataDirLifecycle {
     }
 
     /// Deletes the quarantined files, unless the cluster has ever been recovered from a quorum loss, since they may
-    /// then hold the only copy of lost writes. `survey` was taken after [`Action::Verify`], so it also reveals a
+    /// then hold the only copy of lost writes. `survey` was taken after [`Action::VerifyAllStores`], so it also reveals a
     /// recovery that happened in the meantime.
     fn remove_quarantined_files(&mut self, survey: &ClusterSurvey, local: &DataDirStatus) -> Action {
         planted!(RemoveFilesAfterRecovery, let survey = &ClusterSurvey { was_recovered: false, ..survey.clone() });

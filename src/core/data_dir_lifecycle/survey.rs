@@ -67,8 +67,9 @@ impl ClusterSurvey {
         {
             return Err(Rejection(format!("{} also has corrupt data, and must be repaired first", other.store)));
         }
-        // A store with a corrupt file cannot verify its rows, and each shard needs at least one verified replica.
-        // Counting this store, three such stores could hold all replicas of a shard.
+        // Fail if two other stores have a corrupt file too. Each shard needs at least one replica whose rows can be
+        // verified, and a store with a corrupt file cannot verify its rows. Together with this store, those two could
+        // hold all three replicas of a shard.
         if self.peer_disk_reports.iter().filter(|other| other.corrupt_file.is_some()).count() + 1 >= REDUNDANT_VOTERS_MIN {
             return Err("two other stores have corrupt files too".into());
         }
@@ -77,9 +78,9 @@ impl ClusterSurvey {
 
     /// Returns whether the cluster no longer needs this node's quarantined files.
     pub(super) fn are_quarantined_files_unneeded(&self, is_short_of_space: bool) -> bool {
-        // Do not wait for a healthy cluster if this node is short of space and the cluster can do without it. The
-        // quarantined files may occupy the space that the node's new replicas need, so the cluster might never become
-        // healthy.
+        // Normally the quarantined files are kept until the cluster is healthy. Make an exception if this node is short
+        // of disk space and the cluster can do without the node. The quarantined files may occupy the space that the
+        // node's new replicas need, and without those replicas the cluster might never become healthy.
         let needs_space = is_short_of_space && self.can_spare_node().is_ok();
         self.incomplete_reason.is_none() && self.serves_all_keys && (self.is_healthy || needs_space)
     }

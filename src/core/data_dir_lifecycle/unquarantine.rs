@@ -25,12 +25,13 @@ pub struct UnquarantineEvidence {
 pub enum PeerResponse {
     /// The node does not respond.
     Unreachable,
-    /// The node does not respond, but the administrator has confirmed that it knows nothing of a recovery from
-    /// quorum loss.
+    /// The node does not respond, but the administrator has confirmed that this node knows of no recovery from quorum
+    /// loss.
     Stopped,
     /// The node is running, but has not yet reported which [`DataDirVersion`] of the quarantined files it remembers.
     Pending,
-    /// The node reported the last version of the quarantined files that it remembers, if any.
+    /// The node has reported the last version that it saw of the data directory that is now quarantined, or `None` if
+    /// it remembers none.
     LastVersion(Option<DataDirVersion>),
 }
 

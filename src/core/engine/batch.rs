@@ -47,13 +47,14 @@ pub struct Batch {
     /// The values of `bytes` and `urgency` when the current undo scope began, or `None` outside a scope. See
     /// [`Batch::begin_undo_scope`].
     totals_before_undo_scope: Option<(u64, SyncUrgency)>,
-    /// The undo log of the current scope: the table and index of each changed row, and the change that it replaced.
+    /// The information needed to roll back the changes made since [`Batch::begin_undo_scope`]: the table and index of
+    /// each changed row, and the earlier change to that row which it replaced, if any.
     undo_log: Vec<(Table, usize, Option<Option<Bytes>>)>,
     /// The position in the raft entry at which the command that is being applied ends. The WAL uses it to find the
     /// command's value in that entry.
     command_end_in_entry: Option<EntryPosition>,
     /// For a command that is applied in several parts: the number of bytes of the command that follow the current part.
-    /// See [`Batch::set_source_command_part`].
+    /// See [`Batch::set_remaining_command_bytes`].
     command_bytes_after_part: u32,
     /// For each long row, the position in its raft entry at which the command that wrote it ends. The commit uses these
     /// hints to find the value in that entry, so that the WAL stores it only once.
@@ -175,7 +176,7 @@ impl Batch {
     }
 
     /// Declares that the following writes come from a command in the raft entry with this [`log_key`](super::log_key),
-    /// and that `bytes_after` bytes of the entry follow the command. The WAL then stores a reference to a value found
+    /// and that `bytes_to_entry_end` bytes of the entry follow the command. The WAL then stores a reference to a value found
     /// in that command, instead of a second copy.
     pub fn set_source_command(&mut self, entry: [u8; 16], bytes_after: usize) {
         self.command_end_in_entry =
@@ -183,8 +184,9 @@ impl Batch {
         self.command_bytes_after_part = 0;
     }
 
-    /// Declares that the following writes come from a part of the command given to [`Self::set_source_command`].
-    /// `later_bytes` is the number of bytes of the command after that part, and may be a slight underestimate.
+    /// Narrows down where the values of the following writes are located within the raft command given to
+    /// [`Self::set_source_command`], so that the WAL can refer to them instead of storing a second copy. `later_bytes`
+    /// is the number of bytes of the command that follow the part with these values, and may be a slight underestimate.
     pub(crate) fn set_remaining_command_bytes(&mut self, later_bytes: usize) {
         self.command_bytes_after_part = later_bytes as u32;
     }
@@ -202,9 +204,10 @@ impl Batch {
         }
     }
 
-    /// Writes a row of [`Table::Data`] in which only the header has changed: its last `value_bytes` bytes must equal
-    /// those of the current row. A long value is not rewritten, but reads cost more until the row next changes, for
-    /// example through [`Self::put_or_revert_header`].
+    /// Writes a row of [`Table::Data`] whose header has changed but whose value has not. The value is the last
+    /// `value_bytes` bytes of `row`, and must equal the stored one. If the value is long, only the header is written,
+    /// to a separate table. That makes reads of the row more expensive until the row next changes, for example through
+    /// [`Self::put_or_revert_header`].
     pub fn put_header(&mut self, key: &[u8], row: Bytes, value_bytes: usize) {
         if value_bytes < headers::SEPARATE_HEADER_VALUE_BYTES_MIN.get() || !self.view.has_current_format() {
             self.record_change(Table::Data, Key::new(key), Some(row));

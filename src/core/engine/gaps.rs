@@ -33,8 +33,8 @@ const DELETED_ROWS_PER_GAP_MIN: Threshold<usize> = threshold!("gap-rows", 16);
 /// that wait to be added to the next view.
 const DELETED_KEY_GAPS_MAX: Threshold<usize> = threshold!("gaps", 1024);
 
-/// The first bytes of a hollow row, which is the row of a deleted key: it has neither a value nor a lock, and only
-/// keeps the ids of recent writes to deduplicate retries.
+/// The first bytes of a tombstone row, which is what remains of a deleted key. Such a row has neither a value nor a
+/// lock, and only keeps the ids of recent writes to deduplicate retries.
 const TOMBSTONE_ROW_PREFIX: [u8; 2] = [2, 0];
 
 struct DeletedKeyGap {
@@ -127,7 +127,7 @@ impl DeletedKeyGaps {
         self.evict_oldest();
     }
 
-    /// Evicts the least recently reported gaps (ranges of deleted keys) until at most [`GAPS_MAX`] remain.
+    /// Evicts the least recently reported gaps (ranges of deleted keys) until at most [`DELETED_KEY_GAPS_MAX`] remain.
     fn evict_oldest(&mut self) {
         while self.known_gaps.len() > DELETED_KEY_GAPS_MAX.get() {
             let oldest = (0..self.known_gaps.len())
@@ -175,8 +175,8 @@ impl DeletedKeyGaps {
     }
 }
 
-/// Returns whether this change may make its key visible to reads. That is the case if it writes a header, or any row
-/// other than the tombstone of a deleted key.
+/// Returns whether writing `row` to `table` may make the row's key visible to reads. This holds for any write to
+/// [`Table::Headers`], and for any other row except the tombstone of a deleted key. `row` is `None` for a deletion.
 fn may_make_key_visible(table: Table, row: Option<&[u8]>) -> bool {
     row.is_some_and(|row| table == Table::Headers || !row.starts_with(&TOMBSTONE_ROW_PREFIX))
 }

@@ -21,9 +21,9 @@ use crate::threshold::{Threshold, threshold};
 /// Minimum value size for which a changed header is stored separately. Rewriting a shorter value costs less than a
 /// second row.
 pub(super) const SEPARATE_HEADER_VALUE_BYTES_MIN: Threshold<usize> = threshold!("head-value-bytes", 128);
-/// The minimum value size at which a long-lived change to a row's header, such as a new TTL, is stored separately from
-/// the value. It is high because a separate header is costly to flush: it goes straight to the B-tree instead of
-/// waiting in a sorted run, and so may dirty a page of its own.
+/// The minimum value size, in bytes, at which a lasting change to a row's header (such as a new TTL) is stored in a
+/// separate row instead of rewriting the value. The threshold is high because a separate header is costly to flush: it
+/// goes straight to the B-tree instead of waiting in a sorted run, and so may dirty a page of its own.
 pub(crate) const LONG_LIVED_HEADER_VALUE_BYTES_MIN: Threshold<usize> = threshold!("lasting-head-value-bytes", 2048);
 
 /// Flag set in the encoded value length if a hash follows it.
@@ -37,7 +37,8 @@ pub(super) struct HeaderUpdate<'a> {
 }
 
 impl HeaderUpdate<'_> {
-    /// Encodes the header of `row` for [`Table::Headers`]. The header is everything but the last `value_bytes` bytes.
+    /// Encodes the entry of [`Table::Headers`] that stores the header of `row` separately from its value. The value is
+    /// the last `value_bytes` bytes of `row`, and the header is everything before it.
     pub fn encode(row: &[u8], value_bytes: usize, hash: u64) -> Bytes {
         let length = value_bytes as u32 | HAS_HASH_FLAG;
         [&length.to_le_bytes()[..], &hash.to_le_bytes(), &row[..row.len() - value_bytes]].concat().into()
@@ -54,15 +55,16 @@ impl HeaderUpdate<'_> {
         Some(HeaderUpdate { value_bytes, hash: Some(u64::from_le_bytes(*hash)), header })
     }
 
-    /// Returns the summary of the row that results from joining this header with the stored value. The value is not
-    /// read, so any of its bytes in the summary's prefix are zeros. Returns `None` for a header written before format
-    /// 15, which has no hash.
+    /// Returns the summary (first bytes, length and hash) of the row that consists of this header followed by the
+    /// stored value. The value is not read, so if the header is shorter than the summary's prefix, the rest of the
+    /// prefix is zeros. Returns `None` for a header written before format 15, which has no hash.
     pub fn value_summary(&self) -> Option<ValueSummary> {
         let prefix = std::array::from_fn(|at| self.header.get(at).copied().unwrap_or(0));
         Some(ValueSummary { prefix, bytes: self.header.len() + self.value_bytes, hash: self.hash? })
     }
 
-    /// Returns this header followed by the value at the end of `row`, or `None` if `row` is too short.
+    /// Returns a copy of the encoded `row` in which this header replaces the old one, and the value is unchanged.
+    /// Returns `None` if `row` is too short to contain the value.
     fn replace_row_header(&self, row: &[u8]) -> Option<Bytes> {
         Some([self.header, &row[row.len().checked_sub(self.value_bytes)?..]].concat().into())
     }

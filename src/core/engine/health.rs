@@ -13,8 +13,9 @@ use bytes::Bytes;
 
 use super::{EngineError, value_log::pointer::ValuePointer};
 
-/// The number of groups of rows for which a flush keeps prefetching B-tree leaves after one cache miss. It is more than
-/// one because the flush also writes small tables that are mostly cached, and these must not switch prefetching off.
+/// After a cache miss, a flush prefetches the B-tree leaves for this many further groups of rows. One group would not
+/// be enough: the flush also writes small tables that are mostly cached, and their cache hits must not switch
+/// prefetching off.
 const PREFETCHES_AFTER_CACHE_MISS: u64 = 32;
 
 /// The first disk error of an engine, and what its reads have observed: cache misses, deleted rows and corrupt values.
@@ -23,7 +24,8 @@ pub struct DiskHealth {
     /// The first disk error. redb swallows errors when it closes a file or writes pages early, so every commit checks
     /// this field.
     first_error: OnceLock<EngineError>,
-    /// A countdown that is reset on every page cache miss, see [`DiskHealth::take_recent_miss`].
+    /// A countdown that restarts at every page cache miss. While it is above zero, the last miss counts as recent; see
+    /// [`DiskHealth::take_recent_cache_miss`].
     recent_cache_miss_countdown: AtomicU64,
     /// The number of deleted rows that scans have skipped since this count last triggered a flush.
     pub deleted_rows_skipped_by_scans: AtomicU64,
@@ -41,7 +43,7 @@ impl DiskHealth {
         self.recent_cache_miss_countdown.store(PREFETCHES_AFTER_CACHE_MISS, Ordering::Relaxed);
     }
 
-    /// Returns whether a page cache miss occurred recently, that is, within the last [`PREFETCHES_AFTER_MISS`] calls of
+    /// Returns whether a page cache miss occurred recently, that is, within the last [`PREFETCHES_AFTER_CACHE_MISS`] calls of
     /// this method.
     pub fn take_recent_cache_miss(&self) -> bool {
         self.recent_cache_miss_countdown

@@ -102,15 +102,15 @@ pub struct EngineOptions {
     /// Memory budget in bytes for the sorted runs, whose rows are flushed but not yet merged into the B-tree. A larger
     /// budget reduces write amplification.
     pub sorted_run_bytes_max: usize,
-    /// Whether opening the engine immediately writes the batches in the WAL to redb, however long that takes. To limit
-    /// the disk space that this needs, at most `segment_rows` rows go into the B-tree, and the rest go into a sorted
-    /// run, to be merged later. That limit is exceeded only by rows that cannot be kept in a sorted run.
+    /// Whether opening the engine immediately writes the WAL's batches to redb, however long that takes. To limit the
+    /// disk space that this needs, at most `segment_rows` rows go into the B-tree. The rest go into a sorted run, to be
+    /// merged later. Rows of a kind that a sorted run cannot hold go into the B-tree even beyond that limit.
     pub checkpoint_on_open: bool,
 }
 
 impl EngineOptions {
-    /// Returns the cache size for the copy made by a rewrite. A small cache suffices, because a rewrite inserts rows in
-    /// key order and rarely revisits a page.
+    /// Returns the cache size in bytes for the new redb file into which all rows are copied to reclaim disk space. A
+    /// small cache suffices, because the rows are inserted in key order, so a page is rarely revisited.
     fn rewrite_cache_bytes(&self) -> usize {
         self.cache_bytes / 16
     }

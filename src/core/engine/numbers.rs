@@ -1,4 +1,4 @@
-//! Newtypes for the engine's three counters.
+//! Newtypes for the engine's sequence numbers: those of write batches, of flushes, and of versions of the flushed tree.
 
 macro_rules! numbers {
     ($($(#[$doc:meta])* $name:ident,)*) => {$(

@@ -52,7 +52,8 @@ impl Prefetcher {
         // data table too.
         let table = if table == Table::Headers { Table::Data } else { table };
         keys.retain(|key| table != Table::Data || self.0.deferred_rows.find(&Key::new(key)).is_none());
-        // A single key needs no batched prefetch: the lookup below is the cheapest way to load one leaf.
+        // Prefetch the B-tree pages in a batch only if there are several keys. For a single key, the ordinary lookup
+        // below is the cheapest way to load its page.
         if keys.len() > 1 {
             self.0.btree_table(table).prefetch(keys)?;
         }

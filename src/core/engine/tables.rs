@@ -17,7 +17,7 @@ pub enum Table {
     Tombstone,
     /// Key ranges of destroyed replicas whose rows are yet to be deleted, keyed by shard and replica.
     Garbage,
-    /// Staged rows of incoming raft snapshots, keyed by [`stage_key`](super::stage_key).
+    /// Staged rows of incoming raft snapshots, keyed by [`staged_row_key`](super::staged_row_key).
     Stage,
     /// Raft snapshots that are being installed, keyed by [`group_key`](super::group_key).
     Install,
@@ -32,7 +32,7 @@ pub enum Table {
 }
 
 impl Table {
-    /// All tables that callers outside the engine use. They exist in every format.
+    /// All tables that code outside the engine may use. They exist in every version of the file format.
     pub const ALL: &[Table] = Self::ALL_IN_WAL.split_at(Table::Headers as usize).0;
 
     /// All tables that a batch may change.

@@ -66,7 +66,7 @@ impl View {
         self.0.deleted_ranges.has_pending_gap_reports()
     }
 
-    /// Returns a [`GapFinder`] that detects ranges of deleted keys during a scan of `range` in `order`.
+    /// Returns a [`DeletedKeyGapFinder`] that detects ranges of deleted keys during a scan of `range` in `order`.
     pub(crate) fn gap_finder(&self, order: Order, range: [&[u8]; 2]) -> DeletedKeyGapFinder<'_> {
         DeletedKeyGapFinder::new(&self.0.deleted_ranges, &self.0.tables, order, range)
     }
@@ -215,8 +215,8 @@ impl View {
         Ok(self.with_updated_row_headers(table, self.scan_raw(order, table, start, end)?))
     }
 
-    /// Applies the header updates from [`Table::Headers`] to the stored `rows`, and counts each row in
-    /// [`rows_scanned`].
+    /// Returns `rows` with each row's header (the metadata before its value) replaced by the newer one in
+    /// [`Table::Headers`], if there is one. Also counts each row in [`rows_scanned`].
     fn with_updated_row_headers<T: FromStoredValue, I: Iterator<Item = Result<(Vec<u8>, T), EngineError>>>(
         &self,
         table: Table,

@@ -256,9 +256,9 @@ impl Fencing {
             Some(handshake) => self.on_handshake(caller, status, handshake, peer),
             None => FencingDecision::default(),
         };
-        // Do not wait for the peer to accept this node's data directory if that check is unnecessary. A directory in
-        // its first run cannot be a stale copy, and a caller without a store may be a tool that does not take part in
-        // handshakes.
+        // Normally the peer must first confirm that this node's data directory is not a stale copy. Skip that wait if
+        // the directory is in its first run, and so cannot be a stale copy. Also skip it if the caller is this node
+        // itself, or has no store: it may then be a tool that does not take part in handshakes.
         if self.local_data_dir.version_history.len() == 1 || caller.store.is_none() || self.is_self(caller) {
             peer.verdict.record_acceptance();
         }

@@ -68,14 +68,16 @@ impl FencingState {
         self.last_data_dir_versions.get(&node).copied()
     }
 
-    /// Returns whether the caller's data directory contains everything that this node remembers of it. `proven` is the
-    /// version that the caller has proved it holds.
+    /// Returns whether the peer `caller` is known not to run on a stale copy of its data directory, that is, one older
+    /// than the version that this node last recorded. `proven` is the data directory version that the peer has proved
+    /// it holds in the handshake.
     pub fn trusts(&self, caller: &Caller, proven: Option<DataDirVersion>) -> bool {
         match self.version(caller.node) {
             None => self.last_data_dir_versions.len() < TRACKED_DATA_DIRS_MAX,
-            // A caller that has restarted is trusted only if the data directory version that it proved in the handshake
-            // equals the remembered one. A late message from its previous run may have advanced the remembered version
-            // since this node sent its challenge, and the proof does not cover that newer version.
+            // Trust a caller that has not restarted. If it has restarted, the data directory version that it proved in
+            // the handshake must equal the version that this node remembers. The two can differ: after this node sent
+            // its challenge, a late message from the caller's previous run may have advanced the remembered version,
+            // which the proof then does not cover.
             Some(last) => last.incarnation == caller.incarnation || proven == Some(last),
         }
     }

@@ -1,5 +1,6 @@
-//! The version history of a data directory. Each start of the node appends a version with the number of batches stored
-//! at that time. That number also marks the end of the previous version.
+//! The version history of a data directory, which is used to detect stale copies of it. Each start of the node appends
+//! a version, which records how many write batches the directory held at that time. That count is also the highest one
+//! that the node's previous run reached.
 
 use crate::{planted, types::DataDirVersion};
 
@@ -10,8 +11,8 @@ const DATA_DIR_VERSIONS_MAX: usize = 4096;
 /// `remembered`, which a peer has seen.
 pub fn contains_version(versions: &[DataDirVersion], remembered: DataDirVersion) -> bool {
     planted!(AdmitStaleDataDir, return true);
-    // If the remembered version is no longer in `versions` because it was evicted, return false. Otherwise a stale copy
-    // of the data directory would pass this check after enough restarts.
+    // Return false if the incarnation of `remembered` has been evicted from `versions`. If that case counted as a
+    // match, a stale copy of the data directory would pass this check after enough restarts.
     let position = versions.iter().position(|version| version.incarnation == remembered.incarnation);
     position.is_some_and(|index| versions.get(index + 1).is_none_or(|next| remembered.batch_count <= next.batch_count))
 }
@@ -26,8 +27,9 @@ pub fn append_version(versions: &mut Vec<DataDirVersion>, version: DataDirVersio
     }
     let batches = |index: &usize| versions[index + 1].batch_count.saturating_sub(versions[*index].batch_count);
     let shortest = (0..DATA_DIR_VERSIONS_MAX / 2).min_by_key(batches).expect("a full history is not empty");
-    // Evict the run at index `shortest` by merging it with the next run. The merged entry keeps the evicted run's
-    // starting batch number, because that number also marks where the preceding run ended.
+    // Evict the node run at index `shortest`, which wrote the fewest batches, by merging its entry with the next run's.
+    // The merged entry gets the next run's incarnation. It keeps the evicted run's starting batch number, because that
+    // number also marks where the preceding run ended.
     versions[shortest].incarnation = versions.remove(shortest + 1).incarnation;
 }
 

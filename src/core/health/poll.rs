@@ -67,11 +67,11 @@ impl HealthPoll {
         self.stores.keys().filter_map(|store| self.store_report(*store))
     }
 
-    /// Returns the most votes that any one of `stores` could get from the others: the number of stores, itself
-    /// included, with which it has two-way contact.
+    /// Returns the most votes that any one of `stores` could win in an election among them. A store gets its own vote,
+    /// and that of each store with which it has two-way contact.
     ///
-    /// If `share_a_shard` is set, a link counts only if both stores have reported contact over it. The absence of an
-    /// error is not enough, because right after a replica move the stores have not tried their link yet.
+    /// If `share_a_shard` is set, two stores count as being in contact only if both have reported so. The absence of an
+    /// error is not enough, because right after a replica move the stores have not tried to reach each other yet.
     pub(super) fn max_reachable_votes(&self, stores: &[StoreId], share_a_shard: bool) -> usize {
         let misses = |one: StoreId, other: StoreId| {
             let address = &self.stores[&other].0.raft_address;

@@ -55,8 +55,8 @@ impl Diagnosis {
         self.poll.stores.values().map(|(info, _)| info)
     }
 
-    /// Returns the reason why the shard `observed` lacks a healthy replica, if the cause is this node, whose store is
-    /// `own`.
+    /// Returns why the shard `observed` lacks a healthy replica, if this node is the cause, and otherwise `None`. `own`
+    /// is this node's store.
     fn shard_rejoin_blocker(&self, observed: &ObservedShard, own: &StoreInfo) -> Option<&'static str> {
         // Recognise this node's earlier stores by name or by address, since a restarted container may have changed
         // either one.
@@ -71,8 +71,9 @@ impl Diagnosis {
             return Some("still counts on its earlier data folder");
         }
         if !observed.shard.voters().any(|peer| peer.store == own.id) {
-            // The shard has no voter on this node, but may be waiting for one: the replica in the node's previous data
-            // directory may have been removed before its replacement became a voter.
+            // The shard has no voter on this node. If it has too few voters, it may be waiting for one here: the
+            // replica in this node's previous data directory may have been removed before its replacement became a
+            // voter.
             let wanted = self.poll.settings.as_ref().map_or(0, |settings| settings.max_replicas);
             return (voters < wanted && own.state == StoreState::Up).then_some("has too few voters, and none here");
         }
@@ -86,7 +87,8 @@ impl Diagnosis {
         self.poll.node_reports().into_iter().find(|node| node.node == own.node)
     }
 
-    /// Returns a reason if the node of `own` runs Prophet, but is not yet a voter in contact with its leader.
+    /// Returns why this node has not fully rejoined Prophet's group, if it is configured to run Prophet but is not yet
+    /// a voter in contact with the leader. `own` is this node's store.
     fn prophet_rejoin_blocker(&self, own: &StoreInfo) -> Option<String> {
         let is_wanted =
             self.own_health_report(own)?.runs_prophet && !matches!(self.poll.prophet_leader, ProphetLeaderStatus::Unresponsive(_));

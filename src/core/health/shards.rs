@@ -59,8 +59,9 @@ impl ObservedShard {
         self.has_leader && 2 * poll.max_reachable_votes(&remaining, true) > voters
     }
 
-    /// Whether a repair may add a voter on one of `stores` that the shard would then need for its quorum. The failed
-    /// voter is removed only after the new one is promoted, so the quorum is temporarily larger.
+    /// Returns whether the shard's quorum may come to depend on a replacement voter that a repair places on one of
+    /// `stores`. A repair promotes the new voter before it removes the failed one, so the shard temporarily has an
+    /// extra voter and may need a larger quorum.
     pub fn may_need_for_replacement_voter(&self, stores: &[StoreId], poll: &HealthPoll) -> bool {
         let is_there = |peer: &Peer| stores.contains(&peer.store);
         let may_get_one = !self.unhealthy_stores.is_empty() && stores.iter().any(|store| poll.has_responded(*store));

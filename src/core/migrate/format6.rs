@@ -1,7 +1,7 @@
 //! Converts the rows and commands of data format 6, which release 0.1.0 wrote.
 //!
 //! Replicas are migrated at different applied indexes, but must be identical once they have applied the same entries:
-//! - every key gets the version [`KEY_VERSION`], which also becomes the revision of every shard;
+//! - every key gets the version [`MIGRATED_KEY_VERSION`], which also becomes the revision of every shard;
 //! - raft logs are not rewritten, so that the rolling hashes still match. A state machine recognizes an old entry by
 //!   its first byte ([`is_format6`]), and applies it as if the migration had run after that entry
 //!   (`Machine::apply_format6`);
@@ -44,7 +44,7 @@ const CODEC_VERSION: u8 = 5;
 /// The version assigned to every key that format 6 wrote. All later writes get a higher version.
 pub(crate) const MIGRATED_KEY_VERSION: u64 = 1;
 
-/// The header prepended to each migrated value: the tag of a plain row, followed by [`KEY_VERSION`].
+/// The header prepended to each migrated value: the tag of a plain row, followed by [`MIGRATED_KEY_VERSION`].
 const ROW_HEADER: [u8; 2] = [0, MIGRATED_KEY_VERSION as u8];
 
 /// The key prefix of a marker row in Prophet's metadata, which exists while the members' cluster settings may differ.
@@ -69,8 +69,9 @@ pub enum FileKind {
 }
 
 impl FileKind {
-    /// Describes a Prophet member's file. Format 6 did not store the cluster settings, so they are taken from the
-    /// node's configuration. Settings that were added later get the values that apply when a stored row omits them.
+    /// Returns the kind for a Prophet member's file, with the cluster settings to write into it. Storage format 6 did
+    /// not store these settings, so they are taken from the node's configuration, `configured`. Settings that did not
+    /// exist in that format get the values that apply when a stored row omits them.
     pub fn for_prophet_member(configured: &ClusterSettings) -> FileKind {
         let mut settings = configured.clone();
         settings.merge_after = MERGE_AFTER_IF_MISSING;
@@ -256,8 +257,8 @@ impl<'a> Converter<'a> {
         });
         let added = match (table, self.file_kind) {
             (Table::Data, FileKind::Prophet(_)) if self.has_prophet_metadata()? => Some(local_settings_row()),
-            // Store an empty user list. The node then knows that there are no users, and can serve before it has
-            // reached Prophet.
+            // Add a row with an empty user list to the migrated file. It tells the node that its cluster has no users,
+            // so the node can serve clients before it has fetched the list from Prophet.
             (Table::Meta, FileKind::Store) if self.is_registered()? => {
                 Some((b"users".to_vec(), encode(&Vec::<User>::new())))
             }
@@ -318,8 +319,9 @@ impl<'a> Converter<'a> {
         Ok(encode(&(numbers, voters, learners, machine)))
     }
 
-    /// Converts a shard's row, and appends its revision. If a split is prepared, the stats of the changes since its
-    /// preparation are reset: they are not needed, since a format 6 split counts its rows when it is applied.
+    /// Converts a shard's metadata row from format 6, and appends the shard's revision to it. If the shard has prepared
+    /// a split, this resets the stats of the writes made since the preparation. They are not needed, since a format 6
+    /// split counts its rows when it is applied.
     fn convert_shard(
         &self,
         old: &[u8],
@@ -339,8 +341,9 @@ impl<'a> Converter<'a> {
         Ok(encode(&(cluster, next_id, CLUSTER_VERSION, settings, content)))
     }
 
-    /// Converts the record of a partly installed raft snapshot. Its rows are in the staging table, and once the old
-    /// rows have been deleted, some may already be in the data table.
+    /// Converts the record of a partly installed raft snapshot from data format 6 to the current format. The snapshot's
+    /// rows are in the staging table. If the replica's old rows have been deleted, some of the snapshot's rows may
+    /// already have moved to the data table.
     fn convert_snapshot_install(&self, (mut head, id, stage, is_cleared): OldInstallation) -> Result<Vec<u8>, EngineError> {
         let corrupt_row = |error: protobuf::ProtobufError| EngineError::CorruptRow(error.to_string());
         let mut message = Message::parse_from_bytes(&head.message).map_err(corrupt_row)?;

@@ -94,16 +94,17 @@ pub fn must_lock_out_old_builds<'a>(stores: impl IntoIterator<Item = &'a StoreIn
     stores.into_iter().any(|store| !store.state.is_lost_or_removed() && is_pre_migration(store.supported_cluster_version))
 }
 
-/// Returns the updated store rows that let Prophet raise the version of an old cluster. Every store in use is marked as
-/// migrated, since a store that is down can only rejoin by migrating. Its `build` is left unchanged for
-/// [`must_lock_out_old_builds`].
+/// Returns the store records that Prophet must update before it can raise the version of a cluster that predates the
+/// data migration. Every store in use is marked as migrated, even one that is down, since it can only rejoin by
+/// migrating. Each record keeps its `build`, which [`must_lock_out_old_builds`] still needs.
 pub fn migrated_stores<'a>(stores: impl IntoIterator<Item = &'a StoreInfo>) -> Vec<StoreInfo> {
     let old = stores.into_iter().filter(|store| !store.state.is_lost_or_removed() && is_pre_migration(store.data_dir_version));
     old.map(|store| StoreInfo { data_dir_version: ClusterVersion::OLDEST, ..store.clone() }).collect()
 }
 
-/// Returns whether a policy change allocates an id in metadata at `version`. One Prophet member may have applied such a
-/// command with its old build while another applies it with this one, and both must end up with the same id counter.
+/// Returns whether, at the cluster version `version`, a change of the policy (users, settings and drains) advances
+/// Prophet's id counter. One Prophet member may have applied such a change with its old build while another applies it
+/// with this one, and both must end up with the same counter.
 pub fn policy_changes_allocate_ids(version: ClusterVersion) -> bool {
     version >= POLICY_STAMP_VERSION_MIN
 }

@@ -103,8 +103,9 @@ pub(super) struct MergeTracker {
 }
 
 impl MergeTracker {
-    /// Whether a shard that was dropped as merged, and that overlaps `range`, has sent a heartbeat since `since`. Such
-    /// a shard still has its rows, and is trying to merge them into its neighbour.
+    /// Returns whether a heartbeat has arrived since `since` from a shard that overlaps `range`, and that Prophet has
+    /// already dropped from its metadata as merged. Such a shard still has its rows, and is trying to merge them into
+    /// its neighbour.
     pub fn has_merged_shard_reported_in(&self, range: &KeyRange, since: Instant) -> bool {
         self.merged_shards_still_reporting
             .values()

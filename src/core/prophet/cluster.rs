@@ -36,9 +36,9 @@ const STUCK_STORE_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) enum SpaceLevel {
     /// Usage is at most `high-space-ratio`.
     Ample,
-    /// Usage is above `high-space-ratio`, and at most `low-space-ratio`.
+    /// The store's disk usage is above `high-space-ratio`, but at most `low-space-ratio`.
     Tight,
-    /// Usage is above `low-space-ratio`.
+    /// The store's disk usage is above `low-space-ratio`.
     Full,
 }
 
@@ -79,8 +79,9 @@ pub struct Cluster<'a> {
     pub settings: &'a ClusterSettings,
     /// All registered stores, with their replicated states.
     pub stores: &'a BTreeMap<StoreId, StoreInfo>,
-    /// The number of distinct locations among the Up stores: element `n` counts them by the first `n` location labels.
-    /// The counts only let placement skip needless searches, so the slice may be empty.
+    /// How many distinct locations the stores in the state Up have, at each depth of the location labels (such as zone,
+    /// then rack). Element `n` is the count when only the first `n` labels are compared. The counts only let placement
+    /// skip needless searches, so the slice may be empty.
     pub location_counts_by_depth: &'a [usize],
     /// The lowest voter count of any shard, while replicas are being rebuilt after a restore from volume snapshots.
     /// Shards with this few voters may get a replica even on a store above `low-space-ratio`: the restore destroyed all
@@ -149,8 +150,9 @@ impl Cluster<'_> {
         }
     }
 
-    /// Returns the space level that the store would have with the free bytes computed by `free`. A store that has not
-    /// reported its capacity counts as empty.
+    /// Classifies how full the disk of `store` would be with a different amount of free space. `free` computes that
+    /// amount from the store's last report and its currently available bytes. A store that has not reported its
+    /// capacity counts as having ample space.
     fn space_level_with_free(&self, store: StoreId, free: impl FnOnce(&ReportedStore, u64) -> u64) -> SpaceLevel {
         let Some(report) = self.view.stores.get(&store).filter(|report| report.info.disk_capacity_bytes > 0) else {
             return SpaceLevel::Ample;
@@ -179,9 +181,9 @@ impl Cluster<'_> {
     pub(super) fn must_shed_replicas(&self, store: StoreId) -> bool {
         let free = |report: &ReportedStore, available: u64| {
             let outgoing = self.view.operators.outgoing_shards(store).map(|shard| self.view.shard_size(shard));
-            // Count the space used since the previous heartbeat as free, so that a store sheds replicas one heartbeat
-            // after it becomes full. Several disks may fill up together, and the delay lets the target stores report
-            // that they are full too.
+            // Count the disk space used since the previous heartbeat as free. This delays moving replicas off a store
+            // until one heartbeat after it becomes full. Several disks may fill up together, and the delay gives the
+            // potential target stores time to report that they are full too.
             outgoing
                 .chain([report.reclaimable.bytes, report.disk_usage_growth_bytes])
                 .fold(available, u64::saturating_add)
@@ -218,9 +220,9 @@ impl Cluster<'_> {
         (total.replica_bytes as f64 / total.replicas.max(1) as f64).max(1.0)
     }
 
-    /// Returns the labels that define failure domains for replica placement: those in `location-labels` or, if that is
-    /// unset, the zone label, provided that all Up stores have it. Whether any label applies is derived from
-    /// `location_counts`, which has more than one element only in that case.
+    /// Returns the labels that define failure domains for replica placement. These are the labels in `location-labels`.
+    /// If that setting is unset, the zone label is used, provided that all Up stores have it. `location_counts_by_depth` shows
+    /// whether any label applies: only then does it have more than one element.
     pub fn location_labels(&self) -> &[String] {
         self.settings.placement_labels(self.location_counts_by_depth.len() > 1)
     }
@@ -233,8 +235,8 @@ impl Cluster<'_> {
         others.map(|other| labels - shared(other)).min().unwrap_or(labels)
     }
 
-    /// Whether some Up store might be in a failure domain that is further from `others` than the given
-    /// [`isolation`](Self::isolation_level).
+    /// Returns whether a replica might get a higher [isolation level](Self::isolation_level) than `isolation` by moving
+    /// to another Up store. `others` are the stores of the shard's other replicas.
     ///
     /// For example, a replica that shares a zone with one of `others` can only be improved if the cluster has more
     /// zones than `others` occupy. This runs for every shard heartbeat, so it compares such counts instead of examining

@@ -56,8 +56,8 @@ impl Prophet {
         let is_expected = |store: &&StoreInfo| !store.state.is_lost_or_removed() && store.state != StoreState::Down;
         let stores = || meta.stores().values().filter(is_expected).count();
         let most = |reported: usize, all: usize| reported as f64 >= all as f64 * WARMUP_HEARTBEAT_FRACTION;
-        // Count the stores last, because that iterates over all of them, and this function runs for every shard
-        // heartbeat.
+        // Evaluate `stores()` last. It iterates over all stores, which is costly because this function runs for every
+        // shard heartbeat.
         self.now.since(self.leader_state.view().leader_since) > self.warmup_timeout()
             || most(self.leader_state.view().shards.len(), meta.shards().len())
                 && most(self.leader_state.view().stores.len(), stores())
@@ -269,8 +269,8 @@ impl Prophet {
             .running()
             .filter(|(shard, operator)| self.removes_live_voter_first(**shard, operator));
         for shard in unsafe_operators.map(|(shard, _)| *shard).collect::<Vec<_>>() {
-            // The operator would remove a live voter while another voter is down. Cancelling it leaves the shard with a
-            // surplus voter, and the replica checker then removes the one that is down.
+            // The operator would remove a live voter while another voter is down, so cancel it. The shard is then left
+            // with one voter too many, and the replica checker fixes that by removing the voter that is down.
             self.leader_state.view_mut().operators.cancel(shard, "the store of another voter is down", self.now);
         }
         let Some(meta) = self.group.machine() else { return };
@@ -289,8 +289,8 @@ impl Prophet {
             // The target store has stopped sending heartbeats. The new replica holds nothing of value yet, so choose
             // another store instead of waiting.
             peer if !is_alive(peer.store) => Some("the target store is silent"),
-            // The new replica does not respond to its leader. A shard has only one operator at a time, so cancel this
-            // one to let a checker remove that replica.
+            // Cancel the operator, because the replica that it added does not respond to the shard's leader. Removing
+            // that replica takes another operator, and a shard can have only one at a time.
             peer if self.is_replica_down(shard, peer.replica) => Some("its new replica is silent"),
             _ => None,
         });

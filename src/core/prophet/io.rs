@@ -111,7 +111,7 @@ pub enum Send {
     },
     /// The response to a request.
     Reply {
-        /// The sender of the request.
+        /// The handle that identifies the request, with which the node routes the response to its sender.
         ticket: Ticket,
         /// The response body.
         reply: ProphetReply,

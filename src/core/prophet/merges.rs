@@ -70,8 +70,9 @@ impl Prophet {
         is_merged
     }
 
-    /// Whether a known descriptor proves that `shard` was merged away. A descriptor created by a recovery does not
-    /// count until a leader reports it, since it is only a plan.
+    /// Returns whether Prophet's metadata proves that `shard` was merged into the shard that now owns its first key.
+    /// The owner's descriptor is no proof while the owner is being recovered from quorum loss, because it is only a
+    /// plan until a leader reports it.
     fn is_absorbed(&self, shard: &Shard) -> bool {
         let owner = self.meta().and_then(|meta| meta.shard_of(&shard.range.start));
         owner.is_some_and(|owner| has_absorbed(owner, shard) && !self.is_being_recovered(owner.id))

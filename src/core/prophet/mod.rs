@@ -144,7 +144,7 @@ impl Prophet {
         Group::<MetaMachine>::write_uninitialised(ShardId::METADATA, id, 0, batch);
     }
 
-    /// Erases the log of a member that was replaced. Must share a batch with [`Self::write_joined`].
+    /// Erases the log of a member that was replaced. Must share a batch with [`Self::write_new_member_state`].
     ///
     /// This is safe because a leader has readmitted the node, so another copy of the metadata exists. The first raft
     /// snapshot replaces the metadata rows.

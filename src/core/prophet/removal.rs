@@ -21,9 +21,11 @@ const REPLACE_AFTER_ELECTION_TIMEOUTS: u32 = 3;
 /// Number of election timeouts after which a new leader has had a response from every running member.
 const LEADER_WARMUP_ELECTION_TIMEOUTS: u32 = 2;
 
-/// A cluster that has ever had this many stores is established: its Prophet members keep running even if another
-/// cluster sends them raft messages as its own members. In a smaller cluster the member exits, because that cluster was
-/// probably bootstrapped by mistake. Such a cluster has no quorum without its first node, so it then stops as a whole.
+/// The number of stores that a cluster must have had at some point to count as established. This decides what a Prophet
+/// member does when another cluster sends it raft messages as if it belonged to that cluster:
+/// - in an established cluster, the member keeps running;
+/// - in a smaller cluster, which was probably bootstrapped by mistake, the member exits. Such a cluster has no quorum
+///   without its first node, so it then stops as a whole.
 #[doc(hidden)]
 pub const ESTABLISHED_CLUSTER_STORES_MIN: usize = 3;
 
@@ -58,8 +60,8 @@ impl Prophet {
     pub(super) fn replace_lost_member(&mut self, known: &MemberInfo, peer_address: &str) -> JoinReply {
         let silent = self.group.status().unresponsive_replicas;
         let silence = silent.iter().find(|(id, _)| *id == known.id).map_or(Duration::ZERO, |(_, silence)| *silence);
-        // If the new node listens on the old member's address, the old member is unreachable rather than just slow, so
-        // wait less.
+        // If the joining node listens on the old member's address, the old member cannot just be slow: it is no longer
+        // reachable there. Then one election timeout of silence is enough to replace it.
         let lost_after = if peer_address == known.peer_address { 1 } else { REPLACE_AFTER_ELECTION_TIMEOUTS };
         if silence < self.election_timeout() * lost_after || !self.group.may_remove(known.id) {
             return JoinReply::RetryLater(format!(
@@ -104,8 +106,9 @@ impl Prophet {
     }
 
     fn propose_removal(&mut self, ticket: Option<Ticket>, member: MemberInfo, reason: String) -> Result<(), Rejection> {
-        // Only a removal that an administrator requested has a sender to respond to, and only that removal is
-        // permanent.
+        // There is a ticket only if an administrator requested the removal, and only such a removal is permanent.
+        // Without a ticket, Prophet is replacing the member on its own, and the member's data directory may rejoin
+        // later.
         let may_return = ticket.is_none();
         let command = if may_return { Command::ReplaceMember(member.id) } else { Command::RemoveMember(member.id) };
         if !self.propose(PendingRequest::RemoveMember(ticket, member), &command) {

@@ -57,7 +57,8 @@ impl Prophet {
             let MembershipQuery { shard, replica, conf_ver } = *query;
             let led = self.leader_state.view().shards.get(&shard).map(|heartbeat| &heartbeat.route.shard);
             if self.is_being_recovered(shard) {
-                // The recovery may need this replica's data.
+                // Do not let the replica be destroyed: its shard is being recovered from a quorum loss, which may need
+                // this replica's data.
                 return None;
             }
             let dropped = self.meta()?.start_key_of_dropped_shard(shard);
@@ -84,9 +85,10 @@ impl Prophet {
         queries.iter().filter_map(removal_for).collect()
     }
 
-    /// Whether a replica that is no longer a member of its shard may be destroyed, which depends on whether live shards
-    /// serve its keys. The replica's key range is taken from its store's `report`. If the report does not list it,
-    /// `known` is used instead, a range that the replica is known to hold.
+    /// Returns whether a replica that is no longer a member of its shard may be destroyed, which depends on whether
+    /// live shards serve the keys in its range. That range is taken from `report`, the last report of the replica's
+    /// store. If the report does not list the replica, the range `known`, which the replica is known to hold, is used
+    /// instead.
     fn may_destroy(&self, replica: ReplicaId, report: Option<&ReportedStore>, known: &KeyRange) -> bool {
         let reported = report.and_then(|report| report.leaderless_replicas.iter().find(|own| own.replica == replica));
         // When a store destroys a replica, it keeps the rows that no shard serves, but discards the unapplied log
@@ -107,9 +109,10 @@ impl Prophet {
         range.subtract(served).is_empty()
     }
 
-    /// Returns a removal for a corrupt replica whose id `store` cannot read, if the shard has no member on that store.
-    /// The removal carries the last allocated id, so it applies to any earlier replica. If the replica was in fact
-    /// added too recently for Prophet to know, removing it is still safe: it can never serve, and will be replaced.
+    /// Returns a removal notice for a corrupt replica on `store` whose id is unreadable, provided that the shard has no
+    /// member on that store. Since the id is unknown, the notice carries the most recently allocated id, which makes it
+    /// apply to any older replica. If the replica was in fact added too recently for Prophet to know of it, removing it
+    /// is still safe: it can never serve, and will be replaced.
     fn unknown_replica_removal(&self, store: StoreId, known: &Shard) -> Option<RemovalNotice> {
         let removal = RemovalNotice { shard: known.id, replica: self.last_allocated_id()?, epoch: known.epoch };
         known.peer_on(store).is_none().then_some(removal)

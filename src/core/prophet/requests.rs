@@ -295,7 +295,8 @@ impl Prophet {
         let create = self.shards_to_create(id);
         let recover = self.recovery_orders_for(id);
         let lost_quorum_shards = self.shards_queried_for_recovery();
-        // Cap the version at the node's build, so that a node that was rolled back can still open its data directory.
+        // Never ask a node to raise its data directory's version above the version that its build supports. A node that
+        // was rolled back to an older build could otherwise no longer open its data directory.
         let data_dir_version = self.data_dir_version().min(build);
         let settings = self.settings();
         let orders = StoreHeartbeatResponse {

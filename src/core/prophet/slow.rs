@@ -29,9 +29,9 @@ impl Prophet {
         let Some(cluster) = self.scheduling_view() else { return };
         let settings = &cluster.settings;
         let has_preference = !settings.prefer_leaders.is_empty();
-        // While `prefer-leaders` decides where the leaders are, a store is not marked slow for long network round
-        // trips. That exemption ends if no preferred store is fit to lead: the other stores then lead instead, so the
-        // normal latency limit must apply to them again.
+        // While the setting `prefer-leaders` decides where the leaders are, a store is not marked slow for long network
+        // round trips. Check whether the setting is in effect, which requires a preferred store that is fit to lead. If
+        // there is none, the other stores lead instead, so the normal latency limit must apply to them again.
         let is_preference_met =
             has_preference && cluster.usable_stores().any(|store| cluster.leader_penalty(store) == LeaderPenalty::None);
         let mut stores = Vec::new();

@@ -23,7 +23,7 @@ const SLOW_MARK_DELAY: Duration = Duration::from_secs(4);
 /// `PROBATION_DOUBLINGS_MAX` times.
 const SLOW_STORE_PROBATION: Duration = Duration::from_secs(30);
 const PROBATION_DOUBLINGS_MAX: u32 = 6;
-/// After a store has not been slow for this long, its earlier slow periods no longer lengthen its [`PROBATION`].
+/// After a store has not been slow for this long, its earlier slow periods no longer lengthen its [`SLOW_STORE_PROBATION`].
 const SLOW_HISTORY_RESET_AFTER: Duration = Duration::from_secs(3600);
 /// When the `prefer-leaders` setting decides where leaders are placed, round-trip times up to this value do not mark a
 /// store as slow. An administrator who sets that preference is assumed to accept the network latency that comes with
@@ -36,9 +36,10 @@ const SLOW_STORE_HYSTERESIS_FACTOR: u32 = 2;
 /// The administrator's preference about placing leaders on a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LeaderPreference {
-    /// No preference applies.
+    /// Neither `prefer-leaders` nor `avoid-leaders` applies to the store.
     Neutral,
-    /// The `prefer-leaders` setting decides whether the store leads, so moderate network latency does not make it slow.
+    /// The `prefer-leaders` setting decides whether the store gets leaders, so the store is not marked slow for a
+    /// moderate network latency.
     SetByPreferLeaders,
     /// The store is listed in `avoid-leaders`.
     Avoided,
@@ -169,9 +170,9 @@ impl SlowStoreDetector {
             else {
                 return changes;
             };
-            // The least slow of the marked stores (`mildest`) loses its slow mark to the slowest unmarked one
-            // (`worst`). If `mildest` is still over the latency limit, keep it as a suspect, so that balancing moves no
-            // leaders to it.
+            // Move the slow mark from `mildest`, the least slow of the marked stores, to `worst`, the slowest unmarked
+            // store. If `mildest` is still over the latency limit, keep it in the list of suspects, so that balancing
+            // moves no leaders to it.
             if found.contains_key(&mildest) {
                 self.suspects.entry(mildest).and_modify(|suspect| suspect.slow_since = None);
             } else {

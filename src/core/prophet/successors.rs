@@ -33,9 +33,9 @@ impl Prophet {
             // live nodes that were given the same name and address.
             let has_ended =
                 self.leader_state.view().stores.get(&old.id).is_none_or(|old| old.last_heartbeat_at < new.first_heartbeat_at);
-            // A store with a lower id can be the successor too, if the node has returned to an earlier data directory.
-            // In that case wait until the other store has timed out, since the heartbeat from the earlier directory may
-            // merely have been delayed.
+            // The store that replaces `old` normally has a higher id. It has a lower one if the node has returned to an
+            // earlier data directory. In that case wait until `old` has timed out, because the heartbeat from the
+            // earlier directory may just be an old one that was delayed.
             let has_timed_out = self.store_responsiveness(old.id) != Responsiveness::Responsive
                 && self.leader_state.view().is_alive(new.info.id, self.now);
             (has_ended && new.info.id > old.id || has_timed_out).then_some((old.id, new.info.id))
@@ -43,15 +43,16 @@ impl Prophet {
         in_use().filter_map(successor).collect()
     }
 
-    /// Returns the state in which to register `new`: Draining if the node's previous store is being drained, and Up
-    /// otherwise. Returns `None` while a drain of that store may be in the log but unapplied. The state is part of the
-    /// registration, so a store that should be draining never receives a replica.
+    /// Returns the state in which to register the store `new`: Draining if the same node's previous store is being
+    /// drained, and Up otherwise. Returns `None` while a command to drain the previous store may be in the log but not
+    /// applied yet. The state is set by the registration itself, so there is no moment at which a store that should be
+    /// draining could receive a replica.
     pub(super) fn initial_store_state(&self, new: &StoreInfo) -> Option<StoreState> {
         let stores = self.meta()?.stores().values();
         let earlier = stores.filter(|old| !old.state.is_lost_or_removed() && old.name_and_address() == new.name_and_address());
         let successors = self.successor_stores();
-        // Inherit the draining state from the node's most recent store, since the administrator's last `drain` or
-        // `undrain` applied to that one.
+        // If the node has had stores before, the new store inherits the draining state of the most recent one, since
+        // the administrator's last `drain` or `undrain` applied to that store.
         let Some(old) = earlier.max_by_key(|old| (!successors.contains_key(&old.id), old.id)) else {
             return Some(StoreState::Up);
         };

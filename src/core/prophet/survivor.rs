@@ -28,8 +28,8 @@ pub(super) enum SoleMemberRecovery {
     Recovering(Ticket, Box<ClusterKnowledge>),
     /// Restoring from volume snapshots: the member applies its log, then follows the restore plan.
     Restoring(Box<RestorePlan>),
-    /// The last write batch contains the new single-member group, which the next [`Prophet::ready`] opens. Holds the
-    /// handle for responding to the recovery request, if any.
+    /// The last write batch has replaced Prophet's raft group with a new one in which this is the only member. The next
+    /// [`Prophet::ready`] opens that group. Holds the handle for responding to the recovery request, if any.
     NewGroupWritten(Option<Ticket>),
 }
 
@@ -145,7 +145,7 @@ impl Prophet {
         report.last_allocated_id = report.last_allocated_id.max(meta.next_id());
     }
 
-    /// Starts a member that was [opened idle](Self::open_idle). `node` identifies its data directory, and `plan` is the
+    /// Starts a member that was [opened idle](Self::open_without_campaign). `node` identifies its data directory, and `plan` is the
     /// plan of that directory's last restore, if any.
     pub fn resume_idle_member(&mut self, node: NodeToken, plan: Option<&RestorePlan>) {
         match plan.filter(|plan| self.replica().0 < plan.first_allocated_id()) {

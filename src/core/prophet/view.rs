@@ -37,8 +37,8 @@ pub struct ReportedStore {
     /// Total bytes of the replicas that operators were adding to the store when its heartbeat arrived, or have begun to
     /// add since.
     pub(super) incoming_bytes: u64,
-    /// When the store last made progress in receiving replicas: the time of its latest heartbeat at which no replica
-    /// was incoming, or after which an incoming replica became a voter.
+    /// When the store last made progress in receiving new replicas. This is the arrival time of its latest heartbeat
+    /// for which either no replica was being added to the store, or one that was being added has since become a voter.
     pub(super) last_progress_at: Instant,
     /// The disk space that replicas removed from the store will free, and that its heartbeats do not show as free yet.
     pub(super) reclaimable: ReclaimableSpace,

@@ -34,11 +34,11 @@ pub(super) struct Log {
     conf_state: ConfState,
     truncated_index: u64,
     truncated_term: u64,
-    /// The term and end offset of each entry after `truncated`.
+    /// For each log entry after the index `truncated`: its term, and the byte offset in the log at which it ends.
     entry_metas: VecDeque<EntryMeta>,
     /// The term of the last entry in `entry_metas`, if there is one.
     last_term: u64,
-    /// The byte [offset](Self::offset) at index `truncated`, where the retained log begins.
+    /// The byte [offset](Self::entry_end_byte_offset) at index `truncated`, where the retained log begins.
     start_byte_offset: u64,
     /// The entries that are not applied yet.
     unapplied_entries: VecDeque<Entry>,

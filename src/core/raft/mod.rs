@@ -127,8 +127,8 @@ pub trait Machine: Sized + Send + 'static {
         false
     }
 
-    /// Encodes the payload of a raft snapshot as of `view`, in which the machine's metadata is `row`. Rows that are
-    /// streamed separately are not part of the payload.
+    /// Encodes the payload of a raft snapshot from the data in `view`. `row` is the state machine's encoded metadata in
+    /// that same view. Rows that are streamed separately are not part of the payload.
     fn snapshot(row: &[u8], view: &View) -> Result<Vec<u8>, EngineError>;
 
     /// Builds the machine from a payload of [`Self::snapshot`]. Rows that were streamed separately must already be
@@ -143,10 +143,11 @@ pub trait Machine: Sized + Send + 'static {
 /// a large row, and an entry is applied atomically, so the size of the commands alone does not bound the work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RowAccess {
-    /// The command overwrites or deletes the row. The commands of one entry therefore read each existing row at most
-    /// once.
+    /// The command overwrites or deletes the row that it reads. However many such commands share a log entry, only the
+    /// first one for each key reads the row that existed before the entry.
     ReplacesRow,
-    /// The command may leave the row unchanged, so the next command may read the same row again.
+    /// The command reads the row but may leave it unchanged, so several commands of one raft entry may each read the
+    /// same row.
     Reads,
     /// The command may copy the old value into the batch or its result, where it stays in memory until the ready cycle
     /// ends.

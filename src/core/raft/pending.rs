@@ -22,7 +22,7 @@ pub(super) struct Proposals {
     pub awaiting_append: Vec<(Token, Vec<u8>, RowAccess)>,
     /// Appended proposals by log index: the term of the entry, and the tokens of its commands in order.
     appended_by_log_index: BTreeMap<u64, (u64, Vec<Token>)>,
-    /// The total number of tokens in `in_log`.
+    /// The total number of tokens in `appended_by_log_index`.
     in_log_count: usize,
 }
 
@@ -73,7 +73,7 @@ impl Proposals {
 /// of running ReadIndex through raft-rs.
 pub(super) struct DirectReadRound {
     pub number: u64,
-    /// The last tick before the round began.
+    /// The raft group's tick count when this round of leader confirmation began.
     pub start_tick: u64,
     pub tokens: Vec<Token>,
     /// On a leader: the replicas that have confirmed its term in this round.

@@ -14,7 +14,8 @@ use crate::{
 pub(crate) const SEND_WINDOW_MIN: Threshold<u64> = threshold!("window-bytes", 128 << 10);
 /// The largest send window in bytes. A connection's send queue holds more than this.
 const SEND_WINDOW_MAX: u64 = 16 << 20;
-/// However many shards share a send window, each may have at least `SEND_WINDOW_MIN` divided by this value in flight.
+/// The shards that replicate to one store share that store's send window. However many they are, each may have at least
+/// `SEND_WINDOW_MIN` bytes divided by this value in flight.
 const SHARD_WINDOW_MIN_DIVISOR: u64 = 8;
 
 /// The flow control state for one destination store.
@@ -22,7 +23,7 @@ const SHARD_WINDOW_MIN_DIVISOR: u64 = 8;
 struct StoreSendWindow {
     /// The bytes that the store has acknowledged recently. The count decays on each tick.
     acknowledged_bytes: u64,
-    /// The number of followers on that store that lacked entries at the last tick.
+    /// The number of followers on the destination store that were behind their leader's log at the last tick.
     lagging_followers: u64,
     /// The number of followers on the destination store that were found to lack entries so far in the current tick.
     lagging_followers_this_tick: u64,

@@ -1,9 +1,10 @@
-//! Finds the key ranges that may have lost a write which was acknowledged before the oldest volume snapshot.
+//! Finds the key ranges in which a restore from volume snapshots may lose a write, although the write was acknowledged
+//! before the oldest of those snapshots was taken.
 //!
-//! A quorum of the shard's voters had such a write, and each of their snapshots still contains it, unless the replica
-//! was destroyed earlier. The most up-to-date log therefore contains the write if a majority of the voters in the
-//! newest descriptor still holds these keys. A replica that missed a split counts too, because its store has
-//! acknowledged nothing in the new shard.
+//! Such a write was stored on a quorum of the shard's voters. The volume snapshot of each of these voters still
+//! contains it, unless the replica was destroyed before the snapshot. If a majority of the voters in the shard's newest
+//! descriptor still holds the keys, the most up-to-date log therefore contains the write. A replica that missed a split
+//! counts towards that majority too, because its store has acknowledged nothing in the new shard.
 
 use std::collections::BTreeMap;
 
@@ -26,8 +27,9 @@ pub(super) fn find_losses(reports: &[&RestoreReport]) -> Vec<RestoreLoss> {
         }
     }
     for range in gaps {
-        // This range was split off into a shard that no data directory contains. Replicas that missed the split still
-        // have its keys, so check whether they form a majority.
+        // This range was split off into a shard of which no restored data directory has a replica. Replicas of the
+        // original shard that missed the split still have the range's keys. Check whether they form a majority of that
+        // shard's voters.
         let unsplit = reports.iter().flat_map(|report| &report.replicas).filter(|old| old.range.covers(&range));
         let Some(old) = unsplit.max_by_key(|old| (old.epoch.version, old.epoch.conf_ver)) else {
             losses.push(RestoreLoss { range, is_entirely_lost: true });

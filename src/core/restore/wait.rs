@@ -21,8 +21,8 @@ use crate::{
 /// were taken. It exceeds what Prophet allocates between two volume snapshots, even with a recovery from quorum loss in
 /// between.
 const IDS_SKIPPED_ON_RESTORE: u64 = 1 << 33;
-/// The maximum number of querying stores that a waiting node remembers, which matches the maximum number of stores in a
-/// cluster.
+/// While a node waits for a restore, it remembers at most this many of the stores that have queried it about that
+/// restore. This equals the maximum number of stores in a cluster.
 const QUERYING_STORES_MAX: usize = 1024;
 
 /// The result of waiting for a restore plan.
@@ -110,8 +110,9 @@ impl RestoreWait {
             if self.own_report.stores_declared_lost.contains(&store.id) {
                 store.state = StoreState::Lost;
             } else if let Some(report) = self.reports().find(|report| report.store.id == store.id) {
-                // Use the store's own report. Another node's volume snapshot may be newer and record a later run of
-                // this store, which would make Prophet reject the current run as outdated.
+                // Replace what the cluster knows about this store with what the store itself reports. Another node's
+                // volume snapshot may be newer than this store's, and may record a later incarnation (process run) of
+                // the store. With that record, Prophet would reject the store's current incarnation as outdated.
                 *store = report.store.clone();
             }
         }
@@ -243,8 +244,9 @@ impl RestoreWait {
                 RestoreWaitOutcome::ClusterRestoredWithoutThisNode
             });
         }
-        // Trust `NameAlreadyUsed` only from known stores. An unknown store may have been created with `restored` set
-        // just after the plan was decided, and so have used the name without having the plan.
+        // Believe a `NameAlreadyUsed` response, which says that a restore with this name is already done, only if it
+        // comes from a known store. An unknown store may have been created with the `restored` setting just after the
+        // restore plan was decided. It has then recorded the name as used, without ever having received the plan.
         if self.missing_stores().iter().any(|store| used_by.contains(&store.id)) {
             return Some(RestoreWaitOutcome::ClusterRestoredWithoutThisNode);
         }
@@ -270,8 +272,8 @@ impl RestoreWait {
     fn plan(&self, survivor: &MemberInfo) -> RestorePlan {
         let participants = self.participants();
         let mut knowledge = self.merged_cluster_knowledge();
-        // Derive the shards from the replicas alone, because Prophet may know of splits and merges that no data
-        // directory contains.
+        // Derive the shards only from the replicas in the restored data directories. Prophet's metadata may include
+        // splits and merges that none of those replicas has applied.
         knowledge.shards =
             newest_descriptors(participants.iter().flat_map(|report| &report.replicas)).into_iter().cloned().collect();
         let replicas = knowledge.shards.iter().flat_map(|shard| &shard.peers).map(|peer| peer.replica.0);

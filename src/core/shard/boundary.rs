@@ -14,14 +14,15 @@ use crate::{
 /// The result is `wanted` itself, unless that would separate a key from its [buckets](super::buckets), the internal
 /// rows just after it that store its write ids. In that case the boundary moves before the key or, failing that, after
 /// the buckets. Returns `None` if no such position is inside the range, or if it is [the head row of an etcd
-/// keyspace](is_etcd_head), which must stay with the row before it because every etcd commit writes both.
+/// keyspace](is_etcd_head_row_key), which must stay with the row before it because every etcd commit writes both.
 pub(crate) fn valid_split_key(view: &View, range: &KeyRange, wanted: &[u8]) -> Result<Option<Vec<u8>>, EngineError> {
     let is_legal = |key: &Vec<u8>| *key > range.start && range.contains(key) && !is_etcd_head_row_key(key);
     for key in WriteId::keys_split_from_buckets(wanted).filter(|key| range.contains(key)) {
-        // A boundary should not separate a key from its buckets, the rows just after it that store its write ids. If
-        // the key has no buckets yet, it may still get some. In that case, only move a boundary that consists of the
-        // key plus zero bytes, which is what scans return as a resume position. Avoiding every position where a bucket
-        // could appear might make a shard unsplittable, since clients may store any number of keys there.
+        // A shard boundary should not separate a key from its overflow buckets, the rows just after the key that store
+        // the ids of its recent writes. If the key has buckets, move the boundary. If it has none yet, it may get some
+        // later, but then move the boundary only if it is the key followed by zero bytes, which is the form in which
+        // scans return a resume position. Avoiding every position where a bucket could appear might make a shard
+        // unsplittable, since clients may store any number of keys there.
         let is_position = wanted[key.len()..].iter().all(|byte| *byte == 0) && RowHeader::read(view, wanted)?.is_none();
         let needs_buckets = |header: RowHeader| is_position || header.row_without_value.recent_writes.has_overflow_buckets();
         if WriteId::is_overflow_bucket_key(wanted) || RowHeader::read(view, key)?.is_some_and(needs_buckets) {

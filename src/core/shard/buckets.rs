@@ -42,8 +42,8 @@ pub(super) struct OverflowBucket {
 impl OverflowBucket {
     /// Returns the milliseconds until the bucket can accept another write id, or `None` if it can at `time`.
     fn millis_until_free_slot(&self, time: u64) -> Option<u64> {
-        // A bucket is an internal row, but a client may use the same key and lock it in a transaction. In that case,
-        // retry after a millisecond.
+        // A bucket (an overflow row for write ids) is internal, but a client may happen to use the same row key and
+        // lock it in a transaction. In that case, tell the write to retry after a millisecond.
         self.row.recent_writes.millis_until_free_slot(time).or(self.row.lock.as_ref().map(|_| 1))
     }
 }
@@ -78,9 +78,9 @@ impl KvMachine {
                 continue;
             }
             if OverflowBucketSelector::for_id(form) != selector {
-                // This write id lacks the idempotency key that selects its bucket, because the sending node has not
-                // learned of the upgrade to cluster version 18 yet. That node will soon include the key, so let it
-                // retry.
+                // This write id lacks the idempotency key that is needed to find its bucket (the overflow row that
+                // would record the id). The sending node omits that key until it learns of the upgrade to cluster
+                // version 18, which it soon will, so tell it to retry.
                 wait_for_lookup = Some(LEGACY_WRITE_ID_RETRY_MILLIS);
                 continue;
             }
@@ -95,8 +95,9 @@ impl KvMachine {
             }
             has_conflict |= bucket.row.recent_writes.has_conflict(id, time);
             if spills {
-                // Wait only until the key's row or the bucket has room for the id. `None` means that there is room now,
-                // and `min` prefers it to any `Some`.
+                // The write may be retried as soon as either the key's own row or this bucket (an overflow row) has
+                // room for its id, so take the shorter wait. `None` means that there is room now, and `min` prefers it
+                // to any `Some`.
                 wait = wait.min(bucket.millis_until_free_slot(time));
             }
         }
@@ -191,7 +192,8 @@ mod tests {
             fixture
         }
 
-        /// Writes `k` with the id `number`, and returns the write's version or its rejection.
+        /// Writes the key `k` with a write id derived from `number`. Returns the key's new version, or the reason why
+        /// the write was rejected.
         fn write(&mut self, number: u64, may_spill: bool) -> Result<u64, BusyKey> {
             let put = Write { detail: WriteReplyDetail::Version, ..Write::plain("k".into(), Edit::Put("v".into())) };
             let mut write = put.with_deduplication_id(&number.to_be_bytes());

@@ -35,8 +35,8 @@ impl KvMachine {
         Reply::Done
     }
 
-    /// Returns whether the replicated offsets between shard time and Unix time are still accurate, given that the
-    /// voters' clocks show `wall` at shard time `time`.
+    /// Returns whether the offsets between the shard's TTL clock and Unix time that this state machine has recorded are
+    /// still accurate. `wall` is what the voters' wall clocks show when the shard's clock shows `time`.
     pub(crate) fn wall_clock_offsets_match(&self, time: u64, wall: WallClockBounds) -> bool {
         let Some(ClockState { wall_clock_offset_lower_bound: Some(low), latest_wall_clock_offset: Some(high), .. }) =
             self.clock
@@ -59,14 +59,16 @@ impl KvMachine {
         self.wall_clock_offset_max().is_some()
     }
 
-    /// Returns a lower bound for the shard time when the wall clocks show `wall`, or zero if the offsets are unknown.
+    /// Converts `wall`, a reading of the voters' wall clocks, into a lower bound for the shard time (the clock by which
+    /// TTLs expire). Returns zero if the shard has not recorded the offset between these clocks.
     pub(crate) fn shard_time_at(&self, wall: WallClockBounds) -> u64 {
         self.wall_clock_offset_max().map_or(0, |offset| wall.earliest_unix_millis.saturating_sub_signed(offset))
     }
 
-    /// Returns an upper bound for the Unix time in milliseconds at shard time `time`, or `None` if the offsets are
-    /// unknown. An export stamps remaining TTLs with this time, and a restore subtracts the time that has passed since.
-    /// Using an upper bound ensures that no key expires early.
+    /// Returns an upper bound for the Unix time in milliseconds at shard time `time`, or `None` if the offset between
+    /// the shard's clock and the wall clocks is unknown. An export stores this time with the remaining TTLs, and a
+    /// restore shortens the TTLs by the time that has passed since. Using an upper bound ensures that no key expires
+    /// early.
     pub fn unix_millis_upper_bound(&self, time: u64) -> Option<u64> {
         self.wall_clock_offset_max().map(|offset| time.saturating_add_signed(offset))
     }
@@ -88,9 +90,9 @@ impl KvMachine {
         self.shard_time_millis - self.outage_millis()
     }
 
-    /// Advances the clock of a shard that is frozen for a merge to `time`, in a copy of its state machine. TTLs keep
-    /// running meanwhile. The elapsed time counts as an outage, so write ids do not age, because clients cannot retry
-    /// on a frozen shard.
+    /// Advances the TTL clock to `time`, in a copy of the state machine of a shard that is frozen for a merge, so that
+    /// TTLs keep running during the merge. The elapsed time is recorded as an outage, which keeps the write ids that
+    /// deduplicate retries from aging. They must not age, because clients cannot retry on a frozen shard.
     pub(crate) fn advance_clock_while_frozen(&mut self, time: u64) {
         let passed = time.saturating_sub(self.shard_time_millis);
         self.shard_time_millis += passed;
@@ -110,8 +112,8 @@ impl KvMachine {
         }
     }
 
-    /// Returns this machine, which replaces `source` after a quorum loss, with the shard time and clock state of
-    /// `source`.
+    /// Copies the TTL clock (its time and its replicated state) from `source` into this state machine, and returns the
+    /// result. Used when this machine replaces `source` in a recovery from quorum loss.
     pub(crate) fn with_clock_from(self, source: &KvMachine) -> KvMachine {
         KvMachine { shard_time_millis: source.shard_time_millis, clock: source.clock, ..self }
     }

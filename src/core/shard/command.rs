@@ -85,7 +85,8 @@ pub enum Command {
     Absorb {
         /// The state machine and rows of the right neighbour, which is frozen for the merge.
         right: Box<FrozenShard>,
-        /// This shard's time at proposal, in milliseconds. Zero if neither shard has started its TTL clock.
+        /// The time on the absorbing shard's TTL clock when the command was proposed, in milliseconds. Zero if neither
+        /// of the two shards has started its TTL clock.
         time: u64,
     },
     /// Pin the boundary at the shard's start key, so that no automatic merge removes it.
@@ -125,7 +126,8 @@ pub struct ProposalContext {
     /// The maximum size in bytes of a value that an edit may produce. It is logged because nodes may be configured
     /// differently.
     pub value_bytes_max: u64,
-    /// The shard time at proposal if [`Write::needs_time`], otherwise zero.
+    /// The time on the shard's TTL clock when the write was proposed. Zero unless the write [needs a
+    /// timestamp](Write::needs_shard_time).
     pub shard_time_millis: u64,
 }
 
@@ -156,8 +158,9 @@ pub enum Reply {
     /// Nothing changed, because the membership or range has changed since the proposal. Contains the current
     /// descriptor.
     StaleEpoch(Shard),
-    /// Nothing changed, because the write cannot be deduplicated now: the key has no room for another write id, or its
-    /// stored ids cannot be searched.
+    /// Nothing changed, because the shard cannot guarantee right now that the write is applied only once. It detects
+    /// retries by the write ids stored with the key, and either there is no room for another id, or the stored ids
+    /// cannot be searched.
     KeyIsBusy(BusyKey),
     /// Nothing changed, because the client session may already have used this sequence number.
     StaleSequenceNumber(StaleSequenceNumber),
@@ -177,7 +180,7 @@ pub enum Reply {
         /// Whether `end` is also the end of the shard's range.
         is_at_boundary: bool,
     },
-    /// The result of an `Absorb` or a `RaiseGeneration`.
+    /// The result of an `Absorb` or a `RaiseKeyVersionGeneration`.
     Range(RangeReply),
     /// Nothing changed, for the given temporary reason. The request can be retried later.
     RetryLater(String),

@@ -25,9 +25,11 @@ const RECENT_BITMAPS_SEARCHED_MAX: Threshold<usize> = threshold!("commit-blocks-
 /// response.
 #[derive(Clone, Debug, Default)]
 pub(super) struct RecentCommits {
-    /// The bitmaps of committed transactions, oldest first.
+    /// Which transactions have recently committed, as bitmaps that each cover 64 consecutive transaction ids of one
+    /// coordinator. Oldest first.
     bitmaps: VecDeque<CommittedTxnBitmap>,
-    /// The revision up to which commits may have been forgotten. All commits at later revisions are tracked.
+    /// This list may lack transactions that committed at or before this shard revision. It contains all that committed
+    /// later.
     untracked_up_to_revision: u64,
 }
 
@@ -43,7 +45,8 @@ struct CommittedTxnBitmap {
     last_commit_time: u64,
 }
 
-/// Always equal, so that comparing two state machines considers only their replicated state.
+/// Any two values compare as equal. `RecentCommits` is not replicated, and so must not affect the comparison of two
+/// state machines.
 impl PartialEq for RecentCommits {
     fn eq(&self, _: &RecentCommits) -> bool {
         true
@@ -52,7 +55,7 @@ impl PartialEq for RecentCommits {
 
 impl Eq for RecentCommits {}
 
-/// Returns the first id of the [`CommitBitmap`] that covers `id`, and the bit mask for `id` in that bitmap.
+/// Returns the first id of the [`CommittedTxnBitmap`] that covers `id`, and the bit mask for `id` in that bitmap.
 fn bitmap_position(id: TxnId) -> (TxnId, u64) {
     let bit = id.number % u64::from(u64::BITS);
     (TxnId { number: id.number - bit, ..id }, 1 << bit)

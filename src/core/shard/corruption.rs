@@ -1,5 +1,5 @@
-//! Handles corrupt values in a shard. Rolls back the commands of an entry that hit a corrupt value or an uncached row,
-//! and discards a row that no replica can read.
+//! Handles corrupt values in a shard. If applying a raft entry hits a corrupt value or an uncached row, the commands of
+//! that entry are rolled back. A row that no replica can read can be discarded.
 
 use bytes::Bytes;
 
@@ -11,17 +11,18 @@ use crate::{
 };
 
 impl KvMachine {
-    /// Rolls back to the `earlier` state. Watch events up to that state are kept, since the store may not have drained
-    /// them yet. `is_repeated` means that the undone commands will be applied again.
+    /// Rolls the state machine back to the `earlier` state. Watch events from before that state are kept, since the
+    /// store may not have collected them yet. `is_repeated` means that the commands that are rolled back will be
+    /// applied again.
     pub(super) fn roll_back_to(&mut self, earlier: KvMachine, is_repeated: bool) {
         planted!(KeepHalfAnEntry, return);
         let mut watch_events = std::mem::take(&mut self.watch_events);
         watch_events.retain(|changed| changed.revision <= earlier.revision);
         let undone = std::mem::replace(self, KvMachine { watch_events, ..earlier.reset_removals_and_commits() });
-        // Keep the in-memory records of recent key removals and transaction commits. An entry is rolled back and
-        // repeated whenever it needs an uncached row, and losing the records each time would fail transactions that
-        // watch a missing key or query their outcome. A commit that was rolled back can stay recorded, since it is
-        // applied again.
+        // If the entry will be applied again, keep the in-memory records of recent key removals and transaction
+        // commits. An entry is rolled back and retried whenever it needs a row that is not cached. Losing the records
+        // each time would fail the transactions that rely on them: those that watch a missing key, and those that query
+        // their own outcome. A commit that was rolled back can stay recorded, since the retry applies it again.
         if is_repeated {
             self.recent_key_removals = undone.recent_key_removals.truncate_after(self.revision);
             self.recent_commits = undone.recent_commits;
@@ -32,8 +33,8 @@ impl KvMachine {
     pub(super) fn discard_row(&mut self, key: &[u8], batch: &mut Batch) -> Result<(), EngineError> {
         log::warn!(shard = %self.shard.id, key = abbreviate_key(key), "deleting a key whose value is corrupt on all replicas");
         self.revision += 1;
-        // Watchers are notified of a deletion only if the key had a value. The real value is unreadable, so use an
-        // empty placeholder.
+        // Pretend that the key's old value was empty. Watchers are notified of a deletion only if the key had a value,
+        // and the real value is unreadable.
         let old = VersionedValue { version: self.revision - 1, expiry: None, value: Bytes::new() };
         let old = RowSummary::with_stats(ShardStats::default(), Some(&old));
         let cause = ChangeCause::Write { id: None, is_done: true };
@@ -60,9 +61,9 @@ impl KvMachine {
     }
 }
 
-/// Returns the version of a corrupt value, from the first bytes of the row that the B-tree keeps. Returns `None` if the
-/// row's header is longer than those bytes. A plain write then cannot replace the value, since it would have to read
-/// the header.
+/// Returns the version of a corrupt value. It is decoded from the first bytes of the row, of which the B-tree keeps a
+/// copy. Returns `None` if the row's header is longer than that copy. In that case a plain write cannot replace the
+/// corrupt value, since the write would have to read the header.
 pub fn version_of_corrupt_value(corrupt: &CorruptValue) -> Option<u64> {
     let summary = corrupt.visible_summary();
     let (row, _) = Row::decode_header(&summary.prefix[..summary.prefix.len().min(summary.bytes)]).ok()?;

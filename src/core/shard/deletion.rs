@@ -108,7 +108,8 @@ impl KvMachine {
         self.sweep_newest_tombstone(SWEEP_LIMITS, batch).map(|()| Reply::Done)
     }
 
-    /// Sweeps rows under the newest range tombstone, up to the limits, and then shrinks or drops the tombstone.
+    /// Physically deletes up to `rows_max` rows, or about `bytes_max` bytes, in the range of the newest range
+    /// tombstone. Then shrinks the tombstone to the part that is left, or drops it if none is.
     fn sweep_newest_tombstone(
         &mut self,
         (rows_max, bytes_max): (Threshold<usize>, usize),

@@ -3,7 +3,7 @@
 //!
 //! A [`ShardView`] returns rows only if the shard serves them, and only wrapped in a [`GuardedRow`]. That type's fields
 //! are private to this file, so a read must get the value through one of three methods, each of which handles locks and
-//! TTLs: [`GuardedRow::current`], [`GuardedRow::into_point_in_time_value`] and [`GuardedRow::for_txn_read`]. The `tidy` test forbids
+//! TTLs: [`GuardedRow::linearizable_value`], [`GuardedRow::into_point_in_time_value`] and [`GuardedRow::for_txn_read`]. The `tidy` test forbids
 //! reading the data table directly.
 //!
 //! Invariants:
@@ -115,7 +115,7 @@ impl<'a> ShardView<'a> {
         Ok(self.applied_index_and_machine()?.map_or(0, |(applied, _)| applied))
     }
 
-    /// Returns the shard time (the clock by which TTLs expire) in this view, see [`KvMachine::time`].
+    /// Returns the shard time (the clock by which TTLs expire) in this view, see [`KvMachine::shard_time_millis`].
     pub fn shard_time_millis(&self) -> Result<u64, EngineError> {
         Ok(self.applied_index_and_machine()?.map_or(0, |(_, machine)| machine.shard_time_millis()))
     }
@@ -353,8 +353,8 @@ pub(crate) struct LinearizableReadBounds {
 pub(crate) enum CurrentValue {
     /// The key's current content. No lock blocks the read.
     NotLocked(Option<VersionedValue>),
-    /// The content from before a write lock that was taken after the read began. The read need not wait for that lock,
-    /// but the transaction may already have committed a newer value.
+    /// The key's content as it was before a transaction locked it for writing, where the lock was taken after the read
+    /// began. The read need not wait for that lock, but the transaction may already have committed a newer value.
     ValueBeforeLock(Option<VersionedValue>),
     /// The read has to wait until this transaction releases the key.
     Locked(LockOwner),
@@ -426,8 +426,8 @@ impl GuardedRow {
         // acknowledged. A lock that was taken later does not.
         let is_later = start_of_read.waited_for_txn.is_some_and(|id| id != lock.owner.id);
         probe!(Ttls, is_later && may_write, "a read passes a hold that began during it");
-        // An expired key cannot be removed while it is locked, even by a read lock, so the read must wait for the
-        // release.
+        // An expired key cannot be removed while it is locked, even by a read lock. A read of an expired key must
+        // therefore wait until the lock is released.
         if may_write && !is_later || expired.is_some() {
             CurrentValue::Locked(lock.owner)
         } else if may_write {
@@ -437,9 +437,10 @@ impl GuardedRow {
         }
     }
 
-    /// Returns the key's state for a consistent snapshot or an export. A value is omitted if its TTL and grace period
-    /// ran out before the latest timestamp in the log. No later leader's clock is behind that timestamp, so no later
-    /// read can return the value either. A locked value is kept, since its transaction may renew the TTL.
+    /// Returns the key's state for a consistent snapshot or an export. The value is omitted if it expired more than a
+    /// short grace period before the latest timestamp applied from the raft log. That is safe because every later
+    /// leader's clock is at or past that timestamp, so no later read can return the value either. The value of a locked
+    /// key is kept, since the transaction that holds the lock may renew the TTL.
     pub fn into_point_in_time_value(self) -> PointInTimeValue {
         let overdue = self.last_applied_timestamp.saturating_sub(EXPIRY_GRACE_MILLIS);
         let is_overdue = self.row.lock.is_none() && self.expiry_if_before(overdue).is_some();

@@ -25,9 +25,10 @@ use crate::{
     wire::{ChangeEvent, ChangeKind, RangeReply},
 };
 
-/// The lowest bit of a version's *generation*, which occupies the high bits. After a recovery from a lost majority, the
-/// generation is the number of such losses. New versions then exceed all earlier ones, because no shard applies 2^44
-/// writes between two losses. A restore from a backup also raises the generation.
+/// The bit position at which the *generation* begins in a key version. The generation occupies the high bits, and keeps
+/// versions from being reused. A recovery from quorum loss sets it to the number of such losses so far. New versions
+/// then exceed all earlier ones, because no shard applies 2^44 writes between two losses. A restore from a backup also
+/// raises the generation.
 const GENERATION_SHIFT: u32 = 44;
 
 /// In simulations, the shards of a new cluster start with a revision and a time that are multiples of this value. That
@@ -70,12 +71,13 @@ pub struct KvMachine {
     // The remaining fields exist only in memory, and are not persisted.
     pub(super) recent_key_removals: RecentRemovals,
     pub(super) recent_commits: RecentCommits,
-    /// Whether a command with a timestamp was applied since the last call of `take_applied_timestamp_flag`.
+    /// Whether a command with a timestamp was applied since the last call of `take_has_applied_timestamp`.
     pub(super) has_applied_timestamp: bool,
     /// The bytes of rows read since the last call of `take_bytes_read`.
     pub(super) bytes_read: u64,
-    /// The bytes of rows that the transactions of the current log entry have read and may have rewritten, counted to
-    /// limit the work of one entry. `take_bytes_read` resets it after each entry.
+    /// The total size in bytes of the rows that transactions have read, and possibly rewritten, while the current raft
+    /// entry is being applied. It is used to limit the work that one entry causes. `take_bytes_read` resets it after
+    /// each entry.
     pub(super) txn_bytes_read_in_entry: u64,
     /// The events emitted since the last call of `take_events`.
     pub(super) events: Vec<Event>,
@@ -117,8 +119,8 @@ crate::tagged_fields!(KvMachine {
 pub(super) struct RowSummary {
     stats: ShardStats,
     state: RowState,
-    /// The row's value, if it was read and is long. Used to detect a change of only the header, which avoids writing
-    /// the long value again.
+    /// The row's value, if it was read and is long. If a write keeps this value and changes only the row's header (the
+    /// metadata before the value), the long value does not have to be written again.
     long_value: Option<Bytes>,
 }
 
@@ -198,7 +200,7 @@ impl KvMachine {
         }
     }
 
-    /// Applies [`super::Command::RaiseGeneration`].
+    /// Applies [`super::Command::RaiseKeyVersionGeneration`].
     pub(super) fn raise_key_version_generation(&mut self, epoch_version: u64, generation: u64) -> Reply {
         if epoch_version != self.shard.epoch.version || self.is_frozen() {
             return Reply::StaleEpoch(self.shard.clone());
@@ -290,8 +292,8 @@ impl KvMachine {
         is_current && !self.is_frozen()
     }
 
-    /// Reads the encoded row of `key` while applying a command, after first removing its value if a range tombstone
-    /// covers it.
+    /// Reads the encoded row of `key` while applying a command. If a range tombstone covers the key, its value is
+    /// deleted first.
     #[inline]
     pub(super) fn read_row(&mut self, key: &[u8], batch: &mut Batch) -> Result<Option<Bytes>, EngineError> {
         self.remove_if_range_deleted(key, batch)?;
@@ -345,8 +347,9 @@ impl KvMachine {
         let new = RowSummary::with_stats(stats, new.content.as_ref());
         self.update_stats(&key, |stats| stats.minus(old.stats).plus(new.stats));
         match bytes {
-            // Tell the engine that the row did not exist before. A transaction's primary lock is usually removed before
-            // the next flush, and the engine then need not write the row or its deletion.
+            // A lock is creating this row, so tell the engine that the row is new. A transaction's primary lock is
+            // usually deleted again before the next flush, and the engine can then skip both the write and the
+            // deletion.
             Some(bytes) if cause == ChangeCause::Lock && old.stats == ShardStats::default() => {
                 batch.put_new(Table::Data, &key, bytes)
             }
@@ -365,14 +368,15 @@ impl KvMachine {
         new.stats
     }
 
-    /// Records a change of the value of `key` for watches. `content` is the new content with its encoded row, or `None`
-    /// for a removal.
+    /// Records a change of the value of `key`, to be reported to watches. `content` is the new value together with the
+    /// encoded row that contains it, or `None` if the key was removed.
     fn emit_watch_event(&mut self, key: &[u8], content: Option<(&VersionedValue, &Bytes)>, cause: ChangeCause) {
         if content.is_none() {
             self.recent_key_removals.add(key, self.revision);
         }
         let kind = match content {
-            // For most rows, the watch history shares the value's buffer with the engine instead of copying it.
+            // Avoid copying the value into the watch event: for most rows, the event can share the buffer of the row
+            // that is written to the engine.
             Some((VersionedValue { version, expiry, value }, row)) => ChangeKind::Put {
                 value: extract_value(row, row.len() - value.len()),
                 version: *version,

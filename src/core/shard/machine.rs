@@ -76,7 +76,8 @@ impl Machine for KvMachine {
         let mut command: Command = format6::decode(command)?;
         match (&mut command, &self.prepared_split) {
             (Command::Write(Write { edit: Edit::Put(_), .. }, _), _) => self.revision = format6::MIGRATED_KEY_VERSION - 1,
-            // Recompute the stats, because storage format 6 computed them over rows without headers.
+            // Recompute the stats of the split's left half. The command carries stats from storage format 6, whose rows
+            // had no headers, so they do not match the migrated rows.
             (Command::Split { left, .. }, Some(prepared)) => {
                 *left = ShardStats::from_rows(batch.scan(Table::Data, &self.shard.range.start, &prepared.key)?)?;
             }

@@ -58,8 +58,9 @@ impl KvMachine {
             && (self.shard.range.contains(&right.range.start) || is_split_again)
     }
 
-    /// Returns the response to a right neighbour that has been merged into this shard: whether all members of this
-    /// shard have applied the merge. The neighbour keeps its replicas until they have.
+    /// Returns the response for a right neighbour that was merged into this shard and asks whether the merge is
+    /// confirmed. A merge is confirmed once all members of this shard have applied it. Until then, the neighbour keeps
+    /// its replicas.
     pub(crate) fn merge_status_response(&self) -> RangeReply {
         if self.has_unconfirmed_merge() { RangeReply::MergeUnconfirmed } else { RangeReply::Done }
     }
@@ -77,9 +78,9 @@ impl KvMachine {
     pub(super) fn absorb(&mut self, frozen: FrozenShard, time: u64, batch: &mut Batch) -> Result<Reply, EngineError> {
         let right = KvMachine::decode(&frozen.encoded_state_machine)?;
         if !self.may_absorb(&right.shard) {
-            // The merge has already happened if this shard contains the first key of `right`. Check that separately,
-            // because `has_absorbed` also compares epoch versions. It returns false if `right` was recreated with a
-            // higher version after a quorum loss.
+            // This `Absorb` cannot be applied, possibly because the merge has already happened. That is the case if
+            // this shard contains the first key of `right`. `has_absorbed` alone cannot tell, because it also compares
+            // epoch versions, and so returns false if `right` was recreated with a higher version after a quorum loss.
             let has_key = self.shard.range.contains(&right.shard.range.start);
             let is_done = !self.is_frozen() && (has_key || self.has_absorbed(&right.shard));
             return Ok(if is_done {

@@ -13,10 +13,10 @@ pub(super) const OFFSET_TOLERANCE_MILLIS: i64 = 1000;
 /// majority of the clocks is correct, the true time lies between the bounds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WallClockBounds {
-    /// The highest time that a majority of the voters' clocks has reached.
+    /// The lower bound on the current time: the highest time that a majority of the voters' clocks has reached.
     pub earliest_unix_millis: u64,
-    /// The upper bound on the current time: the lowest time such that a majority of the voters' clocks show that time
-    /// or an earlier one.
+    /// The upper bound on the current time. It is the earliest time that a majority of the voters' wall clocks have not
+    /// passed yet.
     pub latest_unix_millis: u64,
 }
 
@@ -31,7 +31,8 @@ impl WallClockBounds {
         Some(WallClockBounds { earliest_unix_millis: clocks[surplus], latest_unix_millis: clocks[majority - 1] })
     }
 
-    /// Returns whether `earliest` and `latest` are so close that readings of more wall clocks would barely change them.
+    /// Returns whether the bounds on the current time, `earliest` and `latest`, are so close together that the wall
+    /// clocks of further voters would barely narrow them.
     pub(crate) fn are_bounds_tight(self) -> bool {
         wall_clock_offset_millis(self.latest_unix_millis, self.earliest_unix_millis) <= OFFSET_TOLERANCE_MILLIS
     }
@@ -43,16 +44,16 @@ impl WallClockBounds {
 pub(super) struct ClockState {
     /// The total shard time in milliseconds during which the shard could not accept writes.
     pub outage_millis: u64,
-    /// The highest offset so far between the wall clocks ([`WallTime::earliest`]) and the shard time. It never
-    /// decreases. Otherwise, if the wall clocks fell behind and were corrected while the shard was down, their jump
-    /// forward would count as downtime.
+    /// The highest value so far of the wall-clock time ([`WallClockBounds::earliest_unix_millis`]) minus the shard time. It never
+    /// decreases. If it did, and the wall clocks fell behind and were then corrected while the shard was down, their
+    /// jump forward would be mistaken for downtime.
     pub wall_clock_offset_lower_bound: Option<i64>,
-    /// The offset from the shard time to the upper bound of the Unix time ([`WallTime::latest`]), as last measured.
+    /// The offset from the shard time to the upper bound of the Unix time ([`WallClockBounds::latest_unix_millis`]), as last measured.
     /// `None` if the leader had no readings from a majority of the voters' wall clocks.
     pub latest_wall_clock_offset: Option<i64>,
-    /// Unix time minus the time on the shard's TTL clock, from when the voters' wall clocks last agreed. While they
-    /// disagree, the offset is kept, and only clamped to the range of their readings, since either end of that range
-    /// may come from a wrong clock.
+    /// The Unix time minus the time on the shard's TTL clock, as measured when the voters' wall clocks last agreed.
+    /// While the clocks disagree, this offset is not measured anew, because their lowest or highest reading may be
+    /// wrong. It is only clamped to the range of their readings.
     pub agreed_wall_clock_offset: Option<i64>,
 }
 

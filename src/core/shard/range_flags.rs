@@ -34,15 +34,16 @@ impl KvMachine {
         self.is_frozen() || self.has_unconfirmed_merge() || self.has_deleted_ranges()
     }
 
-    /// Returns this machine with its start key pinned, as a boundary that an administrator created.
+    /// Returns this state machine with the shard's start key marked as a boundary that an administrator created, so
+    /// that no automatic merge removes it.
     pub(crate) fn with_pinned_boundary(mut self) -> KvMachine {
         self.range_state_mut().is_start_boundary_pinned = true;
         self
     }
 
-    /// Returns this machine, which replaces `source` after a quorum loss, with the merge state, pinned boundary and
-    /// range tombstones of `source`. A shard that was frozen for a merge stays frozen, since its left neighbour may
-    /// still take over the keys of the original.
+    /// Copies the merge state, the pinned start boundary and the range tombstones from `source` into this state
+    /// machine, which replaces `source` after a quorum loss. A shard that was frozen for a merge stays frozen, since
+    /// its left neighbour may still take over the keys of the original shard.
     pub(crate) fn with_range_state_from(self, source: &KvMachine) -> KvMachine {
         let own = &self.shard.range;
         let old = &source.shard.range;

@@ -11,7 +11,7 @@ use crate::types::{KeyRange, ShardId};
 pub(super) struct MergeAndTombstoneState {
     /// Whether the shard waits to be merged into its left neighbour.
     pub is_frozen: bool,
-    /// Whether a member may not have applied the last merge yet.
+    /// Whether some replica of the shard may not have applied the shard's last merge yet.
     pub has_unconfirmed_merge: bool,
     /// Whether an administrator created the boundary at the shard's start key.
     pub is_start_boundary_pinned: bool,

@@ -56,9 +56,10 @@ pub(crate) enum ReadBlocker {
     Locked(Box<BlockingLock>),
 }
 
-/// Reads a prefix of `keys` for a transaction, without taking locks. The flag of each key says whether its value is
-/// needed. `newest` is the replica's current state machine, which may be ahead of the view. A value that expires before
-/// the shard time `overdue` is marked as in doubt, which makes the transaction lock the key.
+/// Reads as many of the leading `keys` as this shard can serve, for a transaction that has not locked them. The flag of
+/// each key says whether its value is needed. `newest` is the replica's current state machine, which may be ahead of
+/// the read view in `shard`. A value that expires before `overdue`, a time on the shard's TTL clock, is marked as in
+/// doubt, which makes the transaction lock the key.
 pub(crate) fn read_for_txn(
     shard: &ShardView,
     keys: &[(Bytes, bool)],
@@ -109,7 +110,7 @@ pub(crate) fn export(
 /// Reads the first page of `range` in `order`, within the row and byte `limits` and within this shard.
 ///
 /// The page ends before a locked or expired key, and the read has to wait only if the range [begins
-/// with](Order::begins_with) that key. If that key was locked after the scan started, the page contains only that key.
+/// with](Order::is_first_key_of) that key. If that key was locked after the scan started, the page contains only that key.
 /// `time` is the shard time, which [`ScanDetail::ValuesWithTtls`] needs.
 pub(crate) fn scan(
     shard: &ShardView,
@@ -156,8 +157,9 @@ pub(crate) fn scan(
     }))
 }
 
-/// Reads a page for a watch's initial list: like [`scan`], but with versions, the remaining TTLs at `time`, and the
-/// view's revision. With a row limit of zero, the empty page extends to the end of the shard.
+/// Reads a page of the existing keys with which a watch starts. Works like [`scan`], but also returns the keys'
+/// versions, their remaining TTLs at `time`, and the shard's revision in the read view. With a row limit of zero,
+/// returns an empty page that covers the range up to the end of the shard.
 pub(crate) fn list_for_watch(
     shard: &ShardView,
     range: &KeyRange,
@@ -196,8 +198,8 @@ pub(crate) fn is_span_unchanged(
         probe!(Reads, "a split divides a part of a scan before its check");
         return Ok(Ok(false));
     }
-    // An unchanged revision also rules out locks: the range had no locked key when it was scanned, and every new lock
-    // raises the revision.
+    // If the shard's revision has not changed since the scan, the range has no locks either: it had none when it was
+    // scanned, and every new lock raises the revision.
     if machine.revision == span.revision {
         return Ok(Ok(true));
     }
@@ -205,8 +207,8 @@ pub(crate) fn is_span_unchanged(
         return Ok(Ok(false));
     }
     planted!(CheckIgnoresLocks, return Ok(Ok(true)));
-    // The search for locks needs no row limit: the range fit into one page when it was scanned, and only lock rows have
-    // been added to it since.
+    // Search the whole range for locks, without a row limit. The search is still short: the range fit into one page
+    // when it was scanned, and the only rows added to it since are those that hold just a lock.
     let Ok((locked, _)) = shard.locked_keys(&span.range, usize::MAX)? else { return Ok(Err(ReadBlocker::KeyNotInShard)) };
     probe!(Reads, !locked.is_empty(), "the check of a scan finds a new lock");
     Ok(Ok(locked.is_empty()))
@@ -263,9 +265,10 @@ fn read_linearizable_page<T>(
     Ok(match obstacle {
         Some((key, CurrentValue::Locked(owner))) => Err(ReadBlocker::Locked(Box::new(BlockingLock(key, owner)))),
         Some(_) => Err(expired_keys(shard, range, order, bytes_max, since, detail)?),
-        // If the page's only key was locked after the scan began, the page has the value from before the lock, which
-        // may be older than the rest of the view. Always set `next` then. Without it, the page would claim to be an
-        // atomic read of the whole range, although it combines that old value with later deletions of other keys.
+        // If the page's only key was locked after the scan began, the page has that key's value from before the lock,
+        // which may be older than the rest of the view. In that case always set `next`, the position of the following
+        // page. A page without `next` counts as an atomic read of the whole range, but this one combines the old value
+        // with later deletions of other keys.
         None => {
             let next = next.or_else(|| key_past_lock.map(|key| position_after_only_row(key, range, order)));
             Ok((Page { rows, next_page_start: next, shard_end_key: end }, lock))
@@ -294,9 +297,9 @@ fn expired_keys(
     Ok(scanned.map_or(ReadBlocker::KeyNotInShard, |_| ReadBlocker::Expired(keys)))
 }
 
-/// Returns the position at which a scan resumes after `key`, which is the only row in the scanned range. The position
-/// is chosen to be short. If it leaves nothing of the range to scan, the router tells the client that the scan is
-/// complete.
+/// Returns the position from which a scan continues after it has returned `key`, the only row in the scanned range. A
+/// short position is chosen. It may leave nothing of the range to scan, in which case the router tells the client that
+/// the scan is complete.
 fn position_after_only_row(key: Bytes, KeyRange { start, end }: &KeyRange, order: Order) -> Bytes {
     match start.iter().position(|byte| *byte < u8::MAX) {
         _ if order == Order::Descending => key,

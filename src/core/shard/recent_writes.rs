@@ -26,7 +26,7 @@ struct ExpiringWriteRecord {
     expires_at: u64,
 }
 
-/// The part of a write id that selects the [bucket](WriteId::bucket) (overflow row) in which the id is stored: the
+/// The part of a write id that selects the [bucket](WriteId::overflow_bucket_key) (overflow row) in which the id is stored: the
 /// request hash, or the idempotency key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum OverflowBucketSelector {
@@ -41,9 +41,10 @@ impl OverflowBucketSelector {
 }
 
 impl ExpiringWriteRecord {
-    /// If this entry records that the key has stored write ids in [overflow rows](super::buckets), returns how those
-    /// rows are selected. For rows selected by idempotency key, such an entry is a copy of the last id stored there. It
-    /// is recognised by its `may_spill` flag, which is cleared in all other stored ids.
+    /// If this entry is a marker that the key has further write ids in [overflow rows](super::buckets), returns how the
+    /// overflow row for an id is selected. For selection by request hash, the marker is a variant of its own. For
+    /// selection by idempotency key, the marker is a copy of the last id that was stored in an overflow row. That copy
+    /// is recognised by its `may_use_overflow_bucket` flag, which is cleared in all other stored ids.
     fn overflow_bucket_selector(&self) -> Option<OverflowBucketSelector> {
         match self.write {
             RecentWrite::OverflowedToBucket => Some(OverflowBucketSelector::RequestHash),
@@ -104,8 +105,9 @@ impl RecentWrites {
         self.unexpired(time).nth_back(WRITE_IDS_PER_ROW_MAX - 1).map(|write| write.expires_at - time + 1)
     }
 
-    /// Returns for how many more milliseconds the key's overflow rows of the kind `selector` may hold unexpired write
-    /// ids, or `None` if they hold none at `time`.
+    /// Returns how many milliseconds after `time` the last write id expires that the key has stored in overflow rows
+    /// (extra rows for ids that do not fit into its own row). Considers only the overflow rows chosen by `selector`,
+    /// and returns `None` if they hold no unexpired id.
     pub(super) fn overflow_retention_millis_left(&self, selector: OverflowBucketSelector, time: u64) -> Option<u64> {
         self.unexpired(time)
             .rfind(|entry| entry.overflow_bucket_selector() == Some(selector))

@@ -10,7 +10,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::threshold::{Threshold, threshold};
 
-/// The maximum number of removals that a replica tracks.
+/// The maximum number of recently removed keys that a replica remembers, each with the revision of its removal.
 const TRACKED_KEY_REMOVALS_MAX: Threshold<usize> = threshold!("remembered-removals", 256);
 
 /// The most recent key removals in a shard, with their revisions.

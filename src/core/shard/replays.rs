@@ -26,7 +26,7 @@ const PRUNE_INTERVAL_MILLIS: u64 = 60_000;
 /// shard's sessions and rows, and that message must fit into a network frame.
 const STORED_RESULTS_BYTES_MAX: Threshold<u64> = threshold!("replay-bytes", 512 << 10);
 
-/// The key prefix of stored results in [`Table::Meta`], followed by the shard id and the [`ReplayKey`].
+/// The key prefix of stored results in [`Table::Meta`], followed by the shard id and the [`StoredResultsKey`].
 const STORED_RESULTS_KEY_PREFIX: &[u8] = b"replay/";
 
 /// Identifies a stored result: the hash of the write's id, followed by its user. The user is included because two users
@@ -54,7 +54,8 @@ fn result_row_key_range(shard: ShardId, first: &StoredResultsKey, last: &StoredR
     [result_row_key(shard, first), [&result_row_key(shard, last)[..], &[0]].concat()]
 }
 
-/// The results of one transaction.
+/// The results of one committed transaction with the time of its commit. A shard stores them in order to return them
+/// again to a retry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct TimedTxnResults {
     /// The shard's service time (its clock minus outages) when the transaction committed.
@@ -63,7 +64,8 @@ struct TimedTxnResults {
 }
 
 impl TimedTxnResults {
-    /// Returns the approximate size in bytes, including the entry's key and time.
+    /// Returns the approximate size in bytes of these stored transaction results, including their timestamp and the key
+    /// under which they are stored.
     fn bytes(&self) -> u64 {
         self.results.bytes() as u64 + 40
     }
@@ -132,9 +134,9 @@ impl StoredResultsSummary {
         }
         let mut found =
             StoredResultsTable::read(shard, &stored_results_key(id.bytes(), 0), &stored_results_key(id.bytes(), u64::MAX), batch)?.0;
-        // A write in a client session may first have been executed anonymously, so also look under the anonymous user.
-        // An `Idempotency-Key` needs no such fallback: `id` then comes from the key's row, and names the user of the
-        // first attempt.
+        // The first attempt of a write in a client session may have been made without authentication, so also look for
+        // results stored under the anonymous user. A write with an `Idempotency-Key` needs no such fallback: its `id`
+        // was read from the row of the written key, and already names the user of the first attempt.
         let anonymous = id.session_sequence().map(|sequence| sequence.anonymous().user);
         let own =
             [user_of(id)].into_iter().chain(anonymous).find_map(|user| found.remove(&stored_results_key(id.bytes(), user)));
@@ -202,7 +204,8 @@ impl StoredResultsSummary {
         hash == self.entry_hash_sum && table.0.values().map(TimedTxnResults::bytes).sum::<u64>() == self.stored_result_bytes
     }
 
-    /// Reads all of the shard's stored results, and verifies them against this summary.
+    /// Reads all transaction results that the shard keeps for retries, and verifies them against the hash and size in
+    /// this summary.
     pub fn load_stored_results(&self, shard: ShardId, batch: &Batch) -> Result<StoredResultsTable, EngineError> {
         let mut table = StoredResultsTable::default();
         if self.has_ever_stored_results() {

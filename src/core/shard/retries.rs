@@ -41,8 +41,9 @@ impl KvMachine {
         Ok(replay)
     }
 
-    /// Records an executed write in its client session, if it has one, and stores `replay` for retries of a
-    /// transaction.
+    /// Records the result of an executed write, so that its retries can be deduplicated. The result goes into the
+    /// write's client session, if it has one. `replay` holds the results of a transaction, which are stored so that a
+    /// retry gets the same response.
     pub(super) fn record_attempt(
         &mut self,
         id: WriteId,

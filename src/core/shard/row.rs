@@ -17,7 +17,7 @@ const HEADER_PLAIN: u8 = 0;
 const HEADER_WITH_EXPIRY: u8 = 1;
 /// The header kind that contains the version and expiry, if there is a value, and then the recent write ids.
 const HEADER_WITH_WRITE_IDS: u8 = 2;
-/// The header kind that contains the fields of [`HEADER_WITH_WRITE_IDS`], and then the lock and the
+/// The tag of a row header that contains the fields of [`HEADER_WITH_WRITE_IDS`], followed by the key's lock and its
 /// absolute TTL deadline.
 const HEADER_WITH_LOCK_OR_DEADLINE: u8 = 3;
 /// The maximum size in bytes of a [`HEADER_PLAIN`] or [`HEADER_WITH_EXPIRY`] header: the kind and two
@@ -61,8 +61,8 @@ pub struct VersionedValue {
 }
 
 impl VersionedValue {
-    /// Converts this content into a read result, with the remaining TTL at shard time `time`. The value is empty unless
-    /// `needs_value` is set.
+    /// Converts this stored value into a read result, with the TTL that remains at `time` on the shard's clock. The
+    /// result's value is left empty unless `needs_value` is set.
     pub(crate) fn to_read_result(&self, time: u64, needs_value: bool) -> FoundValue {
         let value = if needs_value { self.value.clone() } else { Bytes::new() };
         FoundValue {

@@ -64,7 +64,8 @@ impl KvMachine {
             shard_time_millis: self.shard_time_millis,
             clock: self.clock,
             fenced_txn_number_max: self.fenced_txn_number_max,
-            // A session does not record which key it last wrote, so both halves keep all sessions.
+            // Copy all client sessions to the new right shard. A session does not record which key it last wrote, so
+            // either half of the split may receive a retry of that write.
             session_summary: self.session_summary,
             packed_sessions,
             stored_results_summary: self.stored_results_summary,

@@ -144,8 +144,8 @@ impl TxnApplier<'_> {
         loaded.stats = self.machine.replace_row(loaded.key.clone(), before, &loaded.row, cause, self.batch);
     }
 
-    /// Removes the row's value if it has expired. The transaction must not see it, and hiding it is not enough, since a
-    /// later request could still find it.
+    /// Removes the row's value if its TTL has expired. Merely hiding the value from this transaction would not be
+    /// enough, since a later request could then still read it.
     fn remove_if_expired(&mut self, loaded: &mut LoadedRow) {
         let expiry = loaded.row.content.as_ref().and_then(|content| content.expiry);
         if expiry.is_some_and(|expiry| expiry < self.machine.shard_time_millis) {
@@ -174,7 +174,7 @@ impl TxnApplier<'_> {
         }
         let (before, after) =
             locked.split_at(locked.partition_point(|(locked, _)| keys.first().is_some_and(|(own, _)| locked < *own)));
-        // Store the write id without its `keeps_results` flag. A retry may come through a node with an older cluster
+        // Store the write id without its `stores_txn_results` flag. A retry may come through a node with an older cluster
         // version, which does not set the flag, and the ids must still match.
         let keeps_results = id.is_some_and(WriteId::stores_txn_results);
         let id = id
@@ -277,9 +277,10 @@ impl TxnApplier<'_> {
         Ok(Ok(TxnReply::Evaluated(ProgramResult { conditions_held: true, results: Some(results) })))
     }
 
-    /// Applies [`TxnOp::Commit`], which does the work of [`Self::lock`] and [`Self::decide`] in one command. It
-    /// evaluates the transaction, writes the keys that are not in `locked`, and stores the writes to the `locked` keys
-    /// in the primary lock.
+    /// Applies [`TxnOp::Commit`], which does the work of [`Self::lock`] and [`Self::commit_at_primary`] in one command. `locked`
+    /// lists the keys that the transaction has already locked. The command evaluates the transaction and writes all
+    /// other keys directly. The writes to the `locked` keys are stored in the transaction's primary lock, to be applied
+    /// later.
     fn commit(
         &mut self,
         owner: LockOwner,
@@ -288,8 +289,9 @@ impl TxnApplier<'_> {
         value_bytes_max: u64,
     ) -> Result<Result<TxnReply, Reply>, EngineError> {
         let mut primary = self.load_row(&owner.primary, true)?;
-        // If a client's key collides with the primary lock's key, make the coordinator fall back to an explicit lock
-        // request: the leader must know of the lock in advance, or a range deletion could cover the locked key.
+        // A row already exists at the key chosen for the transaction's primary lock, so that key collides with a
+        // client's key. Make the coordinator fall back to an explicit lock request: the leader must know of a lock on
+        // such a key in advance, or a range deletion could cover the locked key.
         if primary.row != Row::default() {
             return Ok(Ok(TxnReply::NeedsMultipleCommands));
         }
@@ -468,15 +470,16 @@ impl TxnApplier<'_> {
     }
 
     fn release(&mut self, mut loaded: LoadedRow, effect: Option<&CommittedKeyChange>) -> Result<(), EngineError> {
-        // Raise the revision if the key is written. The write may be a deletion, which needs a revision above any that
-        // a read has seen, so that the reader can detect it.
+        // Raise the shard's revision if the key is written. The write may be a deletion, which leaves no version
+        // behind. Readers can detect a deletion only if its revision is higher than any that they have seen.
         self.machine.revision += u64::from(effect.is_some());
         loaded.row.lock = None;
         self.released_keys.push(loaded.key.clone());
         self.write(&mut loaded, effect.cloned())
     }
 
-    /// Writes the row, after applying `effect` to it if there is one.
+    /// Writes the row `loaded` to the batch. If `effect`, the transaction's change to this key, is given, it is applied
+    /// to the row first.
     fn write(&mut self, loaded: &mut LoadedRow, effect: Option<CommittedKeyChange>) -> Result<(), EngineError> {
         let time = self.machine.shard_time_millis;
         let service_time = self.machine.time_excluding_outages();

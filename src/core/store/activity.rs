@@ -32,7 +32,7 @@ pub struct LoadMeter {
     sampled_keys: Vec<(ShardId, Bytes)>,
     /// On average, one in this many requests is sampled.
     requests_per_sample: u64,
-    /// The request count at which the next sample is taken.
+    /// The value of the counter `requests` at which the next request's key is sampled.
     next_sampled_request: u64,
     rng: Rng,
     /// The last shard in the previous report of idle shards. The next report resumes after it.

@@ -16,7 +16,7 @@ pub struct Budget {
 }
 
 impl Budget {
-    /// Creates a budget of `bytes` bytes and [`BUDGET_ROWS`] rows.
+    /// Creates a budget of `bytes` bytes and [`ROWS_PER_CYCLE_MAX`] rows.
     pub fn with_bytes(bytes: u64) -> Budget {
         Budget { bytes_left: bytes, rows_left: ROWS_PER_CYCLE_MAX.get() }
     }

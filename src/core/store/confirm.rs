@@ -28,8 +28,9 @@ impl ReadConfirmationQueues {
 }
 
 impl Store {
-    /// Queues the messages from `store` that confirm leadership for linearizable reads. They wait for the next ready
-    /// cycle, which first proposes the removal of expired keys, so that no confirmed read returns such a key.
+    /// Queues the leadership confirmations for linearizable reads that arrived from `store`. The next ready cycle
+    /// processes them only after it has proposed the removal of expired keys. Otherwise a confirmed read could return
+    /// an expired key.
     pub(super) fn queue_confirmations(&mut self, store: StoreId, confirmations: Vec<Confirmation>) {
         self.record_contact(store);
         for Confirmation { shard, .. } in &confirmations {

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use super::{StoreConfig, StoreReady, keyspace::KeySpace, requests::waiting::PendingDataRequests, tokens::RequestTokenAllocator};
 use crate::types::{ClusterVersion, Incarnation, Instant, Rng, ShardId, StoreId};
 
-/// The state that a store shares with its replicas and jobs. It contains no replica, so a function can borrow it
-/// mutably together with one.
+/// The state that a store shares with its replicas and jobs. The replicas are kept outside this struct, so that a
+/// function can borrow the context and a replica mutably at the same time.
 pub struct Context {
     pub store_id: StoreId,
     pub incarnation: Incarnation,

@@ -81,7 +81,8 @@ impl Store {
         if self.jobs.copy_pacer.is_paused {
             return Ok(());
         }
-        // Never defer a sync that earlier changes in this batch must wait for.
+        // The sync of the batch may be deferred only if `work` alone made it necessary. Changes that were in the batch
+        // before may need an immediate sync.
         let was_awaited = batch.must_wait_for_sync();
         if work(self, batch)? == SyncMode::Deferred && batch.must_wait_for_sync() && !was_awaited {
             batch.defer_sync();

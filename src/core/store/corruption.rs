@@ -22,8 +22,8 @@ use crate::{
 /// The maximum number of stalled replicas listed in a disk report.
 const REPORTED_STALLED_REPLICAS_MAX: usize = 64;
 
-/// Tags a corrupt page error with `shard`, so that [`Store::stop_applying_corrupt_shards`] can avoid the page after the next
-/// restart. Other errors are returned unchanged.
+/// Records in a corrupt page error that it occurred while processing `shard`. After the next restart,
+/// [`Store::stop_applying_corrupt_shards`] can then avoid the page. Other errors are returned unchanged.
 #[cold]
 pub(super) fn attribute_to_shard(error: EngineError, shard: ShardId) -> EngineError {
     match error {
@@ -93,10 +93,10 @@ impl CorruptionTracker {
         if self.corrupt_values.is_empty() || op.is_read() {
             return Ok(());
         }
-        // Reject a write to a key whose value is corrupt, with one exception: the write does not read the old value,
-        // and that value may be overwritten, or an administrator has discarded it because it is corrupt on all
-        // replicas. Applying such a write stalls the replica on purpose: `resume_stalled_replicas` then removes the unreadable
-        // row.
+        // Reject a write to a key whose stored value is corrupt. A write that does not read the old value is accepted
+        // in two cases: the corrupt value may be overwritten (`can_overwrite_value`), or an administrator has discarded it
+        // because it is corrupt on all replicas. Applying such a write stalls the replica on purpose, so that
+        // `resume_stalled_replicas` removes the unreadable row.
         let needs = |key: &[u8], is_plain: bool| {
             let corrupt = self.corrupt_values.get(key);
             corrupt.is_some_and(|corrupt| {
@@ -105,8 +105,8 @@ impl CorruptionTracker {
         };
         let needed = match op {
             Op::Write(write) => needs(&write.key, !needs_old_value(write)).then_some(&write.key[..]),
-            // Check only the steps that lock or execute. The other steps finish a transaction, and must not be
-            // rejected.
+            // Check only the transaction requests that lock keys or run a program. All other requests finish a
+            // transaction that is already under way, and must not be rejected because of a corrupt value.
             Op::Txn(txn) if txn.program().is_some() || matches!(**txn, TxnOp::Lock(_)) => {
                 txn.keys().map(|key| &key[..]).find(|key| needs(key, false))
             }

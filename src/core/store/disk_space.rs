@@ -35,8 +35,8 @@ use crate::{
     wire::{Fullness, Op, RaftMessage, RangeOp, Refusal},
 };
 
-/// A follower that drops entries requests a snapshot of a shard at most once in this many election timeouts. Each
-/// request makes the leader send at least one chunk.
+/// A follower that has dropped entries for lack of disk space asks for a snapshot of the shard, but at most once in
+/// this many election timeouts. The rate is limited because each request makes the leader send at least one chunk.
 const SNAPSHOT_RETRY_ELECTION_TIMEOUTS: u64 = 3;
 /// How many times the rows of a snapshot are written to disk: to the WAL, to the staging table, and to the data table.
 const SNAPSHOT_WRITE_AMPLIFICATION: u64 = 3;
@@ -51,7 +51,9 @@ const CONF_CHANGE_BYTES_MAX: u64 = 4 << 10;
 /// disk. The limit is `disk_reserve` divided by this value. The views are released if they exceed it while the free
 /// space above `disk_reserve` is less than twice the limit.
 const PINNED_SPACE_RESERVE_DIVISOR: u64 = 8;
-/// Caps the bytes that pinned views may retain on a nearly full disk, in case the `disk_reserve` setting is very large.
+/// An upper bound on the disk space in bytes that the read views of backups and snapshots may keep from being reused on
+/// a nearly full disk. The limit is normally a fraction of `disk_reserve`, so this matters only if that setting is very
+/// large.
 const PINNED_BYTES_MAX: Threshold<u64> = threshold!("pinned-bytes", 1 << 30);
 
 /// The disk usage of a store, in bytes. All values are zero until the disk is first measured.
@@ -62,8 +64,8 @@ pub(super) struct DiskSpace {
     available_bytes: u64,
     /// Reusable bytes inside the data files.
     reusable_file_bytes: u64,
-    /// The minimum of `reusable` since the last time that no backup or snapshot had a view pinned. Reusable bytes above
-    /// this are assumed to be held by the pinned views.
+    /// The minimum of `reusable_file_bytes` since the last time at which no backup or snapshot had pinned a read view.
+    /// Any reusable bytes above this are assumed to be unavailable, because the pinned views still refer to them.
     reusable_bytes_before_pinning: u64,
     live_bytes: LiveDataSize,
     /// The free bytes that the next flush may need, or `None` until the driver reports them.
@@ -72,8 +74,8 @@ pub(super) struct DiskSpace {
     is_full: bool,
     /// The disk state that was last sent to the other stores.
     announced_disk_fullness: Fullness,
-    /// Shards whose entries were dropped for lack of space, each with the tick at which its replica requests a
-    /// snapshot.
+    /// The shards whose replica has dropped incoming raft entries for lack of disk space, each with the tick at which
+    /// that replica will request a raft snapshot.
     snapshot_request_ticks: BTreeMap<ShardId, u64>,
 }
 
@@ -128,8 +130,9 @@ impl Store {
         }
         let bytes: u64 = message.entries.iter().map(|entry| entry.data.len() as u64).sum();
         let changes_members = message.entries.iter().any(|entry| entry.get_entry_type() != EntryType::EntryNormal);
-        // An append with a membership change may also carry a small amount of data, because writes that were proposed
-        // before the disk filled up precede the change in the log.
+        // Accept an append with a membership change despite the full disk, even if it also carries a small amount of
+        // data. Writes that were proposed before the disk filled up precede the change in the log, so they must be
+        // appended too.
         let is_tiny = bytes <= CONF_CHANGE_BYTES_MAX.max(self.disk_state.space.available_bytes / FULL_DISK_ALLOWANCE_DIVISOR);
         !(changes_members && is_tiny)
     }
@@ -144,8 +147,9 @@ impl Store {
             _ => op.is_idempotent(),
         };
         let refused_from = if is_harmless || op.only_removes() && !leaves_dedup_row {
-            // Accept these operations on a full disk, until the store starts to drop raft entries. That includes
-            // deletions, which eventually free space, unless they leave a row behind to deduplicate retries.
+            // Keep accepting these operations on a full disk, until it is so full that the store drops raft entries.
+            // Deletions are among them, because they eventually free space. The exception is a deletion that leaves a
+            // row behind to deduplicate its retries.
             Fullness::DropsRaftEntries
         } else if op.is_read() {
             return Ok(());
@@ -213,8 +217,9 @@ impl Store {
 
     pub(super) fn tick_disk_space(&mut self) {
         let counted = self.replicas.groups().filter_map(|(_, group)| group.machine()).map(KvMachine::bytes).sum();
-        // `counted` omits rows that belong to no active replica, such as garbage rows or those of a quarantined
-        // replica. While such rows exist, do not let the recorded size of the live rows decrease.
+        // `counted` is the size of the active replicas' rows. It omits all other rows on disk, such as those awaiting
+        // deletion or those of a quarantined replica. While such rows exist, do not let the recorded size of the live
+        // rows decrease.
         let is_all = self.replicas.are_all_active()
             && self.cx.key_space.garbage.is_empty()
             && self.cx.key_space.orphaned_ranges.is_empty();
@@ -284,9 +289,9 @@ impl Store {
         // A snapshot in progress already has part of its rows on disk, so do not require that space again.
         let needed =
             if self.jobs.incoming_snapshots.is_receiving(header.shard) { 0 } else { SNAPSHOT_WRITE_AMPLIFICATION * new };
-        // Only a tiny snapshot may use the last free space on the disk. A file system that cannot punch holes may never
-        // get back the space that the snapshot's rows took, and on a completely full disk not even an empty snapshot
-        // could be installed.
+        // Only a tiny snapshot may use the last free space on the disk. If a larger one did, the disk might stay
+        // completely full, because a file system that cannot punch holes may never get back the space that the
+        // snapshot's rows took. Then not even an empty snapshot could be installed.
         let reserve = self.cx.config.disk_reserve;
         let is_tiny = new <= reserve / FULL_DISK_ALLOWANCE_DIVISOR;
         planted!(SnapshotTakesLastSpace, let is_tiny = true);

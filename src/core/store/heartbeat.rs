@@ -30,7 +30,8 @@ pub(super) struct HeartbeatTimers {
     next_quiesced_shard_heartbeat_at: Instant,
     pub next_membership_check_at: Instant,
     next_order_poll_at: Instant,
-    /// Until this time, the store polls Prophet for orders at every tick.
+    /// Until this time, the store asks Prophet at every tick for operator commands, such as membership changes and
+    /// leadership transfers.
     pub fast_order_polling_until: Instant,
 }
 
@@ -239,7 +240,8 @@ impl Store {
             *last_heartbeat =
                 Some(LastHeartbeat { term_epoch_and_caught_up: summary, is_quiesced: is_quiesced && is_due });
         }
-        // Send the message even without heartbeats, to poll Prophet for orders.
+        // Send the message even if it contains no shard heartbeats, because Prophet delivers its scheduling orders in
+        // the response.
         let is_due = now >= self.reporting_state.timers.next_order_poll_at || now < self.reporting_state.timers.fast_order_polling_until;
         if !heartbeats.is_empty() || is_due {
             self.reporting_state.timers.next_order_poll_at = now + self.shard_heartbeat_interval() / 4;

@@ -35,8 +35,8 @@ const CHANGED_KEYS_PAGE_BYTES: Threshold<usize> = threshold!("changed-keys-bytes
 pub struct History {
     /// The changes, in ascending order of revision.
     changes: VecDeque<ChangeEvent>,
-    /// The history contains every change after this revision. Applies to all keys except those that merges have added,
-    /// which have their own revisions in `floors`.
+    /// The history contains every change after this revision. Key ranges that a merge has added to the shard are the
+    /// exception: each has its own such revision in `complete_after_revision_by_range`.
     complete_after_revision: u64,
     /// For each key range that a merge added, its start key and the revision above which its history is complete, in
     /// ascending key order.
@@ -128,8 +128,8 @@ impl History {
     /// Returns the first page of the keys in `range` that changed after revision `after`, up to and including `until`.
     /// Parts of `range` whose history is incomplete are reported as changed ranges.
     pub fn changed_keys(&self, range: &KeyRange, after: u64, until: u64) -> ChangedKeys {
-        // Check for every page which parts of the history are complete, because the oldest changes may be evicted
-        // between two pages.
+        // Find the parts of `range` for which some changes are no longer recorded. This is repeated for every page,
+        // because the oldest changes may be evicted between two pages.
         let unknown = self.split_by_completeness(range, after).into_iter().filter(|(_, is_known)| !is_known);
         let mut ranges = Vec::from_iter(unknown.map(|(part, _)| part));
         probe!(Backups, !ranges.is_empty(), "a store has forgotten changes that a continuous backup asks for");
@@ -225,7 +225,7 @@ impl History {
 pub struct ChangeHistories {
     /// The history with values, which watches and scans use.
     pub for_watches: Option<History>,
-    /// The keys-only history, which exists only while a continuous backup is active.
+    /// The history of changed keys, without their values. It exists only while a continuous backup is active.
     pub for_backup: Option<History>,
 }
 

@@ -21,14 +21,15 @@ use crate::{
 /// An extra cap, in bytes, on the backup histories, which only simulations lower. In production, only the configured
 /// limit applies.
 const BACKUP_BYTES_MAX: Threshold<usize> = threshold!("backup-history-bytes", usize::MAX);
-/// The backup histories are dropped when no backup has requested them for this long.
+/// The change histories that replicas keep for a continuous backup are dropped when no backup has requested them for
+/// this long.
 const BACKUP_IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The recorded changes of all shards that count towards one memory limit, oldest first.
 #[derive(Clone, Default)]
 struct EvictionQueue {
     items: VecDeque<(ShardId, RevisionAndBytes)>,
-    /// The total size of `items`.
+    /// The total size in bytes of the key changes that the entries of this queue stand for.
     bytes: usize,
 }
 
@@ -38,8 +39,8 @@ impl EvictionQueue {
         self.bytes += extent.bytes;
     }
 
-    /// Adds new changes of `shard`, and evicts the oldest ones to stay within `bytes_max`. `history_of` selects the
-    /// history of a replica that this queue limits.
+    /// Records new changes of `shard`, and evicts the oldest changes of any shard to stay within `bytes_max`. A replica
+    /// has separate change histories for watches and for backups, and `history_of` selects the one to evict from.
     fn push_and_evict(
         &mut self,
         shard: ShardId,
@@ -96,8 +97,9 @@ impl HistoryBudget {
             for replica in replicas.iter_mut() {
                 replica.change_histories.for_backup = replica.change_histories.for_watches.as_ref().map(History::without_values);
             }
-            // Copy the eviction queue too. The copied changes have no values, but count against the budget at their
-            // original size until they are evicted.
+            // The change histories for the backup start as copies of those for watches, so their eviction queue starts
+            // as a copy too. The copied changes have no values, but count against the memory budget at their original
+            // size until they are evicted.
             self.backup_eviction_queue = Some(self.watch_eviction_queue.clone());
         }
         self.last_backup_request = now;
@@ -126,8 +128,9 @@ impl HistoryBudget {
         }
     }
 
-    /// Charges the histories that the new shard of a split inherited. The inherited changes count twice until their
-    /// entries under the parent shard leave the eviction queue.
+    /// Charges the change histories that a split has copied from the parent shard to the new `shard` against the memory
+    /// budget. The parent has been charged for the same changes, so they count twice until the parent's entries leave
+    /// the eviction queue.
     pub fn charge_split_histories(&mut self, shard: ShardId, inherited: &ChangeHistories) {
         if let Some(extent) = inherited.for_watches.as_ref().and_then(History::last_revision_and_size) {
             self.watch_eviction_queue.push(shard, extent);

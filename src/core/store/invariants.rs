@@ -50,7 +50,8 @@ impl Store {
         }
     }
 
-    /// Asserts that keys are reserved only for a snapshot that is being received, or whose installation is unfinished.
+    /// Asserts that each key range reserved on this store belongs to a raft snapshot that is still being received or
+    /// installed.
     fn assert_reservations(&self) {
         for shard in self.cx.key_space.shards_with_reserved_ranges() {
             let is_installing = match self.replicas.state(shard) {

@@ -123,7 +123,7 @@ pub enum Input {
     Poll(Ticket, Box<WatchPoll>),
     /// Prophet's split and merge orders, in response to [`Send::LoadReport`].
     SplitAndMergeCommands(Vec<SplitOrMergeCommand>),
-    /// The result of a [`Send::Absorb`] call.
+    /// The result of a [`Send::AbsorbRequest`] call.
     AbsorbResponse {
         /// The frozen shard that is being merged.
         shard: ShardId,
@@ -255,7 +255,7 @@ pub enum Send {
         /// The requests and responses for all shards, batched into one message.
         confirmations: Vec<Confirmation>,
     },
-    /// A disk read that the node must run on a reader thread. The result comes back as [`Input::Read`].
+    /// A disk read that the node must run on a reader thread. The result comes back as [`Input::ReadJobFinished`].
     Read(Box<ReadJob>),
     /// Reports locks that were held for too long. The node resolves their transaction, unless its coordinator is still
     /// working on it.
@@ -285,11 +285,11 @@ pub enum Send {
         start: Bytes,
         /// The encoded state machine and the rows of the frozen shard.
         right: Box<FrozenShard>,
-        /// Whether the left neighbour already has the frozen shard's rows, so that this call only checks if the merge
-        /// is confirmed.
+        /// Whether the left neighbour has already absorbed the frozen shard's rows. If so, this call only asks whether
+        /// all members of that neighbour have applied the merge.
         is_status_check: bool,
     },
-    /// The response to [`Input::DiskRequest`].
+    /// The response to [`Input::DiskReportRequest`].
     DiskResponse {
         /// Identifies the sender of the request.
         ticket: Ticket,

@@ -167,8 +167,8 @@ impl Store {
     /// Handles the news that nothing listens at the address of `store`. Voters whose leader was there campaign
     /// immediately, instead of waiting for an election timeout.
     pub(super) fn on_store_exited(&mut self, store: StoreId) {
-        // Mark the store unreachable again: its last messages may have arrived after the connection broke, and made it
-        // look reachable.
+        // The store was already marked unreachable when its connection broke. Mark it again, because messages that were
+        // still in flight may have arrived since then and cleared the mark.
         self.on_store_unreachable(store);
         self.with_each_active_group(|group| group.on_store_down(store));
     }

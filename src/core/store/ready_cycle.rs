@@ -242,9 +242,10 @@ impl Store {
         let view = batch.view().clone();
         self.write_pending_replicas(batch)?;
 
-        // 2. Run the jobs that propose commands, or compare the view with the in-memory state machines. The view
-        //    and the state machines agree only until phase 4 applies entries; that phase also appends these proposals.
-        //    Consistent snapshots run first, because a shard with a pending proposal cannot join one.
+        // 2. Run the jobs that propose commands, and those that compare the read view with the in-memory state
+        //    machines. Both must precede phase 4, which appends the proposals, and which applies entries and so moves
+        //    the state machines ahead of the view. Consistent snapshots run first, because a shard with a pending
+        //    proposal cannot be included in one.
         self.work_on_consistent_snapshots(&view)?;
         if !self.jobs.consistent_snapshots.is_paused() {
             self.process_pending_lock_work(&view)?;
@@ -255,12 +256,13 @@ impl Store {
             self.execute_order(order);
         }
         self.advance_key_expiry(&view)?;
-        // Confirm reads only after the removal of expired keys is proposed. Otherwise a read index could precede the
-        // removal, and the read would return an expired key.
+        // Confirm reads only after the removal of expired keys has been proposed above. Otherwise a read could get a
+        // read index that precedes the removal's log entry, and return an expired key.
         self.process_confirmations();
 
-        // 3. Prepare the rows that raft groups are waiting for. When a snapshot finishes installing, or the keys for a
-        //    merge are freed, the raft group must run in this same batch.
+        // 3. Prepare the rows that raft groups are waiting for: store and install incoming snapshots, and free the key
+        //    ranges that merges will take over. Once a snapshot is installed or a range is freed, the affected raft
+        //    group must run in the same write batch.
         self.run_background_copy(batch, Store::stage_incoming_snapshots)?;
         let mut installed = Vec::new();
         self.run_background_copy(batch, |store, batch| {
@@ -297,14 +299,14 @@ impl Store {
             let page = self.jobs.exports.begin_page_read(export, pinned, &self.replicas, &self.cx);
             self.read_page(page.shard(), || ReadOutput::ExportPage(page.read()))?;
         }
-        // Release the key range that was reserved for an incoming snapshot no earlier than this. By now raft has
-        // accepted the snapshot, and the replica owns the keys.
+        // Acknowledge the installed snapshots, which releases the key ranges that were reserved for them. This must not
+        // happen earlier: only now has raft accepted each snapshot, so that the replica itself owns the keys.
         self.acknowledge_installed(installed, batch);
 
-        // 6. Remove replicas and rows. This follows the raft groups, which would otherwise write rows of an erased
-        //    replica. Recoveries run first, to take over their rows before those can become garbage. A recovery may
-        //    block on the disk: it counts rows only if it divides a shard, and a shard without a quorum serves nothing
-        //    anyway.
+        // 6. Remove replicas and rows. This must happen after the raft groups have run, or they would write rows for a
+        //    replica that was just erased. Recoveries from quorum loss run first, so that they take over the surviving
+        //    rows before those can become garbage. A recovery is allowed to block on the disk: it has to count rows
+        //    only if it divides a shard, and a shard without a quorum serves nothing anyway.
         BlockingMode::Blocking.run(|| self.work_on_recoveries(batch))?;
         self.destroy_removed(batch)?;
         self.drop_orphans_served_elsewhere(batch);
@@ -319,8 +321,9 @@ impl Store {
         Ok(())
     }
 
-    /// Runs the raft group of `shard`, and tags a corrupt page error with that shard. The tag covers the whole run,
-    /// because serving a read can hit a corrupt page just as applying an entry can.
+    /// Runs one ready cycle for the raft group of `shard`. If that hits a corrupt page on disk, the returned error
+    /// names the shard. This applies to the whole cycle, because serving a read can hit a corrupt page just as applying
+    /// an entry can.
     fn run_shard(&mut self, shard: ShardId, read_bytes_max: u64, batch: &mut Batch) -> Result<(), EngineError> {
         self.process_raft_group(shard, read_bytes_max, batch).map_err(|error| corruption::attribute_to_shard(error, shard))
     }
@@ -413,8 +416,9 @@ impl Store {
             let response = self.refuse_read(token);
             self.cx.out.send_before_commit.extend(response);
         }
-        // These entries are durable on a quorum, so responses may be sent before this node persists the applied rows.
-        // If the shard itself changed, respond only after the commit: the next request may depend on the new replicas.
+        // The applied entries are already durable on a quorum, so their responses may be sent before this node commits
+        // its write batch. If an entry changed the shard itself, as a split does, respond only after the commit,
+        // because the next request may depend on the new replicas.
         for (token, outcome) in ready.outcomes {
             let response = self.handle_outcome(token, outcome);
             match ready.events.is_empty() {
@@ -508,8 +512,8 @@ impl Store {
         sends
     }
 
-    /// Advances like [`Self::advance`], for a batch whose sync the driver [need not wait
-    /// for](Batch::must_wait_for_sync). `batch` is the batch's number.
+    /// Finishes a ready cycle like [`Self::advance`], when its write batch is not synced to disk yet and the driver
+    /// [need not wait for the sync](Batch::must_wait_for_sync). `batch` is the number of that write batch.
     ///
     /// The batch is visible in views, but is not durable until [`Self::synced`]. The caller must hold back the messages
     /// that depend on the commit until then.

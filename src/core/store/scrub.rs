@@ -66,8 +66,9 @@ impl StoredReplica {
         if is_known(Table::Group)? || is_known(Table::Tombstone)? {
             return Ok(shard);
         }
-        // The local replica that holds `key` belongs to a parent of `shard` only if its shard id is lower, because a
-        // split gives the new shard a higher id than its parent.
+        // This store does not know `shard`, but `key` may still be in a local replica of the shard that `shard` was
+        // split from. A split gives the new shard a higher id than its parent, so use the local shard that contains
+        // `key` only if its id is lower.
         Ok(Self::shard_containing_key(view, key)?.map_or(shard, |owner| owner.min(shard)))
     }
 
@@ -103,7 +104,7 @@ pub fn incoming_snapshot_ranges(view: &View) -> Result<Vec<KeyRange>, EngineErro
 pub struct Scrub {
     /// The key at which to resume: all replicas before it are scrubbed. `None` after the last replica.
     next_key: Option<Vec<u8>>,
-    /// A cached list of the remaining replicas. Splits, merges and moves may have made it stale.
+    /// A cached list of the replicas that are still to be scrubbed. Splits, merges and moves may have made it stale.
     remaining_replicas: VecDeque<Shard>,
     current_replica_scan: Option<ReplicaScan>,
     /// The unread key ranges of the snapshots that were in progress when the scrub began.
@@ -204,8 +205,8 @@ impl Scrub {
 
     fn next_replica(&mut self, view: &View) -> Result<Option<ReplicaScan>, EngineError> {
         let Some(from) = self.next_key.clone() else { return Ok(None) };
-        // Shards split, merge and move during a scrub, so use the cached list only if its next shard still contains
-        // `next_key`.
+        // `remaining` lists the shards still to be scrubbed, but may be stale, because shards split, merge and move
+        // during a scrub. Use it only if its first shard still contains `next_key`, and rebuild it otherwise.
         let listed = self.remaining_replicas.pop_front().map(|shard| StoredReplica::read(view, shard.id)).transpose()?.flatten();
         let mut replica = listed.filter(|replica| replica.shard.range.contains(&from));
         if replica.is_none() {
@@ -235,8 +236,9 @@ impl Scrub {
             return Ok(());
         }
         while let Some(&table) = self.remaining_tables.0.front() {
-            // Scan only the previews of the rows, which skips long values. Those in the staging table need no scrub,
-            // because installing their snapshot will soon read them anyway.
+            // Scan the rows without reading their long values from the value log. The long values of the staging table,
+            // which holds incoming raft snapshots, need no scrub, because installing those snapshots will soon read
+            // them anyway.
             for row in view.scan_previews(table, &self.remaining_tables.1, &[])? {
                 let (key, row) = row?;
                 if bytes_left == 0 {

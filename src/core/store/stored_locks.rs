@@ -23,7 +23,8 @@ pub fn stored_locks(view: &View, from: &[u8]) -> Result<LockPage, EngineError> {
         if bytes >= PAGE_KEY_BYTES_MAX {
             return Ok(LockPage { locks, next: Some(key.into()) });
         }
-        // Skip keys outside all replicas: the rows of a removed replica keep their locks until they are deleted.
+        // Skip a key that lies in no replica's range. It is left over from a removed replica, whose rows keep their
+        // locks until they are deleted.
         if let Some(header) = RowHeader::read(view, &key)?
             && let Some((owner, _)) = header.row_without_value.write_lock()
             && replicas.iter().any(|replica| replica.shard.range.contains(&key))

@@ -20,7 +20,7 @@ use crate::{out::print_line, progress};
 /// size of the previous page.
 const FIRST_PAGE_KEYS: usize = 16;
 const PAGE_KEYS_MAX: usize = 2000;
-/// The target size of a page.
+/// The target size in bytes of one page of keys that is read from the source etcd cluster.
 const TARGET_PAGE_BYTES: usize = 8 << 20;
 /// The number of lease TTLs that are requested concurrently.
 const LEASE_CONCURRENCY: usize = 32;
@@ -44,8 +44,8 @@ impl SourceClusterState {
         Ok(SourceClusterState { revision: source.revision().await?, leases })
     }
 
-    /// Returns the leases that have expired or been revoked at the source since this state was read. Fails if the
-    /// source has changed in any other way.
+    /// Returns the leases that have expired or been revoked in the source etcd cluster since `self` was read from it.
+    /// Fails if the source has changed in any other way.
     async fn removed_leases(&self, source: &Source) -> Result<Vec<i64>, Failure> {
         // Read the source's revision before listing its leases, so that every lease removed up to that revision is
         // absent from `leases`.

@@ -189,7 +189,7 @@ impl Source {
         self.with_timeout(method, self.connection.call(method, request)).await
     }
 
-    /// Awaits `call` for up to [`TIMEOUT`], and adds the method and address to any error.
+    /// Awaits `call` for up to [`SOURCE_CALL_TIMEOUT`], and adds the method and address to any error.
     async fn with_timeout<R>(&self, method: &str, call: impl Future<Output = Result<R, Status>>) -> Result<R, Failure> {
         let failed = |error: String| Failure::NotNow(format!("{method} at {}: {error}", self.address));
         let response = within(&self.env, SOURCE_CALL_TIMEOUT, call).await;

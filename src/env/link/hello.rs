@@ -37,7 +37,7 @@ pub(super) fn check_protocol(theirs: u32) -> Result<(), LinkRefusal> {
 /// The first frame that each side sends on a connection, to identify itself.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Hello {
-    /// The sender's protocol number, usually [`PROTOCOL`].
+    /// The sender's protocol number, usually [`DEFAULT_PROTOCOL_NUMBER`].
     pub protocol: u32,
     /// The sender's identity.
     pub identity: Identity,

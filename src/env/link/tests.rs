@@ -32,7 +32,7 @@ fn body(call: u64, value: &[u8]) -> Body {
     Body::Request { call: CallId(call), request }
 }
 
-/// Encodes what the peer [`THEIRS`] would send: a hello, then one write request for each of `values`.
+/// Encodes what the peer [`PEER_IDENTITY`] would send: a hello, then one write request for each of `values`.
 fn peer_bytes(values: &[Vec<u8>]) -> Vec<u8> {
     let stamp = EnvelopeStamper::default();
     let mut out = Vec::new();

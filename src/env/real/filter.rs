@@ -32,7 +32,8 @@ pub trait CallerFilter: fmt::Debug + Send + Sync {
     /// Checks whether `caller` may connect to this node's address `local`.
     fn check(&self, caller: IpAddr, local: IpAddr, is_peer_port: bool) -> Result<(), UntrustedCaller>;
 
-    /// Returns whether `caller` is on one of the networks of this node's container, and is not that network's host.
+    /// Returns whether the address `caller` probably belongs to another container: it is on one of the networks to
+    /// which this node's container is attached, and is not the host machine's address on that network.
     fn is_container(&self, caller: IpAddr) -> bool;
 
     /// Returns a message for `ctl status` that describes the recently rejected connections, if any.

@@ -81,7 +81,8 @@ struct FirstPanic {
 }
 
 struct RealClock {
-    /// The machine's uptime when this clock was created, from which its instants count.
+    /// The machine's uptime when this clock was created. The instants that the clock returns are measured from this
+    /// point.
     uptime_at_creation: Duration,
 }
 

@@ -170,7 +170,8 @@ mod portable {
         Err(Errno::NOSYS)
     }
 
-    /// Always fails. A parent that exits normally still stops the nodes that it started.
+    /// Always fails, because this platform cannot terminate a process when its parent dies. A parent process that exits
+    /// normally still stops the nodes that it started.
     pub fn terminate_with_parent() -> Result<()> {
         Err(Errno::NOSYS)
     }

@@ -63,7 +63,8 @@ impl WriteRequestTracker {
     pub fn try_accept(&self, seq: u64, body: &Body) -> bool {
         let mut state = lock(&self.0);
         if state.is_closed {
-            // Keep accepting pings. A peer abandons its pending writes if this node stops responding to them.
+            // Keep accepting pings while the connection shuts down. If this node stopped answering them, the peer would
+            // stop waiting for the responses to its pending writes.
             return matches!(body, Body::Request { request: Request::Ping, .. });
         }
         state.last_accepted_seq = seq;

@@ -76,7 +76,8 @@ impl HealthChecker {
     pub fn diagnose_shards<'a>(&'a self, cluster: &'a ClusterStatus) -> BoxFuture<'a, Diagnosis> {
         Box::pin(async move {
             let started_at = self.router.env().now();
-            // Poll no store if this node has not registered with Prophet, because no store would respond.
+            // Do not poll any store if this node has not registered with Prophet yet, because no store would respond to
+            // it.
             let (routes, stores) = match cluster.store.is_none() {
                 true => Default::default(),
                 false => (cluster.routes.clone(), self.stores_to_poll(cluster.stores.clone())),
@@ -175,8 +176,8 @@ impl HealthChecker {
         })
     }
 
-    /// Merges new telemetry records from the `count` stores whose ids follow this node's. Returns each of those stores
-    /// with whether it responded.
+    /// Fetches new telemetry records from up to `count` other stores, and merges them into `telemetry`. The stores are
+    /// taken in id order, starting after this node's store. Returns each queried store, with whether it responded.
     pub fn copy_telemetry<'a>(
         &'a self,
         telemetry: &'a Telemetry,
@@ -347,8 +348,8 @@ impl HealthChecker {
                 MemberPollStatus::Participating
             }
             Ok(_) => MemberPollStatus::Disconnected,
-            // The member runs on this node, so it is not down, only disconnected: a Prophet leader without a quorum
-            // does not respond even to its own node.
+            // The member did not respond, but it runs on this node, so it cannot be down. Report it as disconnected: a
+            // Prophet leader without a quorum does not respond even to its own node.
             Err(_) if own == Some(member.node) => MemberPollStatus::Disconnected,
             Err(_) => MemberPollStatus::NoResponse,
         }

@@ -198,16 +198,17 @@ fn find_intact_value(
         }
         Err(error) => return Err(error),
     };
-    // Take the engine snapshot after the search. If a write replaced the row during the search, the applied index that
-    // is reported from this snapshot then includes that write.
+    // Open the engine view only after the search for the value. If a write replaced the row during the search, the
+    // applied index that is read from this view and reported to the requester then includes that write.
     let view = engine.view();
     let followed = StoredReplica::shard_or_unsplit_parent(&view, shard, key)?;
     let blocked_by = match store::find_row_in_log(&view, followed, key, hash, start)? {
         LogSearchResult::Found(copy) => return Ok(DiskReply::RowCopy(copy)),
         LogSearchResult::Missing { blocked_by } => blocked_by,
     };
-    // A transaction in this node's log may write the last copy of the requested value, but be blocked on the repair of
-    // another key. Reply that the search is undecided until the repair of that other key has failed too.
+    // An unapplied transaction in this node's raft log may produce the only intact copy of the requested value, but
+    // first need another key whose value is corrupt here. Reply that the search is undecided until it is known that no
+    // replica has a copy of that other value either.
     let search = |key: &[u8]| disk_state.copy_search_outcomes().get(key).copied();
     if blocked_by.iter().any(|key| search(key) != Some(IntactValueSearchOutcome::NoReplicaHasCopy)) {
         disk_state.begin_repair();
@@ -219,8 +220,9 @@ fn find_intact_value(
     let will_split = followed != shard && blocked_by.is_empty() && !disk_state.has_corrupt_file();
     planted!(LoseValueOfLaggard, let will_split = false);
     let has_other_row = match view.get(Table::Data, key) {
-        // This node's copy is corrupt too, but a lagging replica may still recreate the value by applying its log. The
-        // requester may have truncated too much of its own log to notice that, so reply that the search is undecided.
+        // This node's copy of the value is corrupt too, but its own search for a copy has found a lagging replica that
+        // may still recreate the value by applying its log. The requester may be unable to see that, because it has
+        // truncated too much of its own log. So reply that the search is undecided.
         Err(EngineError::CorruptValue(_)) if search(key) == Some(IntactValueSearchOutcome::AwaitsReplica) => {
             return Ok(inconclusive_search_reply());
         }

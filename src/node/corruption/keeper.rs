@@ -143,8 +143,8 @@ impl DataDirKeeper {
         let names = match self.files.status() {
             Ok(names) => names,
             Err(error) if self.lifecycle.state() == DataDirState::Closed => return Err(error),
-            // Reuse the last listing, since the file names rarely change. Running out of file descriptors must not stop
-            // a node that a quorum may need.
+            // Listing the data directory failed, so reuse the previous listing: the file names rarely change. A failure
+            // such as running out of file descriptors must not stop a node that a quorum may need.
             Err(_) => self.status,
         };
         self.status = DataDirStatus { has_failed_engine, is_short_of_space, ..names };
@@ -188,9 +188,9 @@ impl DataDirKeeper {
         }
         let surveyor = match surveyor {
             Some(surveyor) => surveyor,
-            // Report a failure to connect as an incomplete health survey of the cluster, which makes the node exit. The
-            // lifecycle expects a survey result here, because its first action that needs a connection is always a
-            // survey.
+            // If connecting to the other nodes fails, report that as an incomplete health survey of the cluster, which
+            // makes the node exit. A survey result is the right event here: of the actions of the `DataDirLifecycle`
+            // that need a connection, the first is always a survey.
             None => match self.connect_to_peers().await {
                 Ok(connected) => surveyor.insert(connected),
                 Err(error) => return Event::Surveyed(ClusterSurvey::incomplete(error.to_string())),
@@ -225,8 +225,9 @@ impl DataDirKeeper {
             Action::Recheck { counts_wrong_bytes } => {
                 match recheck::find_remaining_fault(context, disk_state, counts_wrong_bytes).await {
                     Ok(fault) => return Event::Rechecked(fault),
-                    // Report the error like that of any other task. The node then exits, unless the error indicates
-                    // corruption, in which case it is passed back to this task as a failed read.
+                    // Report the error on the node's channel for fatal errors, as any other task would. The node then
+                    // exits, unless the error indicates corruption. Such an error comes back to this task as a failed
+                    // read.
                     Err(error) => drop(context.fatal_error_sender.try_send(error)),
                 }
                 pending::<()>().await;

@@ -24,7 +24,7 @@ use crate::router::{AddressBook, ProphetClient, Router, RpcClient};
 /// The timeout for a call to another node, including the time to connect.
 const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// An RPC client for a node that is not running.
+/// An RPC client with which a node calls its peers while it is not running as a member of the cluster.
 pub(super) struct OfflineClient {
     env: Platform,
     rpc: RpcClient,

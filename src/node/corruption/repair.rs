@@ -244,8 +244,9 @@ impl Repairer {
             let applied_at_detection = pending_repair.applied_at_detection.map_or(owner.applied_index, |(_, index)| index);
             let mut replies = replies;
             for (store, reply) in others.iter().zip(&mut replies) {
-                // Wait only for a replica that can catch up from the log. One that is further behind needs a raft
-                // snapshot, which cannot be sent while its range contains a corrupt value.
+                // Wait for a lagging replica, which may still receive an intact copy of the value, only if it can catch
+                // up from the raft log. A replica that is further behind needs a raft snapshot, which cannot be sent
+                // while the shard contains a corrupt value.
                 let lacks_entries = |applied| (owner.truncated_index..applied_at_detection).contains(&applied);
                 let is_behind = matches!(reply, Some(DiskReply::NoCopy { applied, .. }) if lacks_entries(*applied));
                 planted!(LoseValueOfLaggard, let is_behind = false);
@@ -270,10 +271,11 @@ impl Repairer {
                 let routed = self.context.router.routes().find(&value.key).map(|route| route.shard.epoch);
                 let is_superseded = repair_state_from_replies(&other_replies, owner.applied_index) == RepairState::Superseded
                     || has_newer_shard(routed, owner.shard.epoch, replies.iter().chain(&other_replies).flatten());
-                // A node that is still searching, or that did not respond, may have the last copy.
+                // The value cannot be declared lost while another node is still searching for it or has not responded,
+                // because that node may have the last intact copy.
                 let is_undecided = other_replies.iter().any(|reply| matches!(reply, None | Some(DiskReply::Report(_))));
-                // This node's own copy may be the last good one too, if the disk only failed to read it. So confirm the
-                // corruption before giving the value up.
+                // Reread the local value to confirm its corruption before declaring it lost. If the disk only failed to
+                // read it, this node may still have the last intact copy.
                 let engine = self.context.engine.clone();
                 let corrupt = value.clone();
                 if is_superseded {
@@ -337,8 +339,8 @@ impl Repairer {
     }
 
     /// Returns whether the replica of `shard` on `store` can apply no further entries, because it is stalled at a
-    /// corrupt value or its node has a corrupt page. Its response then already covers everything that its log can
-    /// provide.
+    /// corrupt value or its node has a corrupt page. Waiting for such a replica is pointless: its response to a request
+    /// for an intact value already covers everything that its log can provide.
     async fn is_replica_stalled(&self, store: StoreId, shard: ShardId) -> bool {
         let Some(DiskReply::Report(report)) = self.call(store, DiskRequest::Report).await else { return false };
         report.corrupt_file.is_some() || report.stalled_shards.iter().any(|(stalled, _)| *stalled == shard)
@@ -423,17 +425,20 @@ fn repair_state_from_replies(replies: &[Option<DiskReply>], own: u64) -> RepairS
 /// Comparing the applied indexes of the replicas cannot detect this case: after a shard was merged and then moved, no
 /// store has a replica of the old shard any longer.
 fn has_newer_shard<'a>(routed: Option<Epoch>, own: Epoch, mut replies: impl Iterator<Item = &'a DiskReply>) -> bool {
-    // Compare only the range version. The route may belong to a neighbour that owned the key earlier and has had more
-    // membership changes.
+    // Compare only the epochs' range versions, and ignore `conf_ver`. The route may belong to a neighbouring shard that
+    // owned the key earlier, but has a higher `conf_ver` because it had more membership changes.
     let is_later = routed.is_some_and(|routed| routed.version > own.version);
-    // A split hands keys to the new shard without reading their values, so it does not detect corruption, and the new
-    // shard may have the same corrupt value. Return true only if no store has replied that its copy is corrupt too.
+    // The shard with the later epoch may come from a split. A split does not read the values that it hands to the new
+    // shard, so that shard may have inherited the same corrupt value. Return true only if no store has replied that its
+    // copy of the value is corrupt too.
     is_later && replies.all(|reply| *reply != DiskReply::CopyIsCorrupt)
 }
 
 /// Deletes a key whose value is corrupt on all replicas, after an administrator has asked for that. The delete is
-/// conditional on the row's version, so it spares a key that a client has overwritten since. If the version is
-/// unreadable too, the condition fails, but the leader removes the row once applying this write stalls on it.
+/// conditional on the row's version, so it spares a key that a client has overwritten since.
+///
+/// If the version is unreadable too, the delete uses a version that cannot match. It still has an effect: applying it
+/// stalls on the corrupt value, and the leader then removes the row.
 fn delete_lost_key(context: &Context, value: &CorruptValue) {
     let when = When::Version(version_of_corrupt_value(value).unwrap_or(u64::MAX));
     let router = context.router.clone();

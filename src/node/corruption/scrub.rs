@@ -36,7 +36,7 @@ const SCRUB_STEP_BYTES: Threshold<u64> = threshold!("scrub-step-bytes", 256 << 1
 const BLOCK_CHECK_BYTES: u64 = 1 << 20;
 /// The maximum time that a verification (`ctl verify`) waits for a WAL flush, which a steady load may postpone.
 const FLUSH_WAIT_MAX: Duration = Duration::from_secs(60);
-/// The background scrub's pause after a step, as a multiple of the step's duration and at least [`PAUSE_MIN`]. This
+/// The background scrub's pause after a step, as a multiple of the step's duration and at least [`SCRUB_STEP_PAUSE_MIN`]. This
 /// makes the scrub yield when clients keep the disk or the CPU busy.
 const PAUSE_TO_WORK_RATIO: u32 = 19;
 const SCRUB_STEP_PAUSE_MIN: Duration = Duration::from_millis(5);
@@ -124,7 +124,7 @@ impl Scrubber {
             buggify!(Corruption, "scrub-late");
             let step_began = env.now();
             (scrub, _) = self.run_scrub_step(engine, scrub).await?;
-            // Measure the step's duration before calling `check_blocks`, whose own pauses must not count as work.
+            // Measure the step's duration before calling `verify_data_file_blocks`, whose own pauses must not count as work.
             let step_duration = env.now().since(step_began);
             if let Some(from) = scrub.resume_key_between_replicas() {
                 return Ok(ScrubPosition { from: from.to_vec(), due });
@@ -144,13 +144,14 @@ impl Scrubber {
         Ok(ScrubPosition { from, due })
     }
 
-    /// Pauses after a step of the background scrub. On a slow disk the pause can last minutes, so a verification
-    /// request interrupts it.
+    /// Pauses after a step of the background scrub. On a slow disk the pause can last minutes, so it ends early if a
+    /// verification (a scrub at full speed) is requested.
     async fn pause_after_step(&self, step_duration: Duration) {
         let DiskState { wake_scrub, is_verification_requested: must_verify, .. } = &*self.disk_state;
         within(&self.context.env, (step_duration * PAUSE_TO_WORK_RATIO).max(SCRUB_STEP_PAUSE_MIN), wake_scrub.notified()).await;
-        // The wait above may have consumed the wake-up for a verification request. Notify again, so that the next wait
-        // returns immediately too.
+        // If a verification (a scrub at full speed) has been requested, the wait above may have consumed the
+        // notification about it. Notify again, so that the next wait also returns immediately and the request is not
+        // missed.
         if must_verify.load(Ordering::Acquire) {
             wake_scrub.notify_one();
         }
@@ -227,8 +228,9 @@ impl Scrubber {
         Ok(true)
     }
 
-    /// Publishes the `progress` of a verification in the disk report. Returns `false` instead if another verification
-    /// was requested meanwhile, which must start over to cover the rows that this one has already read.
+    /// Publishes the `progress` of a verification (a scrub at full speed) in the disk report. If another verification
+    /// has been requested meanwhile, publishes nothing and returns `false`. The caller must then start over, because
+    /// the new request also covers the rows that were already read.
     fn publish_progress(&self, progress: &VerificationProgress) -> bool {
         let mut report = self.disk_state.report();
         let is_current = !self.disk_state.is_verification_requested.load(Ordering::Acquire);

@@ -90,8 +90,8 @@ mod tests {
 
     use super::*;
 
-    /// Without its own addresses, a copy of the data directory would not know that it has moved, and would contact the
-    /// original's cluster.
+    /// A data directory must persist its node's own addresses. Otherwise a copy of it that is started at other
+    /// addresses could not detect the move, and would contact the cluster of the original.
     #[test]
     fn registering_data_dir_knows_its_own_addresses() {
         let store = StoreInfo {

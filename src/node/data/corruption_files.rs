@@ -9,7 +9,7 @@
 //! | `displaced-N.*` | Files that were moved away when quarantined ones were taken back. |
 //!
 //! Invariants:
-//! - this module renames or deletes a data file only with a [`FilePermit`] from [`matrixkv_core::data_dir_lifecycle`]
+//! - this module renames or deletes a data file only with a [`FileChangePermit`] from [`matrixkv_core::data_dir_lifecycle`]
 //!   (by construction);
 //! - `store.given-up` is durable before the first file is renamed, and is itself renamed last. So a power failure never
 //!   leaves only some of the old files in use (test `a_refill_survives_a_power_cut_at_each_step`).
@@ -216,9 +216,11 @@ impl CorruptionFiles {
         .await
     }
 
-    /// Moves the latest quarantined set back in place of the current files. Returns the pattern of the displaced files'
-    /// new names. After a power failure the call must be repeated: a start in between either fails or quarantines the
-    /// files again.
+    /// Puts the most recently quarantined data files back into use, and renames the current files out of the way.
+    /// Returns the glob pattern of the current files' new names.
+    ///
+    /// If a power failure interrupts the call, it must be repeated. A node that starts in between either fails or
+    /// quarantines the files again.
     pub async fn unquarantine(&self, permit: FileChangePermit<UnquarantineFilesPermit>) -> Result<String, NodeError> {
         let number = permit.file_set_number;
         let mut names = self.env.disk().list(&self.data_dir).map_err(NodeError::from_disk_error)?;
@@ -265,8 +267,9 @@ impl CorruptionFiles {
             let names = files.env.disk().list(&files.data_dir)?;
             let paths = names.iter().filter(|name| name.starts_with(&prefix)).map(|name| files.data_dir.join(name));
             paths.filter(|path| *path != peers).try_for_each(|path| files.env.disk().remove(&path))?;
-            // Delete the set's `store.peers` file last, because it records the cluster id. A set of an unknown cluster
-            // is never deleted, so files left by a power failure would otherwise stay forever.
+            // Delete the quarantined `store.peers` file last, because it records the cluster id. Quarantined files of
+            // an unknown cluster are never deleted. If it went first, any files that a power failure left behind would
+            // stay forever.
             files.env.disk().sync_dir(&files.data_dir)?;
             files.env.disk().remove(&peers)
         })

@@ -287,7 +287,8 @@ async fn migrate_format6(env: &Platform, config: &Config, lock: SharedLock) -> R
     let began = env.now();
     log::info!("the data folder has format 6: migrating it, which copies all rows");
     let migrate = move || {
-        // Hold the directory lock here, because the migration may outlive a node that is stopped.
+        // Move the data directory's lock into this closure. The migration runs on another thread, and may still be
+        // running after the node has been stopped.
         let _lock = lock;
         format6::migrate(&*disk, &dir, &parts)
     };
@@ -313,8 +314,9 @@ async fn open_current_format_engine(
     let path = config.dir_data.join(name);
     let limits = &config.limits;
     let space = env.disk().space(&config.dir_data).map_err(|error| EngineError::Disk(error.to_string()))?;
-    // Checkpoint while opening if the disk is nearly full, because the space that deleting the ballast file freed may
-    // be gone by the next flush.
+    // If the disk is nearly full, write the WAL's batches to the data file (a checkpoint) while opening the engine.
+    // Deleting the ballast file, which reserves disk space for a start, has freed the space for that, but the space may
+    // be used up again before the next regular flush.
     let is_disk_short = space.available_bytes <= 2 * limits.disk_reserve;
     let options = match name {
         STORE_FILE => EngineOptions {
@@ -324,7 +326,7 @@ async fn open_current_format_engine(
             sorted_run_bytes_max: limits.deferred_rows_bytes_max(),
             checkpoint_on_open: is_disk_short,
         },
-        // Prophet's file is small.
+        // Prophet's data file is small, so its engine gets a small cache and mostly default options.
         _ => EngineOptions {
             cache_bytes: PROPHET_CACHE_BYTES,
             segment_bytes: wal_segment_bytes(config, name),
@@ -335,7 +337,8 @@ async fn open_current_format_engine(
     env.offload(move || Engine::open_with(&*disk, &path, &options).map(|engine| engine.with_data_dir_lock(lock))).await
 }
 
-/// Records that the node has seen its cluster replicated, so that later starts do not wait for that again.
+/// Records that this node's new cluster has been fully formed and replicated. The node waits for that before it accepts
+/// writes, and later starts then skip the wait.
 pub(crate) async fn clear_forming_flag(env: &Platform, engine: &Engine) -> Result<(), EngineError> {
     let mut batch = Batch::new(engine.view());
     batch.delete(Table::Meta, CLUSTER_FORMING_KEY.to_vec());

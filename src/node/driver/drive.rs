@@ -34,8 +34,8 @@ const INPUTS_PER_CYCLE: Threshold<usize> = threshold!("turn-inputs", 1024);
 /// The input bytes after which a ready cycle accepts no more inputs. The cycle's write batch and messages hold several
 /// copies of these bytes.
 const INPUT_BYTES_PER_CYCLE: Threshold<usize> = threshold!("turn-input-bytes", 4 << 20);
-/// The lower bound for the input bytes that one ready cycle may accept, a limit that shrinks below [`BYTES_PER_CYCLE`]
-/// if WAL segments are small.
+/// A ready cycle normally accepts up to [`INPUT_BYTES_PER_CYCLE`] bytes of input. That limit is reduced if the WAL segments
+/// are small, but never below this value.
 const INPUT_BYTES_PER_CYCLE_MIN: usize = 128 << 10;
 
 /// The maximum number of ticks by which the state machine's time advances between two clock readings. Without this cap,
@@ -176,10 +176,10 @@ struct Driver<M: DrivenMachine, D> {
     deliver: D,
     steady_clock: SteadyClock,
     next_tick: Instant,
-    /// The last tick at which the flusher was writing.
+    /// The time of the last tick at which the engine's background task was flushing or shrinking the data files.
     last_flush_activity_at: Instant,
-    /// After a sync has waited for a flush, the next sync has a backlog of entries to write. A sync that starts by this
-    /// time may therefore be slow without counting as a stalled disk.
+    /// A WAL sync that starts before this time may be slow without counting as a stalled disk. This is set after a sync
+    /// has had to wait for a flush, because the next sync then has a backlog of entries to write.
     slow_sync_tolerated_until: Instant,
     /// A cached read snapshot of the engine, to reuse in the next ready cycle. It stays valid because other tasks
     /// commit only rows of [`Table::Meta`](matrixkv_core::engine::Table::Meta), which no state machine reads.
@@ -216,8 +216,8 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
             .into_iter()
             .chain(throttle_recheck_at)
             .fold(self.next_tick, Instant::min);
-        // Limit the input of this ready cycle to a fraction of a WAL segment. The entries and rows that it writes must
-        // fit into the segment together with those of the preceding cycles.
+        // Limit the input bytes of this ready cycle to a fraction of a WAL segment. The raft entries and rows that the
+        // cycle writes must fit into the active segment, which already holds the writes of earlier cycles.
         let room = self.engine.wal_segment_bytes() / if lag == FlushLag::None { 4 } else { 16 };
         let bytes_max = INPUT_BYTES_PER_CYCLE.get().min(room.max(INPUT_BYTES_PER_CYCLE_MIN));
         while count < INPUTS_PER_CYCLE.get() && bytes < bytes_max {
@@ -251,8 +251,9 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         true
     }
 
-    /// Converts the monotonic `clock` to the state machine's time, which excludes most of a stall. The stall is
-    /// reported to the state machine separately, because TTLs must count it.
+    /// Converts `clock`, a reading of the monotonic clock, to the state machine's time. If the process was paused, the
+    /// result excludes most of the pause. The excluded duration is reported to the state machine separately, because
+    /// TTLs keep running during a pause.
     fn machine_time(&mut self, clock: Instant) -> Instant {
         let (now, stall) = self.steady_clock.advance(clock);
         self.machine.set_clocks(now, self.env.unix_time(), stall);
@@ -373,8 +374,8 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
             self.setup.flusher.start_if_needed(&self.env, &self.engine);
             self.emit_trace_event(&TraceEvent::Disk(DiskEvent::Committed { bytes }));
         }
-        // Emit the trace events that declare new log entries durable only if the engine really synced, regardless of
-        // what the state machine assumes.
+        // Hold back the trace events that report new log entries as durable, unless the engine has really synced them.
+        // The state machine's own assumption about the sync is not trusted.
         let is_new = |event: &mut TraceEvent| matches!(event, TraceEvent::LogPersisted { is_new: true, .. });
         let is_synced = staged.is_none() && self.engine.last_durable_batch() > durable;
         let unsynced: Vec<_> = trace_events.extract_if(.., |event| !is_synced && is_new(event)).collect();
@@ -440,15 +441,17 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         Ok(space)
     }
 
-    /// Reports the free disk space after a write to the state machine, and starts an early flush if space is low.
+    /// Tells the state machine how much disk space was free after the last disk write, and starts an early flush if
+    /// space is low.
     async fn on_disk_space(&mut self, space: Option<Space>) -> Result<(), EngineError> {
         let Some(space) = space else { return Ok(()) };
         if let Some(input) = M::disk_space_input(space) {
             let now = self.machine_time(self.env.now());
             self.machine.step(now, input);
         }
-        // Flush early while disk space is low, because redb reuses the pages of deleted rows only after a flush. Below
-        // half of the reserve the store rejects deletions too, so a flush would only use up pages.
+        // Flush early if the free disk space is between half of the reserve and the full reserve, because redb reuses
+        // the pages of deleted rows only after a flush. With even less space, the store rejects deletions too, so a
+        // flush would free nothing and only use up more pages.
         let reserve = self.setup.disk_reserve_bytes;
         if (reserve / 2..reserve).contains(&space.available_bytes) && !self.engine.must_flush() {
             let engine = self.engine.clone();

@@ -155,8 +155,8 @@ impl FlushTask {
                     state.pending_reclaim_check.is_none() && (engine.must_flush() || state.shrink_job.is_some());
                 (state.pending_reclaim_check.take(), state.shrink_job, state.reclaimer)
             };
-            // Measure the reclaimable space first, because a busy engine always has something to flush and would starve
-            // the check.
+            // Run the pending check for reclaimable disk space before any flush. A busy engine always has something to
+            // flush, so the check would otherwise never run.
             if let Some(live) = slack_check {
                 let slack_check =
                     move || engine.check_reclaimable_space(&mut reclaimer, &*disk, &path, live).map(|found| (found, reclaimer));

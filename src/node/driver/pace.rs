@@ -8,7 +8,8 @@ use matrixkv_base::types::Instant;
 /// The length of the pause after a slice of background work, as a multiple of the slice's duration. Applies only while
 /// clients are active.
 const PAUSE_TO_WORK_RATIO: u32 = 4;
-/// The maximum pause after a slice of background work, so that a busy store or a slow disk still receives its replicas.
+/// The maximum pause after a slice of background work, such as writing an incoming raft snapshot. The cap ensures that
+/// a store still receives new replicas when it is busy or its disk is slow.
 const BACKGROUND_WORK_PAUSE_MAX: Duration = Duration::from_millis(50);
 /// The interval for rechecking a lagging flush while background work or client writes are waiting for it.
 pub(super) const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -19,8 +20,8 @@ pub(super) struct BackgroundPacer {
 }
 
 impl BackgroundPacer {
-    /// Schedules a pause after a ready cycle that did a slice of background work from `began` to `ended` while clients
-    /// were active.
+    /// Pauses background work in proportion to the time that it has just taken. Called after a ready cycle that did
+    /// such work from `began` to `ended` while clients were active.
     pub fn pause_after_slice(&mut self, began: Instant, ended: Instant) {
         self.resume_at = ended + (ended.since(began) * PAUSE_TO_WORK_RATIO).min(BACKGROUND_WORK_PAUSE_MAX);
     }

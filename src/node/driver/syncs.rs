@@ -102,7 +102,8 @@ impl<S> SyncQueue<S> {
     /// Takes the result and the start time of the completed sync, if there is one.
     pub fn take_completed(&mut self, engine: &Engine) -> Option<(SyncResult, Instant)> {
         let completed = self.completed_sync.take()?;
-        // The sync has also covered the batches that were staged while it waited for a thread.
+        // Ask the engine which batch is durable now. The sync may have waited for a thread before it ran, in which case
+        // it has also made the batches durable that were staged during that wait.
         self.durable_batch = self.durable_batch.max(engine.last_durable_batch());
         Some(completed)
     }

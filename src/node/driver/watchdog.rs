@@ -42,8 +42,8 @@ impl Watchdog {
         CycleGuard(&self.0)
     }
 
-    /// Returns the number of finished disk operations if any is running, and `None` otherwise. Concurrent scans count
-    /// as a single hung operation for as long as none of them finishes.
+    /// Returns the number of disk operations that have finished so far, or `None` if none is running. If this number
+    /// stops growing, the disk is hung. Of several concurrent scans, it is therefore enough that any one finishes.
     fn progress_if_busy(&self) -> Option<u64> {
         let ended = self.0.finished_cycles.load(Ordering::Relaxed);
         let begun = self.0.started_cycles.load(Ordering::Relaxed);

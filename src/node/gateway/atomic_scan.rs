@@ -37,7 +37,8 @@ const LOCK_WAITS_MAX: usize = 3;
 /// Limits the time that an atomic scan spends rereading changed pages to the request deadline divided by this number.
 /// After that, the scan falls back to a consistent snapshot. The limit matters on slow disks.
 const REREAD_DEADLINE_DIVISOR: u32 = 10;
-/// Maximum number of concurrent change checks for one scan.
+/// The maximum number of concurrent requests with which one atomic scan checks whether the pages that it has read are
+/// still unchanged.
 const CONCURRENT_PAGE_VALIDATIONS_MAX: usize = 128;
 
 /// Filters the keys of a scan page by page, so that the scan can cover more keys than one response could hold.
@@ -84,7 +85,8 @@ impl<'a> ScanOptions<'a> {
         Some(PageRequest { range, order: self.order, rows_max, bytes_max, detail: self.detail })
     }
 
-    /// Filters a page's `rows` and appends them to the collector `collector`. Returns the number of rows kept.
+    /// Applies the scan's key filter, if any, to the `rows` of one page, and appends the remaining rows to `collector`.
+    /// Returns the number of rows appended.
     fn push(
         &self,
         collector: &mut PageCollector,
@@ -128,8 +130,9 @@ struct AtomicScanState {
 }
 
 impl AtomicScanState {
-    /// Takes a page from an earlier round that is still unchanged, if one begins where `request` does and fits its
-    /// limits. Otherwise narrows `request` so that it stops at the next unchanged page.
+    /// An atomic scan reads in rounds, and can reuse the pages of earlier rounds whose keys have not changed. Removes
+    /// and returns such a page, if one begins where `request` does and fits its limits. Otherwise narrows `request` so
+    /// that it ends where the next such page begins.
     fn take_unchanged_page(&mut self, request: &mut PageRequest) -> Option<ScanPart> {
         let order = request.order;
         while let Some(first) = match order {
@@ -148,7 +151,8 @@ impl AtomicScanState {
                 }
                 return None;
             }
-            // A single row always fits, because a store returns at least one row regardless of its size.
+            // Reuse the page from the earlier round only if it fits the request's limits. A page with a single row
+            // always satisfies the byte limit, because a store returns at least one row regardless of its size.
             let has_room = rows.len() == 1 || total_row_bytes(rows) <= request.bytes_max as usize;
             let fits = has_room && rows.len() <= request.rows_max as usize;
             let (CollectedPage { range, revision, is_atomic, .. }, rows) = first.remove();
@@ -161,8 +165,8 @@ impl AtomicScanState {
     }
 }
 
-/// Returns the part of `range` that a page covers, given the position `next` that the store reported. Also returns the
-/// position after the page, or `None` at the end of the key space.
+/// Returns the part of `range` that one page of a scan has covered, and the position at which the scan continues
+/// (`None` at the end of the key space). `next` is the position of the next page as the store reported it.
 fn covered_range(range: KeyRange, order: Order, next: Option<Bytes>) -> (KeyRange, Option<Bytes>) {
     let next = next.filter(|next| order.remaining_range(range.clone(), next).is_some());
     match (order, next) {
@@ -189,7 +193,7 @@ impl Gateway {
         })
     }
 
-    /// Reads a page from each shard and then checks all pages for changes, in up to [`ROUNDS_MAX`] rounds. Returns
+    /// Reads a page from each shard and then checks all pages for changes, in up to [`SCAN_VALIDATION_ROUNDS_MAX`] rounds. Returns
     /// `None` if the keys keep changing.
     async fn read_until_unchanged(
         &self,
@@ -228,8 +232,9 @@ impl Gateway {
         Ok(None)
     }
 
-    /// Builds a full response from per-shard pages (parts), reusing the unchanged ones in `rounds` and reading the
-    /// others. Returns `None` if the scan hits too many locks.
+    /// Runs one round of an atomic scan, and builds a full response from one page per shard. Pages from earlier
+    /// `rounds` are reused if they are unchanged, and the others are read. Returns `None` if the scan hits too many
+    /// locks.
     async fn collect_shard_pages(
         &self,
         ranges: &[KeyRange],

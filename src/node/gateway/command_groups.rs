@@ -37,9 +37,9 @@ impl Gateway {
         self.run_with_key_metrics("txn", subject, bytes, self.transactions.read_keys_without_locks(keys, bytes_max)).await
     }
 
-    /// Runs `program` in a single attempt, and returns the results of the completed steps, which are none after a
-    /// conflict or a failed condition. With `runs_writes_one_by_one`, each step is a separate write, and the shard may stop after
-    /// any of them.
+    /// Runs `program` in a single attempt, and returns the results of the completed steps. The list is empty after a
+    /// conflict or a failed condition. If `is_stepwise` is set, each step is a separate write, and the shard may stop
+    /// after any of them.
     pub async fn write_without_retry(&self, program: Program, is_stepwise: bool) -> Result<Vec<StepResult>, Error> {
         let txn = self.transactions.prepare(program, None, CommitSizeLimit::SingleAttempt, |program, uses| {
             reject_reserved(uses.last().map(|(key, _)| *key))?;

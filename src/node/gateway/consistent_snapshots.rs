@@ -179,8 +179,9 @@ impl Gateway {
         self.run_with_key_metrics("scan", KeyAndSize::default(), |(page, _)| page.bytes(), scan).await
     }
 
-    /// Exports a page with TTLs from the shard that contains `from` in a consistent snapshot. The page's `next` carries
-    /// the placeholder [`NO_VIEW`].
+    /// Exports one page of rows and their TTLs from a consistent snapshot, starting at `from` and staying within that
+    /// key's shard. The position of the next page has [`PLACEHOLDER_VIEW_ID`] in place of a view id, because the snapshot already
+    /// fixes the rows.
     pub(super) async fn export_from_snapshot(
         &self,
         snapshot: ConsistentSnapshotId,

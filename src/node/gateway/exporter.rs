@@ -125,8 +125,9 @@ impl Exporter {
         Ok(ClusterMetadata { users, settings, key_version_generation: generation, is_fresh_from_prophet: is_fresh })
     }
 
-    /// Prepares a restore by raising all future key versions above those of the backup's cluster, which had reached
-    /// `generation`. Requires the admin role.
+    /// Prepares for restoring a backup, by making all future key versions in this cluster higher than any in the
+    /// backed-up cluster. `generation` is the value that the high bits of the key versions had reached in that cluster.
+    /// Requires the admin role.
     pub async fn raise_generation_above(&self, generation: u64) -> Result<(), Error> {
         self.caller.require_role(Role::Admin)?;
         let highest = RangeOp::KEY_VERSION_GENERATION_MAX - RESTORE_VERSION_GENERATION_GAP;

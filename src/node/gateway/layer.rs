@@ -14,7 +14,7 @@ impl Gateway {
         keyspaces.report().await
     }
 
-    /// Waits until the keyspaces are repaired after a restore, see [`crate::Keyspaces::wait_for_repair`].
+    /// Waits until the keyspaces are repaired after a restore, see [`crate::Keyspaces::wait_for_post_restore_repair`].
     pub(super) async fn wait_for_keyspace_repair(&self) -> Result<(), Error> {
         let Some(keyspaces) = self.router.keyspaces() else { return Ok(()) };
         keyspaces.wait_for_post_restore_repair().await

@@ -85,7 +85,7 @@ impl Gateway {
         self.run_with_key_metrics(kind, KeyAndSize::default(), |_| 0, request)
     }
 
-    /// Runs and measures `request` like [`Self::measure`], and also records its key and size. `bytes` computes the size
+    /// Runs and measures `request` like [`Self::run_with_metrics`], and also records its key and size. `bytes` computes the size
     /// of the response.
     pub(super) fn run_with_key_metrics<T>(
         &self,

@@ -140,10 +140,11 @@ impl Drop for CounterGuard<'_> {
     }
 }
 
-/// Too many requests are in flight.
+/// The error for a request that is rejected because too many requests are in flight, on the node or from one client
+/// address.
 #[derive(Debug, thiserror::Error)]
 pub enum Overloaded {
-    /// The node's limit, given here, is reached.
+    /// The node has reached its limit of requests in flight. Holds that limit.
     #[error("overloaded: {0} requests are in flight (limits.requests-in-flight-max)")]
     NodeLimitReached(usize),
     /// The caller's address has reached its limit of requests in flight. Holds that limit.
@@ -190,8 +191,8 @@ impl Gateway {
 
     /// Returns a gateway for a connection from `address`, which shares that address's limits.
     pub fn for_client(&self, address: &str) -> Gateway {
-        // Size the table of client addresses. The HTTP and Redis ports each allow `connections_max` connections, so at
-        // most twice that many addresses are connected at once. The table holds twice as many again.
+        // Limit the table of client addresses to `4 * connections_max` entries. The HTTP and Redis ports each allow
+        // `connections_max` connections, so connected clients fill at most half of the table.
         Gateway { client_counters: self.clients.get_or_insert(address, 4 * self.limits.connections_max), ..self.clone() }
     }
 

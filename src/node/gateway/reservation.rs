@@ -28,8 +28,9 @@ impl Gateway {
         if self.router.is_etcd_range_known_reserved() {
             return Ok(());
         }
-        // This scan for client keys is only an optimization. If the range has such keys, the reservation is bound to
-        // fail, and each attempt would take the lock and delay the client that uses them.
+        // Attempt the reservation only if the range holds no client keys. This check is just an optimization: with such
+        // keys the reservation is bound to fail, and each attempt would take a lock and delay the client that uses
+        // them.
         if self.has_no_keys_from(RESERVED_RANGE_START.to_vec()).await? {
             let reserved =
                 within(&self.env, self.limits.request_deadline, Box::pin(self.reserve_etcd_range_if_empty())).await;

@@ -22,10 +22,11 @@ use crate::{
 /// Returns whether `page`, from a scan that overlaps the etcd layer's reserved key range, may reveal something about
 /// that range.
 fn may_reveal_etcd_range(page: &ScanPage) -> bool {
-    // A page that only counts keys has no rows. Without a `next` key either, the counted keys may extend into the
-    // reserved range.
+    // A count-only page has no rows whose keys could be checked. If it has no `next` key either, nothing shows where
+    // the counted keys end, so assume that they extend into the reserved range.
     let may_count_reserved = page.rows.is_empty() && page.count > 0 && page.next_page_key.is_none();
-    // Check both ends, because the highest key of a descending page is its first row.
+    // The reserved range lies at the end of the key space, so only the page's highest key matters. That is the last row
+    // of an ascending page and the first row of a descending one, so check both.
     let outer_keys = [page.rows.first(), page.rows.last()].into_iter().flatten().map(|(key, _)| key);
     may_count_reserved || outer_keys.chain(&page.next_page_key).any(|key| is_reserved_key(key))
 }
@@ -60,9 +61,9 @@ impl Gateway {
         is_reserved_key(key) && (self.has_etcd_access || self.router.is_etcd_range_known_reserved())
     }
 
-    /// Returns whether `page` must be discarded because it may reveal the etcd layer's reserved range. `needs_check` is
-    /// the result of [`Self::may_overlap_hidden_etcd_range`] for the scan. The caller repeats the scan, which then
-    /// stops before that range.
+    /// Returns whether a scan's `page` must be discarded because it may reveal the key range that is reserved for the
+    /// etcd layer's data. If so, the caller repeats the scan, which then stops before that range. `needs_check` is the
+    /// result of [`Self::may_overlap_hidden_etcd_range`] for the scan.
     pub(super) async fn reveals_reserved_etcd_range(&self, needs_check: bool, page: &ScanPage) -> Result<bool, Error> {
         if needs_check && may_reveal_etcd_range(page) {
             Box::pin(self.router.is_etcd_range_reserved()).await

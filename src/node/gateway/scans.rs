@@ -105,9 +105,9 @@ impl Gateway {
         let Some(first) = order.next(&mut ranges) else {
             return Ok(ScanPage::default());
         };
-        // Remember the start of this range. Once a descending scan has finished the range, it reports this key as the
-        // position of the next page. The end of the following range would work too, but is often not valid text. A
-        // range's start usually is, because each range is one of the user's key prefixes.
+        // Remember the start key of this range. If a descending scan reaches it, this key is returned to the client as
+        // the position of the next page. The end key of the next range to scan would work too, but is often not valid
+        // text. A start key usually is, because each range is one of the key prefixes that the user may read.
         let start = Bytes::from(first.start.clone());
         let subject = KeyAndSize(start.clone(), 0);
         let origin = self.origin();

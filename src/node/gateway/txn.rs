@@ -210,7 +210,8 @@ impl LockedKeys {
         &self.locks.observed
     }
 
-    /// Applies `changes` and releases all locks. Success also proves that the locks were held throughout.
+    /// Commits the transaction: applies `changes` and releases all its locks. The commit succeeds only if none of the
+    /// locks was lost in the meantime.
     pub async fn commit(self, changes: BTreeMap<Bytes, Change>) -> Result<(), Error> {
         self.gateway.run_with_metrics("txn", self.gateway.transactions.commit(self.locks, changes)).await
     }

@@ -69,7 +69,8 @@ impl AdminGateway {
             }
         };
         let stamp = within(&self.env, remaining(), stamp).await;
-        // Deduplicate by address, because a node with a new data directory responds in place of its old store.
+        // Poll each address only once. A node that restarted with a new data directory is listed as two stores with the
+        // same address, and only the newer store responds.
         let mut nodes = BTreeMap::new();
         for store in self.router.address_book().stores.values().filter(|store| !store.state.is_lost_or_removed()) {
             nodes.insert(store.client_address.clone(), (store.id, store.name.clone()));

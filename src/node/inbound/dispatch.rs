@@ -118,9 +118,10 @@ impl Dispatcher {
             NetworkEvent::Refused { peer, address, channels, reason } => {
                 let name = peer.and_then(|peer| self.name_of(peer.node));
                 log::warn!(name, ?peer, address, reason, "a connection was refused");
-                // A connection from a foreign cluster may show that this node bootstrapped a second cluster by mistake,
-                // in which case it exits. Skip that check if `peers` lists other hosts: the node then reports not ready
-                // instead, and keeps running so that its keys can be backed up.
+                // A refused connection from another cluster may show that this node bootstrapped a second cluster by
+                // mistake. Inspect that cluster's next connection to find out, in which case this node exits. Skip the
+                // check if `peers` lists other hosts: such a node reports that it is not ready instead, and keeps
+                // running so that its keys can be backed up.
                 let may_exit = channels == [Channel::Member] && !has_other_peers(&self.context.config);
                 if let Some(peer) = peer.filter(|_| may_exit && self.may_be_second_cluster()) {
                     self.context.network.inspect_next_foreign_connection(peer.cluster);
@@ -175,9 +176,9 @@ impl Dispatcher {
         {
             return self.refuse(&via, body, PEERS_REJECTED_MESSAGE);
         }
-        // The requests listed here must be deduplicated, and are rejected if the sending node has no store yet.
-        // Deduplication tracks a limited number of senders, and nodes without a store could otherwise use up those
-        // slots.
+        // These kinds of request must be deduplicated. They are rejected if the sending node has not registered a store
+        // yet, because deduplication tracks only a limited number of senders, and unregistered nodes could otherwise
+        // crowd out the real stores.
         let needs_dedup = || {
             matches!(
                 body,
@@ -354,21 +355,22 @@ impl Dispatcher {
                     return self.queue_in_store(reply_to, request);
                 }
                 probe!(Retries, !request.op.is_read(), "the network delivers a write twice");
-                // Only the first copy gets a response. Rejecting the duplicate would be wrong, since the first copy may
-                // have been proposed.
+                // The network has delivered this request before, so drop it without a response. A rejection would claim
+                // that the request had no effect, although its first delivery may have been proposed.
                 self.context
                     .env
                     .observe(&TraceEvent::StaleMessage { shard: request.shard, kind: StaleMessage::Duplicate });
             }
             (Channel::Client, Request::Forward(forward)) => {
-                // A duplicate would be forwarded in a new envelope, which the receiver could not tell from a new
-                // request.
+                // Drop duplicates here instead of relaying them. Relaying wraps the request in a new envelope, so the
+                // destination could not tell a duplicate from a new request.
                 if self.is_new_envelope(&sender) {
                     self.forwarder.forward(sender.identity.node, via, call, *forward);
                 }
             }
             (Channel::Client, request @ Request::Etcd(_)) => {
-                // A duplicate write would be applied again under a new revision.
+                // Drop the request if the network has delivered it before. Otherwise a duplicated write would be
+                // applied a second time, under a new revision.
                 if self.is_new_envelope(&sender) {
                     self.pass_to_service(via, call, &request);
                 }
@@ -437,8 +439,9 @@ impl Dispatcher {
                 self.context.network.reply(&via, Body::Response { call, response });
             }
             (Channel::Client, Request::ConsistentSnapshot(snapshot, step)) => {
-                // Ignore duplicates. If the steps that pause and resume writes arrived again later, the store would
-                // take its part of the consistent snapshot again, at a different point in time.
+                // Ignore a duplicate delivery of this request. If the requests that pause and resume writes were
+                // executed again, the store would retake its part of the consistent snapshot at a later point in time
+                // than the other stores.
                 if self.is_new_envelope(&sender) {
                     transactions::submit_consistent_snapshot_step(&self.context, &self.store_mailbox, reply_to, snapshot, step);
                 }

@@ -54,8 +54,8 @@ impl FencingGate {
         FencingGate { context, resume_token_issuers: issuers, held_messages: HeldMessages::default() }
     }
 
-    /// Returns whether the message can be delivered without further fencing checks, as nearly all can. Any other
-    /// message must go to [`Self::admit`].
+    /// Returns whether the message can be delivered without further fencing, the check for stale or removed senders.
+    /// That is true of nearly all messages. Any other message must be passed to [`Self::admit`].
     pub(super) fn accepts_on_fast_path(&self, sender: &EnvelopeSender, body: &Body) -> bool {
         let is_gone = is_sender_removed_or_lost(&self.context.address_book(), &sender.identity);
         !is_gone && self.context.fencing().accepts_on_fast_path(&caller(sender), body)
@@ -130,8 +130,9 @@ fn caller(sender: &EnvelopeSender) -> Caller {
 fn caller_status(address_book: &AddressBook, own: &Identity, from: &Identity) -> CallerStatus {
     let has_address = address_book.stores.get(&from.store).is_some_and(|store| store.node == from.node);
     let is_member = address_book.members.iter().any(|member| member.node == from.node);
-    // A node without a store id treats every sender as listed. Its data directory may be a copy that was made before
-    // the node registered, which knows no peers and has no keys to lose.
+    // If this node has no store id yet, accept every sender as if it were in the address book. This node's data
+    // directory may be a copy that was made before the node registered. Such a copy knows no peers, and it holds no
+    // keys that could be lost.
     let is_listed = is_member || has_address && !address_book.unconfirmed.contains(&from.store) || own.store.is_none();
     // Never treat a sender without a cluster id as known, because it could belong to any cluster.
     let is_known = is_listed && !from.cluster.is_none();

@@ -56,7 +56,7 @@ const MEMBER_REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 /// nodes. This gives Prophet's members time to persist the new addresses.
 const COMPLETE_ALLOW_LIST_RETENTION: Duration = Duration::from_secs(60);
 /// The time after which a node that has moved logs the stores that it may not dial yet. The warning repeats every
-/// [`WARNING_INTERVAL`].
+/// [`UNDIALABLE_STORES_WARNING_INTERVAL`].
 const UNDIALABLE_STORES_WARNING_DELAY: Duration = Duration::from_secs(30);
 const UNDIALABLE_STORES_WARNING_INTERVAL: Duration = Duration::from_secs(600);
 /// The placeholder for the addresses of a member that has not been seen since this node moved to new addresses.
@@ -87,7 +87,8 @@ impl DataDirFingerprint {
         self.current.is_some() && self.current == self.saved_fingerprint
     }
 
-    /// Persists the current fingerprint if it differs from the saved one.
+    /// Persists the data directory's current fingerprint, by which a later start recognises whether the directory was
+    /// copied, unless that fingerprint is already saved.
     pub async fn save(&mut self, context: &Context) -> Result<(), EngineError> {
         let Some(current) = self.current else { return Ok(()) };
         if !self.is_unchanged() {
@@ -226,13 +227,15 @@ async fn known_members(context: &Context, data_dir: &SharedDataDir) -> Result<Ve
     Ok(data_dir.address_book.members.clone())
 }
 
-/// Returns the token of the node of this cluster that runs at the member's old client URL, if any. The query uses HTTP,
-/// because a connection between nodes would make that node remember this incarnation, although this node may be a copy.
+/// Returns the token of the node of this cluster that runs at the member's old client URL, if any. The query uses HTTP
+/// rather than a connection between nodes, because this process may run on a copied data directory, and such a
+/// connection would make the other node remember this incarnation.
 async fn node_at_member_url(context: &Context, member: &MemberInfo) -> Option<NodeToken> {
     let status = fetch_bootstrap_status(&context.env, &member.client_url, MEMBER_REQUEST_TIMEOUT).await.ok()?;
     let own = context.identity.get();
-    // The member's old client URL may still lead to this very process, under another name. Do not count that as a
-    // running original.
+    // This node may run on a copy of a data directory whose original is still running at the member's old client URL.
+    // But that URL may also lead to this very process, under another host name, so do not mistake this process for the
+    // original.
     let is_this_process = (status.node, status.incarnation) == (own.node.0, own.incarnation.0);
     (status.cluster_id == own.cluster.0 && !is_this_process).then_some(NodeToken(status.node))
 }
@@ -254,8 +257,8 @@ pub(crate) fn allow_addresses_in_message(allowed: &AllowList, sender: &Identity,
         Body::MemberRaft { from: Some(from), .. } | Body::MemberAnnouncement { from, .. } if allowed.is_set() => {
             allowed.add(member_addresses(from));
         }
-        // Allow a joining member's addresses right away. The leader must dial it first, because a member without data
-        // sends no other message that carries its addresses.
+        // Add the addresses of a joining Prophet member to the allow-list right away. The leader must be able to dial
+        // that member first, because a member without data sends no other message that carries its addresses.
         Body::Request { request: Request::Join(join), .. } => allowed.add(member_addresses(&join.member)),
         // Accept the addresses only if they belong to the sender's current run. A restarted store keeps sending those
         // of its previous run until Prophet has responded to its heartbeat.
@@ -271,8 +274,9 @@ pub(crate) fn allow_addresses_in_message(allowed: &AllowList, sender: &Identity,
                 }
                 _ => return,
             };
-            // Allow only the stores that have a heartbeat age. Prophet never persists heartbeat times, so such a store
-            // has sent a heartbeat since this node moved to its new addresses.
+            // Add a store to the addresses that this node may dial only if Prophet reports the age of its last
+            // heartbeat. Prophet never persists heartbeat times, so a known age proves that the store has sent a
+            // heartbeat since this node moved to its new addresses.
             allowed.add(stores.iter().filter(|store| store.heartbeat_age_ms.is_some()).flat_map(store_addresses));
         }
         _ => {}
@@ -356,7 +360,8 @@ pub(crate) async fn maintain_allow_list(
             discover_members(&context, &address_book).await;
             complete_since = env.now();
         }
-        // The allow-list must cover removed stores too, because a node that has lost its routes queries them.
+        // Find the stores whose addresses this node may not dial yet. Include removed stores, because a node that has
+        // lost its cached routes queries those too.
         let is_missing = |store: &&StoreInfo| !store_addresses(store).iter().all(|address| allowed.allows(address));
         let missing: Vec<_> = address_book.stores.values().filter(is_missing).collect();
         if address_book.stores.is_empty() || !missing.is_empty() {
@@ -400,7 +405,8 @@ async fn discover_members(context: &Context, address_book: &AddressBook) {
 
 /// Deletes the allow-list, and lifts the restriction on dialling.
 async fn remove_allow_list(context: &Context) -> Result<(), EngineError> {
-    // Persist the address book first, because a start without an allow-list relies on it.
+    // Persist the address book before deleting the allow-list (the addresses that this node may dial). Once the list is
+    // gone, a restarted node relies on the saved address book to find its peers.
     context.save_address_book().await?;
     let _guard = context.saved_address_book.write_lock.lock().await;
     let mut batch = Batch::new(context.engine.view());

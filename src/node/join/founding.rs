@@ -35,8 +35,8 @@ use crate::{
 const JOIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// The delay between two rounds of join requests.
 const JOIN_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// The time within which the Prophet members of an existing cluster are expected to connect to this node, once a store
-/// of that cluster has done so. It is twice the longest delay between two connection attempts.
+/// After a store of an existing cluster has connected to this node, that cluster's Prophet members are expected to
+/// connect within this time. It is twice the longest delay between two connection attempts.
 const MEMBER_CONTACT_MARGIN: Duration = Duration::from_secs(2);
 
 /// The result of one round of join requests.
@@ -60,9 +60,9 @@ impl ProphetTask {
         let mut logged = String::new();
         let mut members = config.join_addresses();
         let mut poller = peer_list::PeerPoller::new();
-        // Once a Prophet member has contacted this node, the decision to join that cluster is final, even if the
-        // contacts stop. They do stop when this node is a lost member, because Prophet removes such a member before its
-        // node can rejoin.
+        // Once a Prophet member has contacted this node, the decision to join that cluster is final, even if no further
+        // message arrives. The messages do stop if this node is a member that has lost its data, because Prophet
+        // removes the old member before the node can rejoin.
         let mut was_contacted = false;
         loop {
             let decision = if peer_list::has_other_peers(config) && !was_contacted {
@@ -253,8 +253,8 @@ impl ProphetTask {
         ))
     }
 
-    /// Waits before the next join attempt, and adds the members that contact this node in the meantime. Returns whether
-    /// any did.
+    /// Waits until the next attempt to join the cluster is due. Each Prophet member that contacts this node in the
+    /// meantime has its address added to `members`. Returns whether any member made contact.
     async fn wait_for_contacting_members(&self, inbox: &mut Inbox<Input>, members: &mut Vec<String>) -> Result<bool, NodeError> {
         let until = self.context.env.now() + self.context.env.rng().jitter(JOIN_RETRY_DELAY);
         let mut was_contacted = false;

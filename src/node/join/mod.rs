@@ -1,4 +1,5 @@
-//! How a node joins or bootstraps its cluster, and how it keeps copies and other clusters away from it.
+//! How a node joins or bootstraps its cluster, and how it keeps copied data directories and the nodes of other clusters
+//! from interfering with that cluster.
 
 pub(super) mod address_change;
 mod discovery;

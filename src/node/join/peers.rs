@@ -51,7 +51,8 @@ impl DialledPeers {
         })
     }
 
-    /// Periodically checks each connection against the address book, and reports the verdict to the network.
+    /// Periodically checks that the node at the other end of each dialled connection is the one that the address book
+    /// expects at that address, and reports the result to the transport.
     pub async fn verify_peers_periodically(self, env: Platform, network: Transport, address_book: Arc<Mutex<AddressBook>>) {
         loop {
             planted!(KeepWrongPeer, return);

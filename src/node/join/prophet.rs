@@ -118,8 +118,9 @@ impl ProphetTask {
             let Some(exit) = prophet.exit_reason() else { return Ok(()) };
             self.context.metrics.set_cluster_health(None);
             self.publish_other_members(&prophet);
-            // A replaced member persists nothing about its exit before it has rejoined. If the node crashes in between,
-            // it restarts with its old replica, and the other members tell it again that it was replaced.
+            // If Prophet has replaced this member, rejoin the group as a new one. Nothing about the replacement is
+            // persisted until the node has rejoined. If it crashes before that, it restarts with its old replica, and
+            // the other members tell it again that it was replaced.
             let is_member = exit == MemberExit::Replaced && self.rejoin(&engine, &mut inbox).await?;
             if !is_member {
                 self.refuse_queued(inbox);
@@ -166,8 +167,8 @@ impl ProphetTask {
         }
     }
 
-    /// Publishes the other members as a removed member last knew them. This node's own store may have no other way to
-    /// find Prophet.
+    /// After this node's member was removed from Prophet's group, passes the remaining members that it last knew to the
+    /// node's member discovery. The store on this node may have no other way to find Prophet.
     fn publish_other_members(&self, prophet: &Prophet) {
         let ProphetStatus { cluster, mut members, .. } = prophet.status();
         members.retain(|member| member.id != prophet.replica());
@@ -175,8 +176,8 @@ impl ProphetTask {
     }
 }
 
-/// Fails unless Prophet's cluster `theirs` matches the data directory's, if it has one. A data directory never changes
-/// its cluster.
+/// Fails if the cluster id in the data directory (`ours`) is set and differs from the one that Prophet reports
+/// (`theirs`). A data directory never changes its cluster.
 pub(crate) fn check_cluster(ours: ClusterId, theirs: ClusterId) -> Result<(), NodeError> {
     if ours.is_none() || ours == theirs {
         return Ok(());

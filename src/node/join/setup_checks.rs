@@ -34,8 +34,8 @@ pub(crate) async fn watch_peers(context: Arc<Context>, prophet: ProphetMailbox, 
     loop {
         let unlisted = unlisted_member_warning(&context.config).filter(|_| prophet.is_open());
         set_warning(&context, "member", unlisted.as_deref());
-        // Do not query the peers while this node restricts the addresses that it dials. It may be a copy, and a copy of
-        // a cluster may contact only the nodes that were copied with it.
+        // Do not query the peers while this node has an allow-list of addresses that it may dial. It may then be
+        // running on a copied data directory, and a copied node may contact only the nodes that were copied with it.
         let responses = if context.network.allow_list().is_set() { Vec::new() } else { poller.poll(&context).await };
         let is_complete = responses.iter().all(Result::is_ok);
         let own = peer_list::own_bootstrap_status(&context, false);
@@ -115,8 +115,8 @@ impl PeerObservations {
         let all: Vec<_> = responses.iter().chain([own]).collect();
         let has_all = own.peers.iter().all(|host| all.iter().any(|peer| peer.host == *host && peer.peers == own.peers));
         // Check whether the first host in `peers`, which bootstraps the cluster, reports that it has no cluster. That
-        // is normal just before it bootstraps, so it counts as having lost its data directory only if an earlier poll
-        // already saw a cluster.
+        // is normal just before it bootstraps. Conclude that the host has lost its data directory only if an earlier
+        // poll has already seen a cluster.
         let is_empty = responses.iter().any(|peer| peer.host == own.peers[0] && peer.cluster_id == 0)
             || own.host == own.peers[0] && own.cluster_id == 0;
         if all.iter().any(|peer| peer.takes_writes || peer.had_cluster) {

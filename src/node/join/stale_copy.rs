@@ -135,7 +135,7 @@ async fn verify_data_dir_with_peer(
         // reached that version, it is a stale copy, and the fencing check withholds the response.
         let response = rpc.call(Channel::Client, &address, Request::GetDataDirVersion, timeout).await;
         if let Some(first_try) = first_try.take() {
-            // The receiver is gone if the node has exited.
+            // Ignore a send error. It only means that the receiver was dropped because the node has exited.
             let _ = first_try.send(()).await;
         }
         if let Ok(Response::DataDirVersion(_)) = response {

@@ -76,7 +76,8 @@ struct CauseLabel {
 pub enum RedisMetricEvent {
     /// A connection tried to select a database other than 0.
     SelectRefused,
-    /// A connection whose `SELECT` was rejected tried to delete all keys.
+    /// A connection tried to delete all keys after its `SELECT` of another database had been rejected. The node refused
+    /// the deletion.
     FlushRefused,
     /// The node closed the port because it could not serve any request.
     PortClosed,

@@ -9,7 +9,7 @@
 //!   (test `relayed_records_are_deduplicated_and_keep_their_age`);
 //! - all times, including those of copied records, are milliseconds on this node's monotonic clock (test
 //!   `relayed_records_are_deduplicated_and_keep_their_age`);
-//! - memory is bounded by [`SAMPLES_MAX`], [`EVENTS_MAX`] and [`TEXT_BYTES_MAX`] (test
+//! - memory is bounded by [`SAMPLES_MAX`], [`EVENTS_PER_KIND_MAX`] and [`EVENT_TEXT_BYTES_MAX`] (test
 //!   `event_flood_is_bounded_and_evicts_no_other_kind`).
 
 use std::{
@@ -201,7 +201,8 @@ impl Telemetry {
                 DecisionKind::Repair => self.record_event(now, EventKind::Repair, text.clone()),
                 DecisionKind::Move => self.record_event(now, EventKind::Move, text.clone()),
                 DecisionKind::Other => self.record_event(now, EventKind::ProphetDecision, text.clone()),
-                // Finished operators are counted by `EventClass::OperatorsEnded` instead.
+                // Record no timeline event for a finished operator. These are counted under
+                // `EventClass::OperatorsEnded`, and reported as one summary.
                 DecisionKind::OperatorEnd => {}
             },
             _ => {}
@@ -313,7 +314,8 @@ impl TelemetryState {
         self.own_run_telemetry().map(|run| run.info.node_name.clone()).unwrap_or_default()
     }
 
-    /// Counts an event, and returns the new count.
+    /// Increments the counter of timeline events in `class`, records `at` as the time of the latest one, and returns
+    /// the new count.
     fn count_event(&mut self, at: i64, class: EventClass) -> u64 {
         let (last, count) = self.event_counts.entry(class).or_default();
         *last = at;
@@ -345,7 +347,8 @@ impl TelemetryState {
         for record in self.telemetry_by_run.values().flat_map(|run| &run.records) {
             times.entry(kind_of(record)).or_default().push(record.timestamp_ms);
         }
-        // The cutoff time for each kind (`None` for samples). Records at or before it are dropped.
+        // Compute a cutoff time for each kind of event, and one for the load samples under the key `None`. Records at
+        // or before their cutoff are dropped.
         let mut dropped = BTreeMap::from([(None, now - SAMPLE_AGE_MAX_MS)]);
         for (kind, mut times) in times {
             let limit = if kind.is_some() { EVENTS_PER_KIND_MAX } else { SAMPLES_MAX };
@@ -357,8 +360,8 @@ impl TelemetryState {
         let own = self.own_run_id;
         self.telemetry_by_run.retain(|id, run| {
             run.records.retain(|record| dropped.get(&kind_of(record)).is_none_or(|until| record.timestamp_ms > *until));
-            // Release the buffer's spare capacity. The buffer of a dead node receives no more records, but may be kept
-            // for the sake of a single event.
+            // Release the spare capacity of the record buffer. Once a node's process has exited, its buffer receives no
+            // more records, but is kept for as long as even one event remains in it.
             run.records.shrink_to(2 * run.records.len());
             !run.records.is_empty() || own == Some(*id)
         });

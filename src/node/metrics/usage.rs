@@ -135,8 +135,8 @@ impl UsageTracker {
         // Choose the requests to sample by a hash of their sequence number. Simply taking every n-th request would
         // never see some clients if several of them take strict turns.
         if (number.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 32).is_multiple_of(stride) {
-            // Look up the shard before locking the counts: it takes the router's lock, which must not wait for this
-            // one.
+            // Look up the shard before locking the usage counts. The lookup takes the router's mutex, and the two
+            // mutexes must not be nested.
             let shard = shard();
             let mut counts = self.lock_current_counts(now);
             if let Some(shard) = shard {

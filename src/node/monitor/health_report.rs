@@ -39,7 +39,8 @@ impl HealthReporter {
         }
     }
 
-    /// Completes the health report by adding the node's part to the `store`'s, and sends it.
+    /// Builds the node's health report, and sends it as the response to the request `ticket`. `store` is the part of
+    /// the report that the node's store has contributed, if any.
     pub fn respond(&self, ticket: u64, store: Option<StoreHealthReport>) {
         let failures = self.context.network.failures();
         let notes = [

@@ -14,7 +14,8 @@ const OUTAGE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 const TEST_READ_TIMEOUT: Duration = Duration::from_millis(2500);
 /// The node counts as cut off after this many election timeouts. An election takes up to two, and may be repeated.
 const ISOLATION_ELECTION_TIMEOUTS: u32 = 5;
-/// The minimum time without service before the node counts as cut off. It is long enough for a slow read to succeed.
+/// The minimum time for which a node must fail to serve any request before it counts as cut off from the cluster. It is
+/// long enough for a slow read to succeed.
 const OUTAGE_BEFORE_ISOLATION_MIN: Duration = Duration::from_secs(3);
 
 /// Keeps the cut-off flag in the node's status up to date.
@@ -37,7 +38,7 @@ pub(crate) async fn monitor_isolation(router: Router) {
 /// Resolves once a client request or a test read of some shard succeeds.
 async fn wait_for_successful_request(router: &Router) {
     // Start each test read without waiting for the earlier ones, so that a read that gets no response delays nothing.
-    // Each read times out after `READ_TIMEOUT`, which bounds how many are in flight.
+    // Each read times out after `TEST_READ_TIMEOUT`, which bounds how many are in flight.
     let mut reads = FuturesUnordered::new();
     while !router.node_status().take_has_recent_success() {
         reads.push(within(router.env(), TEST_READ_TIMEOUT, router.can_read_some_shard()));

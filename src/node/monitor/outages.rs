@@ -14,7 +14,7 @@ use crate::{context::Context, coordinator::health::HealthChecker};
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum duration of an outage. A shorter interruption is an ordinary election.
 const OUTAGE_MIN: Duration = Duration::from_secs(2);
-/// The interval between two diagnoses while the trouble lasts.
+/// The interval between two health diagnoses of the cluster, for as long as there are signs of an outage.
 const DIAGNOSIS_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(super) async fn monitor_outages(context: Arc<Context>) {

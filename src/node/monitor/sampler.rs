@@ -14,11 +14,12 @@ use crate::{
     metrics::{RequestTotals, telemetry},
 };
 
-/// The number of stores whose telemetry a node copies: those that follow its own store in id order. They also pass on
-/// what they have copied.
+/// The number of stores from which a node fetches telemetry. They are the stores whose ids come next after that of its
+/// own store. Each also passes on the telemetry that it has fetched from others.
 const TELEMETRY_SOURCE_STORE_COUNT: usize = 3;
-/// The delays before the initial telemetry copies, which precede the first sample. There are several because the
-/// neighbours may stop soon in a rolling restart, and the first attempt may come before this node's store is open.
+/// The delays between a starting node's attempts to fetch telemetry from other stores, before it takes its own first
+/// load sample. There are several attempts, because those stores may stop soon in a rolling restart, and the first
+/// attempt may come before this node's store is open.
 const INITIAL_TELEMETRY_FETCH_DELAYS: [Duration; 3] =
     [Duration::from_millis(200), Duration::from_millis(500), Duration::from_secs(1)];
 

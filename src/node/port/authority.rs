@@ -16,7 +16,8 @@ const AUTHORITY_FILLER_BYTES: [u8; 2] = [b'X', 0xfc];
 /// What an HPACK integer encodes.
 #[derive(Clone, Copy)]
 enum HpackIntegerKind {
-    /// An integer with no string after it: the table index of a complete field, or a size update of the dynamic table.
+    /// An integer that no string follows. It is either the table index of a complete header field (name and value), or
+    /// a size update of the dynamic table.
     IndexOrTableSize,
     /// The table index of a header name, or zero if the name follows as a literal.
     NameIndex,

@@ -117,8 +117,8 @@ fn is_cross_site(request: &Parts) -> bool {
     may_write && text(header::ORIGIN).is_some_and(is_other_host) && !request.headers.contains_key(SAME_ORIGIN)
 }
 
-/// Returns the name in a `Host` header in lower case, without the port and the trailing dot. An IPv6 address is reduced
-/// to its opening bracket, which passes as a name without dots.
+/// Returns the name in a `Host` header in lower case, without the port and the trailing dot. For an IPv6 address such
+/// as `[::1]`, the result is just `[`, which the host check accepts like any other name without dots.
 fn host_name(header: &HeaderValue) -> String {
     let text = String::from_utf8_lossy(header.as_bytes());
     let host = text.split(':').next().unwrap_or_default();

@@ -20,8 +20,8 @@ pub(super) trait Socket: AsyncRead + AsyncWrite + Unpin + Send + 'static {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin + Send + 'static> Socket for T {}
 
-/// A buffered socket that ignores flushes, except for those of [`Self::drive`]. Reads and writes go through a shared
-/// reference.
+/// A buffered socket that ignores flush requests, so that small writes are combined. Only [`Self::drive`] actually
+/// flushes it. It can be read and written through a shared reference.
 pub(super) struct CorkedSocket(Mutex<BufWriter<Box<dyn Socket>>>);
 
 impl CorkedSocket {

@@ -47,8 +47,8 @@ impl FrameTracker {
         self.header_received > 0 || self.remaining_payload_bytes > 0 || self.expects_continuation
     }
 
-    /// Consumes `bytes`, and overwrites any `:authority` value in them. Returns whether they completed a frame that
-    /// needs no continuation.
+    /// Parses the next `bytes` of the HTTP/2 connection, and overwrites any `:authority` header value in them. Returns
+    /// whether they completed a frame that is not followed by a CONTINUATION frame.
     pub fn consume(&mut self, mut bytes: &mut [u8]) -> bool {
         let mut has_ended = false;
         while !bytes.is_empty() {

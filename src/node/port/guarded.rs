@@ -34,7 +34,8 @@ pub struct RequestProgress {
     /// Whether the protocol is handling a request. The protocol reads any body under its own deadline, so the stall
     /// timeout is off.
     is_in_request: AtomicBool,
-    /// Whether a request has ended since the stream last started its stall timer.
+    /// Whether a request has ended since the connection last started the timer that detects a client which stops
+    /// sending in the middle of a request.
     has_ended: AtomicBool,
     /// Whether the latest response is a stream of unknown length.
     is_streaming: AtomicBool,
@@ -97,8 +98,8 @@ pub struct GuardedStream {
     progress: Arc<RequestProgress>,
     /// How long a partial request may make no progress: `limits.header-timeout`.
     stall_timeout: Duration,
-    /// The timer that fires if the current request stops arriving, and the request's progress when the timer was
-    /// started, in units of [`TIMEOUT_RESET_BYTES`].
+    /// The timer that fires if the client stops sending the current request. It is paired with the amount of the
+    /// request that had arrived when the timer was started, in units of [`RECEIVED_BYTES_PER_TIMEOUT`].
     stall_timer: Option<(usize, BoxFuture<'static, ()>)>,
     /// How long a streamed response may be idle after the client has half-closed the connection:
     /// `limits.request-deadline`.

@@ -94,7 +94,8 @@ struct Http1Connection<'a, H> {
     handler: &'a H,
     progress: &'a Arc<RequestProgress>,
     is_over_limit: bool,
-    /// Set by a response that takes over the connection: its writer, its encoded head, and whether its body is chunked.
+    /// Set when a response bypasses hyper and writes to the connection directly. Holds the writer of that response, its
+    /// encoded status line and headers, and whether its body uses chunked encoding.
     pending_connection_takeover: OnceLock<(ConnectionTakeover, Vec<u8>, bool)>,
 }
 
@@ -253,7 +254,7 @@ impl<H: Handler> Http1Connection<'_, H> {
             response.headers_mut().entry(header::RETRY_AFTER).or_insert(HeaderValue::from_static("1"));
         }
         if is_read {
-            // A cached response would not be linearizable.
+            // Forbid HTTP caching of reads, because a cached response could be stale and so would not be linearizable.
             response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
         }
         forbid_embedding(response.headers_mut());

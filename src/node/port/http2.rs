@@ -114,7 +114,8 @@ pin_project! {
     /// etcd's Go client would retry it, even a write that was already applied. That client does not retry after a
     /// broken connection.
     struct GuardedCall<F> {
-        // Fields are dropped in order, so the guard breaks the connection before `h2` can reset the call.
+        // Must be declared before `call`. Fields are dropped in order, so this guard then breaks the connection before
+        // `h2` can reset the unfinished call.
         guard: BreakConnectionOnDrop,
         #[pin]
         call: F,

@@ -18,8 +18,8 @@ struct ConnectionCounts {
     per_client: BTreeMap<String, usize>,
     /// Number of connections that were accepted beyond the limits, for health probes.
     extra_health_probe_connections: usize,
-    /// A few connections are accepted beyond the limits, so that health probes still get through. These are the handles
-    /// of the newest ones. Dropping a handle signals its connection to close.
+    /// The handles that close the newest spare connections. Spare connections are the few that are accepted beyond the
+    /// limits, so that health probes still get through. Dropping a handle signals its connection to close.
     spare_connection_closers: VecDeque<SignalSender>,
 }
 

@@ -39,8 +39,8 @@ impl ReadBufferPools {
     }
 }
 
-/// A stream that charges hyper's read buffer to the port's pools. Reads fail if there is no memory for the request
-/// headers.
+/// A stream that reserves memory for hyper's read buffer from the port's memory pools. Reads fail if no memory can be
+/// reserved for the request headers.
 pub(super) struct MeteredStream<'a, S> {
     stream: &'a mut S,
     buffers: ReadBufferPools,
@@ -53,7 +53,8 @@ pub(super) struct MeteredStream<'a, S> {
     pub is_out_of_memory: bool,
     /// Whether the client of the latest request should see a closed connection instead of a 503 if memory runs out.
     pub prefers_close: bool,
-    /// Computes `prefers_close` from the first bytes of a request.
+    /// A callback that decides, from the first bytes of a request, whether to close the connection instead of
+    /// responding with 503 if memory runs out.
     prefers_close_to_503: fn(&[u8]) -> bool,
 }
 

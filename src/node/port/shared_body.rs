@@ -41,7 +41,8 @@ impl SharedRequestBody {
         Arc::strong_count(&self.0) > 1
     }
 
-    /// Arranges for the request in `progress` to end once the handler has read the whole body.
+    /// Registers `progress`, the connection's request tracker, to be told that the request has ended once the handler
+    /// has read the whole body.
     pub fn report_end_to(&self, progress: Arc<RequestProgress>) {
         let mut state = self.lock();
         state.progress = Some(progress);

@@ -69,8 +69,9 @@ async fn serve_http1_or_http2(
     if first != HTTP2_PREFACE_PREFIX {
         return server.serve(connection, ErasedHandler(handler)).await;
     }
-    // Close a connection that was accepted beyond the limits, for health probes, instead of serving HTTP/2 on it. A
-    // gRPC client would keep using it although it serves no calls, whereas after a close it tries another node.
+    // Serve HTTP/2 only on connections within the limits. A connection that was accepted beyond the limits is meant for
+    // health probes, so close it instead. If it stayed open, a gRPC client would keep using it although no call is
+    // served, whereas after a close the client tries another node.
     if connection.signals.evicted.is_none() {
         let Connection { stream, env, signals, .. } = connection;
         let progress = stream.progress().clone();

@@ -55,8 +55,8 @@ type AdmissionQueueKey = (StoreId, bool);
 struct FairQueue {
     in_flight_bytes: u64,
     in_flight_bytes_max: u64,
-    /// The virtual time of start-time fair queueing, in bytes: the virtual start time of the most recently admitted
-    /// request.
+    /// The virtual clock of the start-time fair queueing algorithm, measured in bytes. It equals the virtual start time
+    /// of the most recently admitted request.
     virtual_time: u64,
     /// For each sender, the virtual time at which its last request finishes: that request's virtual start time plus its
     /// cost in bytes.
@@ -142,8 +142,9 @@ impl AdmissionControl {
                 queue.in_flight_bytes > 0 || queue.waiting_requests.is_empty(),
                 "requests are waiting in an admission queue with nothing in flight"
             );
-            // Forget the senders whose last request finishes before `virtual_time`. Their next request starts at
-            // `virtual_time` anyway, exactly like that of a new sender.
+            // Forget the senders whose virtual finish time (see start-time fair queueing) is not after the queue's
+            // `virtual_time`. This does not affect fairness: their next request starts at `virtual_time` anyway,
+            // exactly like that of a new sender.
             if queue.finish_tags.len() > 2 * queue.waiting_requests.len() {
                 queue.finish_tags.retain(|_, finish_tag| *finish_tag > queue.virtual_time);
             }

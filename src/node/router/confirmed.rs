@@ -26,8 +26,8 @@ struct ReadConfirmation {
     /// proves that the replica is up to date, because a merge adds keys that it did not cover.
     epoch_version: u64,
     read_started_at: Instant,
-    /// The later of two start times: that of the replica's last linearizable read, and that of the last background read
-    /// which was started to confirm the replica again.
+    /// When this node last started a linearizable read to prove that the local replica is up to date. Unlike
+    /// `read_started_at`, this includes a background read that has not finished yet.
     refreshed_at: Instant,
 }
 
@@ -119,8 +119,8 @@ impl Router {
                 order: Order::Ascending,
                 is_verifiable: false,
             };
-            // Ignore a failure. Without a recent linearizable read, the replica soon counts as too stale, and later
-            // reads use a read index again.
+            // Ignore a failure of this background read. Without a recent linearizable read, the local replica soon
+            // counts as too stale, and later reads use a read index again.
             self.env.spawn("confirm a replica", async move { drop(router.send(read).await) });
         }
         let address = lock(&self.address_book).stores.get(&peer.store)?.client_address.clone();

@@ -72,8 +72,8 @@ impl RouterState {
     ) -> Option<Peer> {
         let late = retry_state.late_attempt_store.or(self.slow_store(now))?;
         let is_other = |peer: &Peer| peer.store != late;
-        // Returning `None` keeps the usual choice of replica. Do so on every third attempt even if that replica is on
-        // the slow store, because followers refuse some reads, such as that of a locked key.
+        // Return `None` to keep the usual choice of replica. On every third attempt, do so even if that replica is on
+        // the slow store. It may be the leader, and followers refuse some reads, such as that of a locked key.
         if usual.as_ref().is_some_and(is_other) || !op.allows_follower_read() || retry_state.retry_count % 3 == 2 {
             return None;
         }
@@ -83,8 +83,9 @@ impl RouterState {
 }
 
 impl Router {
-    /// Resolves when a late attempt should be abandoned: it timed out, a hedged read finished, or another store became
-    /// leader. Returns `Some` if that also decides the request's outcome.
+    /// Resolves when the router should stop waiting for an attempt that is slow to get a response: the attempt has
+    /// timed out, a parallel (hedged) read on another replica has finished, or another store has become leader. Returns
+    /// `Some` if that also decides the request's outcome.
     pub(super) fn wait_to_abandon_late_attempt<'a>(
         &'a self,
         late: LateAttempt<'a>,

@@ -19,8 +19,8 @@ impl Router {
             let state = lock(&self.state);
             let has_key = |route: &&ShardRoute| route.shard.range.contains(key);
             let cached = state.route_cache.find(key);
-            // Prefer the local replica's route: the cache clears its leader after any timeout, even if the leader is on
-            // this node.
+            // Prefer the route known to this node's own replica over the cached route. The route cache forgets a
+            // shard's leader after any timeout, even if that leader is on this node.
             let own = match cached {
                 Some(cached) => {
                     state.local_routes.get(&cached.shard.id).filter(|own| has_key(own) && own.term >= cached.term)

@@ -93,8 +93,8 @@ impl Router {
         }
         let deadline = self.env.now() + remaining;
         let timeout = self.rpc.add_round_trip_margin(self.read_timeout(remaining / 2)).min(remaining / 2);
-        // Abandon the ping as soon as another store leads. Followers keep redirecting to a frozen leader until they
-        // elect a new one, so this may already be the second ping to it.
+        // Stop waiting for the ping as soon as another store leads the shard. Followers keep redirecting requests to a
+        // hung leader until they elect a new one, so this request may already have pinged that leader once in vain.
         let new_leader = async {
             if !self.is_unresponsive(store) {
                 self.env.sleep(self.rpc.add_round_trip_margin(LEADER_SEARCH_DELAY)).await;

@@ -692,7 +692,8 @@ impl Router {
         }
         let reason = Error::refused(peer.store, refusal);
         match &refusal.cause {
-            // Another replica may lead by now.
+            // The store has no usable replica of the shard, so another replica may be the leader by now. Forget the
+            // cached leader.
             RefusalCause::NoSuchShard(_) | RefusalCause::Unavailable => state.route_cache.forget_leader(shard),
             RefusalCause::StaleEpoch(routes) if routes.is_empty() => state.route_cache.forget(shard),
             RefusalCause::NotLeader(route) if route.leader.is_none_or(|leader| leader.store == peer.store) => {

@@ -1,8 +1,10 @@
-//! The *parts* of a scan. A part is one page from one shard, and can later be checked for concurrent changes.
+//! Reads the *parts* of a scan. A part is one page of rows from one shard, together with a revision that lets the scan
+//! check later whether those rows have changed.
 //!
 //! From cluster version 18, a page carries the revision at which it was read, and the check covers only the page's own
-//! keys. Before that version, stores report their revision only in response to a list. A part then uses the revision
-//! from just before its page was read, and any write to the shard counts as a change.
+//! keys. Before that version, a store reports a shard's revision only in response to a separate `RangeOp::List`
+//! request. A part then uses the revision from just before its page was read, and any write to the shard counts as a
+//! change.
 
 use bytes::Bytes;
 use matrixkv_base::{
@@ -28,7 +30,7 @@ pub(crate) struct PageRequest {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RevisionRequirement {
     None,
-    /// Fetch the revision only if that needs no extra request.
+    /// The page should carry its shard's revision only if fetching it takes no extra request.
     IfNoExtraRequest,
     Required,
 }
@@ -37,9 +39,10 @@ pub(crate) enum RevisionRequirement {
 pub(crate) struct ScanPart {
     /// The keys and values, in scan order.
     pub rows: Vec<(Bytes, Bytes)>,
-    /// The position of the next page; `None` at the end of the range.
+    /// The key at which the scan continues with its next page, or `None` if this page reaches the end of the scanned
+    /// range.
     pub next_page_key: Option<Bytes>,
-    /// The revision to pass to [`Router::is_unchanged`]. A page without one cannot be checked for changes, and must be
+    /// The revision to pass to [`Router::is_span_unchanged`]. A page without one cannot be checked for changes, and must be
     /// read again.
     pub revision: Option<u64>,
     /// Whether the rows were read atomically. False if the read may have continued past a lock.
@@ -79,8 +82,9 @@ impl Router {
                     ScanPart { rows, next_page_key: next, revision, is_atomic: revision.is_some(), ends_at_lock }
                 }
                 OpResult::Rows { rows, next } => {
-                    // Infer atomicity from the page's shape. A page whose read waited for a locked key contains only
-                    // that key, and always has a `next` position.
+                    // This response does not say whether the page was read atomically, so infer it. A page is not
+                    // atomic only if its read waited for a locked key. Such a page contains only that key, and always
+                    // has a `next` position.
                     let is_atomic = next.is_none() || rows.len() > 1;
                     ScanPart { rows, next_page_key: next, revision, is_atomic, ends_at_lock: false }
                 }
@@ -88,7 +92,8 @@ impl Router {
                     if *requested.start < *boundary && requested.contains(&boundary) =>
                 {
                     probe!(Reads, "a reverse scan learns of a later shard");
-                    // Refresh all routes: there may be many unknown shards, and each would cost another request.
+                    // The route cache has missed a shard boundary. Refresh all routes, because it may have missed many
+                    // more, and discovering each one separately would cost another request.
                     self.refresh_routes();
                     requested.start = boundary.into();
                     continue;
@@ -106,9 +111,10 @@ impl Router {
     /// Returns whether the keys in `span` stayed unchanged from its revision until some moment during this call.
     pub(crate) async fn is_span_unchanged(&self, span: RevisionSpan) -> Result<bool, Error> {
         if !self.supports_version(ClusterVersion::SAFE_DEFAULTS) {
-            // Before cluster version 18, compare the revision of the whole shard, which every write and every lock
-            // raises. A list request reports that revision and stops at the end of its shard, so the comparison also
-            // detects a split.
+            // Before cluster version 18, a shard cannot check a key range for changes. Compare the revision of the
+            // whole shard instead, which every write and every lock raises. A list request for zero rows returns that
+            // revision, and the requested range cut off at the end of the shard. Comparing both therefore also detects
+            // a split.
             return Ok(self.list_first_page(&span.range, 0).await?.span == span);
         }
         match self.send(RangeOp::CheckUnchanged(span).into()).await? {

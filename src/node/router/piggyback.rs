@@ -26,8 +26,8 @@ impl NextRequestNotifier {
         self.has_waiter.store(false, Ordering::Relaxed);
     }
 
-    /// Signals that a request is starting, and returns whether background writes were waiting. If so, the caller should
-    /// let them run first, because the request may need their keys.
+    /// Signals that a request is starting, and returns whether background writes were waiting for that signal. If so,
+    /// the caller should let those writes run first, because the request may need the same keys.
     pub(super) fn on_request_start(&self) -> bool {
         let is_awaited =
             self.has_waiter.load(Ordering::Relaxed) && self.has_waiter.swap(false, Ordering::AcqRel);

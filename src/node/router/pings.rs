@@ -32,7 +32,7 @@ struct PingState {
     /// last ping.
     no_response_since: Option<Instant>,
     last_response_at: Instant,
-    /// When the store last responded with [`Response::Stalled`].
+    /// When the store last responded with [`Response::StoreStalled`].
     last_stalled_at: Option<Instant>,
     round_trips: DelaySamples,
 }
@@ -134,8 +134,8 @@ impl Router {
 
     /// Returns whether `store` is unresponsive according to earlier pings, without starting a new one.
     pub(super) fn seems_unresponsive(&self, state: &RouterState, store: StoreId, now: Instant) -> bool {
-        // A recent response overrides the pings: a store behind a broken link misses direct pings but still serves
-        // relayed requests.
+        // A store that has just responded to a request is responsive, whatever the pings show. If the direct link is
+        // broken, the store misses the pings but still serves requests that another node relays.
         if state.last_responses.recency(store, now) == ResponseRecency::JustNow {
             return false;
         }

@@ -78,8 +78,8 @@ impl ProphetClient {
         }
     }
 
-    /// Increases the timeout for this store's calls to register with Prophet, if the call that started at `started_at`
-    /// used up its whole `timeout`.
+    /// Increases the timeout for registering this store with Prophet, if the last registration call timed out. That
+    /// call started at `started_at` and had the given `timeout`.
     fn grow_registration_timeout_if_expired(&self, started_at: Instant, timeout: Duration) {
         planted!(FixedRegistrationTimeout, return);
         if self.env.now().since(started_at) >= timeout {

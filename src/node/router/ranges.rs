@@ -135,9 +135,9 @@ impl Router {
         // The scan above was served by the shard that currently owns `key`, so the route cache now has that shard's
         // route.
         let is_inside = lock(&self.state).route_cache.find(key).is_some_and(|route| route.shard.range.start != key);
-        // Check whether Prophet's refusal was based on stale information. That is the case if Prophet knew no shard
-        // boundary at `key` although there is one, or if it found the shards too large although the shard at `key` is
-        // empty.
+        // Check whether Prophet refused the merge on the basis of stale information. There are two such cases. Either
+        // Prophet knew no shard boundary at `key` although there is one, or it found the shards too large although the
+        // shard that starts at `key` is empty.
         if !is_inside && (sees_no_boundary || page.rows.is_empty()) {
             return Err(Error::new(
                 Cause::ProphetUnavailable,

@@ -79,7 +79,8 @@ impl Router {
             if state.any_voter_knows_leader() == Some(true) {
                 return ReadinessCheck { name: "shards", is_required: true, problem: None };
             }
-            // Read one shard for each set of voter stores, because shards on the same stores fail together.
+            // Test readiness by reading only one shard for each distinct set of stores that host voters, because shards
+            // with voters on the same stores fail together.
             let stores = |route: &ShardRoute| route.shard.voters().map(|peer| peer.store).collect::<BTreeSet<_>>();
             let keys = state.route_cache.all().into_iter().map(|route| (stores(&route), route.shard.range.start));
             keys.collect::<BTreeMap<_, _>>().into_values()
@@ -95,7 +96,7 @@ impl Router {
         ReadinessCheck { name: "shards", is_required: true, problem }
     }
 
-    /// Returns whether a randomly chosen shard can be read. Unlike [`Self::check_service`], this detects a node that
+    /// Returns whether a randomly chosen shard can be read. Unlike [`Self::check_can_serve_requests`], this detects a node that
     /// receives messages from its leaders but cannot reach them.
     pub(crate) async fn can_read_some_shard(&self) -> bool {
         let mut rng = self.rng().fork();

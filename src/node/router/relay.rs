@@ -39,8 +39,8 @@ const PING_ROUND_INTERVAL: Duration = Duration::from_millis(500);
 const RELAY_PINGS_PER_ROUND: usize = 3;
 /// How long a search for a relay continues without finding one, after the last failed call to its address.
 const SEARCH_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Number of ping rounds that must find a relay before the relaying is logged. Brief relaying is normal while
-/// reconnecting to a restarted node.
+/// The number of rounds of pings that must find another store to relay through, before the node logs that it is
+/// relaying its requests. Brief relaying is normal while reconnecting to a restarted node.
 const RELAYED_ROUNDS_BEFORE_LOGGING: u32 = 4;
 
 /// Makes calls on one channel, and relays them through another store if the direct link is down. Cheap to clone.
@@ -60,7 +60,7 @@ struct RelayClientInner {
 struct RelaySearch {
     /// The client address of the current relay, if one was found.
     relay_address: Option<String>,
-    /// The number of ping rounds in which the address was reachable through some relay.
+    /// The number of rounds of pings in which some relay could reach the destination node.
     successful_ping_rounds: u32,
     last_failure_at: Instant,
 }
@@ -131,8 +131,8 @@ impl RelayClient {
 
     /// Starts or extends the search for a relay to `address`, after a call to it failed or was slow.
     pub fn begin_search(&self, address: &str) {
-        // Peers do not relay for a node that is not registered. Such a node does not know the cluster version yet, so
-        // use the version to tell whether this node is registered.
+        // Peers relay requests only for registered nodes, so an unregistered node need not search. A node does not know
+        // the cluster version before it has registered, so a known version shows that this node is registered.
         let may_forward = self.address_book().version >= ClusterVersion::OLDEST;
         if !may_forward || self.0.rpc.is_own_address(address) {
             return;
@@ -159,7 +159,8 @@ impl RelayClient {
         }
     }
 
-    /// Pings `address` directly and through relays. Returns whether the search should continue.
+    /// Pings `address` once, both directly and through other nodes that act as relays. Returns whether to keep
+    /// searching for a relay to that address.
     async fn ping_round(&self, address: &str, offset: usize) -> bool {
         let RelayClientInner { env, rpc, channel, .. } = &*self.0;
         let direct = async {

@@ -93,9 +93,9 @@ impl Router {
         Ok(is_reserved)
     }
 
-    /// Deletes clients' keys from `rest`, a part of the etcd layer's range, and stops if that range is reserved. Each
-    /// delete is conditional on a version read before the reservation, so it cannot remove a row of the layer even if
-    /// it is applied late.
+    /// Deletes ordinary clients' keys from `rest`, which lies in the key range that the etcd layer may reserve. Stops
+    /// once that range is reserved. Each delete is conditional on a version that was read before the reservation, so it
+    /// cannot remove a row of the etcd layer even if it is applied late.
     pub(crate) async fn delete_unless_reserved(&self, mut rest: KeyRange) -> Result<(), Error> {
         while !self.is_etcd_range_known_reserved() {
             let page = self.list_first_page(&rest, DELETE_PAGE_ROWS).await?;

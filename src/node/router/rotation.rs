@@ -7,8 +7,8 @@ use matrixkv_base::types::{Instant, Peer, StoreId};
 
 /// How long a store is avoided after it failed to respond to a request.
 const UNRESPONSIVE_STORE_AVOID_DURATION: Duration = Duration::from_secs(30);
-/// Number of attempts per replica after which a request also tries avoided stores, which may be the only ones that know
-/// the route.
+/// A request skips the stores that recently failed to respond until it has made this many attempts per replica. It then
+/// tries those stores too, because they may be the only ones that know the shard's route.
 const UNRESPONSIVE_STORE_SKIP_ROUNDS: usize = 2;
 
 /// Round-robin choice of a replica. All requests share the counter, so that those with short deadlines do not all start
@@ -20,7 +20,7 @@ pub(super) struct ReplicaRotation {
 }
 
 impl ReplicaRotation {
-    /// Avoids `store` for [`AVOID_DURATION`], because it did not respond to a request.
+    /// Avoids `store` for [`UNRESPONSIVE_STORE_AVOID_DURATION`], because it did not respond to a request.
     pub fn avoid(&mut self, store: StoreId, now: Instant) {
         self.avoided_until.insert(store, now + UNRESPONSIVE_STORE_AVOID_DURATION);
     }

@@ -225,8 +225,8 @@ impl PageCollector {
     pub fn push(&mut self, rows: Vec<(Bytes, Bytes)>, next: Option<&[u8]>) {
         self.bytes += total_row_bytes(&rows);
         self.rows.extend(rows);
-        // `next` may equal the end of the range: a store reports that for a page that continued past a lock and is
-        // therefore not atomic.
+        // There may be nothing left to read even though `next` is set. A store returns the end of the range as `next`
+        // to signal that the page continued past a locked key, and is therefore not atomic.
         let rest = self.unread_range.take().zip(next).and_then(|(range, next)| self.order.remaining_range(range, next));
         self.unread_range = rest.or_else(|| self.order.next(&mut self.ranges));
     }
@@ -239,8 +239,8 @@ impl PageCollector {
     /// Returns the collected page.
     pub fn finish(self) -> ScanPage {
         let next = self.unread_range.map(|rest| match (self.order, self.rows.last()) {
-            // In a descending scan, `next` is the exclusive end key of the next page, so the last returned key will do.
-            // Unlike the position that the store reported, that key is easy for a user to type.
+            // In a descending scan, `next` is the exclusive end key of the next page. Use the last returned key for it,
+            // rather than the position that the store reported, because a real key is easier for a user to type.
             (Order::Descending, Some((last, _))) => last.clone(),
             _ => Bytes::copy_from_slice(self.order.start_position(&rest)),
         });

@@ -90,7 +90,7 @@ impl RetryState {
 pub(super) struct SlowRequestLog {
     /// The earliest time at which the next line may be logged.
     next_log_at: Instant,
-    /// The number of slow requests since the last line that were not logged.
+    /// The number of slow requests that the rate limit has kept out of the log since the last logged one.
     suppressed_count: u64,
     /// The most recent slow requests, newest first: key hash, finish time and attempt summary.
     recent_requests: VecDeque<(u64, Instant, SlowAttempts)>,

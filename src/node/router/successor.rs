@@ -44,8 +44,8 @@ impl RouterState {
     }
 }
 
-/// Returns whether a new leader can determine the outcome of the write `op`. For any other write, only a late response
-/// from the old leader can.
+/// Returns whether, after a leader change, the new leader can tell if the write `op` was applied. If it cannot, the
+/// outcome stays unknown unless the old leader still responds.
 pub(super) fn new_leader_knows_outcome(op: &Op) -> bool {
     match op {
         Op::Txn(step) => op.is_idempotent() || step.is_commit_without_locks(),
@@ -60,8 +60,9 @@ impl Router {
         let leader = || {
             let state = lock(&self.state);
             let route = state.route_cache.find(key)?;
-            // Fall back to the local replica's route if the cache has no leader. A delayed refusal may have cleared the
-            // cached leader, and the local replica would not restore it, because it reports each new leader only once.
+            // If the route cache has no leader for the shard, use the leader that this node's own replica last
+            // reported. A delayed refusal may have cleared the cached leader. The local replica would not put it back
+            // into the cache, because it reports each new leader only once.
             let local = state.local_routes.get(&route.shard.id).filter(|local| local.term >= route.term);
             route.leader.or(local.and_then(|local| local.leader))
         };
@@ -79,8 +80,9 @@ impl Router {
         RangeOp::List { range: KeyRange::of_key(key), rows_max: 0, bytes_max: 0 }.into()
     }
 
-    /// Sends a read to a replica that is not on `old`, which either serves it as leader or redirects to the leader.
-    /// Prophet would learn of the new leader too late.
+    /// Searches for a shard's new leader by sending a read to a replica that is not on `old`, the previous leader's
+    /// store. That replica either serves the read as the leader, or redirects to the leader. Asking Prophet instead
+    /// would be too slow, since it learns of a new leader only later.
     async fn query_leader(&self, key: &[u8], old: StoreId, attempt: usize) -> Option<()> {
         let route = {
             let mut state = lock(&self.state);

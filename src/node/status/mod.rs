@@ -46,7 +46,7 @@ pub enum NodeState {
 pub struct ReadinessCheck {
     /// The name of the check, such as `shards` or `replication`.
     pub name: &'static str,
-    /// Whether the node is ready only if this check passes.
+    /// Whether this check must pass for the node to report itself as ready.
     pub is_required: bool,
     /// The problem that the check found, or `None` if it passed.
     pub problem: Option<String>,
@@ -62,10 +62,10 @@ impl ReadinessCheck {
 /// Describes the hosts in the `peers` setting that belong to other clusters.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OtherClusters {
-    /// A message that lists those hosts.
+    /// A message that lists the hosts in the `peers` setting that belong to other clusters.
     pub description: String,
-    /// Whether the hosts in other clusters are a majority of the `peers` setting, in which case this node may be the
-    /// one in the wrong cluster.
+    /// Whether most of the hosts in the `peers` setting belong to other clusters. If so, it may be this node that has
+    /// joined the wrong cluster.
     pub contain_most_configured_peers: bool,
 }
 
@@ -73,12 +73,13 @@ pub struct OtherClusters {
 #[derive(Default)]
 pub struct NodeStatus {
     is_stopping: AtomicBool,
-    /// Whether `why_writes_refused` is set. Every write checks this flag, which avoids taking the lock.
+    /// Whether the node is still starting and rejects writes, in which case `why_writes_refused` holds the reason.
+    /// Every write checks this flag instead of that field, to avoid locking its mutex.
     is_starting: AtomicBool,
     why_writes_refused: Mutex<Option<String>>,
-    /// The node's start time. Set only if the node must reject reads too while it rejects writes during startup, see
-    /// [`Self::extend_write_refusal_to_reads`]. That applies to a node with a new data directory whose configuration has no `peers`,
-    /// and states directly whether the node is a Prophet member.
+    /// The node's start time, set only if the node rejects reads as well as writes during startup; see
+    /// [`Self::extend_write_refusal_to_reads`]. A node does so if its data directory is new, and its configuration
+    /// states explicitly whether it is a Prophet member instead of listing `peers`.
     refuses_reads_since: OnceLock<Instant>,
     is_isolated: AtomicBool,
     /// Wakes the ports when `is_isolated` changes.
@@ -93,7 +94,8 @@ pub struct NodeStatus {
     has_recent_failure: AtomicBool,
     is_disk_full: AtomicBool,
     peers_in_other_clusters: Mutex<Option<OtherClusters>>,
-    /// Why the node has not joined its cluster yet, if the reason is more specific than a new data directory.
+    /// The reason why the node has not joined its cluster yet. `None` if nothing more specific is known than that its
+    /// data directory is new.
     why_not_joined: Mutex<Option<Arc<str>>>,
     /// Warnings about likely mistakes in how the node was started, by topic.
     startup_warnings: Mutex<BTreeMap<&'static str, String>>,
@@ -210,7 +212,7 @@ impl NodeStatus {
         self.etcd_api_discovered.notify_one();
     }
 
-    /// Waits until [`Self::record_etcd_is_served`] has been called. Wakes only one waiter.
+    /// Waits until [`Self::record_etcd_api_discovered`] has been called. Wakes only one waiter.
     pub async fn until_etcd_api_discovered(&self) {
         self.etcd_api_discovered.notified().await;
     }

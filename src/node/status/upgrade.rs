@@ -64,8 +64,8 @@ impl UpgradeHold {
     /// it rise. `version` is the current cluster version.
     pub fn adjust_reported_version(&self, info: &mut StoreInfo, version: ClusterVersion) {
         let UpgradeHoldState { build_version: build, phase } = *lock(&self.0);
-        // Report at least the version of the data directory, because one that was already upgraded cannot be
-        // downgraded.
+        // While holding back an upgrade, the node reports an older build version than it has. Never report less than
+        // the version of the data directory, because an upgraded data directory cannot be downgraded.
         let kept = version.max(info.data_dir_version);
         match phase {
             UpgradeHoldPhase::Holding if kept < build => {

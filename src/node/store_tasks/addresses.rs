@@ -1,7 +1,8 @@
-//! Lets the voters of a shard find each other without Prophet, which may fail before its next heartbeat response.
+//! Lets the voters of a shard learn each other's addresses without Prophet. Addresses normally arrive in Prophet's
+//! heartbeat responses, but Prophet may fail before it sends the next one.
 //!
-//! Of any two stores, the one that registered later has persisted the other's addresses. If they share a shard, it
-//! sends `Alive` messages to the older store, which then requests the addresses that it lacks.
+//! Of any two stores, the one that registered later has persisted the other's addresses. If they share a shard, the
+//! newer store sends `Alive` messages to the older one, which then asks it for its addresses.
 
 use matrixkv_base::{
     planted,

@@ -28,7 +28,7 @@ use crate::{
 /// The delay between two attempts to register.
 const REGISTER_RETRY_DELAY: Duration = Duration::from_millis(300);
 /// The time after which a node that is still unregistered logs the reason. The warning repeats every
-/// [`WARNING_INTERVAL`].
+/// [`UNREGISTERED_WARNING_INTERVAL`].
 const UNREGISTERED_WARN_AFTER: Duration = Duration::from_secs(10);
 const UNREGISTERED_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// The interval at which free disk space is measured.

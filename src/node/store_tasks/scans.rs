@@ -37,8 +37,8 @@ pub(super) struct ScanRunner {
     readers: ReaderPool,
     pending_scan_permits: Arc<Semaphore>,
     running_permits: Arc<Semaphore>,
-    /// The watchdog for scans. They read on a runtime thread, where the disk can hang just as it can in the store's
-    /// driver.
+    /// Detects a hung disk during a scan. Scans read on a runtime thread, outside the store's event loop, but can hang
+    /// on the disk in the same way.
     watchdog: Watchdog,
 }
 
@@ -116,7 +116,8 @@ impl ScanRunner {
             page = self.read_cached(&scan).await;
         }
         if let ScanResult::NotCached = page {
-            // The caches are too small for this page, so do a blocking read on a reader thread.
+            // The scan still hits uncached data after prefetching, which means that its rows do not all fit in the
+            // caches. Fall back to a blocking read on a reader thread.
             let read = readers.run_scan_read(until, move || (scan.read(BlockingMode::Blocking), scan)).await;
             let Some(read) = read else { return self.refuse(ticket, Refusal::deadline_exceeded()) };
             (page, scan) = read;
@@ -135,8 +136,8 @@ impl ScanRunner {
             return;
         };
         store.respond(ticket.0, Response::Data(DataReply::Done(page)));
-        // No memory limit accounts for the page until its receiver takes it, so let that task run before the next scan
-        // starts.
+        // The scan's result counts against no memory limit until the requesting task receives it. Yield, so that this
+        // can happen before the next scan starts.
         context.env.yield_now().await;
         drop(running);
     }

@@ -35,7 +35,7 @@ const HEARTBEAT_QUEUE_LEN: usize = 8;
 /// The maximum number of queued queries to Prophet.
 const QUERY_QUEUE_LEN: usize = 256;
 
-/// The handles that the store and its tasks need.
+/// The dependencies of the task that runs this node's store, and of its supporting tasks.
 pub(crate) struct StoreTask {
     pub heartbeat_client: HeartbeatClient,
     pub disk_requests: DiskRequestHandler,

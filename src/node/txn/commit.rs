@@ -139,9 +139,9 @@ impl Transactions {
         }
     }
 
-    /// Hands a committed attempt to the background cleanup task, and waits for its secondary keys to be written. A TTL
-    /// starts when its shard applies the write, so if the client got its response earlier, the key would live longer
-    /// than the client expects.
+    /// Hands a committed attempt to the background cleanup task, and waits until the writes to its remaining
+    /// (secondary) keys are applied. This matters for keys with a TTL, which starts only when its shard applies the
+    /// write. If the client got its response before that, the key would live longer than the client expects.
     async fn await_secondaries(&self, mut attempt: TxnAttempt, settlements: KeysToUnlock, deadline: Instant) {
         probe!(Transactions, "the answer to a transaction waits for a secondary key's TTL to start");
         let (waiter, written) = oneshot::channel();
@@ -164,9 +164,9 @@ impl Transactions {
         }
     }
 
-    /// Sends a conditional write of `key`, which was read at `revision`, as one command without taking locks first. The
-    /// outcome is `Aborted` if the condition fails or the key is locked. Unlike a plain write, a swap has a transaction
-    /// id, by which the next leader can look up its outcome.
+    /// Sends a compare-and-swap of `key`, which was read at `revision`, as one command without taking locks first. The
+    /// outcome is `Aborted` if the condition fails or the key is locked. Unlike a plain write, this command has a
+    /// transaction id, by which a new leader can look up its outcome after a failover.
     pub(super) async fn send_compare_and_swap(
         &self,
         key: Bytes,

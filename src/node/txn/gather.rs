@@ -83,7 +83,8 @@ type GatherResult = Result<Vec<ObservedKey>, GatherStopReason>;
 enum GatherStopReason {
     /// The shard returned something other than the keys, such as a conflict.
     ReplyWithoutKeys(TxnReply),
-    /// The request that starts at this key is making no progress, while the attempt may hold locks on other keys.
+    /// The request for the group of keys that starts with this key is making no progress. Meanwhile the transaction may
+    /// be holding locks on other keys.
     Stalled(Bytes),
 }
 
@@ -94,7 +95,8 @@ struct KeyFetchState<'a, T> {
     unrequested_index_ranges: VecDeque<Range<usize>>,
     /// The maximum number of concurrent requests.
     concurrency: usize,
-    /// Whether to give up as soon as one request stalls.
+    /// Whether to stop the whole operation as soon as the request to one shard stalls, instead of waiting for that
+    /// shard.
     stops_on_stall: bool,
     deadline: Instant,
     /// The number of requests sent so far.
@@ -175,8 +177,9 @@ impl Transactions {
                     return Ok(LockOutcome::Locked(LockedAttempt { attempt, deadline, _memory: memory }, observed));
                 }
                 // A shard has already seen this sequence number of the client's session, so the request is a retry.
-                // Every written shard records the number, but only the first stores the results. Lock again in key
-                // order to reach that shard first.
+                // Every shard that the transaction wrote has recorded the number, but only the first one in key order
+                // has stored the results. Take the locks again in key order, so that this shard responds first and
+                // returns the results.
                 Err(GatherStopReason::ReplyWithoutKeys(TxnReply::AlreadyExecuted(_)))
                     if !waits_for_locks && id.is_some_and(|(_, id)| !id.is_stored_in_key_row()) =>
                 {
@@ -205,8 +208,9 @@ impl Transactions {
                 Err(GatherStopReason::Stalled(key)) => {
                     drop((attempt, memory));
                     Box::pin(self.stall_detector.wait_for_key(&key, self.lock_wait_deadline(deadline))).await?;
-                    // Disable stall detection, since over very slow links every attempt would look stalled. Wait for
-                    // locks, since the abandoned attempt's locks may not have been released yet.
+                    // Retry with two changes. Disable stall detection, since over very slow links every attempt would
+                    // look stalled. Also wait for locked keys instead of failing with a conflict, since the locks of
+                    // the attempt that was just abandoned may not have been released yet.
                     (stops_on_stall, waits_for_locks) = (false, true);
                 }
                 Err(_) => return Err(unexpected_reply().mark_not_done()),
@@ -308,12 +312,14 @@ impl Transactions {
         invariant!(keys.is_sorted_by(|(a, _), (b, _)| a < b), "transaction keys are not sorted");
         let mut pending_ranges = VecDeque::new();
         for shard in self.router.group_by_shard(keys) {
-            // Allow one more than `KEYS_MAX`, for the primary key.
+            // Split each shard's keys into requests. A request may carry `PROGRAM_KEYS_MAX` keys plus the key of the
+            // transaction's primary lock.
             for start in shard.clone().step_by(PROGRAM_KEYS_MAX + 1) {
                 pending_ranges.push_back(start..shard.end.min(start + PROGRAM_KEYS_MAX + 1));
             }
         }
-        // Use only half of the pool, leaving the rest for the response that the caller builds from the values.
+        // Let the values that are read take only half of the memory pool for responses. The other half is left for the
+        // response that the caller builds from them.
         let bytes_max = (self.response_pool.size() / 2).max(self.limits.value_bytes_max);
         KeyFetchState {
             keys,
@@ -327,9 +333,10 @@ impl Transactions {
         }
     }
 
-    /// Sends `op` to each shard for its keys, and collects the responses. Calls `mark_locked` with an index range and
-    /// whether a request may have locked those keys. After an error or a response without keys, still waits for the
-    /// requests in flight, so that a later unlock cannot overtake them.
+    /// Sends each shard the request that `op` builds from that shard's keys, and collects the responses. `mark_locked`
+    /// is called with a range of key indices, and with whether a request may have locked those keys. After an error or
+    /// a response that contains no keys, this function still waits for the requests in flight, so that a later unlock
+    /// cannot overtake them.
     async fn scatter_gather<T: Clone>(
         &self,
         gathering: &mut KeyFetchState<'_, T>,

@@ -33,8 +33,9 @@ impl Transactions {
         Box::pin(async move { self.read_unlocked(keys, false, bytes_max, self.single_attempt_deadline()).await })
     }
 
-    /// Attempts a program once, and returns the results of the steps that were executed. The list is empty after a
-    /// conflict or a failed condition. `runs_writes_one_by_one` selects [`TxnOp::RunSteps`].
+    /// Attempts a transaction once, without retries, and returns the results of the steps that were executed. The list
+    /// is empty after a conflict or a failed condition. If `is_stepwise` is set, a single-shard transaction applies
+    /// each step as a separate write ([`TxnOp::RunSteps`]).
     pub fn run_once(&self, txn: PreparedTxn, is_stepwise: bool) -> BoxFuture<'_, Result<Vec<StepResult>, Error>> {
         Box::pin(async move {
             let result = match &txn.strategy {

@@ -33,7 +33,8 @@ const LONG_HELD_LOCKS_MAX: usize = 256;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum ResolverTarget {
     Coordinator(StoreId),
-    /// The shard of the primary lock, if its route is known.
+    /// The request goes to the shard that holds the transaction's primary lock. `None` if this node does not know which
+    /// shard that is.
     PrimaryLock(Option<ShardId>),
 }
 
@@ -143,8 +144,8 @@ mod tests {
         );
         overdue.record_coordinator_query(paused, false, at(2));
         assert!(overdue.is_unresponsive_since(paused, at(1)));
-        // A failed status query does not count against a query that was queued after the failure, since the coordinator
-        // may have resumed by then.
+        // The query to the paused coordinator failed at time 2. That does not make the coordinator unresponsive for a
+        // query that was queued later, at time 3, since it may have resumed by then.
         assert!(!overdue.is_unresponsive_since(paused, at(3)) && !overdue.is_unresponsive_since(other, at(1)));
         overdue.record_coordinator_query(paused, true, at(4));
         assert!(!overdue.is_unresponsive_since(paused, at(1)));

@@ -64,8 +64,8 @@ impl Transactions {
         }
     }
 
-    /// Runs a program that needs more than one command. If the program was first sent as a single command,
-    /// `first_response` is the response to that.
+    /// Runs a transaction that cannot be executed by a single raft command in one shard. If it was first tried as such
+    /// a command, `first_response` is the shard's response to that attempt.
     async fn run_with_multiple_commands(
         &self,
         txn: &PreparedTxn,
@@ -106,7 +106,8 @@ impl Transactions {
                 return Ok(result);
             }
             probe!(Transactions, "a transaction that one of its shards cannot commit holds all its keys");
-            // Wait for locks from the start: the failed attempt's own locks may not have been released yet.
+            // Make the next attempt wait for conflicting locks from its first request on, because the failed attempt's
+            // own locks may not have been released yet.
             plan.waits_for_locks = true;
             planted!(SecondTryNoWait, plan.waits_for_locks = false);
         }
@@ -194,8 +195,9 @@ impl Transactions {
                 if let Some(change) = &mut slot.change {
                     change.deduct_wait(waited);
                 }
-                // If the write id is a sequence number of a client session, record it in every written shard. A shard
-                // without that record would still execute the session's delayed requests with lower numbers.
+                // If the write id is a sequence number of a client session, record it in every shard that the
+                // transaction writes. A shard that has not seen this number would still execute delayed requests of the
+                // same session that have lower numbers.
                 let is_wanted =
                     |(of, id): &(usize, WriteId)| *of == index || !id.is_stored_in_key_row() && slot.change.is_some();
                 let id = plan.key_index_and_write_id.filter(is_wanted);
@@ -307,7 +309,7 @@ impl Transactions {
     }
 }
 
-/// Returns the commit entries that unlock `keys` without writing them.
+/// Returns the settlements with which a transaction unlocks `keys` without writing them.
 fn unlock_only_settlements<T>(keys: &[(Bytes, T)]) -> KeysToUnlock {
     keys.iter().map(|(key, _)| (key.clone(), None)).collect()
 }

@@ -47,16 +47,17 @@ const PRIMARY_REMOVAL_DELAY: Duration = Duration::from_millis(20);
 pub(super) enum AttemptCleanup {
     /// The attempt has not committed and never will, so unlock these keys.
     Release(Vec<Bytes>),
-    /// The outcome is unknown, so resolve these keys through the primary lock.
+    /// It is unknown whether the attempt has committed. Determine that from the transaction's primary lock, and resolve
+    /// the locks on these keys accordingly.
     ResolveUnknownOutcome(Vec<Bytes>),
     /// The transaction has committed, so write and unlock these keys. The flag is set if the primary lock still has to
     /// be removed.
     SettleCommitted(KeysToUnlock, bool),
-    /// The transaction was committed by a single [`TxnOp::Commit`] (the fast path), so write and unlock these secondary
-    /// keys. That may be batched with other transactions.
+    /// The transaction was committed by a single [`TxnOp::Commit`] (the fast path). These keys, which it had locked
+    /// beforehand, still have to be written and unlocked. That work may be batched with that of other transactions.
     SettleBatched(KeysToUnlock),
-    /// The transaction has committed, its primary lock still exists, and the client is waiting for these writes. The
-    /// sender is dropped when they have finished.
+    /// The transaction has committed, and its primary lock still exists. Apply these writes while the client waits, and
+    /// then notify it by dropping the sender.
     SettleAndNotify(KeysToUnlock, oneshot::Sender<()>),
 }
 

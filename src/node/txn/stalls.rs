@@ -1,6 +1,6 @@
-//! Prevents an unavailable shard from blocking keys in healthy shards. An attempt that holds locks and stalls releases
-//! them, and waits without locks until it can proceed. The node's later attempts on that shard also wait before they
-//! take any lock.
+//! Prevents an unavailable shard from blocking keys in healthy shards. If a transaction attempt stalls on one shard
+//! while it holds locks in others, it releases those locks, and waits without them until it can proceed. Later attempts
+//! of this node that involve the unavailable shard also wait for it before they take any lock.
 
 use std::{collections::BTreeMap, sync::Mutex, time::Duration};
 
@@ -101,8 +101,8 @@ impl StallDetector {
         Ok(())
     }
 
-    /// Waits until the shard of `key` is available and the key's current writer has finished. Uses a read, which does
-    /// not wait for writers that lock the key later.
+    /// Waits until the shard of `key` is available, and the transaction that currently locks the key has finished. It
+    /// waits by reading the key, because a read is not held up by transactions that lock the key later.
     pub async fn wait_for_key(&self, key: &Bytes, deadline: Instant) -> Result<(), Error> {
         let read = Op::Read(Read { key: key.clone(), requested_fields: ReadDetail::Value });
         self.router.send_until(read, deadline).await.map(drop)

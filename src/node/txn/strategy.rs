@@ -37,7 +37,8 @@ pub(super) enum CommitStrategy {
 /// ([`CommitStrategy::FastPath`]).
 #[derive(Clone, Copy)]
 pub(crate) enum CommitSizeLimit {
-    /// The lowest size limit. It is low because the whole transaction is sent again after each conflict.
+    /// The lowest size limit for committing a multi-shard transaction in one command. It is low because the whole
+    /// transaction is sent again after each conflict.
     Small,
     /// A limit above [`Self::Small`], for a program that is [attempted only once](super::once) and so is never sent
     /// again.
@@ -83,8 +84,8 @@ impl CommitStrategy {
         if inputs.is_one_shard {
             return CommitStrategy::OneShard;
         }
-        // A transaction with a write id (an idempotency key) uses two-phase commit. The id promises that retries are
-        // safe, and only in that protocol can every request be retried.
+        // A transaction with an idempotency key (a write id) always uses two-phase commit. The key promises the client
+        // that retries are safe, and two-phase commit is the only protocol in which every request can be retried.
         if inputs.has_write_id
             || program.may_copy_or_append()
             || !fits_fast_path(program, uses, 0, inputs.commit_bytes_max)

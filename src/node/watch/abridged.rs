@@ -4,7 +4,7 @@
 //! boundary with a fingerprint. If that is still too long, it groups adjacent spans and keeps one digest of their
 //! revisions. Such a group can resume only if its shards are still at those revisions.
 //!
-//! Invariant: expanding a token restores each key's exact position, or sets it to [`LOST_REVISION`], for which the
+//! Invariant: expanding a token restores each key's exact position, or sets it to [`UNKNOWN_POSITION_REVISION`], for which the
 //! watcher receives `read-again` (test `hundreds_of_shards_resume_exactly_unless_they_were_merged`).
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,15 +19,15 @@ use super::revisions::{UNKNOWN_POSITION_REVISION, UNWATCHED_REVISION};
 /// Maximum length of a watch event's `id` field, which clients send back in a URL or a header to resume. nginx and
 /// Apache accept 8 KB per line, which must also hold the path and other parameters.
 pub(super) const EVENT_ID_BYTES_MAX: usize = 7 << 10;
-/// Maximum total size of the boundary keys that are stored verbatim in [`AbridgedToken::keys`].
+/// Maximum total size of the boundary keys that are stored verbatim in [`CompressedResumeToken::keys`].
 const BOUNDARY_KEYS_BYTES_MAX: usize = 2 << 10;
 /// The format byte that begins an abridged (compressed) resume token of a watch.
 const TOKEN_FORMAT_VERSION: u8 = 2;
 /// Sentinel revision in a compressed resume token, for keys that the watch has not reached yet while listing the
 /// existing keys.
 const NOT_YET_LISTED_REVISION: u64 = UNKNOWN_POSITION_REVISION - 1;
-/// Sentinel revision in a compressed resume token, for a group of key ranges whose revisions are not stored
-/// individually but hashed into the next entry of `digests`.
+/// A placeholder revision in a compressed resume token. It stands for a group of key ranges whose individual revisions
+/// are left out to save space. The token stores only a hash of them, as the next entry of its `digests` list.
 const HASHED_GROUP_SENTINEL_REVISION: u64 = UNKNOWN_POSITION_REVISION - 2;
 
 /// The revision that a watcher has reached for each key range, or `None` for keys that still have to be listed.
@@ -49,7 +49,7 @@ pub struct CompressedResumeToken {
     /// Length of the prefix that the range's end key shares with `start`. `end_suffix` holds the remainder.
     end_shared_prefix_len: usize,
     end_suffix: Vec<u8>,
-    /// Digest of the ranges that the user was not allowed to read.
+    /// A hash of the key ranges that the watch skips because its user was not allowed to read them.
     unwatched_digest: u64,
     /// Short hashes of the keys that separate the token's groups of key ranges.
     boundaries: Vec<BoundaryKeyHash>,
@@ -57,9 +57,10 @@ pub struct CompressedResumeToken {
     /// stored in full. All other boundaries are stored only as hashes, and are recovered by comparing those with the
     /// hashes of the shards' start keys.
     keys: Vec<Vec<u8>>,
-    /// The revision of each group of key ranges, as a delta from the previous group.
+    /// The revision that the watch has reached in each group of key ranges, stored as the difference from the previous
+    /// group's revision.
     revisions: Vec<i64>,
-    /// For each group that combines several key ranges, a hash of those ranges and their revisions.
+    /// For each group that combines several key ranges of the resume token, a hash of those ranges and their revisions.
     digests: Vec<[u8; 8]>,
 }
 
@@ -123,7 +124,7 @@ impl CompressedResumeToken {
         abridged
     }
 
-    /// Decodes a full or a compressed resume token. A compressed one has no per-range revisions until [`Self::expand`]
+    /// Decodes a full or a compressed resume token. A compressed one has no per-range revisions until [`Self::reconstruct_range_revisions`]
     /// reconstructs them.
     pub fn decode(text: &str) -> Result<(Token, Option<Box<CompressedResumeToken>>), BadToken> {
         match Token::decode(text) {

@@ -88,7 +88,8 @@ impl WatcherPermit {
             _node_watcher_slot: watcher,
             resume_token_memory: Reservation::default(),
         };
-        // The per-client limit defaults to `connections_max`, which means that no per-client limit applies.
+        // Enforce the per-client limit only if it is below `connections_max`. It defaults to that value, which stands
+        // for "no per-client limit".
         if others >= per_client_max && per_client_max < connections_max {
             let reason = format!("this address has {per_client_max} watchers (limits.connections-per-client-max)");
             return Err(Error::new(Cause::Overloaded, format!("overloaded: {reason}")));

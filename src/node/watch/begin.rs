@@ -54,7 +54,7 @@ impl Watches {
         permit.reserve_spans(&whole, token.spans.boundaries().max(feed_positions.len()))?;
         buggify!(Watches, "watch-start-late");
         // A resume token records the node incarnation that issued it. If no node knows that incarnation, the cluster
-        // was restored from earlier copies, and the token's revisions are invalid. Check that before `set_issuer`
+        // was restored from earlier copies, and the token's revisions are invalid. Check that before `set_token_issuer`
         // below: once the first event names this node as the issuer, a client that resumes from it would be trusted
         // without a check.
         if let Some(issuer) = issuer
@@ -74,9 +74,9 @@ impl Watches {
         cursor.send_with_full_token(&Event::Position, true);
         if is_resumed {
             if cursor.token.has_initial_list {
-                // Tell the client to read again the ranges whose changes are lost. A watch that began by listing its
-                // keys lists these ranges anew, so it needs no per-shard revision for them, and a single `read-again`
-                // event can cover many shards.
+                // Send a `read-again` event for the ranges whose position in the resume token is lost. This watch began
+                // by listing its keys, and will list these ranges again. It therefore needs no revision to resume from
+                // for each shard, and a single event can cover many shards.
                 cursor.send_read_again_event(&whole, 0, |position| position == UNKNOWN_POSITION_REVISION);
             }
             // Tell the watcher to read a range again if its position there is ahead of the shard's current revision.
@@ -92,8 +92,8 @@ impl Watches {
         Ok(Watcher::new(self.clone(), subscriber, subscription, cursor, permit, token_format))
     }
 
-    /// Marks the cursor's resume tokens as issued by this incarnation of the node, and enables their compression if
-    /// `token_format` requires it. Returns whether the token changed.
+    /// Records in the watcher's resume token that the current run of this node issued it. Also enables the compression
+    /// of long tokens if `token_format` requires it. Returns whether the token changed.
     pub(super) fn set_token_issuer(&self, cursor: &mut WatchCursor, token_format: TokenFormat) -> bool {
         let cluster = self.cluster_id_with_issuer_hash();
         if token_format == TokenFormat::LengthLimited && cursor.is_shard_boundary.is_none() {

@@ -38,9 +38,9 @@ pub(super) struct WatchCursor {
     catch_up_targets: Vec<RevisionSpan>,
     /// Ranges in which the token has changed since the last event. `None` if the next event must carry the full token.
     ranges_advanced_since_event: Option<Vec<KeyRange>>,
-    /// Tells whether a key is a shard boundary, which allows a long resume token to be compressed. Set for clients that
-    /// may see only an event's `id` field, since they may have to send that id back in a URL or a header, where space
-    /// is limited.
+    /// A callback that tells whether a key is a shard boundary, which allows a long resume token to be compressed. It
+    /// is set only for clients that may see nothing but an event's `id` field. Such a client may have to send that id
+    /// back in a URL or a header, where space is limited.
     pub is_shard_boundary: Option<Box<ShardBoundaryFn>>,
     /// Whether the resume token was, at the previous event, short enough to be sent in full with every event instead of
     /// as deltas.
@@ -94,7 +94,8 @@ impl EventBuffer {
     }
 }
 
-/// Owns an event on behalf of a `Bytes`, so that its memory stays accounted for until its text is written.
+/// Wraps an event so that a `Bytes` can own it. The event's memory then stays charged until its encoded text has been
+/// written to the client.
 struct EventBytesOwner(Arc<EncodedEvent>);
 
 impl AsRef<[u8]> for EventBytesOwner {
@@ -127,8 +128,9 @@ impl WatchCursor {
         }
     }
 
-    /// Returns whether the watcher must still fetch changes from the stores that precede the first change in its queue.
-    /// Forgets the ranges in which it has caught up.
+    /// Returns whether the watcher still has to catch up: its queue starts at a later revision than it has reached, so
+    /// it must fetch the changes in between from the stores. Also stops tracking the key ranges in which it has caught
+    /// up.
     pub fn needs_catch_up(&mut self) -> bool {
         let spans = &self.token.spans;
         let is_reached = |RevisionSpan { range, revision }: &mut RevisionSpan| {
@@ -143,8 +145,9 @@ impl WatchCursor {
         !self.catch_up_targets.is_empty()
     }
 
-    /// Returns the watcher's positions in all ranges where it is behind the start of its queue, and so must fetch
-    /// changes from the stores.
+    /// Returns the key ranges in which the watcher must catch up, each with the revision that it has reached there. In
+    /// these ranges its queue of live changes begins at a later revision, so it must fetch the changes in between from
+    /// the stores.
     pub fn catch_up_spans(&self) -> impl Iterator<Item = RevisionSpan> {
         self.catch_up_targets.iter().rev().flat_map(|target| {
             self.token.spans.within(&target.range.start, &target.range.end).filter_map(|(start, end, position)| {
@@ -257,9 +260,9 @@ impl WatchCursor {
         }
         self.advance(range, *from);
         self.send_read_again_event(range, *to, |position| position == *from && position < *to);
-        // Some keys may be at a revision strictly between `from` and `to`, the bounds of the revisions that the change
-        // feed skipped. For those keys, try to fetch the missed changes instead of sending `read-again`, because a
-        // replica may still have them.
+        // The change feed has skipped the revisions between `from` and `to`. For some keys, this watcher may have
+        // reached a revision strictly between the two. For those keys, try to fetch the missed changes, which a replica
+        // may still have, instead of sending a `read-again` event that makes the client read the keys anew.
         self.catch_up_targets.push(RevisionSpan { range: range.clone(), revision: *to });
     }
 
@@ -305,9 +308,9 @@ impl WatchCursor {
         }
     }
 
-    /// Sends `event` with the full resume token in its `id` field, for clients that read only that field. If the token
-    /// is long and has not changed, it is omitted unless `has_moved` is set. The last event of a stream must set
-    /// `has_moved`.
+    /// Sends `event` with the full resume token in its `id` field, for clients that read only that field. A long token
+    /// is omitted if it has not changed since the last event, unless `has_moved` forces it to be sent. The caller must
+    /// set `has_moved` for the last event of a stream.
     pub fn send_with_full_token(&mut self, event: &Event, has_moved: bool) {
         self.ranges_advanced_since_event.take_if(|changed| has_moved || !changed.is_empty());
         self.send_event(event);
@@ -323,9 +326,10 @@ impl WatchCursor {
     fn end_event(&mut self) {
         let is_short = self.token.fits_in_event_id();
         let was_short = mem::replace(&mut self.last_token_was_short, is_short);
-        // A long resume token is sent as deltas instead of a full `id`. If it becomes long while the watch is still
-        // listing its keys, send one last full `id` first. Later rows will not update that `id`, so `write_event_id` marks the
-        // keys that are not listed yet as lost in it.
+        // Decide whether this event carries the full resume token in its `id` field, or only a delta. A short token is
+        // always sent in full. If the token becomes long while the watch is still listing its existing keys, send it in
+        // full one last time. The events that list the remaining keys will not update that `id`, so `write_event_id`
+        // marks those keys as lost in it.
         let needs_id = is_short || was_short && self.token.is_listing && self.is_shard_boundary.is_some();
         match self.ranges_advanced_since_event.replace(Vec::new()).filter(|_| !needs_id) {
             None => self.write_event_id(is_short),
@@ -348,10 +352,11 @@ impl WatchCursor {
         };
         let mut token = self.token.clone();
         if is_long_list {
-            // The events that list the remaining keys carry no `id`, so a client that has already received some of them
-            // may resume from the `id` written here. Mark the ranges that are not listed yet as lost in that `id`, so
-            // that a resuming client discards the rows that it has for them. Merely listing them again would not reveal
-            // which keys were deleted in the meantime.
+            // The watch is still listing its existing keys, and the events for the remaining keys will carry no `id`. A
+            // client may therefore resume from the `id` written here although it has already received some of those
+            // keys. Mark the ranges that are not listed yet as lost in this `id`, so that such a client discards the
+            // rows that it has for them. Merely listing them again would not tell it which keys were deleted in the
+            // meantime.
             for unlisted in self.watched_ranges_where(&KeyRange::all(), |position| position.is_none()) {
                 token.spans.set(&unlisted.start, &unlisted.end, Some(UNKNOWN_POSITION_REVISION));
             }

@@ -1,8 +1,9 @@
-//! The state of a node's feed: its watchers, its position in each watched range, and the task that is fetching each
-//! range.
+//! The state of a node's change feed, which polls the stores on behalf of all watchers of the node. It consists of the
+//! watchers, the revision that the feed has reached in each watched range (its position), and the task that is fetching
+//! each range.
 //!
-//! Invariant: every key that has a position is either due for a poll or assigned to one task in flight
-//! (asserted in `watch/feeds.rs`).
+//! Invariant: every key that has a position is either due for a poll or assigned to one task in flight (asserted in
+//! `watch/feeds.rs`).
 
 use std::{cmp::Reverse, sync::Arc};
 
@@ -25,7 +26,8 @@ const WATCHED_RANGES_PER_SHARD_MAX: Threshold<usize> = threshold!("shard-spans",
 pub(super) enum AssignedTask {
     #[default]
     None,
-    /// The poll with this id. A later poll of the same shard takes over its keys.
+    /// The poll request with this id is fetching the range's changes from a store. A later poll of the same shard takes
+    /// the range over.
     Poll(u64),
     /// A search for the shard's leader, or for a replica that still has changes that the leader has compacted.
     ReplicaSearch,
@@ -93,8 +95,9 @@ impl FeedState {
         self.queued_revisions.within(&shard.start, &shard.end).nth(2 * WATCHED_RANGES_PER_SHARD_MAX.get() - 1).is_some()
     }
 
-    /// Returns the key ranges and revisions for the next poll of `shard`, and stops following keys that no longer have
-    /// a watcher. Polling all ranges together lets their revisions converge, so that adjacent ranges merge.
+    /// Returns the watched key ranges in `shard` for its next poll, each with the revision that the change feed has
+    /// reached in it. Also stops following keys that no longer have a watcher. Polling all ranges together brings them
+    /// to the same revision, so that adjacent ranges can be merged into one.
     pub fn spans_to_poll(&mut self, shard: &KeyRange) -> Vec<RevisionSpan> {
         let wanted =
             self.watchers.overlapping(shard).take(WATCHED_RANGES_PER_SHARD_MAX.get()).map(|topic| topic.range.clone());
@@ -167,8 +170,9 @@ impl FeedState {
         }
     }
 
-    /// Skips changes that are lost. The keys in `current` that are still at revision `from` move to its revision, and
-    /// their watchers are told about the gap.
+    /// Skips the changes after revision `from`, which no store has any longer. For the keys in `current.range` whose
+    /// position is still `from`, advances the position to `current.revision`, and tells their watchers that they have
+    /// missed changes.
     pub fn skip_lost_changes(&mut self, from: u64, current: &RevisionSpan) {
         self.begin_response_dispatch();
         for range in matching_ranges(&self.queued_revisions, &current.range, |position| position == Some(from)) {

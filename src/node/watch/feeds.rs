@@ -34,17 +34,20 @@ use crate::{error::Error, router::Router};
 /// How long a store holds a watch's long poll open if there are no changes. An unresponsive store is detected after
 /// about twice this time.
 const LONG_POLL_WAIT: Duration = Duration::from_secs(1);
-/// Once this many polls for changes are in flight that carry fewer key ranges than a poll could, idle ranges are
-/// collected for one [`POLL_BATCH_INTERVAL`] and polled together.
+/// The limit on in-flight polls for changes that carry fewer key ranges than one poll can hold. Once it is reached, the
+/// key ranges that need a new poll are collected for one [`POLL_BATCH_INTERVAL`], and then polled together.
 const UNDERFILLED_POLLS_MAX: Threshold<usize> = threshold!("short-polls", 64);
-/// How long idle ranges are collected into one batch of polls when many polls are in flight.
+/// While many polls for changes are in flight, the watched key ranges that need a new poll are collected for this long,
+/// and then polled together.
 const POLL_BATCH_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum number of concurrent searches for a shard's leader, or for a replica that still has older changes. A failed
 /// store may have led thousands of shards.
 const CONCURRENT_REPLICA_SEARCHES_MAX: Threshold<usize> = threshold!("leader-searches", 64);
-/// Minimum duration of a leader search when no leader is known. It paces the retries.
+/// The minimum time that the change feed spends on one attempt to find a shard's leader when none is known. It acts as
+/// the backoff between attempts.
 const NO_LEADER_BACKOFF: Duration = Duration::from_millis(10);
-/// Minimum duration of a leader search after a store has failed to respond.
+/// The minimum time that the search for a shard's leader takes if the last store that was polled did not respond. This
+/// paces the retries.
 const NO_RESPONSE_BACKOFF: Duration = Duration::from_millis(100);
 
 /// A node's change feed: polls the stores on behalf of all its watchers.
@@ -182,8 +185,8 @@ impl ChangeFeed {
     }
 }
 
-/// The result of a finished task of the change feed: a poll for changes, or a search for a leader or for compacted
-/// changes.
+/// The result of a finished task of the change feed. A task either polls a store for changes, or searches for a
+/// replica: a shard's leader, or a replica that still has changes which another one has already discarded.
 enum FeedTaskResult {
     Poll { id: u64, store: StoreId, spans: Vec<RevisionSpan>, response: Option<Vec<SpanUpdate>> },
     ReplicaSearch(KeyRange),
@@ -196,7 +199,7 @@ struct FeedWorker {
     in_flight: FuturesUnordered<BoxFuture<'static, FeedTaskResult>>,
     /// Number of polls in flight that carry fewer than [`POLL_SPANS_MAX`] spans.
     underfilled_polls_in_flight: usize,
-    /// When the ranges in `FeedState::ranges_to_poll` were last polled.
+    /// When the last batch of polls was sent for the watched key ranges queued in `FeedState::ranges_to_poll`.
     last_batch_at: Instant,
 }
 
@@ -246,8 +249,8 @@ impl FeedWorker {
         }
     }
 
-    /// Sends polls for the `busy` ranges, whose last poll returned changes. Also polls the idle ranges in
-    /// `ranges_to_poll`, unless they are being held back for batching.
+    /// Polls the stores for changes in the `busy` key ranges, whose last poll returned changes. Also polls the idle
+    /// ranges in `state.ranges_to_poll`, unless they are being delayed so that more of them can share one request.
     fn send_polls(&mut self, state: &mut FeedState, mut busy: Vec<KeyRange>) {
         let router = self.change_feed.router.clone();
         let now = router.env().now();

@@ -96,8 +96,8 @@ impl IssuerRegistry {
 }
 
 impl Watches {
-    /// Returns the `cluster` field for tokens that this node issues: its current incarnation's hash combined with the
-    /// cluster id.
+    /// Returns the value of the `cluster` field in the resume tokens that this node issues. It combines the cluster id
+    /// with a hash that identifies the node's current run (incarnation).
     pub(super) fn cluster_id_with_issuer_hash(&self) -> u64 {
         let issuer = *lock(&self.resume_token_issuers.0).own_incarnations.last().expect("the data directory lists the current incarnation");
         issuer.0 | (self.router.cluster().0 & CLUSTER_ID_MASK)

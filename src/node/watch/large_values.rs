@@ -1,5 +1,5 @@
-//! Shares the encoded events of large values between watchers. Each watcher fetches its own list and its own missed
-//! changes, but a node holds the text of each version of a key only once.
+//! Shares the encoded events of large values between watchers. Each watcher fetches its initial list of keys and the
+//! changes that it has missed by itself, but the node keeps only one encoded event in memory for each version of a key.
 
 use std::{
     collections::BTreeMap,
@@ -27,10 +27,12 @@ pub(crate) struct LargeValueCache {
     total_bytes: Arc<AtomicUsize>,
 }
 
-/// The encoded `put` event of a large value, up to the fields that differ between watchers.
+/// The encoded `put` event for a large value, which all watchers share. It ends before the fields that differ between
+/// watchers.
 pub(crate) struct LargeValue {
     encoded_event: OnceLock<Box<[u8]>>,
-    /// The memory that a watcher reserved for the text. It is released when the last watcher drops the value.
+    /// The memory that a watcher has reserved for `encoded_event`. It is released when the last watcher drops this
+    /// value.
     pub memory_reservation: OnceLock<Arc<dyn Send + Sync>>,
     cache_total_bytes: Arc<AtomicUsize>,
 }
@@ -100,7 +102,7 @@ fn write_put_event(mut out: impl Write, key: &Bytes, version: u64, value: &[u8])
     Ok(serde_json::to_writer(out, text)?)
 }
 
-/// Returns the number of bytes that [`write_text`] writes, without encoding the value. It has to be cheap, because
+/// Returns the number of bytes that [`write_put_event`] writes, without encoding the value. It has to be cheap, because
 /// every watcher that waits for memory calls it repeatedly.
 fn encoded_len(key: &Bytes, version: u64, value: &[u8]) -> usize {
     let mut without_value = Vec::new();

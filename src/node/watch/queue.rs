@@ -34,7 +34,7 @@ const NODE_QUEUE_BYTES_MIN: usize = 1 << 20;
 
 /// Accounts for the memory of all queued events on this node. An event is charged once, however many queues hold it.
 pub(crate) struct QueuedEventMemory {
-    /// Bytes in use, excluding those in `large_values`.
+    /// The memory in bytes that queued watch events use, excluding the large values that `large_values` accounts for.
     used_bytes: AtomicUsize,
     pub large_values: LargeValueCache,
     /// Limit for all queued events. Above it, the watchers with the longest queues are evicted.
@@ -85,7 +85,8 @@ pub(crate) struct EncodedEvent {
 }
 
 impl EncodedEvent {
-    /// Encodes a change. `next` is the change that follows it in the store's response.
+    /// Encodes a change of a key as a watch event. `next` is the following change in the same response from the store,
+    /// if any.
     pub fn from_change(
         change: &ChangeEvent,
         next: Option<&ChangeEvent>,
@@ -167,9 +168,10 @@ pub(super) fn affected_keys(change: &ChangeEvent) -> KeyRange {
 /// A span of revisions that the feed skipped, because no replica has their changes any more.
 pub(crate) struct MissedRevisions {
     pub range: KeyRange,
-    /// The last revision that was delivered before this gap in the watch's changes.
+    /// The last revision that was delivered to the watch before the revisions whose changes are missing.
     pub last_delivered_revision: u64,
-    /// Changes after this revision follow the gap. Lower than `from` if a recovery rolled back writes.
+    /// The revision at which the gap ends: delivery resumes with the changes after it. It is lower than `last_delivered_revision`
+    /// if a recovery from quorum loss has rolled back writes.
     pub to_revision: u64,
 }
 
@@ -208,7 +210,8 @@ pub(crate) struct WatcherQueue {
 struct WatcherQueueState {
     entries: VecDeque<QueueEntry>,
     bytes: usize,
-    /// Sequence number of the store response that produced the last entry.
+    /// The sequence number of the poll response, from a store to this node's change feed, that produced the newest
+    /// entry in the queue.
     response_seq: u64,
     /// The error code and message with which the queue was closed. A closed queue accepts no more entries.
     close_reason: Option<(Code, Arc<str>)>,

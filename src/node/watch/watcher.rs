@@ -39,7 +39,7 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(4);
 const WRITE_BATCH_BYTES: Threshold<usize> = threshold!("watch-output-bytes", 16 << 10);
 /// Maximum number of rows in one page of a watch's initial list.
 const INITIAL_LIST_PAGE_ROWS: Threshold<u32> = threshold!("list-page-rows", 1000);
-/// A page fetch that takes longer than this releases its permit from [`WatchPools::fetches`], so that an unavailable
+/// A page fetch that takes longer than this releases its permit from [`WatchResourcePools::page_request_permits`], so that an unavailable
 /// shard does not block watchers of other shards.
 const PAGE_FETCH_PERMIT_HOLD_MAX: Duration = Duration::from_millis(500);
 /// Delay before a watcher retries a catch-up poll that returned nothing.
@@ -57,8 +57,8 @@ pub struct Watcher {
     fetched_entries: VecDeque<QueueEntry>,
     /// The permit that accounts for the memory of the page of entries in `fetched`.
     fetched_page_permit: Option<Reservation>,
-    /// Bytes for large values that could not be reserved for the last page, or zero. That page was dropped, and is
-    /// fetched again once this much memory is available.
+    /// The number of bytes that the large values in the last fetched page needed, if that much memory could not be
+    /// reserved, and zero otherwise. Such a page is dropped, and fetched again once this much memory is available.
     bytes_to_reserve: usize,
     /// Number of queued changes to send before the next page of existing keys is listed, so that neither the changes
     /// nor the listing starve the other.
@@ -72,8 +72,8 @@ pub struct Watcher {
     overlaps_etcd_range: bool,
 }
 
-/// Returns whether `entry` would reveal a key in the etcd layer's range. List pages are checked when they are fetched
-/// instead.
+/// Returns whether `entry` would reveal a key in the range reserved for the etcd layer. Returns false for the entries
+/// of a watch's initial key listing, which are checked when they are fetched.
 fn reveals_reserved_key(entry: &QueueEntry) -> bool {
     match entry {
         QueueEntry::Change(event) => is_reserved_key(&event.keys.start),
@@ -174,7 +174,7 @@ impl Watcher {
         }
     }
 
-    /// Waits until the cursor's output holds at least one event.
+    /// Waits until the watcher's output buffer holds at least one encoded event that can be sent to the client.
     async fn fill_output(&mut self) -> Result<(), WatchCloseReason> {
         loop {
             self.check_permissions()?;
@@ -269,7 +269,8 @@ impl Watcher {
         self.subscription.queue.pop()
     }
 
-    /// Sends a `position` event, and updates the memory reservation for the token's spans.
+    /// Sends a `position` event, which tells the client its current resume token. The token's size depends on how many
+    /// key ranges it tracks, so this also adjusts the memory reserved for it.
     fn send_position(&mut self, now: Instant) -> Result<(), Error> {
         self.next_position_at = now + KEEP_ALIVE_INTERVAL;
         self.token_changed |= self.watches.set_token_issuer(&mut self.cursor, self.token_format);
@@ -293,7 +294,7 @@ impl Watcher {
     }
 
     /// Runs `request` under a fetch permit, which covers the response's memory until the caller has accounted for it.
-    /// Returns the response and the permit, or no permit if the request outlasted [`FETCH_PERMIT_TIMEOUT`].
+    /// Returns the response and the permit, or no permit if the request outlasted [`PAGE_FETCH_PERMIT_HOLD_MAX`].
     fn fetch_with_permit<F: Future>(
         &self,
         request: F,
@@ -350,8 +351,9 @@ impl Watcher {
             let has_reached =
                 starts_or_ends_in_reserved_range(&span.range) || rows.last().is_some_and(|(key, _)| is_reserved_key(key));
             if self.overlaps_etcd_range && has_reached && self.unwatch_etcd_range_if_reserved().await? {
-                // The page may contain rows of the etcd layer's reserved range, so discard it. That range is no longer
-                // watched, so the next page will end before it.
+                // The page may contain rows from the key range that is reserved for the etcd layer, so discard it. The
+                // call above has removed that range from the watch, so the page will end before that range when it is
+                // fetched again.
                 return Ok(());
             }
             let memory = &self.watches.change_feed.event_memory.clone();

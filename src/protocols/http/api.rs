@@ -36,7 +36,8 @@ enum Route {
     KeyInPath,
     /// A path with one endpoint per method. The method is checked first, and the handler's arguments check the role.
     MethodFirst(&'static [Endpoint<Gateway>]),
-    /// Like `Plain`, but the role is checked before the method, so an unauthorized caller gets 401 or 403, not 405.
+    /// A path with one endpoint per HTTP method, like `MethodFirst`. The caller's role is checked before the method, so an
+    /// unauthorized caller gets 401 or 403 rather than 405.
     RoleFirst(&'static [Endpoint<Gateway>]),
 }
 

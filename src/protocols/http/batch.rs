@@ -155,7 +155,7 @@ struct BatchResponseWriter {
     /// The memory reserved for the values and route hints in the current chunk.
     reservation: Reservation,
     /// How many more bytes this response may use without charging them to the node's memory budget. Starts at
-    /// [`UNCHARGED_BYTES`].
+    /// [`UNCHARGED_RESPONSE_BYTES_MAX`].
     uncharged_bytes_left: usize,
     wants_hints: bool,
 }
@@ -224,7 +224,7 @@ impl BatchResponseWriter {
         self.json.write_fmt(json).expect("writing to a Vec cannot fail");
     }
 
-    /// Accounts for `bytes` more bytes of the response. The first [`UNCHARGED_BYTES`] of a response need no
+    /// Accounts for `bytes` more bytes of the response. The first [`UNCHARGED_RESPONSE_BYTES_MAX`] of a response need no
     /// reservation. Bytes that do not fit into what is left of that allowance are reserved from the memory pool for
     /// responses.
     fn reserve(&mut self, gateway: &Gateway, bytes: usize) -> Result<(), PoolExhausted> {

@@ -54,7 +54,8 @@ pub(super) struct JsonBuilder<'a> {
     parts: VecDeque<(Option<StringEncoding>, Bytes)>,
     /// Total length of `parts` after escaping, in bytes.
     length: usize,
-    /// Finished JSON that follows `parts`, and is not yet charged to the pool.
+    /// The end of the response so far, which follows `parts`. It is already valid JSON, and no memory has been reserved
+    /// for it yet.
     trailing_json: Vec<u8>,
     /// Estimated length of the whole response in bytes, or zero if unknown.
     expected_len: usize,

@@ -41,7 +41,8 @@ async fn write(
     require_any_write_access(gateway.caller())?;
     let write = WriteOptions::new(&head.headers, ttl)?;
     let mut body = read_body(gateway, body).await?;
-    // Free the body's bytes but keep its reservation, which from here on covers the parsed value.
+    // Free the request body after parsing, but keep its memory reservation, which from here on accounts for the parsed
+    // value.
     let (name, edit) = parse(&std::mem::take(&mut body.bytes), &gateway.limits)?;
     let key = Bytes::from(name.clone());
     if !write.has_no_options() {

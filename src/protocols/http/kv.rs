@@ -164,7 +164,8 @@ fn value_or_range_response(name: &str, headers: &HeaderMap, tag: &str, value: By
         }
         Some(range) => {
             let byte_range = format!("{}-{}", range.start, range.end - 1);
-            // Copy the range. A slice would keep the whole value in memory, while only the slice's length is charged.
+            // Copy the requested bytes. A `Bytes` slice would keep the whole value in memory, while only the slice's
+            // length would count against the memory budget for responses.
             (byte_range, (StatusCode::PARTIAL_CONTENT, Bytes::copy_from_slice(&value[range])).into_response())
         }
     };

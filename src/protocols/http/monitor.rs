@@ -59,7 +59,8 @@ impl DynHandler for MonitorHandler {
     }
 }
 
-/// Only on the monitoring port can a handler take a gateway without authorization.
+/// Lets a handler on the monitoring port take a `Gateway` argument without an authorization check. No other port allows
+/// that.
 impl HandlerArgument<MonitorHandler> for Gateway {
     fn extract(_: &Parts, _: &mut Body, handler: &MonitorHandler) -> Result<Self, ApiError> {
         Ok(handler.0.clone())

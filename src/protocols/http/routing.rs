@@ -27,7 +27,7 @@ const PATHS_WITH_PARAMETERS: [&str; 8] =
 const PLACEHOLDER_BODY_BYTES_MAX: u64 = 4;
 
 /// Builds the [`Endpoint`]s of a path from a list such as `GET show(Viewer), POST change(Admin, Body)`. Each entry has a
-/// method, an async handler, and the types of the handler's [`Argument`]s. It also declares a coverage probe for the
+/// method, an async handler, and the types of the handler's [`HandlerArgument`]s. It also declares a coverage probe for the
 /// simulator, whose name starts with `$title`. GET handlers serve HEAD too.
 macro_rules! endpoints {
     ($title:literal, $path:literal, $($method:ident $($handler:ident)::+ ($($argument:ty),*)),+) => {
@@ -72,7 +72,7 @@ pub(super) trait HandlerArgument<S>: Sized {
     fn extract(head: &Parts, body: &mut Body, state: &S) -> Result<Self, ApiError>;
 }
 
-/// Implements [`Argument`] for parts of a request, which are available on every port.
+/// Implements [`HandlerArgument`] for parts of a request, which are available on every port.
 macro_rules! request_arguments {
     ($($kind:ty: |$head:pat_param, $body:pat_param| $value:expr;)+) => {
         $(impl<S> Argument<S> for $kind {
@@ -96,7 +96,7 @@ impl HandlerArgument<Gateway> for Authorized {
     }
 }
 
-/// Implements [`Argument`] for gateways whose constructor also checks the caller's permissions.
+/// Implements [`HandlerArgument`] for gateways whose constructor also checks the caller's permissions.
 macro_rules! privileged_arguments {
     ($($kind:ident),+) => {
         $(impl Argument<Gateway> for $kind {

@@ -31,8 +31,9 @@ pub(super) async fn txn(gateway: &Gateway, head: &Parts, body: Body) -> Result<R
     let program = program(&std::mem::take(&mut body.bytes), &gateway.limits)?;
     let Program { conditions, then, otherwise } = &program;
     let entries = conditions.len() + then.len() + otherwise.len();
-    // Charge memory for the transaction's conditions and steps, but no more than the pool's size minus the body, which
-    // is already charged. Any transaction can then run when the pool is otherwise unused.
+    // Reserve memory for the transaction's conditions and steps. The request body already has a reservation in the same
+    // pool, so cap this one at the rest of the pool's capacity. Otherwise a large transaction could not run even when
+    // the pool is unused.
     let charged_bytes = uncharged_capacity.min(entries * ENTRY_OVERHEAD_BYTES);
     let _entries = gateway.budget.request_body_bytes.try_reserve(charged_bytes).map_err(|full| ApiError::for_key("", full))?;
     let _in_flight = gateway.admit("txn").map_err(|full| ApiError::for_key("", full))?;

@@ -41,7 +41,8 @@ impl WriteOptions {
         let name = idempotency_key(headers)?;
         let conditions = Conditions::for_write(headers)?;
         let session = ClientSession::from_headers(headers)?;
-        // A session stores one result per write, but a condition with several ETags may need several attempts.
+        // A client session stores only one result for each write. Reject conditions that may take several write
+        // attempts to evaluate, such as a list of several ETags.
         if session.is_some() && !conditions.fit_one_conditional_write() {
             let reason = "client-session: a session supports only if-match with one ETag or *, and if-none-match: *";
             return Err(ApiError::bad_request("", reason));

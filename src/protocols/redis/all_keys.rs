@@ -80,7 +80,7 @@ pub(super) struct KeyspaceStats {
     pub mean_ttl_millis: u64,
 }
 
-/// Counts the keys and samples their TTLs. Returns `None` if the keys fill more than [`STATS_PAGES_MAX`] pages. The
+/// Counts the keys and samples their TTLs. Returns `None` if the keys fill more than [`INFO_SCAN_PAGES_MAX`] pages. The
 /// work is bounded because monitoring tools request it every few seconds.
 pub(super) async fn keyspace_stats(gateway: &Gateway) -> Result<Option<KeyspaceStats>, Error> {
     let mut count = 0;

@@ -38,8 +38,9 @@ const OVERLOAD_RETRY_DELAY: Duration = Duration::from_millis(5);
 /// The execution context shared by the commands that arrived together on a connection.
 pub(super) struct CommandBatch {
     pub gateway: Gateway,
-    /// The number of lanes (independent command sequences of the pipeline) that are running concurrently. The lanes
-    /// share the [`BYTES_WITHOUT_RESERVATION_MAX`] that a connection may hold without reserving memory.
+    /// The number of independent command sequences into which the pipeline was divided, and that are running
+    /// concurrently. Together they may hold only [`UNCHARGED_BUFFER_BYTES_MAX`] bytes without reserving memory,
+    /// since that limit applies to the whole connection.
     pub running_pipeline_lanes: usize,
     /// The connection's adaptive pipeline limits, which are carried over to its next batch.
     pub pipeline_limits: PipelineLimits,
@@ -248,7 +249,7 @@ impl CommandBatch {
     }
 
     /// Returns whether a reply of `bytes` bytes needs a memory reservation, because it exceeds its share of the
-    /// [`BYTES_WITHOUT_RESERVATION_MAX`] that a connection may hold without one.
+    /// [`UNCHARGED_BUFFER_BYTES_MAX`] that a connection may hold without one.
     pub fn needs_reservation(&self, bytes: usize) -> bool {
         bytes * self.running_pipeline_lanes > UNCHARGED_BUFFER_BYTES_MAX
     }

@@ -111,7 +111,7 @@ struct PendingRequests {
     requests: Vec<Request>,
     /// The memory in bytes used by `requests`, and by the commands and watched keys waiting for `EXEC`.
     buffered_request_bytes: usize,
-    /// The memory reservation for `bytes` and the parser's partial request, minus the [`BYTES_WITHOUT_RESERVATION_MAX`] that a
+    /// The memory reservation for `bytes` and the parser's partial request, minus the [`UNCHARGED_BUFFER_BYTES_MAX`] that a
     /// connection may hold without one.
     memory: Reservation,
 }
@@ -245,8 +245,9 @@ async fn execute_batch(
     let mut pipeline = Pipeline::default();
     for request in requests {
         if matches!(request, Request::Skipped(_, SkipReason::NoMemory)) {
-            // The skipped request may have been a write, so record a failed write, which makes the pipeline's later
-            // writes fail too. Run the commands queued before it first, since they must not be affected.
+            // This request was skipped for lack of memory, and may have been a write. Record it as a failed write,
+            // which makes the pipeline's later writes fail too. The commands queued before it must not be affected, so
+            // run them first.
             std::mem::take(&mut pipeline).run(batch, session.resp_version(), socket).await?;
             batch.record_failed_write(&Error::from(PoolExhausted));
         }

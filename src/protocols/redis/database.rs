@@ -17,7 +17,7 @@ pub(super) struct DatabaseSelection {
 }
 
 impl DatabaseSelection {
-    /// Records a `SELECT` that is being executed.
+    /// Records that the client executes a `SELECT` of the database `index`, which replaces any earlier selection.
     pub fn select(&mut self, index: &Bytes, gateway: &Gateway) {
         self.is_other_database_selected = false;
         self.record_select_request(index, gateway);

@@ -171,8 +171,8 @@ impl TxnWorkingSet {
         Ok(reply)
     }
 
-    /// Runs `commands` with the clock set to `unix_time`. A script's `EXPIREAT` must be relative to the time that its
-    /// `TIME` command returns.
+    /// Runs `commands` with the clock set to `unix_time`, in milliseconds. This makes a script's `EXPIREAT` use the
+    /// same current time that its `TIME` command returns.
     pub fn with_clock_set_to<T>(&mut self, unix_time: u64, commands: impl FnOnce(&mut TxnWorkingSet) -> T) -> T {
         let original_time = std::mem::replace(&mut self.clock.unix_millis, unix_time);
         let result = commands(self);

@@ -27,8 +27,8 @@ pub(super) fn reply(error: &Error, is_unpipelined: bool) -> Reply {
         | Cause::DiskFull { .. }
         | Cause::ValueLost
         | Cause::Internal => {
-            // Clients treat `LOADING` like a broken connection, and retry. In a pipeline they would resend all
-            // commands, so use `NOTDONE` there.
+            // Redis clients treat the error `LOADING` like a broken connection, and retry. That suits a single command,
+            // but in a pipeline they would resend all commands, so use the error `NOTDONE` there.
             let word = if is_unpipelined { "LOADING" } else { "NOTDONE" };
             format!("{word} the command did not happen, and may be tried again: {error}")
         }

@@ -85,9 +85,9 @@ impl CommandBatch {
         if !write.when.holds(version) || self.write_if_version(version, write.clone()).await? {
             return Ok(Some(reply));
         }
-        // Another client changed the key between the read and the conditional write, and that could happen on every
-        // retry. So wait for enough memory to hold an old value of the maximum size, which lets the caller write
-        // without a version check.
+        // Another client changed the key between the read and the conditional write, and that could happen again on
+        // every retry. Instead of retrying, reserve enough memory for an old value of the maximum size. The caller then
+        // need not know the old value's size, and can write without a version check.
         drop(reply);
         *memory = Reservation::default();
         if !may_reserve {

@@ -12,8 +12,9 @@ use matrixkv_node::error::Error;
 const PATTERN_BYTES_MAX: usize = 16 << 10;
 const BYTE_VALUES: usize = 256;
 
-/// A compiled glob pattern. In state `n`, the first `n` elements have matched. Each element matches exactly one byte,
-/// so `*` is not an element.
+/// A glob pattern, compiled to a nondeterministic automaton. The pattern consists of elements that each match exactly
+/// one byte, so `*` does not count as an element. State `n` of the automaton means that the first `n` elements have
+/// matched.
 pub(super) struct GlobPattern {
     /// The literal prefix with which every matching key starts.
     prefix: Vec<u8>,

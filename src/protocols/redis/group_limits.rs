@@ -36,7 +36,7 @@ const KEY_LIMIT_FIXED_POINT_SCALE: usize = 64;
 pub(super) enum PipelineOrder {
     /// All commands of a connection take effect in order.
     Connection,
-    /// Only commands that have keys in the same shard take effect in order.
+    /// Two commands take effect in the order they were sent only if they have keys in the same shard.
     PerShard,
 }
 
@@ -66,7 +66,7 @@ pub(super) struct PipelineLimits {
     cross_shard_key_limit: GroupKeyLimit,
 }
 
-/// The maximum number of keys in a group of pipelined commands, as a fixed-point number scaled by [`FIXED_POINT_SCALE`].
+/// The maximum number of keys in a group of pipelined commands, as a fixed-point number scaled by [`KEY_LIMIT_FIXED_POINT_SCALE`].
 #[derive(Clone, Copy, Debug)]
 struct GroupKeyLimit(usize);
 

@@ -330,7 +330,8 @@ impl CommandArgs<'_> {
             [true, ..] => return Err("ERR NX and XX, GT or LT options at the same time are not compatible".into()),
             [_, _, true, true] => return Err("ERR GT and LT options at the same time are not compatible".into()),
             [_, true, false, false] => ExpireCondition::HasTtl,
-            // A key without a TTL counts as having an infinite one, so `XX` adds nothing to `GT`.
+            // `GT`, with or without `XX`. `XX` requires the key to have a TTL, which `GT` already implies: a key
+            // without a TTL counts as having an infinite one, and no new TTL is longer than that.
             [_, _, true, false] => ExpireCondition::NewTtlIsLonger,
             [_, false, false, true] => ExpireCondition::NewTtlIsShorter,
             [_, true, false, true] => ExpireCondition::ShortensExistingTtl,

@@ -62,7 +62,8 @@ pub(super) struct Session {
     watched_keys: WatchedKeys,
     database: DatabaseSelection,
     cursors: RecentCursors,
-    /// Whether the previous command was a script that failed with `UNKNOWN`.
+    /// Whether the previous command was a script that failed with the error `UNKNOWN`, which means that it may or may
+    /// not have taken effect.
     is_script_outcome_unknown: bool,
     /// Whether the current command has failed with `WRONGPASS`, and still has to be counted as a failed login.
     is_login_rejected: bool,
@@ -173,8 +174,9 @@ impl Session {
         error
     }
 
-    /// Updates the session after the command `name` has failed. This protects a client that ignores the error, or that
-    /// has already pipelined further commands.
+    /// Updates the session after the command `name` has failed. For example, a failed `WATCH` makes the next `EXEC`
+    /// abort. This keeps a transaction safe even if the client ignores the error, or has already pipelined further
+    /// commands.
     pub fn record_failure(&mut self, name: CommandName, failure: &Error) {
         match name {
             CommandName::Watch => self.watched_keys.mark_watch_failed(),

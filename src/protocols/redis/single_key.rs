@@ -220,7 +220,7 @@ impl SingleKeyCommand {
         Some(Step::Write(key.clone(), edit, ttl))
     }
 
-    /// Converts the result of [`Self::to_step`] into the Redis reply.
+    /// Converts the result of [`Self::to_txn_step`] into the Redis reply.
     pub fn step_reply(&self, result: Option<StepResult>) -> Reply {
         match (self, result) {
             (SingleKeyCommand::Set { .. }, Some(_)) => Reply::OK,

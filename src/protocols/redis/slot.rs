@@ -1,4 +1,5 @@
-//! The working copy of one key while commands are evaluated, and the change that they have made to it.
+//! An in-memory copy of one key's value and TTL, on which Redis commands are evaluated. It tracks the net change that
+//! the commands make to the key.
 
 use bytes::{Bytes, BytesMut};
 use matrixkv_base::wire::{Change, Edit, ObservedKey, Ttl};
@@ -126,7 +127,8 @@ impl WorkingKey {
         self.put(new.freeze(), Some(Ttl::Keep));
     }
 
-    /// Returns the net change since the previous call, or `None` if no command has written the key since.
+    /// Returns the net change that commands have made to the key since the previous call, or `None` if none has written
+    /// it since.
     pub fn take_change(&mut self) -> Option<Change> {
         if !self.has_new_value && !self.has_new_ttl {
             return None;

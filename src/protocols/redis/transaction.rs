@@ -175,8 +175,9 @@ impl CommandBatch {
                 let ObservedKey { found, revision, .. } =
                     observed.remove(&key).expect("every changed key was read first");
                 let version = found.map(|found| found.version);
-                // The commands created the key and deleted it again. Run the transaction again with the key locked,
-                // since committing it as a plain delete of a missing key would leave no change for `WATCH` to detect.
+                // The commands created the key and then deleted it. Committing only their net effect, the deletion of a
+                // missing key, would change nothing, and a client that `WATCH`es the key would not notice the write.
+                // Run the transaction again with the key locked instead.
                 if version.is_none() && change == Change::Remove {
                     is_optimistic = false;
                     continue;

@@ -8,8 +8,8 @@ pub(super) fn to_etcd_error(error: Error) -> layer::Error {
         return layer::Error::UNKNOWN;
     }
     match error.cause() {
-        // The layer builds its own requests, so these errors are not the client's fault. A retry would still fail
-        // again.
+        // These errors concern a request that the etcd layer built itself, so they are not the etcd client's fault.
+        // They are permanent nonetheless: a retry would fail in the same way.
         Cause::Invalid
         | Cause::StaleSequenceNumber { .. }
         | Cause::IdempotencyKeyReused

@@ -126,7 +126,8 @@ impl Host for NodeHost {
         let mut blocking = BTreeSet::new();
         for route in self.router.routes().all().iter().filter(|route| route.shard.range.overlaps(&reserved)) {
             let own = Vec::from_iter(route.shard.voters().map(|peer| peer.store).filter(|store| full.contains(store)));
-            // If a majority of the voters has space, leadership moves to one of them and writes continue.
+            // Full disks block a shard's writes only if they affect at least half of its voters. If a majority of the
+            // voters has space, leadership moves to one of them and writes continue.
             if 2 * own.len() >= route.shard.voters().count() {
                 blocking.extend(own.into_iter().map(|store| store.0));
             }

@@ -14,7 +14,8 @@ use matrixkv_node::{
     error::{Cause, Error},
 };
 
-/// Refers to the layer weakly, because the layer holds the router that holds this value.
+/// Gives the node access to the keyspaces of the etcd layer. The reference is weak to avoid a cycle: the layer holds
+/// the router, and the router holds this value.
 pub(super) struct LayerKeyspaces(pub Weak<Layer>);
 
 impl Keyspaces for LayerKeyspaces {

@@ -63,8 +63,9 @@ impl Client {
         Client { gateway, certified_name, has_checked_users_exist: AtomicBool::new(false) }
     }
 
-    /// Asks Prophet whether the cluster has users. A node can take seconds to learn of the first users, and until then
-    /// it would serve their logins from the keyspace `default`.
+    /// Asks Prophet whether the cluster has users, and waits until this node has received them. A node can take seconds
+    /// to learn of the cluster's first users. Until then it would not recognise their logins, and would serve them the
+    /// keyspace `default`.
     async fn sync_first_users(&self, has_password: bool) -> Result<(), Status> {
         if !has_password && self.has_checked_users_exist.load(Relaxed) {
             return Ok(());
@@ -77,8 +78,9 @@ impl Client {
             UserSyncResult::ProphetUnavailable if has_password => {
                 return Err(Status::unavailable("cannot check whether the cluster has users: Prophet is unavailable"));
             }
-            // The client sent no password, so serve it without the check. A client may present a certificate even in a
-            // cluster without users, and such a cluster must keep serving while Prophet is down.
+            // Prophet is unavailable, so this node cannot check whether the cluster has users. Serve the client anyway,
+            // since it sent no password. It may have presented a certificate, but clients do that even in a cluster
+            // without users, and such a cluster must keep serving while Prophet is down.
             UserSyncResult::ProphetUnavailable => self.has_checked_users_exist.store(true, Relaxed),
         }
         Ok(())

@@ -23,8 +23,9 @@ fn request_origin_for(queue: ScanQueue) -> RequestOrigin {
     match queue {
         ScanQueue::Unqueued => RequestOrigin::URGENT,
         ScanQueue::Background => RequestOrigin::default(),
-        // The origin is the key by which scans are queued fairly. These small numbers do not collide with the origins
-        // of other protocols' clients, because those are hashes.
+        // Scans are queued fairly by origin, so give the clients of each keyspace an origin of their own, derived from
+        // the keyspace's number. These small numbers do not collide with the origins of other protocols' clients, which
+        // are hashes.
         ScanQueue::KeyspaceClients(number) => RequestOrigin(number + 1),
     }
 }

@@ -153,7 +153,7 @@ impl Route<'_> {
         self
     }
 
-    /// Declares errors like [`Self::fails`], but with a `T` as their body, unless the request was rejected before it
+    /// Declares errors like [`Self::with_error_statuses`], but with a `T` as their body, unless the request was rejected before it
     /// reached the route.
     pub fn fails_with<T: JsonSchema>(self, statuses: &[u16]) -> Self {
         let schema =

@@ -20,7 +20,8 @@ use crate::{
     threshold::{Threshold, threshold},
 };
 
-/// Maximum size in bytes of a batch that can be written in a fraction of a millisecond, see [`Engine::is_fast_commit`].
+/// The maximum size in bytes of a write batch whose commit counts as fast, see [`Engine::is_fast_commit`]. Writing a
+/// batch of this size takes a fraction of a millisecond.
 const FAST_COMMIT_BYTES_MAX: Threshold<u64> = threshold!("brief-batch-bytes", 256 << 10);
 
 /// Writes any staged batches on shutdown, so that `matrixkv inspect` sees the rows that the node has applied.
@@ -53,7 +54,8 @@ impl Engine {
         let Some(file) = wal.idle_file().filter(|file| self.fits_in_segment(file, &batch)) else {
             return Err(batch);
         };
-        // Drop the batch's view here, so that the newest memtable layer can be updated in place.
+        // Consuming the batch drops the read view that it holds. Do that now, because the newest memtable layer can be
+        // updated in place only if no view refers to it.
         let (changes, hints) = batch.into_changes();
         let references = self.memtable().resolve_wal_reference_hints(hints, &changes);
         file.append(&changes, &references);
@@ -67,7 +69,7 @@ impl Engine {
     }
 
     /// Writes the staged batches to the WAL file, so that they survive a process crash. With `must_sync` it also makes
-    /// them durable, see [`Self::last_durable`]. Blocks like [`Self::commit`]. After an error, all commits fail.
+    /// them durable, see [`Self::last_durable_batch`]. Blocks like [`Self::commit`]. After an error, all commits fail.
     pub fn sync(&self, must_sync: bool) -> Result<(), EngineError> {
         let _writing = lock(&self.0.wal_write_lock);
         self.check_disk_health()?;

@@ -27,9 +27,10 @@ const FLUSH_TARGET_WAL_FILL: f64 = 0.7;
 /// Local leaders then delay new writes. The remaining space is for raft entries that are already in flight, and for
 /// those from leaders on other nodes.
 const LATE_FLUSH_WAL_FILL_LEVELS: (f64, f64) = (0.35, 0.85);
-/// A flush is overdue if the active WAL segment is fuller than a limit. This pair holds that limit at the start and at
-/// the end of the flush. It is needed in addition to [`LATE_FLUSH_WAL_FILL_LEVELS`], because a late flush slows down only local
-/// leaders, not those on other nodes.
+/// The fractions of the active WAL segment that must be full for a running flush to count as overdue. The first applies
+/// at the start of the flush, and the second at its end. These thresholds are needed in addition to
+/// [`LATE_FLUSH_WAL_FILL_LEVELS`], because exceeding those slows down only the leaders on this node, not those on other
+/// nodes.
 const OVERDUE_FLUSH_WAL_FILL_LEVELS: (f64, f64) = (0.55, 0.85);
 
 /// Flushes and format upgrades.
@@ -87,7 +88,8 @@ impl Engine {
         self.lock_tree().flush_progress().is_some_and(|done| FLUSH_TARGET_WAL_FILL * done > used)
     }
 
-    /// Returns whether a flush is still pending although its pacing called for it to be finished. Never blocks.
+    /// Returns whether a flush is still pending although the active WAL segment is past the fill level by which the
+    /// flush should have finished. Never blocks.
     pub fn is_flush_behind(&self) -> bool {
         self.must_flush() && self.wal_segment_fill_ratio() > FLUSH_TARGET_WAL_FILL
     }
@@ -137,8 +139,8 @@ impl Engine {
         self.memtable().flushed_tables().index.as_ref().is_some_and(|index| !index.is_fully_built())
     }
 
-    /// Adds the next portion of older rows to the index of rows with locks and TTLs, see [`Self::is_index_incomplete`]. Does
-    /// nothing while a flush is in progress.
+    /// Runs one step of building the index of rows with locks and TTLs, by adding some of the rows that predate the
+    /// index. See [`Self::is_index_incomplete`]. Does nothing while a flush is in progress.
     pub fn build_index_step(&self) -> Result<(), EngineError> {
         self.with_tree(|tree| {
             if !tree.is_flushing() {
@@ -266,7 +268,7 @@ impl Engine {
     }
 
     /// Verifies blocks like [`Self::verify_blocks`], as one step of a scrub that started at offset zero. Returns the
-    /// next offset if there is more to check. Later calls of [`Self::check_slack`] schedule any repair that is needed.
+    /// next offset if there is more to check. Later calls of [`Self::check_reclaimable_space`] schedule any repair that is needed.
     pub fn scrub_blocks(
         &self,
         disk: &dyn Disk,
@@ -318,8 +320,8 @@ impl Engine {
         self.repair_view().is_current(corrupt)
     }
 
-    /// Rereads the value, and returns whether that proves it is lost on this disk. Being listed as corrupt is no proof,
-    /// because a mere read error also lists a value.
+    /// Rereads a value from the engine's list of corrupt values, and returns whether the read proves that the value is
+    /// lost on this disk. The list alone is no proof, because any read error puts a value on it.
     pub fn is_corruption_confirmed(&self, corrupt: &CorruptValue) -> bool {
         self.repair_view().is_corruption_confirmed(corrupt)
     }

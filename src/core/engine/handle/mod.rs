@@ -71,7 +71,7 @@ struct Inner {
     memtable: Mutex<Memtable>,
     health: Arc<DiskHealth>,
     scrub_repairs: ScrubRepairs,
-    /// The configured sizes, with `segment_bytes` capped at the actual segment size of the WAL file.
+    /// The configured sizes, with `wal_segment_bytes` capped at the actual segment size of the WAL file.
     options: EngineOptions,
     /// The number of the last batch that existed when the engine was opened.
     last_batch_at_open: BatchNumber,
@@ -166,7 +166,7 @@ impl Engine {
                 CheckpointReason::Startup { tree_rows_max },
             )?;
             // redb could not free the pages that the checkpoint replaced, because a read transaction was still open.
-            // Incrementing the start count is one more redb commit, which frees them.
+            // Any further redb commit frees them, so make one by incrementing the stored count of startups.
             return if sizes.checkpoint_on_open { self.increment_start_count().map(drop) } else { Ok(()) };
         }
         wal.resume(&recovered, &startup_marker_batch(self.increment_start_count()?)).map_err(EngineError::from_redb)?;
@@ -289,8 +289,8 @@ fn prepare_files(disk: &dyn Disk, path: &Path, segment_bytes: usize) -> Result<(
     disk.sync_dir(parent_dir(path)).map_err(EngineError::from_redb)
 }
 
-/// Returns whether the recovered batches may stay in the WAL and be flushed later. If not, a checkpoint writes them to
-/// redb immediately.
+/// Returns whether the write batches that were recovered from the WAL at startup may stay there and be flushed later.
+/// If not, they are written to redb immediately, in a checkpoint.
 fn can_keep_recovered_batches(wal: &WalFile, recovered: &[RecoveredSegment], sizes: &EngineOptions, has_value_log: bool) -> bool {
     let keys_per_row = layers::keys_per_weighted_row(has_value_log);
     let row_fill = |recovered: &RecoveredSegment| {

@@ -52,8 +52,9 @@ pub fn merge(layer: &mut Layer, changes: BatchChanges) -> usize {
     eliminated_bytes
 }
 
-/// Clears the `is_new` flag of every key in a layer recovered from the WAL. An interrupted flush may already have
-/// written some of its rows, so later deletions must reach redb.
+/// Clears the flag `is_new_row`, which says that a key has no row in redb, on every key of a memtable layer that was
+/// recovered from the WAL. An interrupted flush may already have written some of the layer's rows to redb, so a later
+/// deletion of those keys must be written there too.
 pub fn clear_new_row_flags(layer: Layer) -> Layer {
     let clear_flag = |(mut key, value): (Key, _)| {
         planted!(AssumeRowAbsentAfterRestart, return (key, value));
@@ -81,16 +82,16 @@ pub fn bytes(layer: &Layer) -> usize {
     layer.values().flat_map(TableChanges::iter).map(|(key, value)| row_bytes(key, value)).sum()
 }
 
-/// Returns how many user keys count as one row in [`weighted_rows`], before any [growth
+/// Returns how many user keys count as one row in [`weighted_row_count`], before any [growth
 /// factor](crate::engine::reclaim::growth) is applied. `are_deferred` says whether a flush can keep keys in a sorted
 /// run instead of writing them to the B-tree, which requires a value log.
 pub fn keys_per_weighted_row(are_deferred: bool) -> usize {
     if are_deferred { 2 } else { 1 }
 }
 
-/// Estimates the number of B-tree pages that flushing `layer` writes, as a weighted count of its rows. Raft state rows
-/// and log entries share pages, so they weigh less than one. `keys_per_weighted_row` user keys together weigh one, because a
-/// flush that is short of disk space can leave some of them in a sorted run.
+/// Estimates the number of B-tree pages that flushing `layer` writes, as a weighted count of its rows. Several raft
+/// state rows or log entries share a page, so each counts as a fraction of one. `keys_per_row` user keys together count
+/// as one page, because a flush that is short of disk space can leave some of them in a sorted run.
 pub fn weighted_row_count(layer: &Layer, keys_per_row: usize) -> usize {
     let per_page = |table: &Table| match table {
         Table::Hard | Table::Group => 4,

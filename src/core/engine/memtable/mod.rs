@@ -54,7 +54,7 @@ pub struct FlushBacklog {
     pub rows: u64,
     /// The size in bytes of the rows in the active WAL segment.
     pub bytes: usize,
-    /// Whether a full segment is also waiting to be flushed.
+    /// Whether a full WAL segment is waiting to be flushed, in addition to the active one.
     pub has_frozen_segment: bool,
 }
 
@@ -81,7 +81,8 @@ impl Memtable {
         (self.flushed_tables(), self.layers())
     }
 
-    /// Returns the layers of changes that may not be flushed yet, oldest first.
+    /// Returns the memtable's layers, oldest first. Each layer is a set of committed changes that may not have been
+    /// flushed to disk yet.
     pub fn layers(&self) -> Vec<Arc<Layer>> {
         self.layers.clone()
     }
@@ -114,13 +115,14 @@ impl Memtable {
         &self.layers[self.frozen.map_or(0, |frozen| frozen.layer_count)..]
     }
 
-    /// Returns the weighted number of rows in the active WAL segment, which estimates the pages that its flush will
-    /// write.
+    /// Returns the number of rows in the active WAL segment, with each row weighted by the share of a B-tree page that
+    /// flushing it writes. The result estimates the number of pages that the segment's flush will write.
     pub fn weighted_row_count(&self) -> usize {
         self.unfrozen_layers().iter().map(|layer| self.weighted_row_count_of(layer)).sum()
     }
 
-    /// Returns how much `changes` would add to [`Self::weighted_rows`].
+    /// Returns how much `changes` would add to [`Self::weighted_row_count`], the estimated number of B-tree pages that
+    /// flushing the memtable writes.
     pub fn weighted_row_count_of(&self, changes: &BatchChanges) -> usize {
         layers::weighted_row_count(
             changes,
@@ -128,7 +130,7 @@ impl Memtable {
         )
     }
 
-    /// Returns the weighted number of rows in the frozen layers, counted as in [`Self::weighted_rows`].
+    /// Returns the weighted number of rows in the frozen layers, counted as in [`Self::weighted_row_count`].
     pub fn frozen_rows(&self) -> usize {
         self.layers[..self.frozen.map_or(0, |frozen| frozen.layer_count)]
             .iter()
@@ -136,21 +138,22 @@ impl Memtable {
             .sum()
     }
 
-    /// Sets the factor by which the limit on user keys per WAL segment is raised. The factor applies only to a file
-    /// with a value log, because only there can a flush that is short of disk space leave keys in a sorted run instead
-    /// of writing them to the B-tree.
+    /// Multiplies the limit on user keys per WAL segment by `growth`. This has no effect on a file without a value log.
+    /// More keys make a flush need more disk space, and only a file with a value log lets a flush that is short of
+    /// space leave keys in a sorted run instead of writing them to the B-tree.
     pub fn set_flush_key_limit_factor(&mut self, growth: usize) {
         self.flush_key_limit_factor = if self.tables.value_log.is_some() { growth } else { 1 };
     }
 
-    /// Returns the size in bytes of the rows in the active WAL segment. This may exceed their size in the WAL, which
-    /// stores some values as references.
+    /// Returns the total size in bytes of the rows that were committed to the active WAL segment. The WAL may use fewer
+    /// bytes for them, because it stores some values as references to the raft entries that contain them.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Turns `hints` into references from rows of the next batch to the raft entries that contain their values, so that
-    /// the WAL stores each value only once. Only raft entries in the active WAL segment can be referenced.
+    /// Finds the rows of the next batch whose values are already stored in a raft entry, guided by `hints`. Returns
+    /// references to those entries, which the WAL stores instead of a second copy of each value. Only raft entries in
+    /// the active WAL segment can be referenced.
     pub fn resolve_wal_reference_hints(&self, hints: RaftEntryReferences, changes: &BatchChanges) -> RaftEntryReferences {
         let layers = self.unfrozen_layers();
         planted!(ReferenceOtherWalSegment, let layers = &self.layers);
@@ -195,8 +198,8 @@ impl Memtable {
         self.tables.clone()
     }
 
-    /// Installs `tables` as the new flushed state. If `has_frozen_segment` is set, they durably contain all frozen layers,
-    /// which are then dropped.
+    /// Replaces the flushed state with `tables`. If `has_frozen` is set, `tables` durably contains all frozen layers of
+    /// the memtable, so those layers are dropped.
     pub fn install_flushed(&mut self, tables: Arc<FlushedTables>, has_frozen: bool) {
         if has_frozen {
             let frozen = self.frozen.take().expect("the flushed layers were frozen");

@@ -109,9 +109,11 @@ impl Format6File {
     }
 }
 
-/// Reads the WAL of format 6. Returns the changes of the batches after `flushed`, the last batch that the redb file
-/// contains, and the position of the last batch in the WAL. In format 6, the checksum chain of the segment starts from
-/// the checksum in `flushed`, even if the segment also contains earlier batches, so those are skipped.
+/// Reads a WAL in storage format 6. `flushed` is the position of the last batch that the redb file contains. Returns
+/// the changes of all later batches, and the position of the last batch in the WAL.
+///
+/// In format 6, the checksum chain of the segment starts from the checksum in `flushed`, even if the segment also
+/// contains earlier batches. Those earlier batches are skipped.
 fn read_wal(disk: &dyn Disk, path: &Path, flushed: WalPosition) -> Result<(Layer, WalPosition), EngineError> {
     let error = |reason: &str| EngineError::Disk(format!("{}: {reason}", path.display()));
     let mut bytes = vec![0; WAL_BYTES as usize];
@@ -169,7 +171,8 @@ struct ReadOnlyBackend {
 struct WriteOverlay {
     /// The length of the file as redb sees it, in blocks.
     block_count: usize,
-    /// The number of blocks of the real file that redb has not truncated away.
+    /// The number of leading blocks that are still read from the file on disk. It shrinks when redb truncates the file,
+    /// since the truncation is only simulated in memory.
     blocks_in_file: usize,
     written_blocks: BTreeMap<usize, Vec<u8>>,
 }

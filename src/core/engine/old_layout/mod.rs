@@ -92,7 +92,8 @@ pub fn copy_files(disk: &dyn Disk, data_dir: &Path, parts: &[FileToMigrate]) -> 
     paths.iter().try_for_each(|path| rename_temp(disk, path))
 }
 
-/// Returns lower and upper bounds on the free disk space in bytes that the copies need.
+/// Returns lower and upper bounds on the free disk space, in bytes, that is needed to copy the `old` files into the
+/// current file layout.
 fn space_needed(old: &[(Format6File, &FileToMigrate)]) -> Result<(u64, u64), EngineError> {
     old.iter().try_fold((0, 0), |(bytes_min, bytes_max), (file, spec)| {
         let rows = file.bytes_of_rows()?;

@@ -10,18 +10,19 @@ use crate::{
     threshold::{Threshold, threshold},
 };
 
-/// The factor by which a flush may hold more keys increases by one for every this many bytes of the data file.
+/// The limit on the keys per flush is multiplied by a factor that grows with the data file. The factor increases by one
+/// each time the file grows by this many bytes.
 const FILE_BYTES_PER_FLUSH_GROWTH_STEP: Threshold<u64> = threshold!("flush-growth-bytes", 2 << 30);
 /// The minimum number of bytes that a WAL segment must have for each key that it may hold. This caps the number of keys
 /// in a flush, so that their memory overhead does not greatly exceed the size of a segment.
 const SEGMENT_BYTES_PER_KEY_MIN: usize = 64;
-/// The number of free disk pages that a WAL segment needs per row of its row limit before that limit is raised. Each
-/// such row stands for two keys, each key may split a B-tree page, and two segments may be waiting for a flush. The
+/// The free disk pages required for each row that a WAL segment may hold, before its row limit is raised. A row in that
+/// limit stands for two user keys, each key may split a B-tree page, and two segments may be waiting for a flush. The
 /// remaining pages are a safety margin, since free space is checked only periodically.
 const FREE_PAGES_PER_ROW_MIN: u64 = 16;
 
-/// Returns the multiplier on the number of user keys that a segment may hold. `spare_bytes` is the free disk space
-/// beyond the reserve.
+/// Returns the factor by which to raise the limit on the number of user keys in a WAL segment. `spare_bytes` is the
+/// free disk space beyond the disk reserve.
 pub fn factor(sizes: &EngineOptions, file_bytes: u64, spare_bytes: u64) -> usize {
     let by_file = 1 + file_bytes / FILE_BYTES_PER_FLUSH_GROWTH_STEP.get();
     let by_space =

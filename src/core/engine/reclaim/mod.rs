@@ -31,13 +31,15 @@ use crate::{
 
 /// A shrink job garbage-collects the value log extents whose live fraction is at most this.
 const SHRINK_GC_LIVE_RATIO_MAX: f64 = 0.75;
-/// The files are shrunk again only after their reclaimable space has grown by their size divided by this number.
+/// After a shrink, the data files are shrunk again only once their reclaimable space has grown by at least `occupied
+/// space / SHRINK_AGAIN_SIZE_DIVISOR`.
 const RESHRINK_THRESHOLD_DIVISOR: u64 = 16;
 /// A bulk deletion is assumed to be in progress if the live bytes fall by more than one part in this many between two
-/// calls of [`Reclaimer::check_slack`].
+/// calls of [`Reclaimer::check_reclaimable_space`].
 const BULK_DELETE_THRESHOLD_DIVISOR: u64 = 256;
-/// The number of consecutive calls of [`Reclaimer::check_slack`] (about one per second) after which an engine counts as
-/// lightly loaded if no flush has run, and as idle if the number of unmerged rows has not changed.
+/// The number of consecutive calls of [`Reclaimer::check_reclaimable_space`] (about one per second) over which an engine's activity
+/// is judged. If no flush has run during that many calls, the engine counts as lightly loaded. If the number of rows
+/// that are not merged into the B-tree has not changed, it counts as idle.
 const QUIET_CHECKS_UNTIL_IDLE: u32 = 3;
 /// The number of pending deletions that justifies flushing an idle engine. Scans have to skip them until they reach the
 /// B-tree.
@@ -64,18 +66,18 @@ pub struct Reclaimer {
     /// The lowest slack (reclaimable bytes) seen since the last shrink job. That job left this much behind, so only
     /// slack above it justifies another one.
     lowest_reclaimable_bytes: u64,
-    /// The sequence number of the last flush, and how many calls of [`Self::check_slack`] have passed without a new
+    /// The sequence number of the last flush, and how many calls of [`Self::check_reclaimable_space`] have passed without a new
     /// one.
     last_flush_and_idle_checks: (u64, u32),
-    /// The number of rows that had not reached the B-tree at the last call of [`Self::check_slack`], and how many calls
+    /// The number of rows that had not reached the B-tree at the last call of [`Self::check_reclaimable_space`], and how many calls
     /// have passed since that number changed.
     last_backlog_rows_and_age: (u64, u32),
-    /// The size of the live data when the last shrink job started. The next call of [`Self::check_slack`] uses it to
+    /// The size of the live data when the last shrink job started. The next call of [`Self::check_reclaimable_space`] uses it to
     /// compute how much reclaimable space that job left behind.
     live_bytes_at_last_shrink: Option<LiveDataSize>,
     /// Whether the last shrink job postponed its rewrite of the file.
     is_file_rewrite_postponed: bool,
-    /// The size of the live data at the last call of [`Self::check_slack`].
+    /// The size of the live data at the last call of [`Self::check_reclaimable_space`].
     last_live_bytes: LiveDataSize,
     /// The factor by which the limit on user keys per flush is currently raised, see [`growth`].
     flush_key_limit_factor: usize,
@@ -103,7 +105,7 @@ impl Reclaimer {
     }
 
     /// Measures the slack (reclaimable bytes), and returns it with the shrink job that is due, if any. Implements
-    /// [`Engine::check_slack`](super::Engine::check_slack).
+    /// [`Engine::check_reclaimable_space`](super::Engine::check_reclaimable_space).
     pub(super) fn check_reclaimable_space(
         &mut self,
         mut engine: ReclaimerInputs,
@@ -181,15 +183,16 @@ impl Reclaimer {
         }
         // Start a postponed rewrite as soon as it can no longer wait. The check below might never start it: that check
         // considers only the reclaimable space gained since the last shrink job, and the space that this rewrite would
-        // free was already there (`slack_floor`).
+        // free was already there (`lowest_reclaimable_bytes`).
         if self.is_file_rewrite_postponed && !may_postpone(tree, pages, available, self.disk_reserve_bytes) {
             return Ok((slack, shrink_job(SHRINK_GC_LIVE_RATIO_MAX)));
         }
-        // Detect a bulk deletion: a rewrite during one would copy rows that are about to be deleted.
+        // Detect whether a bulk deletion is in progress. Rewriting the data file at such a time would waste work on
+        // copying rows that are about to be deleted.
         let live_before = std::mem::replace(&mut self.last_live_bytes, live).user_data_bytes;
         let is_falling = live.user_data_bytes < live_before - live_before / BULK_DELETE_THRESHOLD_DIVISOR;
-        // Under load, run a shrink job only if over half of the occupied space is reclaimable. Below that, leave the
-        // work to regular flushes, which reclaim space at a third of the cost.
+        // Under load, start a job to shrink the files only if over half of the space that they occupy is reclaimable.
+        // Otherwise leave the work to regular flushes, which reclaim space at a third of the cost.
         if growth > self.reclaimable_bytes_max.max(occupied / RESHRINK_THRESHOLD_DIVISOR)
             && (is_lightly_loaded || slack > occupied / 2 && !is_falling)
         {
@@ -201,7 +204,7 @@ impl Reclaimer {
         Ok((slack, is_due.then(ShrinkJob::flush_only)))
     }
 
-    /// Records that a shrink job has finished. The next [`Self::check_slack`] measures the reclaimable space that the
+    /// Records that a shrink job has finished. The next [`Self::check_reclaimable_space`] measures the reclaimable space that the
     /// job left.
     pub fn on_shrink_done(&mut self, job: &ShrinkJob) {
         self.live_bytes_at_last_shrink = job.collects_garbage().then_some(job.live_bytes);

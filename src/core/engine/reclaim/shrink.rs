@@ -1,12 +1,12 @@
-//! Returns the [slack](crate::engine::reclaim) in the files to the file system, even if no further commits arrive. A
-//! shrink job flushes the memtable, merges the deferred rows into the B-tree, and garbage-collects extents that a
-//! regular flush would skip. If much of the redb file is then free, the file is
-//! [rewritten](crate::engine::tree::rewrite).
+//! Shrinks the data files, so that their [unused space](crate::engine::reclaim) returns to the file system even if no
+//! further commits arrive. A shrink job flushes the memtable, merges the rows of the sorted runs into the B-tree, and
+//! garbage-collects value log extents that a regular flush would skip. If much of the redb file is then free, the file
+//! is [rewritten](crate::engine::tree::rewrite).
 //!
-//! A rewrite also limits the cost of a long-lived view. redb reuses no page while an older read transaction is open,
-//! but after a rewrite that view pins only the old file. The old file keeps its page cache, which redb can neither
-//! clear nor shrink. So the next rewrite is *postponed* until the old file is closed, as long as the disk has ample
-//! space.
+//! A rewrite also limits the cost of a long-lived read view. redb reuses no page while an older read transaction is
+//! open, but after a rewrite that view pins only the old file. However, the old file keeps its page cache, which redb
+//! can neither clear nor shrink. To bound that memory, the next rewrite is *postponed* until the old file is closed, as
+//! long as the disk has ample space.
 
 use std::path::Path;
 
@@ -30,8 +30,8 @@ use crate::{
 /// A file is rewritten only if its wasted space exceeds the estimated size of the copy divided by this number.
 const REWRITE_WASTE_THRESHOLD_DIVISOR: u64 = 3;
 
-/// Returns whether the rewrite of a file that occupies `pages` bytes can be postponed until views have released the
-/// files that earlier rewrites replaced.
+/// Returns whether the rewrite of a file that occupies `pages` bytes can be postponed. Files that earlier rewrites
+/// replaced stay on disk while read views still use them, and a postponed rewrite waits until they are released.
 ///
 /// Postponing requires ample disk space. There must be room for the rewritten copy even if the file grows meanwhile.
 /// Free space must also stay well above 1.25 times the disk reserve, because below that the store drops its long-lived
@@ -59,7 +59,7 @@ enum ShrinkStep {
     CloseSegment,
     Begin,
     CollectGarbage {
-        /// The last flush that had started when the job began.
+        /// The number of the last flush that had started when this shrink job began.
         flush_at_start: FlushNumber,
         /// The shrink job proceeds only once the sorted runs of this flush, and of all earlier flushes, are merged into
         /// the B-tree.
@@ -73,7 +73,7 @@ enum ShrinkStep {
 
 impl ShrinkJob {
     /// Creates a job that garbage-collects the value log extents whose live fraction is at most `live_share`. It then
-    /// rewrites the redb file if that frees more than `slack_bytes_max`, and if half of `reserve` stays free alongside
+    /// rewrites the redb file if that frees more than `reclaimable_bytes_max`, and if half of `reserve` stays free alongside
     /// the copy.
     pub fn new(live: LiveDataSize, slack_bytes_max: u64, reserve: u64, live_share: f64) -> ShrinkJob {
         ShrinkJob {
@@ -143,11 +143,12 @@ impl ShrinkJob {
         Ok(())
     }
 
-    /// If the scrub has requested a flush as a repair, and this job has completed that flush, marks the request as
-    /// done.
+    /// Marks the scrub's repair request as done, if the scrub requested a flush to repair the file and this job has
+    /// completed that flush.
     pub(in crate::engine) fn report_to_scrub(&self, scrub_repairs: &ScrubRepairs) {
-        // A requested rewrite is not cleared here, because the job may have abandoned it for lack of space. It is
-        // cleared when the file is replaced.
+        // If the scrub requested a rewrite of the file instead of a flush, do not mark that request as done here,
+        // because this job may have abandoned the rewrite for lack of space. It is marked as done when the file is
+        // replaced.
         if self.is_done() && self.scrub_repair == ScrubRepair::FlushWal {
             scrub_repairs.complete(ScrubRepair::FlushWal);
         }
@@ -182,7 +183,7 @@ impl ShrinkJob {
         Ok(ShrinkStep::CollectGarbage { flush_at_start, awaited_flush })
     }
 
-    /// Starts, continues or abandons the rewrite of the redb file. `flush_bytes` is the free space that the next flush
+    /// Starts, continues or abandons the rewrite of the redb file. `next_flush_bytes` is the free space that the next flush
     /// may need.
     fn rewrite(
         &self,

@@ -61,8 +61,8 @@ impl DiskUsage {
     }
 }
 
-/// Estimates the live bytes in the value log. An extent counts only the values that the B-tree points to, so the values
-/// of rows that still wait in sorted runs are added separately.
+/// Estimates the live bytes in the value log. The live-byte counters of its extents include only the values that the
+/// B-tree points to. This adds the values of rows that are still in sorted runs, and not yet merged into the B-tree.
 fn live_value_log_bytes(tree: &Tree, live: LiveDataSize) -> u64 {
     let (all, counted) = tree.extents().total_and_live_bytes();
     all.min(counted + tree.bytes_pinned_by_deferred_rows()).min(live.user_data_bytes)

@@ -68,7 +68,8 @@ impl CorruptValue {
     }
 }
 
-/// Looks up corrupt values, and intact copies for other stores, in the state as of one commit.
+/// A read-only view of the engine as of one commit, used for repairs. It looks up this engine's corrupt values, and the
+/// intact values that other stores need to repair their own.
 pub struct RepairView<'a> {
     health: &'a DiskHealth,
     tables: Arc<FlushedTables>,

@@ -31,7 +31,7 @@ type SortedRunChunks = BTreeMap<(u64, u32), Vec<u8>>;
 /// The rows that can still be read from an engine's corrupt files.
 pub struct Salvage {
     view: View,
-    /// The key range in which the latest writes may be missing, or `None` if nothing was lost.
+    /// The key range whose salvaged rows may lack the latest writes, or `None` if no write was lost.
     pub possibly_stale_range: Option<KeyRange>,
     health: Arc<DiskHealth>,
     /// Keeps the database open, because `view` reads from it.
@@ -105,7 +105,8 @@ fn concat_chunks(chunks: SortedRunChunks) -> BTreeMap<u64, (bool, Vec<u8>)> {
     runs
 }
 
-/// Decodes the complete rows of these partial runs. A chunk may start or end in the middle of a row.
+/// Decodes all complete rows from sorted runs of which only some chunks could be read. `runs` maps each flush number to
+/// whether the start of its run survived, and to the surviving bytes. These may start or end in the middle of a row.
 fn decode_partial_runs(runs: &BTreeMap<u64, (bool, Vec<u8>)>) -> Vec<DeferredRow<'_>> {
     let mut all = Vec::new();
     for (flush, (has_start, bytes)) in runs {
@@ -125,8 +126,9 @@ fn decode_partial_runs(runs: &BTreeMap<u64, (bool, Vec<u8>)>) -> Vec<DeferredRow
     all
 }
 
-/// Returns the key range of the rows that were lost between two recovered rows. Unless both are from the same flush,
-/// any key may be affected.
+/// Returns the key range that may contain the unreadable rows between two rows that were salvaged from the sorted runs.
+/// Each flush writes its own run in key order, so the range is known only if both rows are from the same flush.
+/// Otherwise the result is the whole key space.
 fn lost_range_between(before: Option<&DeferredRow>, after: Option<&DeferredRow>) -> KeyRange {
     match before.zip(after).filter(|(before, after)| before.flush_number == after.flush_number) {
         Some((before, after)) => KeyRange { start: [before.key, &[0]].concat(), end: after.key.to_vec() },

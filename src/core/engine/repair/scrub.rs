@@ -28,7 +28,8 @@ use crate::{
 pub struct BlockCheckResult {
     /// The offset at which to continue, or `None` at the end of the file.
     pub next_offset: Option<u64>,
-    /// The first error with a [`ReadFault`](crate::env::ReadFault), if any. The affected block may be a free one.
+    /// The first error with a [`ReadFault`](crate::env::ReadFault), if any. The faulty block may be unused space in the
+    /// file, and hold no live data.
     pub first_read_error: Option<io::Error>,
 }
 
@@ -80,8 +81,8 @@ impl ScrubRepairs {
             return None;
         }
         if next_offset.is_none() {
-            // The whole file is intact, so any block that an earlier scrub could not read has recovered or been
-            // overwritten.
+            // The scrub has verified the whole file. If an earlier scrub requested a rewrite because of an unreadable
+            // block, that block has since become readable or been overwritten, so cancel the request.
             self.complete(ScrubRepair::RewriteFile);
             self.request(ScrubRepair::FlushWal);
         }

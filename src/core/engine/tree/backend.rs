@@ -244,8 +244,8 @@ impl ChecksummedFileBackend {
         Ok(())
     }
 
-    /// Returns the offset and length to read for uncached blocks. A long scan may widen the read to include
-    /// neighbouring blocks.
+    /// Returns the file offset and length to read from disk after a cache miss on the given bytes. During a long scan,
+    /// the result may also cover neighbouring blocks, as read-ahead.
     #[cold]
     fn read_range_with_neighbours(&self, (offset, bytes): (u64, usize)) -> (u64, usize) {
         if CacheMissPolicy::current() != CacheMissPolicy::ReadWithNeighbours {
@@ -367,9 +367,10 @@ impl StorageBackend for ChecksummedFileBackend {
         if is_aligned(offset, data.len()) {
             return self.record_error(self.write_blocks(offset as usize / BLOCK_BYTES, data));
         }
-        // A partial block, such as the header, must be read before it is written. That read must wait for the disk even
-        // on a non-blocking thread, where a cache miss normally unwinds out of redb. redb also writes out buffered
-        // pages during reads, and holds a mutex meanwhile that unwinding would poison.
+        // Writing part of a block, such as the header, requires reading the block first. That read must wait for the
+        // disk, even on a thread that normally aborts a cache miss by unwinding out of redb. Such a thread can get here
+        // because redb writes out buffered pages during reads, and unwinding would poison the mutex that redb holds
+        // meanwhile.
         let write = || {
             self.with_covering_blocks(offset, data.len(), UnwrittenBlockPolicy::Accept, |first, blocks, bytes| {
                 blocks[bytes].copy_from_slice(data);

@@ -30,14 +30,15 @@ use crate::{
 /// Maximum number of page reads that [`PageLoader::prefetch`] has in flight. The limit keeps these pages from being
 /// evicted from the page cache before the prefetch uses them to descend to the next B-tree level.
 const CONCURRENT_PAGE_READS: usize = 128;
-/// Maximum number of times that a prefetch waits for one group of pages: once per level of the B-tree, plus a margin
-/// for reads that complete out of order.
+/// The maximum number of rounds of disk reads that a prefetch makes for each [`CONCURRENT_PAGE_READS`] keys. It needs
+/// one round per level of the B-tree, plus a margin for reads that complete out of order.
 const PREFETCH_ROUNDS_MAX: usize = 8;
-/// The number of lookups in cached leaves that use up as much of the read-ahead budget as one uncached leaf. A lookup
-/// in a cached leaf advances by only one row, instead of by a whole leaf.
+/// Read-ahead has a budget in B-tree leaves, and this many lookups that hit a cached leaf count as one leaf. Such a
+/// lookup costs less because it advances by only one row, whereas a lookup that misses the cache advances by a whole
+/// leaf.
 const CACHED_LOOKUPS_PER_LEAF_READ: usize = 32;
-/// Minimum read-ahead, in leaves, at which a scan reads a whole window of adjacent pages per disk read. A shorter scan
-/// would waste most of that window.
+/// Once a scan reads ahead by at least this many B-tree leaves, each of its disk reads fetches a large block of
+/// adjacent pages instead of a single page. A shorter scan would not use most of those pages.
 const WIDE_READ_LEAVES_MIN: usize = 8;
 /// A read-ahead that loads whole windows of adjacent pages stops after this many consecutive leaves were already
 /// cached.
@@ -45,11 +46,11 @@ const CACHED_LEAVES_MAX: usize = 2;
 
 thread_local! {
     static CACHE_MISS_POLICY: Cell<CacheMissPolicy> = const { Cell::new(CacheMissPolicy::Wait) };
-    /// Whether a lookup through [`PageLoader`] records the nearest greater (ascending) or the nearest smaller
-    /// (descending) key in [`NEAREST_KEY`].
+    /// Selects which neighbouring key a B-tree lookup through [`PageLoader`] records in [`NEAREST_COMPARED_KEY`]: the nearest
+    /// greater key if ascending, and the nearest smaller key if descending.
     static NEAREST_KEY_DIRECTION: Cell<Order> = const { Cell::new(Order::Ascending) };
-    /// Of the stored keys that the last B-tree lookup compared its key with, the nearest one in the direction
-    /// [`NEAREST_KEY_DIRECTION`]. An equal key counts as greater.
+    /// The nearest stored key that the last B-tree lookup encountered while comparing keys: the next greater or the
+    /// next smaller one than the searched key, depending on [`NEAREST_KEY_DIRECTION`]. An equal key counts as greater.
     static NEAREST_COMPARED_KEY: RefCell<Option<Vec<u8>>> = const { RefCell::new(None) };
 }
 
@@ -93,12 +94,12 @@ impl CacheMissPolicy {
     }
 }
 
-/// Unwinds out of redb to the enclosing [`OnMiss::run`]. Unlike a panic, this runs no hook and prints nothing.
+/// Unwinds out of redb to the enclosing [`CacheMissPolicy::run_read_with_policy`]. Unlike a panic, this runs no hook and prints nothing.
 pub fn unwind_out_of_redb() -> ! {
     resume_unwind(Box::new(UncachedPageUnwind))
 }
 
-/// A key type that redb treats as `&[u8]`, but whose comparisons record the nearest stored key in [`NEAREST_KEY`].
+/// A key type that redb treats as `&[u8]`, but whose comparisons record the nearest stored key in [`NEAREST_COMPARED_KEY`].
 #[derive(Debug)]
 struct ComparisonRecordingKey;
 
@@ -147,8 +148,9 @@ pub struct PageLoader(ReadOnlyTable<ComparisonRecordingKey, &'static [u8]>);
 /// The result of a non-blocking lookup.
 struct CacheLookupResult {
     is_cold: bool,
-    /// The boundary of the page that the lookup reached. In ascending order, keys up to this one lead to the same page;
-    /// in descending order, keys above it do. `None` if all remaining keys do.
+    /// The key at which the B-tree page that the lookup reached ends, in the direction of the scan. In an ascending
+    /// scan, all further keys up to this one lead to the same page. In a descending scan, all further keys above this
+    /// one do. `None` if all remaining keys lead to that page.
     page_boundary_key: Option<Vec<u8>>,
 }
 
@@ -221,9 +223,9 @@ impl PageLoader {
                 }
                 rest = &rest[same_page..];
             }
-            // Wait only for the last page read, since the earlier ones have probably finished by then. Look up the
-            // other keys again in the next round, because their uncached page may have been a branch rather than the
-            // leaf.
+            // Block only on the last page read that was started, since the earlier ones have probably finished by the
+            // time it does. The other keys are looked up again in the next iteration, because the page just loaded for
+            // them may have been a branch page, with their leaf still uncached.
             let Some(last) = cold.pop() else { break };
             let waited = self.0.get(last).map(drop);
             NEAREST_COMPARED_KEY.take();

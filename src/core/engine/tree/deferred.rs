@@ -3,11 +3,12 @@
 //! sequentially as a sorted *run*, and moves only one *slice* of all deferred rows into the tree. A slice consists of
 //! adjacent keys, which share pages.
 //!
-//! Successive slices sweep the key space in *rounds*. A round moves all rows that were deferred when it began, and
-//! never goes back: few rows are deferred in the range that it has already swept, and each would dirty its own page.
+//! Successive slices sweep the key space in *rounds*. A round moves all rows that were deferred when it began. It never
+//! returns to a range that it has already swept, because only a few rows have been deferred there since, and each would
+//! dirty its own page.
 //!
-//! In memory, a row stays in its run, which all versions of the tree share. A flush builds only a new list of
-//! positions.
+//! In memory, a row stays in its run, which all versions of the tree share. A flush copies no rows, and only builds a
+//! new list of their positions in the runs.
 //!
 //! Invariant: a deferred row is at least as new as the row with the same key in the B-tree (test
 //! `a_commit_is_atomic_and_durable`).
@@ -24,7 +25,7 @@ use crate::{
     threshold::{Threshold, threshold},
 };
 
-/// The first and last key of a contiguous part of a [`Slice`], the rows that one flush merges from the sorted runs into
+/// The first and last key of a contiguous part of a [`RowsToMerge`], the rows that one flush merges from the sorted runs into
 /// the B-tree. A slice that wraps around the end of the key space has two spans.
 pub type InclusiveKeyRange = (Key, Key);
 
@@ -128,7 +129,7 @@ impl SortedRun {
 #[derive(Clone, Copy)]
 #[repr(C, packed)]
 struct RowLocation {
-    /// The number of the run that contains the row, see [`DeferredRows::first_run_number`].
+    /// The number of the sorted run that contains the row, see [`DeferredRows::first_run_number`].
     run_number: u32,
     offset_in_run: u32,
     /// A one-byte hash of the key, which lets a lookup skip most other rows without reading them.
@@ -152,7 +153,7 @@ pub struct DeferredRows {
     row_locations: Vec<RowLocation>,
     /// A sparse index for binary search: the key of every [`ROWS_PER_INDEX_KEY`]-th entry of `slots`.
     sparse_index_keys: Vec<Key>,
-    /// The total encoded size in bytes of the rows in `slots`.
+    /// The total encoded size in bytes of the rows that wait in sorted runs to be merged into the B-tree.
     encoded_bytes: usize,
     /// The flush that wrote the oldest row that is not yet merged into the B-tree, or `None` if all are merged.
     pub oldest_flush: Option<FlushNumber>,
@@ -168,9 +169,9 @@ pub struct RowsToMerge {
 }
 
 impl DeferredRows {
-    /// Rebuilds the set of unmerged rows from the sorted `runs`, which must be ordered oldest first. Keeps the newest
-    /// row of each key, unless it was already merged into the B-tree. `slices` lists the key spans that were merged,
-    /// each with the flush that did so.
+    /// Rebuilds the set of rows that are not merged into the B-tree yet from the sorted `runs`, which must be ordered
+    /// oldest first. Keeps the newest row of each key, unless that row was already merged. `slices` lists the key spans
+    /// that were merged, each with the number of the flush that merged it.
     pub fn from_runs(runs: Vec<SortedRun>, slices: &[(FlushNumber, InclusiveKeyRange)], round_start: FlushNumber) -> DeferredRows {
         let mut all = DeferredRows {
             runs: runs.into_iter().map(Arc::new).collect(),
@@ -198,8 +199,8 @@ impl DeferredRows {
         all.with_row_locations(slots)
     }
 
-    /// Sets `slots` as the locations of the rows that are not merged into the B-tree yet, and drops the oldest sorted
-    /// runs if no slot points into them.
+    /// Replaces the index of the rows that are not merged into the B-tree yet with `slots`, which gives the location of
+    /// each such row in the sorted runs. Drops the oldest sorted runs if they no longer contain any indexed row.
     fn with_row_locations(mut self, mut slots: Vec<RowLocation>) -> DeferredRows {
         slots.shrink_to_fit();
         self.sparse_index_keys =
@@ -224,13 +225,14 @@ impl DeferredRows {
         self.encoded_bytes
     }
 
-    /// Returns the total size in bytes of the runs that are retained in memory and in redb. This is about twice
-    /// [`Self::bytes`].
+    /// Returns the total size in bytes of the sorted runs that are kept in memory and in redb. It includes rows that
+    /// were already merged into the B-tree or overwritten, and so is about twice [`Self::encoded_bytes`].
     pub fn retained_run_bytes(&self) -> usize {
         self.runs.iter().map(|run| run.encoded_rows.len()).sum()
     }
 
-    /// Returns the flush number and the size in bytes of each retained run.
+    /// Returns the flush number and the size in bytes of each sorted run (the rows of one flush) that is still held in
+    /// memory.
     pub fn runs(&self) -> impl Iterator<Item = (FlushNumber, usize)> {
         self.runs.iter().map(|run| (run.flush_number, run.encoded_rows.len()))
     }
@@ -241,8 +243,9 @@ impl DeferredRows {
         self.runs.iter().flat_map(move |run| run.keys_from(first).take_while(move |key| *key <= last))
     }
 
-    /// Returns the memory in bytes of the index over the sorted runs (`slots` and `fences`). Each flush rebuilds this
-    /// index, so an old view keeps its own copy, whereas it shares the runs.
+    /// Returns the memory in bytes of the index over the sorted runs (`slots` and `sparse_index_keys`). Each flush
+    /// rebuilds this index. An old read view therefore keeps its own copy of the index alive, whereas the runs are
+    /// shared between views.
     pub fn index_bytes(&self) -> usize {
         size_of_val(&self.row_locations[..]) + size_of_val(&self.sparse_index_keys[..])
     }
@@ -265,7 +268,8 @@ impl DeferredRows {
             .expect("a slot points to a complete row")
     }
 
-    /// Returns the range of indices in `slots` in which `key` would be found, according to the sparse index `fences`.
+    /// Returns the range of indices in `slots` that contains `key` if it is present. The range is found by a binary
+    /// search in `sparse_index_keys`.
     fn candidate_location_range(&self, key: &Key) -> Range<usize> {
         let from =
             self.sparse_index_keys.partition_point(|fence| fence <= key).saturating_sub(1) * ROWS_PER_INDEX_KEY.get();

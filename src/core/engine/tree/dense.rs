@@ -21,8 +21,9 @@ const DENSITY_CHECK_GROUP_ROWS: Threshold<usize> = threshold!("dense-rows", 256)
 /// The number of rows at the start of a group that are sampled to decide whether the whole group is adjacent in the
 /// B-tree. Checking all of them would make a bulk deletion read every row one more time.
 const ADJACENCY_SAMPLE_ROWS: usize = 16;
-/// How many unchanged B-tree rows may lie among a group of flushed rows that still counts as adjacent in the B-tree.
-/// Each existing row that the group changes allows one more unchanged row.
+/// A flush writes a group of changed rows directly into the B-tree if they are adjacent there. This is the maximum
+/// number of unchanged B-tree rows that may lie between them. The limit rises by one for each row of the group that
+/// already exists in the B-tree.
 const UNCHANGED_ROWS_BETWEEN_MAX: usize = 4;
 
 /// Returns, for each of these sorted rows of [`Table::Data`], whether it is dense: adjacent to other changed rows, so
@@ -30,13 +31,14 @@ const UNCHANGED_ROWS_BETWEEN_MAX: usize = 4;
 pub fn find_dense_rows(rows: &[Row], before: &FlushedTables) -> Result<Vec<bool>, EngineError> {
     let length = DENSITY_CHECK_GROUP_ROWS.get();
     let mut are_dense = vec![false; rows.len()];
-    // For each group of rows, prefetch only the B-tree leaf of its first row. If the group is scattered over the
-    // B-tree, that one leaf is enough to show it.
+    // For each group of consecutive rows, prefetch only the B-tree leaf of its first row. Reading that one leaf is
+    // enough to recognize a group whose rows are scattered over the B-tree.
     before.btree_table(Table::Data).prefetch(rows.chunks_exact(length).map(|stretch| &stretch[0].1[..]).collect())?;
     let mut follows_dense = false;
     for (stretch, are_dense) in rows.chunks(length).zip(are_dense.chunks_mut(length)) {
-        // A short final group of rows may also go directly into the B-tree if the previous group did. Keeping the last
-        // few rows of a bulk load in a sorted run would split a full leaf later.
+        // A group of rows that are adjacent in the B-tree (dense) is written to it directly instead of to a sorted run.
+        // The final group may be shorter than the others, and qualifies only if the previous group did. Keeping the
+        // last few rows of a bulk load in a sorted run would split a full leaf later.
         follows_dense =
             (stretch.len() == length || follows_dense) && changes_most_rows(&stretch[..stretch.len().min(ADJACENCY_SAMPLE_ROWS)], before)?;
         if !follows_dense {

@@ -2,14 +2,17 @@
 //! one small step, so that other disk work never waits long. The last step advances the WAL position stored in redb,
 //! after which the segment can be reused. If the process exits before that, the next startup replays the whole segment.
 //!
-//! With a value log, a flush has four phases. In the plain layout it has only the last.
-//! 1. Read the [extents](value_log::extents) that are mostly garbage, and add their live values to the rows to flush.
-//! 2. Write the long values to the [value log](value_log), and sync it.
-//! 3. Defer the user keys of this flush, unless they are [`dense`], and take a slice of the [deferred](super::deferred)
-//!    rows in exchange.
-//! 4. Write the rows to redb. The cost of a durable commit grows with the file, so most steps commit without
-//!    durability. The last step is durable. So is the first, if the pages that this frees (those replaced by the
-//!    previous flush) outweigh what it writes.
+//! With a value log, a flush has four phases. Without one, it has only the last.
+//!
+//! - Read the value log [extents](value_log::extents) that are mostly garbage, and add their live values to the rows to
+//!   flush.
+//! - Write the long values to the [value log](value_log), and sync it.
+//! - Save the user keys of this flush in a sorted run, to be merged into the B-tree later. Keys that are adjacent in
+//!   the B-tree ([`dense`]) are written directly instead. Then select a contiguous range of these
+//!   [deferred](super::deferred) rows to merge into the B-tree now.
+//! - Write the rows to redb. The cost of a durable commit grows with the file, so most steps commit without durability.
+//!   The last step is durable. The first step is durable too if that frees more space (the pages replaced by the
+//!   previous flush) than it writes.
 
 use std::sync::Arc;
 
@@ -38,7 +41,7 @@ use crate::{
     probe::probe,
 };
 
-/// The approximate number of steps in which a flush writes a segment.
+/// The approximate number of steps into which the flush of one WAL segment is divided.
 const FLUSH_STEPS_PER_SEGMENT: usize = 8;
 /// Maximum bytes of rows that one step writes to redb.
 const TREE_STEP_BYTES_MAX: usize = 256 << 10;
@@ -56,7 +59,8 @@ const GC_LIVE_RATIO_MAX: f64 = 0.375;
 /// this ratio, a flush merges more than ten rows into each page that it touches. Deferring more rows would save writes,
 /// but would delay recognising the values that they replace as garbage.
 const TREE_KEYS_PER_DEFERRED_KEY: f64 = 6.0;
-/// However small the B-tree is, the sorted runs may hold the rows of this many flushes before they are merged.
+/// The minimum capacity of the sorted runs, in which flushed rows wait to be merged into the B-tree, as a multiple of
+/// the rows in one flush. It applies however small the B-tree is.
 const UNMERGED_FLUSHES_MIN: f64 = 3.0;
 /// Limit on the value log space that rows in the sorted runs may keep from being freed: this many WAL segments, plus
 /// half of the live bytes. Beyond it, each flush merges more of those rows into the B-tree.
@@ -80,12 +84,12 @@ pub struct Flush {
     phase: FlushPhase,
     /// The WAL position of the last batch, or `None` if this flush writes no batches.
     wal_position: Option<WalPosition>,
-    /// The offset and length of each extent to garbage-collect.
+    /// The offset and length in bytes of each value log extent that this flush garbage-collects.
     gc_extents: Vec<(u64, u64)>,
     /// Minimum number of rows that this flush merges from the sorted runs into the B-tree.
     pub(super) merged_rows_min: usize,
-    /// Maximum number of rows to write to redb, each of which may need a new page. To stay within it, the flush merges
-    /// fewer rows from the sorted runs.
+    /// The maximum number of rows that this flush writes to redb's B-tree, which limits its disk usage because each row
+    /// may need a new page. To stay within the limit, the flush leaves more rows in the sorted runs.
     pub(super) btree_row_writes_max: usize,
     /// A rough upper bound on the bytes of the pages that this flush has replaced so far.
     replaced_page_bytes: usize,
@@ -97,14 +101,16 @@ pub struct Flush {
 enum FlushPhase {
     /// Garbage-collecting extents. Holds the number of extents processed so far.
     CollectGarbage(usize),
-    /// Writing long values to a new extent. Holds the extent's offset, and the end of what has been written.
+    /// Writing long values to a new extent of the value log. Holds the file offset at which the extent starts, and the
+    /// offset up to which it has been written.
     WriteValues(u64, u64),
     /// Writing rows to redb. Holds three things: the new sorted run of this flush, the key spans that this flush merges
     /// from the sorted runs into the B-tree, and the rows that will still be in sorted runs afterwards.
     WriteTree(Arc<SortedRun>, Vec<InclusiveKeyRange>, Arc<DeferredRows>),
 }
 
-/// Returns the size in bytes that a row counts for when a flush is divided into steps.
+/// Returns the cost of flushing a row, in bytes: its key, its value and a fixed overhead. A flush is divided into steps
+/// by this cost.
 fn row_cost((_, key, value): &Row) -> usize {
     ROW_OVERHEAD_BYTES + key.len() + value.as_ref().map_or(0, Bytes::len)
 }
@@ -182,7 +188,7 @@ impl Flush {
             && value.as_ref().is_some_and(|value| value.len() > inline_bytes_max)
     }
 
-    /// Selects the extents that are mostly garbage for collection by this flush.
+    /// Selects the value log extents that this flush will garbage-collect: those that consist mostly of dead values.
     pub fn select_extents_for_gc(&mut self, tree: &Tree) {
         self.select_sparse_extents(tree, GC_LIVE_RATIO_MAX, FlushNumber::MAX);
     }
@@ -229,8 +235,9 @@ impl Flush {
                 if end > offset {
                     tree.extents.add(offset..end, self.number, tree.retired_storage.next_tree_version());
                 }
-                // Subtract the memory of the sorted runs that only old views keep alive, because a backup may hold a
-                // view for hours.
+                // Sorted runs (flushed rows that are not merged into the B-tree yet) have a memory limit. Old read
+                // views may keep runs in memory that are otherwise obsolete, and a backup may hold such a view for
+                // hours. So count those runs against the limit too.
                 let bytes_left = tree
                     .options
                     .sorted_run_bytes_max
@@ -331,8 +338,9 @@ impl Flush {
         // B-tree. Its average row is merged halfway through that sweep, so the runs take twice the memory of their
         // unmerged rows. Hence the factor of two.
         let mut by_bytes = 2.0 * run.encoded().len() as f64 / bytes_max as f64;
-        // If most writes overwrite rows that are still in the sorted runs, a sweep of the key space takes longer than
-        // estimated, and the runs exceed their memory limit. Merge twice as many rows to catch up.
+        // The sorted runs have exceeded their memory limit, so merge twice as many of their rows into the B-tree to
+        // catch up. This happens if most writes overwrite rows that are still in the sorted runs, since merging the
+        // whole key space once then takes longer than estimated.
         if self.base_tables.deferred_rows.retained_run_bytes() > bytes_max {
             by_bytes *= 2.0;
         }

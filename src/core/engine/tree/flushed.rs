@@ -31,16 +31,18 @@ pub struct FlushedTables {
     pub header_count: Option<u64>,
     /// The index of rows with locks and TTLs, or `None` if the file does not have one.
     pub index: Option<RowMetadataIndex>,
-    /// Whether the file has the format [`FORMAT_VERSION`]. Only in that format is the changed header of a row stored
-    /// separately from its value.
+    /// Whether the file has the current format, [`FORMAT_VERSION`]. Only that format can update a row's header without
+    /// rewriting its value, by storing the new header in a separate table.
     pub has_latest_format: bool,
 }
 
-/// A type in which a read can return a value. The type determines whether the value log is read.
+/// A type in which a read of the flushed tables can return a stored value. Some types need the full value and so read
+/// the value log, while others can be built from the value's summary alone.
 pub trait FromStoredValue: From<Bytes> {
     fn read(tables: &FlushedTables, table: Table, key: &[u8], row: StoredValue) -> Result<Self, EngineError>;
 
-    /// Builds the result from a value's summary alone, or returns `None` if this type needs the full value.
+    /// Builds the result from a value's summary (its first bytes, length and hash) without reading the value log.
+    /// Returns `None` if this type needs the full value.
     fn from_summary(_: ValueSummary) -> Option<Self> {
         None
     }

@@ -116,9 +116,11 @@ impl RowMetadataIndex {
 /// One page of a search for flagged rows (those with a lock, a TTL or a write id). It covers all such rows from the
 /// start of the range up to [`Self::next_key`].
 pub struct FlaggedKeys {
-    /// The candidate keys. Some of their rows may since have been deleted or lost their flag.
+    /// The keys of the rows that may have a lock, a TTL or a write id. Some of these rows may since have been deleted,
+    /// or may no longer have any of those.
     pub keys: BTreeSet<Vec<u8>>,
-    /// The key at which to resume the search, or `None` if it has reached the end of its range.
+    /// The key at which the search for rows with a lock, a TTL or a write id resumes, or `None` if it has reached the
+    /// end of its range.
     pub next_key: Option<Vec<u8>>,
     /// The number of rows that the search has examined.
     pub rows_seen: usize,
@@ -138,14 +140,16 @@ impl FlaggedKeys {
         }
     }
 
-    /// Returns the key at which the search for flagged rows must stop in the next source that it reads, such as a
-    /// memtable layer or the index.
+    /// Returns the exclusive end key for the rest of this search for flagged rows (those with a lock, a TTL or a write
+    /// id). The search reads several sources in turn, such as memtable layers and the index, and the end moves down
+    /// whenever one of them reaches the row limit.
     pub(in crate::engine) fn search_end_key(&self) -> &[u8] {
         self.next_key.as_deref().unwrap_or(&self.search_end_key)
     }
 
-    /// Adds the flagged keys from one source, such as a memtable layer, examining at most `self.rows_max` rows. `rows`
-    /// must be sorted and end before [`Self::end`].
+    /// Adds the keys of the rows that have a lock, a TTL or a write id, from one source such as a memtable layer.
+    /// `rows` yields each key with a flag that tells whether it is such a row, and at most `self.rows_max` of them are
+    /// examined. The keys must be sorted and lie before [`Self::search_end_key`].
     pub(in crate::engine) fn add<'a>(&mut self, rows: impl Iterator<Item = (&'a [u8], bool)>) {
         for (nth, (key, is_flagged)) in rows.enumerate() {
             if !self.collect_key_if_flagged(nth, key, is_flagged) {
@@ -154,7 +158,8 @@ impl FlaggedKeys {
         }
     }
 
-    /// Adds the flagged keys from a B-tree cursor, with the same limit as [`Self::add`].
+    /// Reads rows from a B-tree cursor, and adds the keys of those for which `is_flagged` is true. Examines at most as
+    /// many rows as [`Self::add`].
     pub(in crate::engine) fn add_stored(
         &mut self,
         mut rows: Cursor,
@@ -168,8 +173,9 @@ impl FlaggedKeys {
         Ok(())
     }
 
-    /// Examines the `nth` row of one source, such as a memtable layer or the index. Returns false if that source has
-    /// reached its row limit, in which case this page of results ends before `key`.
+    /// Examines the `nth` row that the search for flagged rows (those with a lock, a TTL or a write id) reads from one
+    /// source, such as a memtable layer or the index. Returns false if the search has reached its limit of rows per
+    /// source, in which case this page of results ends before `key`.
     fn collect_key_if_flagged(&mut self, nth: usize, key: &[u8], is_flagged: bool) -> bool {
         if nth == self.examined_rows_max {
             self.keys.split_off(key);

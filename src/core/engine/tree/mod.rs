@@ -58,9 +58,10 @@ use crate::{
 /// The assumed ratio between the size of a new file and the size of its rows, given that pages may be half empty.
 pub const FILE_TO_ROW_BYTES_RATIO: u64 = 2;
 
-/// Each step of a rewrite copies the segment size divided by this number.
+/// When the redb file is rewritten, each step copies as many bytes as the size of a WAL segment divided by this number.
 const REWRITE_STEPS_PER_SEGMENT: usize = 16;
-/// Each step of the initial index build reads the segment size divided by this number.
+/// The index of rows with locks and TTLs is first built in steps. Each step reads as many bytes as the WAL segment size
+/// divided by this number.
 const INDEX_STEPS_PER_SEGMENT: usize = 4;
 
 // The intermediate format versions, which add the value log, the table of row headers and the index one at a time. A
@@ -94,8 +95,8 @@ pub struct Tree {
 
 /// The reason for a checkpoint, which writes all unflushed batches to redb in a single transaction.
 pub enum CheckpointReason {
-    /// A checkpoint at startup. It writes at most `tree_rows_max` rows to the B-tree, because each may split a full
-    /// page.
+    /// A checkpoint at startup. It writes at most `tree_rows_max` rows to the B-tree in order to limit the disk space
+    /// that it needs, since each row may split a full page.
     Startup { tree_rows_max: usize },
     /// A batch is too large for the WAL, and is committed by a checkpoint instead. Such a checkpoint also collects
     /// garbage, because many can occur in a row without a regular flush in between.
@@ -152,8 +153,9 @@ impl Tree {
         self.last_flush = self.last_flush.max(last_run).max(extents.last_flush());
         self.extents = extents;
         self.retired_storage.add_unused_extents(gaps);
-        // `checkpoint_on_open` means that the disk is low on space. Then load all sorted runs regardless of the memory
-        // limit: merging them into the B-tree could fail at every start, and memory is easier to add than disk space.
+        // If the disk is low on space, as `checkpoint_on_open` indicates, load all sorted runs regardless of the memory
+        // limit. Runs that exceed the limit would have to be merged into the B-tree, which could fail for lack of space
+        // at every start, and memory is easier to add than disk space.
         let bytes_max = if self.options.checkpoint_on_open {
             usize::MAX
         } else {
@@ -168,8 +170,9 @@ impl Tree {
         if must_move { self.merge_all_runs() } else { Ok(()) }
     }
 
-    /// Merges all runs into the B-tree, because they exceed the current memory limit. This is crash-safe: the runs are
-    /// removed only at the end, and until then they shadow the merged rows with identical values.
+    /// Merges all sorted runs (flushed rows that are not in the B-tree yet) into the B-tree, because they exceed the
+    /// current memory limit. This is crash-safe: the runs are removed only at the end, and until then they shadow the
+    /// merged rows with identical values.
     fn merge_all_runs(&mut self) -> Result<(), EngineError> {
         probe!(Engine, "a start moves the deferred rows into the tree, since it has less memory");
         log::info!("limits.memory-max is lower than before: writing the deferred rows from memory to the data file");
@@ -353,8 +356,9 @@ impl Tree {
         position: WalPosition,
         reason: CheckpointReason,
     ) -> Result<(), EngineError> {
-        // Abandon the flush in progress, which would otherwise overwrite these rows with older ones. Abandon any
-        // rewrite too, because its copy would lack the rows that the flush has already written.
+        // Abandon the flush in progress, if any, since it would overwrite the rows of this checkpoint with older ones.
+        // In that case also abandon any rewrite of the data file, because the new file would lack the rows that the
+        // abandoned flush has already written.
         if self.flush.take().is_some() {
             self.file_rewrite = None;
         }
@@ -423,8 +427,8 @@ impl Tree {
         !self.is_flushing() && self.retired_storage.has_unreferenced()
     }
 
-    /// Frees the extents and replaced files that no view can read. Does nothing during a flush, whose new extent is not
-    /// registered yet.
+    /// Frees the disk space of value log extents and replaced data files that no view can read any more. Does nothing
+    /// during a flush, because the extent that the flush is writing is not registered yet.
     pub fn free_unreferenced_space(&mut self) -> Result<(), EngineError> {
         if self.is_flushing() {
             return Ok(());
@@ -463,7 +467,7 @@ impl Tree {
         probe!(DiskSpace, "a running node rewrites a file that is mostly free");
         close(disk, &temp_path(path), rewrite.finish(&self.database)?, &self.health)?;
         rename_temp(disk, path)?;
-        // Reopen the copy with the full cache size, because redb cannot resize the cache of an open file.
+        // Reopen the rewritten file with the full cache size, because redb cannot resize the cache of an open file.
         let file = disk.open(path).map_err(EngineError::from_redb)?;
         let database = open_database(file, self.options.file_cache_bytes(), self.health.clone())?;
         let old = std::mem::replace(&mut self.database, database);

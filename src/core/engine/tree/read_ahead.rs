@@ -23,16 +23,17 @@ use crate::{
 /// Maximum size of the look-ahead window in rows. The window doubles up to this size, so that a short scan wastes few
 /// reads.
 const WINDOW_ROWS_MAX: usize = 32;
-/// Maximum size of the look-ahead window in rows while values are uncached. It is larger because only a few of the rows
-/// may have a value in the value log.
+/// Maximum number of rows that a scan looks ahead while its values are not in the page cache. This limit is higher than
+/// the normal one, because only a few of those rows may have a value in the value log.
 const COLD_WINDOW_ROWS_MAX: usize = 1024;
 /// The look-ahead window stops growing once its values total this many bytes.
 const WINDOW_BYTES_MAX: Threshold<u64> = threshold!("read-ahead-bytes", 64 << 10);
 /// Maximum gap in bytes between two values that are read together. Reading such a gap is cheaper than another system
 /// call.
 const COALESCED_READ_GAP_BYTES_MAX: u64 = 4 << 10;
-/// Minimum number of bytes of the value log that a long scan reads ahead at an uncached value. It is small because a
-/// scan alternates between extents, and the page cache must retain this much of each.
+/// The minimum number of bytes that a long scan reads ahead in the value log when it hits an uncached value. It is
+/// small because a scan alternates between many extents of the value log, and the page cache must retain this many
+/// bytes for each of them.
 const VALUE_READ_AHEAD_BYTES: u64 = 32 << 10;
 
 /// A value that is already in memory, or a pointer to one that has yet to be read from the value log.
@@ -117,8 +118,8 @@ impl<I: Iterator<Item = Row<ValueOrPointer>>> ReadAhead<I> {
             return Ok(());
         }
         self.next_window_rows = (2 * self.next_window_rows).clamp(WINDOW_ROWS_MAX, COLD_WINDOW_ROWS_MAX);
-        // A long scan reads ahead further, because the values of its later rows are stored right after the values that
-        // it reads now.
+        // Once a scan has proved to be long, read ahead further in the value log, because the values of its later rows
+        // are stored right after the values that it reads now.
         let bytes_min = if self.next_window_rows == COLD_WINDOW_ROWS_MAX { VALUE_READ_AHEAD_BYTES } else { 0 };
         for run in &cold_runs {
             let start = run[0].0.offset;
@@ -127,8 +128,8 @@ impl<I: Iterator<Item = Row<ValueOrPointer>>> ReadAhead<I> {
         cold_runs.into_iter().try_for_each(|run| self.read_adjacent_values(run, true).map(drop))
     }
 
-    /// Reads a group of adjacent values with one system call, and replaces the pointers of those that are intact.
-    /// Returns false if the values are not cached and `may_wait` is false.
+    /// Reads a group of adjacent values from the value log with one system call. Each intact value then replaces its
+    /// value log pointer in the scanned rows. Returns false if the values are not cached and `may_wait` is false.
     fn read_adjacent_values(&mut self, run: &[(ValuePointer, usize)], may_wait: bool) -> Result<bool, EngineError> {
         let first = &run[0].0;
         let last = &run[run.len() - 1].0;

@@ -24,7 +24,8 @@ pub struct RetiredExtentsAndFiles {
     /// The current version of the tree. Each flush creates a new one.
     current_version: TreeVersion,
     tables_by_tree_version: BTreeMap<TreeVersion, Weak<FlushedTables>>,
-    /// The offset of each freed extent, with the range of versions that can read it.
+    /// The file offset of each freed extent of the value log, with the versions of the B-tree that may still point into
+    /// it. Each flush creates a new version.
     extents: BTreeMap<u64, Range<TreeVersion>>,
     replaced_files: Vec<ReplacedFile>,
     /// The first version of the tree (each flush creates one) that uses the current redb file. Older versions use files
@@ -87,15 +88,15 @@ impl RetiredExtentsAndFiles {
         runs.values().sum::<usize>() + slots
     }
 
-    /// Returns whether any retired extent or file is no longer visible to a view, so that [`Self::take_unreferenced`]
+    /// Returns whether any retired extent or file is no longer visible to a view, so that [`Self::take_unreferenced_extents`]
     /// would release it.
     pub fn has_unreferenced(&self) -> bool {
         let mut versions = self.extents.values().chain(self.replaced_files.iter().map(|file| &file.tree_versions));
         versions.any(|versions| !is_any_version_in_use(&self.tables_by_tree_version, versions))
     }
 
-    /// Closes the retired files that no view can read, and returns the offsets of the extents that none can read, in
-    /// ascending order.
+    /// Closes the replaced redb files that no open view can read any more. Also removes the retired value log extents
+    /// that no open view can read, and returns their offsets in ascending order.
     pub fn take_unreferenced_extents(&mut self) -> Vec<u64> {
         self.tables_by_tree_version.retain(|_, tables| tables.strong_count() > 0);
         self.replaced_files.retain(|file| is_any_version_in_use(&self.tables_by_tree_version, &file.tree_versions));
@@ -106,7 +107,7 @@ impl RetiredExtentsAndFiles {
     }
 }
 
-/// Returns whether any view still holds a version in the range `wanted`.
+/// Returns whether any engine view still reads a version of the flushed tables that lies in the range `wanted`.
 fn is_any_version_in_use(versions: &BTreeMap<TreeVersion, Weak<FlushedTables>>, wanted: &Range<TreeVersion>) -> bool {
     versions.range(wanted.clone()).any(|(_, tables)| tables.strong_count() > 0)
 }

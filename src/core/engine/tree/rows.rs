@@ -110,8 +110,9 @@ fn write_table(tree_table: &mut WritableTable, rows: &[Row], on_written: OnRowWr
     Ok(lookups)
 }
 
-/// Bulk-inserts the leading rows, if enough of them are new and have no existing row between them. Returns how many
-/// were inserted. A cursor fills each leaf completely, whereas `insert` splits leaves in the middle.
+/// Bulk-inserts the first of `rows` that all fall into one gap between existing keys of the B-tree, if there are enough
+/// of them. Returns how many were inserted. This uses a redb cursor, which fills each leaf page completely, whereas
+/// redb's `insert` splits leaves in the middle.
 fn insert_into_gap(
     tree_table: &mut WritableTable,
     rows: &[Row],
@@ -162,7 +163,7 @@ fn remove_adjacent_rows(
 
 /// Writes rows like [`write_rows`], and updates the live bytes in `extents`. `before` is the state of the file before
 /// the current flush. redb would read uncached leaves one at a time, so the leaves of many rows are first prefetched
-/// concurrently. Rows marked in `dense_row_flags` are adjacent and skip the prefetch, because applying their commands has
+/// concurrently. Rows marked in `is_dense_by_row` are adjacent and skip the prefetch, because applying their commands has
 /// just read the few leaves involved.
 pub fn write_rows_prefetched(
     transaction: &WriteTransaction,

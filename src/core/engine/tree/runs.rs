@@ -34,9 +34,9 @@ use crate::{
 
 /// The redb table that holds the sorted runs in chunks, keyed by flush number and chunk number.
 pub const SORTED_RUNS_TABLE: TableDefinition<(u64, u32), &[u8]> = TableDefinition::new("runs");
-/// The redb table that records how far the sorted runs have been merged into the B-tree. It maps each flush number to
-/// the flush that started the current sweep over the key space ([`DeferredRows::sweep_start_flush`]), and to the key spans
-/// that the flush merged.
+/// The redb table that records how far the sorted runs have been merged into the B-tree. Flushes merge them piece by
+/// piece, in a sweep over the key space. The table's key is a flush number. Its value is the number of the flush that
+/// started the current sweep ([`DeferredRows::sweep_start_flush`]), and the key spans that this flush merged.
 pub const MERGED_SPANS_TABLE: TableDefinition<u64, (u64, Vec<SpanBounds>)> = TableDefinition::new("slices");
 
 type SpanBounds = (&'static [u8], &'static [u8]);
@@ -44,8 +44,8 @@ type SpanBounds = (&'static [u8], &'static [u8]);
 /// The size in bytes of a stored chunk of a run. It is slightly below a power of two, because redb rounds a page up to
 /// one.
 const RUN_CHUNK_BYTES: Threshold<usize> = threshold!("run-piece-bytes", (64 << 10) - 64);
-/// The chunk number of the empty chunk that ends a stored run. Its presence records that the flush has also saved its
-/// row in [`MERGED_SPANS_TABLE`].
+/// The chunk number of the empty chunk that marks the end of a stored sorted run. If the marker is present, the flush
+/// that wrote the run has also saved its row in [`MERGED_SPANS_TABLE`].
 pub const END_MARKER_CHUNK: u32 = u32::MAX;
 /// The number of chunks that are read ahead when a run is loaded.
 const READ_AHEAD_CHUNKS: u32 = 32;
@@ -137,8 +137,8 @@ impl RunMerger {
         Ok(merge)
     }
 
-    /// Returns up to `rows_max` further rows. `transaction` may be newer than that of the previous call, as long as it
-    /// has the same runs.
+    /// Returns up to `rows_max` further rows from the merge of the sorted runs. `transaction` may be newer than the one
+    /// passed to the previous call, as long as it contains the same sorted runs.
     pub fn take_next_rows(&mut self, transaction: &ReadTransaction, rows_max: usize) -> Result<Vec<rows::Row>, redb::Error> {
         let table = transaction.open_table(SORTED_RUNS_TABLE)?;
         let mut rows = Vec::<rows::Row>::new();

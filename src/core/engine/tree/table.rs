@@ -31,12 +31,13 @@ type ValueGuard = OwnedAccessGuard<&'static [u8]>;
 type ReadOnlyRedbTable = ReadOnlyTable<&'static [u8], &'static [u8]>;
 
 pub struct TreeTable {
-    /// The open redb table, or `None` if the table consists of a single long row, in which case it is reopened for each
-    /// read. redb keeps the root page of an open table in memory, outside its cache, and that page is large only if it
-    /// holds a single long row. An 8 MB raft entry would otherwise pin 16 MB for every version of the tables that a
-    /// view holds.
+    /// The open redb table, or `None` if the table consists of a single long row. Such a table is reopened for each
+    /// read instead, to save memory: redb keeps the root page of an open table in memory, outside its cache, and that
+    /// page is large only if it holds a single long row. If the table stayed open, one 8 MB raft entry would pin 16 MB
+    /// for every version of the tables that a read view still holds.
     rows: Option<ReadOnlyRedbTable>,
-    /// The logical table that determines the blocking mode of reads, and that cache misses report.
+    /// The engine table whose rows this redb table stores. It determines whether a read may block on the disk, and
+    /// identifies the table in reports of cache misses.
     logical_table: Table,
     definition: RedbTableDefinition,
     transaction: Arc<ReadTransaction>,

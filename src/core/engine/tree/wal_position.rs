@@ -7,10 +7,12 @@ use crate::engine::{
     wal::file::WalPosition,
 };
 
-/// The redb table that holds the WAL position (batch number and checksum) of the last batch in the file.
+/// The redb table that records how much of the WAL has been flushed to the redb file. It holds the number and the
+/// checksum of the last flushed batch.
 pub const WAL_POSITION_TABLE: TableDefinition<(), (u64, u64)> = TableDefinition::new("mark");
 
-/// The redb table that counts startups, so that each one can resume the WAL with a unique record.
+/// The redb table that counts how often the engine has started. The count makes the first WAL record of each startup
+/// differ from those of all earlier startups.
 pub const STARTUP_COUNT_TABLE: TableDefinition<(), u64> = TableDefinition::new("starts");
 
 /// Initialises a new redb file: creates its tables, and records the WAL `position` and the format version of the plain

@@ -11,8 +11,8 @@ const SCAN_READ_AHEAD_BYTES: u64 = 128 << 10;
 /// Maximum distance in bytes at which a page counts as adjacent to an earlier read. Some distance is allowed because
 /// branch pages lie between the leaves.
 const ADJACENT_DISTANCE_BYTES_MAX: u64 = 8 << 10;
-/// The number of recent reads that are remembered. Several scans may run concurrently, and a bulk load may have
-/// interleaved several ranges.
+/// The number of recent disk reads that are remembered in order to detect sequential scans. One is not enough: several
+/// scans may run concurrently, and a bulk load may have interleaved the pages of several key ranges in the file.
 const RECENT_READS_MAX: usize = 32;
 
 /// The byte ranges that scans have recently started to read from one file, used to detect sequential access.

@@ -37,7 +37,8 @@ struct Extent {
     /// The flush that wrote this extent, or the later flush that garbage-collected it by copying its live values
     /// elsewhere.
     last_touched_by_flush: FlushNumber,
-    /// The first version of the tree that can contain pointers into this extent.
+    /// The first version of the B-tree that can point to values in this extent of the value log. Each flush creates a
+    /// new version.
     first_referencing_tree_version: TreeVersion,
 }
 
@@ -45,9 +46,10 @@ struct Extent {
 #[derive(Default)]
 pub struct Extents {
     in_use_by_offset: BTreeMap<u64, Extent>,
-    /// The length of each freed extent that a view may still read, by offset.
+    /// The extents (regions of the value log file) that are no longer in use, but whose space is not released yet
+    /// because an older read view may still read them. Maps each extent's file offset to its length in bytes.
     freed_lengths_by_offset: BTreeMap<u64, u64>,
-    /// The offsets of the extents whose rows in [`EXTENTS`] are out of date.
+    /// The offsets of the extents whose rows in [`EXTENTS_TABLE`] are out of date.
     dirty_offsets: BTreeSet<u64>,
 }
 
@@ -151,9 +153,9 @@ impl Extents {
         Ok(())
     }
 
-    /// Selects extents for garbage collection, and returns their offsets and lengths, emptiest first. Candidates
-    /// predate flush `before` and have a live fraction of at most `share`. Their lengths total about `bytes_max` at
-    /// most.
+    /// Selects value log extents for garbage collection, and returns their offsets and lengths, emptiest first. An
+    /// extent qualifies if it predates the flush `before`, and at most the fraction `share` of its bytes is still live.
+    /// The selected extents total at most about `bytes_max` bytes.
     pub fn gc_candidates(&self, before: FlushNumber, share: f64, bytes_max: u64) -> Vec<(u64, u64)> {
         let share_of = |extent: &Extent| extent.live_bytes as f64 / extent.bytes as f64;
         let is_sparse = |extent: &Extent| extent.live_bytes > 0 && share_of(extent) <= share;
@@ -178,8 +180,8 @@ impl Extents {
         }
     }
 
-    /// Frees the extents that predate flush `before` and have no live records. Returns the offset of each, and the
-    /// first tree version that could point into it.
+    /// Frees the value log extents that have no live records and were last touched by a flush earlier than `before`.
+    /// Returns the offset of each freed extent, with the oldest version of the B-tree that may hold pointers into it.
     pub fn free_empty(&mut self, before: FlushNumber) -> Vec<(u64, TreeVersion)> {
         let empty: Vec<_> = self
             .in_use_by_offset

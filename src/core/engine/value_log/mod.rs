@@ -35,8 +35,8 @@ use crate::{
 
 /// The prefix that marks a redb row as a value pointer or an escaped inline value.
 const POINTER_OR_ESCAPE_PREFIX: [u8; 2] = [0xff, 0];
-/// The byte after [`POINTER_OR_ESCAPE_PREFIX`] that marks an escaped inline value. No value is stored at offset zero, so an encoded pointer
-/// never starts with this byte.
+/// The byte after [`POINTER_OR_ESCAPE_PREFIX`] that marks the row as an escaped inline value rather than a pointer into
+/// the value log. A pointer starts with the value's offset, which is never zero, so it never starts with this byte.
 const ESCAPED_VALUE_BYTE: u8 = 0;
 /// The size of a record's header: table id, key length and value length.
 pub const RECORD_HEADER_BYTES: usize = 1 + 4 + 4;
@@ -251,8 +251,9 @@ impl ValueLog {
         Ok(())
     }
 
-    /// Reads a value like [`Self::read`], and also lists it as corrupt if its record's header or key is. Clients never
-    /// need those bytes, but garbage collection cannot parse past them.
+    /// Reads a value like [`Self::read`], but also verifies the header and key of its value log record, and reports the
+    /// value as corrupt if either is damaged. Clients never need those bytes, but garbage collection cannot parse the
+    /// log past a damaged record.
     pub fn read_record(&self, table: Table, key: &[u8], pointer: &ValuePointer) -> Result<Bytes, EngineError> {
         let offset = pointer.record_offset(key);
         let mut bytes = vec![0; pointer.record_bytes(key) as usize];
@@ -292,7 +293,8 @@ impl ValueLog {
         }
     }
 
-    /// Lists the value at `pointer` as corrupt, and returns the error to report to the reader.
+    /// Adds the value at `pointer` to the engine's list of corrupt values that await repair, and returns the error to
+    /// report to the reader. A value of an incoming raft snapshot cannot be repaired, and is not added.
     pub fn report_corruption(&self, table: Table, key: &[u8], pointer: &ValuePointer) -> EngineError {
         if table != Table::Data {
             // The row is staged, meaning that it belongs to an incoming raft snapshot. It cannot be repaired, because

@@ -53,9 +53,9 @@ const SPARE_BUFFER_BYTES_MAX: usize = 1 << 20;
 /// A position in the WAL, immediately after a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WalPosition {
-    /// The sequence number of the batch before this position.
+    /// The sequence number of the last batch before this position.
     pub last_batch_number: BatchNumber,
-    /// The checksum of that batch, which seeds the checksum of the next one.
+    /// The checksum of the last batch before this position. It is the seed for the checksum of the next batch.
     pub checksum: u64,
 }
 
@@ -90,7 +90,8 @@ pub struct WalFile {
     is_synced: bool,
     /// Encoded records that were appended but not yet written to the file.
     unwritten_records: Vec<u8>,
-    /// An empty buffer that replaces `unwritten` when its records are taken for writing.
+    /// An empty buffer that is kept for reuse. When the buffered WAL records are taken out to be written to the file,
+    /// it becomes the new `unwritten` buffer.
     spare_buffer: Vec<u8>,
 }
 
@@ -99,7 +100,8 @@ pub struct PendingRecords {
     file: Arc<dyn File>,
     file_offset: usize,
     records: Vec<u8>,
-    /// The sequence number of the last batch in the WAL when the records were taken.
+    /// The sequence number of the last write batch that had been appended to the WAL when these records were taken from
+    /// its buffer for writing.
     pub last_batch: BatchNumber,
 }
 
@@ -229,8 +231,8 @@ impl WalFile {
     /// Resumes appending to the WAL after the recovered records in `found`. Writes `first` as the first new record,
     /// which must differ from the first record of every earlier startup. All records are durable when this returns.
     pub fn resume(&mut self, found: &[RecoveredSegment], first: &BatchChanges) -> io::Result<()> {
-        // Rewrite the unsynced records. After a failed sync, Linux still serves them from the page cache, but never
-        // persists them unless they are written again.
+        // Write the recovered records again if they are not known to have been synced. After a failed sync, Linux still
+        // serves such records from the page cache, but never persists them unless they are written again.
         planted!(TrustPageCache, let found = &[]);
         for (position, records) in found.iter().map(|found| &found.unsynced_records).filter(|(_, records)| !records.is_empty())
         {
@@ -288,7 +290,8 @@ impl WalFile {
         PendingRecords { file: self.file.clone(), file_offset, records, last_batch: self.last_position.last_batch_number }
     }
 
-    /// Keeps the buffer of written records for reuse, because a new vector would be copied each time it grows.
+    /// Keeps the buffer of WAL records that have just been written, to reuse it for later records. A new buffer would
+    /// be reallocated and copied each time it grows.
     pub fn recycle_buffer(&mut self, PendingRecords { mut records, .. }: PendingRecords) {
         if records.capacity() <= SPARE_BUFFER_BYTES_MAX {
             records.clear();
@@ -325,8 +328,8 @@ impl WalFile {
         WalPosition { last_batch_number: number, checksum: checksum(self.last_position.checksum, &number.0.to_le_bytes()) }
     }
 
-    /// Resets the WAL after a checkpoint. All batches up to `checkpoint`, and that position itself, must be durable in
-    /// redb.
+    /// Empties the WAL after a checkpoint has written its batches to redb. All batches up to the WAL position
+    /// `checkpoint` must be durable in redb, and so must the record of that position.
     pub fn reset(&mut self, checkpoint: WalPosition) -> io::Result<()> {
         assert_eq!(checkpoint, self.checkpoint_position(), "a batch was appended during the checkpoint");
         (self.active_segment_index, self.offset, self.last_position) = (0, 0, checkpoint);

@@ -30,7 +30,8 @@ impl WalState {
     pub fn begin_commit(&mut self) -> Result<WalFile, EngineError> {
         match std::mem::replace(self, WalState::Committing) {
             WalState::Idle(wal) => Ok(wal),
-            // Commits run one at a time, so an unfinished commit must have panicked.
+            // Commits run one at a time. If the state is still `Committing`, the previous commit must therefore have
+            // panicked.
             WalState::Committing | WalState::Failed => {
                 *self = WalState::Failed;
                 Err(EngineError::Disk("an earlier commit failed".into()))

@@ -33,7 +33,7 @@ const RAFT_ENTRY_REFERENCE_FLAG: u32 = 1 << 30;
 /// row's header.
 pub const INLINE_PREFIX_BYTES: usize = 32;
 
-/// The key prefix of the marker batch that each startup writes, see [`start_marker`].
+/// The key prefix of the marker batch that each startup writes, see [`startup_marker_batch`].
 const STARTUP_MARKER_PREFIX: &[u8] = b"start ";
 
 /// All changes of a batch, grouped by table.
@@ -207,7 +207,7 @@ pub fn startup_marker_batch(start: u64) -> BatchChanges {
     BatchChanges::from([(Table::Meta, TableChanges::from_iter([(key, None)]))])
 }
 
-/// Returns whether `changes` is a startup marker built by [`start_marker`].
+/// Returns whether `changes` is a startup marker built by [`startup_marker_batch`].
 pub fn is_startup_marker(changes: &BatchChanges) -> bool {
     changes.get(&Table::Meta).is_some_and(|rows| rows.iter().any(|(key, _)| key.starts_with(STARTUP_MARKER_PREFIX)))
 }

@@ -54,7 +54,8 @@ pub fn resolve_reference_hints<'a>(
     hints
 }
 
-/// Returns the position in `entry` at which `tail` ends, searching a short distance back from the end of `command`.
+/// Searches the raft `entry` for the bytes `tail`, which end a row's value, and returns the position at which they end.
+/// The search starts at the end of `command`, and goes back only a short distance.
 fn find_value_end_in_entry(tail: &[u8], entry: &[u8], command: EntryPosition) -> Option<EntryPosition> {
     let before = &entry[..entry.len().checked_sub(command.bytes_to_entry_end as usize)?];
     let end = tail.last_chunk::<VALUE_SEARCH_SUFFIX_BYTES>()?;

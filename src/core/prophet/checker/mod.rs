@@ -35,7 +35,8 @@ pub struct OperatorDraft {
 }
 
 impl OperatorDraft {
-    /// Creates a draft without any steps.
+    /// Creates a proposed operator that has no steps yet: it adds, promotes and removes no replica, and transfers no
+    /// leadership.
     pub fn new(kind: OperatorKind, reason: impl Into<String>) -> OperatorDraft {
         OperatorDraft { kind, add: None, promote: None, transfer_to: None, replica_to_remove: None, reason: reason.into() }
     }

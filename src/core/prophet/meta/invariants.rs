@@ -23,7 +23,8 @@ impl MetaBeforeCommand {
         }
     }
 
-    /// Checks the invariants by comparing this copy with `new`, the metadata after the command.
+    /// Checks Prophet's metadata invariants by comparing the metadata from before a command (`self`) with the metadata
+    /// after it (`new`).
     pub fn check(&self, new: &MetaMachine) {
         let old = &self.machine;
         new.verify_checksum();

@@ -87,7 +87,8 @@ pub struct MetaMachine {
     last_backup_unix_secs: Option<u64>,
     /// The latest restore point of a continuous backup, in Unix seconds.
     last_restore_point_unix_secs: Option<u64>,
-    /// The cluster's initial shards that are still in their first epoch, indexed by the store of their only replica.
+    /// The shards that the cluster was bootstrapped with and that are still in their first epoch, indexed by the store
+    /// of their only replica.
     initial_shards_by_store: ShardsByStore,
     /// The number of distinct store locations per label depth, cached from [`locations::count_by_label_depth`].
     location_counts_by_depth: Vec<usize>,
@@ -241,8 +242,8 @@ impl MetaMachine {
         self.initial_shards_by_store.shards_of(store).map(|shard| &self.shards[&shard])
     }
 
-    /// Returns the number of distinct locations among the Up stores: element `n` counts them by the first `n` location
-    /// labels.
+    /// Returns how many distinct locations the stores in the state Up have, at each depth of the location labels (such
+    /// as zone, then rack). Element `n` is the count when only the first `n` labels are compared.
     pub fn location_counts_by_depth(&self) -> &[usize] {
         &self.location_counts_by_depth
     }

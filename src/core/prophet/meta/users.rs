@@ -68,8 +68,8 @@ fn validation_error(user: &User) -> Option<String> {
         return Some(format!("the name {:?}: {valid}", user.name));
     }
     let is_long = user.grants.iter().any(|grant| grant.prefix.len() > PREFIX_BYTES_MAX);
-    // Count the user's etcd keyspace towards the limit on prefixes, as older builds do, because all members must reject
-    // the same commands.
+    // Count the user's etcd keyspace as one prefix towards the limit. Older builds do so, and all Prophet members must
+    // reject the same commands whatever their build.
     let counted = user.grants.len() + usize::from(user.keyspace.is_some());
     let exceeds_limits = is_long || counted > GRANTS_MAX;
     exceeds_limits

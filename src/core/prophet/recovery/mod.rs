@@ -99,9 +99,9 @@ impl Prophet {
             }
             self.record_decision(reason);
         }
-        // It is not enough that all planned recoveries have finished: `is_done` must also show that every key is in a
-        // shard with a quorum. A recovered replica applies its remaining log, which may split off a shard that Prophet
-        // did not know of.
+        // Report the restore as complete only if `is_done` shows that every key is in a shard with a quorum. It is not
+        // enough that all planned recoveries have finished. A recovered replica applies the rest of its log, which may
+        // split off a shard that Prophet did not know of, and that needs a recovery too.
         if is_restoring && is_confirmed && is_done {
             self.leader_state.get_mut().has_recovered_all_shards = true;
             self.record_decision("every shard has been recovered after the restore from snapshots".into());
@@ -118,8 +118,9 @@ impl Prophet {
         self.meta().is_some_and(|meta| meta.is_restoring()) && !self.leader_state.get().has_recovered_all_shards
     }
 
-    /// Completes the restore once all shards are fully replicated. Until then, new replicas may [fill the
-    /// disks](super::cluster::Cluster::fewest_voters_during_restore) as far as they were filled before.
+    /// Marks the restore from volume snapshots as complete once all shards are fully replicated. Until then, new
+    /// replicas may [fill a disk](super::cluster::Cluster::fewest_voters_during_restore) as far as it was filled before
+    /// the restore.
     fn finish_restore(&mut self) {
         let Some(meta) = self.meta() else { return };
         let stores = meta.stores().values().filter(|store| matches!(store.state, StoreState::Up | StoreState::Down));
@@ -177,8 +178,8 @@ impl Prophet {
     }
 
     /// Whether a store was told to recreate `shard` from a replica in a restored volume snapshot, and has not done so
-    /// yet. Prophet must not plan a second recovery meanwhile. That would invalidate the first, which may take over the
-    /// replica's rows at any moment, and the rows would be lost.
+    /// yet. Prophet must not plan a second recovery meanwhile. The store may execute the first recovery at any moment,
+    /// and so take over the replica's rows. If a second recovery had invalidated the first, those rows would be lost.
     fn has_pending_recovery_from_restore(&self, shard: &Shard) -> bool {
         let Some(order) =
             self.pending_recoveries().find(|order| order.new_shards.iter().any(|target| target.id == shard.id))

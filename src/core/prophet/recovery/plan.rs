@@ -32,9 +32,9 @@ pub(super) struct RecoveryPlan {
 /// The state of a shard's left neighbour, which may have absorbed the shard in a merge that was never reported.
 #[derive(Clone, Copy, PartialEq)]
 enum LeftNeighbour {
-    /// The neighbour's leader has reported.
+    /// A leader of the left neighbour has reported to Prophet.
     HasLeader,
-    /// The neighbour has a quorum, but no leader has reported.
+    /// The left neighbour has a quorum, but Prophet has had no heartbeat from a leader of it.
     NoLeader,
     /// The neighbour has lost its quorum, now or at an earlier time.
     QuorumLost,
@@ -152,8 +152,9 @@ impl Prophet {
         let is_complete = silent.is_empty() && reported.iter().all(|(_, reported)| is_report_complete(reported));
         plan.gaps = if is_complete { gaps.clone() } else { Vec::new() };
         for range in gaps {
-            // Treat a key range without a known shard as lost only if the previous round found it too. Otherwise it may
-            // belong to a newly split shard, which reports within one round.
+            // Treat a key range that no known shard covers as lost only if the previous round of recovery planning
+            // found the same gap. A new gap may belong to a shard that was just split off, and that will report within
+            // one round.
             match is_complete
                 && round.gaps.contains(&range)
                 && !self.leader_state.view().merges.has_merged_shard_reported_in(&range, round.started_at)
@@ -162,8 +163,9 @@ impl Prophet {
                 false => undecided.push(range),
             }
         }
-        // A replica that missed a split cannot provide a recovery's data if its own shard still has a quorum. That
-        // replica will either catch up and apply the split, or be removed and leave an orphaned range.
+        // Exclude from the sources of a recovery any replica whose own shard still has a quorum, even if it holds the
+        // needed keys because it missed a split. Such a replica will either catch up and apply the split, or be removed
+        // and leave its rows behind as an orphaned range.
         let kept = shards.iter().filter(|shard| !without_quorum.contains(&shard.id));
         let members: BTreeSet<_> = kept.flat_map(|shard| &shard.peers).map(|peer| peer.replica).collect();
         let (lagging, mut sources): (Vec<_>, Vec<_>) =
@@ -197,9 +199,9 @@ impl Prophet {
         }
         let has_undecided_rows =
             |replica: &&LeaderlessReplica| undecided.iter().any(|range| range.overlaps(&replica.shard.range));
-        // The replicas of one shard (the source shard) may provide the data for several recoveries. Prophet stores only
-        // one pending recovery per source shard, so these recoveries run one at a time. The recovery of the source
-        // shard itself must come last, because it makes that shard's other replicas discard their logs.
+        // Start at most one recovery per source shard, which is the shard whose replica provides the data. One source
+        // shard may serve several recoveries, but Prophet stores only one pending recovery for it. The recovery of the
+        // source shard itself must come last, because it makes that shard's other replicas discard their logs.
         let is_under_way =
             |recovery: &&ShardRecoveryCommand| recovery.new_shards.iter().all(|target| !without_quorum.contains(&target.id));
         let mut busy: BTreeSet<_> =
@@ -208,8 +210,9 @@ impl Prophet {
         drafts.retain(|draft| busy.insert(draft.data_source.shard.id));
         empty.retain(|shard| !busy.contains(&shard.id));
         let needed = reports.iter().map(|(_, replica)| *replica).filter(has_undecided_rows);
-        // Do not recover from a replica that a blocked shard may still need. A recovery destroys its source replica,
-        // and keeps the remaining rows only as an orphaned range, without the raft log.
+        // Do not use a replica as the source of a recovery while another shard, whose recovery is still blocked, may
+        // need its data. A recovery destroys its source replica. The rows that it does not use are kept as an orphaned
+        // range, but the replica's raft log is lost.
         let waiting = plan.blocked_shards.iter().map(|(shard, _)| *shard);
         let needed: BTreeSet<_> = needed.map(|replica| replica.shard.id).chain(waiting).collect();
         drafts.retain(|draft| !needed.contains(&draft.data_source.shard.id));
@@ -256,14 +259,15 @@ impl Prophet {
     /// Builds the descriptor of the recovered shard, with a new epoch and a single new replica on `store`.
     fn recovered_descriptor(&mut self, old: Shard, store: StoreId) -> Option<Shard> {
         let meta = self.meta()?;
-        // Before they were lost, the shard's replicas may have merged with the right neighbour and inherited its epoch
-        // counters. Start from the neighbour's epoch if it records more quorum losses.
+        // Before the shard's replicas were lost, they may have merged with the right neighbour and inherited its epoch
+        // counters. The new epoch must be higher than those too, so derive it from the neighbour's epoch if that one
+        // counts more quorum losses.
         let next = meta.shard_of(&old.range.end).filter(|_| !old.range.end.is_empty());
         let next = next.filter(|next| next.epoch.quorum_losses() > old.epoch.quorum_losses());
         let epoch = next.map_or(old.epoch, |next| next.epoch);
-        // The epoch's count of quorum losses becomes the high bits (the generation) of new key versions, so that no
-        // version is reused. A restore from a backup may have raised the generation without a quorum loss, so start
-        // from at least `first_generation`.
+        // The high bits of new key versions, called the generation, are taken from the epoch's count of quorum losses.
+        // Increment that count, so that the recovered shard reuses no version. A restore from a backup may have raised
+        // the generation without a quorum loss, so first raise the count to at least `first_generation`.
         let epoch = epoch.with_min_quorum_losses(meta.settings().first_generation).after_quorum_loss();
         let is_new = old.peers.is_empty() || meta.start_key_of_dropped_shard(old.id).is_some();
         let id = if is_new { ShardId(self.leader_state.get_mut().allocate_ids(1)?) } else { old.id };
@@ -307,7 +311,8 @@ fn choose_source<'a>(
 }
 
 /// Plans to recreate `shard` from the rows of `source`, a replica of another shard that owned the keys before a split
-/// or a merge. Extends the draft that already uses `source`, if there is one.
+/// or a merge. If one of the planned recoveries in `drafts` already uses `source`, adds `shard` to it. Otherwise adds a
+/// new one.
 fn add_shard_to_recovery(drafts: &mut Vec<RecoveryDraft>, store: StoreId, source: &LeaderlessReplica, shard: Shard) {
     probe!(Recovery, "a shard goes on with the rows of a replica that has missed its split");
     match drafts.iter_mut().find(|draft| draft.data_source == *source) {
@@ -316,8 +321,9 @@ fn add_shard_to_recovery(drafts: &mut Vec<RecoveryDraft>, store: StoreId, source
     }
 }
 
-/// Whether the store may have data for the shard that it has not reported yet. If another copy is already known
-/// (`is_known`), only a store that hosts one of the shard's current replicas, and has not quarantined it, counts.
+/// Returns whether `store` may have data for `shard` that it has not reported yet. `is_known` says whether another copy
+/// of the shard's data has already been found. In that case, the result is true only if the store hosts one of the
+/// shard's current replicas, and has not quarantined it.
 fn may_have_data(shard: &Shard, store: StoreId, reported: &ReportedStore, is_known: bool) -> bool {
     let has_reported = reported.shards_without_data.contains(&shard.id)
         || reported.leaderless_replicas.iter().any(|other| other.shard.id == shard.id);

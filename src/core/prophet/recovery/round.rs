@@ -9,7 +9,8 @@ use crate::{
 /// plans recoveries at its end.
 #[derive(Default)]
 pub(in crate::prophet) struct RecoveryRound {
-    /// When the round began. Only heartbeats received since then count.
+    /// When this round of the search for shards without a quorum began. Only heartbeats received since then are used to
+    /// plan recoveries.
     pub started_at: Instant,
     /// Shards that the stores are asked about in this round, because a store may have unreported data for them.
     pub queried_shards: Vec<ShardId>,
@@ -23,8 +24,9 @@ pub(in crate::prophet) struct RecoveryRound {
     pub withheld: Vec<WithheldRecoveryOrder>,
 }
 
-/// A planned shard recovery that is not sent to its store. It was planned from a descriptor that predates a split, and
-/// so covers the keys of a split-off shard whose leader has reported since.
+/// A planned recovery from quorum loss that Prophet does not send to its store, because it overlaps a live shard. The
+/// plan is based on a descriptor from before a split, so it includes the keys of the shard that was split off, and that
+/// shard's leader has since sent a heartbeat.
 pub(in crate::prophet) struct WithheldRecoveryOrder {
     pub order: ShardRecoveryCommand,
     /// The shards that the recovery would recreate, each trimmed to end where a split-off shard begins.

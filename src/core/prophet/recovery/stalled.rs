@@ -45,8 +45,9 @@ impl Prophet {
             .collect()
     }
 
-    /// Whether the target store's heartbeat shows that it has not executed the recovery `order`. Only heartbeats from
-    /// the second half of `round` count, since the order may have been in flight when the round began.
+    /// Whether the heartbeat of the store that should execute the recovery `order` shows that it has not done so. Only
+    /// a heartbeat from the second half of the time since `round` began counts, because the order may still have been
+    /// on its way to the store at the start.
     fn is_recovery_unexecuted(&self, order: &ShardRecoveryCommand, round: &RecoveryRound) -> bool {
         let report = self.leader_state.view().stores.get(&order.new_shards[0].peers[0].store);
         report.filter(|report| self.now.since(report.last_heartbeat_at) < self.now.since(round.started_at) / 2).is_some_and(

@@ -24,7 +24,7 @@ use crate::{
 };
 
 /// A scheduler: returns the next operator to start, if any. Visiting all stores may take several scheduling rounds, and
-/// the [`StoreScan`] keeps the progress between them.
+/// the [`StoreScanProgress`] keeps the progress between them.
 pub type Scheduler = fn(&Cluster, &mut StoreScanProgress) -> Option<(ShardId, OperatorDraft)>;
 
 /// All schedulers, with the kind of operator that each creates. The space scheduler runs before the shard balancer, so

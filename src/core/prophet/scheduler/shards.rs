@@ -72,8 +72,8 @@ fn must_finish_started_moves(cluster: &Cluster, stores: &[(StoreId, f64)], avera
     let remaining_moves = cluster.view.operators.count(OperatorKind::BalanceShards) * (replicas as u64 - 1);
     let surplus: f64 =
         stores.iter().map(|(store, load)| (load - average).max(0.0) * cluster.view.capacity_share(*store)).sum();
-    // With fewer than `2 * replicas` stores, a shard can never move all of its replicas to other stores, so there is no
-    // point in waiting for it to finish doing so.
+    // Wait for shards to finish moving their remaining replicas only if there are at least `2 * replicas` stores. With
+    // fewer, a shard can never move all of its replicas to other stores.
     stores.len() >= 2 * replicas && remaining_moves > 0 && remaining_moves as f64 >= surplus
 }
 
@@ -119,7 +119,8 @@ fn pick_move_from(
     Some((shard.id, OperatorDraft { add, replica_to_remove: remove, ..OperatorDraft::new(OperatorKind::BalanceShards, reason) }))
 }
 
-/// Returns the best move for the shard's replica on `source`. `others` are the stores of the shard's other replicas.
+/// Chooses the best store to which to move the shard's replica from the store `source`. `others` are the stores of the
+/// shard's other replicas.
 fn best_move(
     cluster: &Cluster,
     heartbeat: &ShardHeartbeat,
@@ -151,8 +152,8 @@ fn best_move(
 fn store_loads(cluster: &Cluster) -> (Vec<(StoreId, f64)>, LoadThresholds) {
     let mut stores: Vec<_> = cluster.usable_stores().map(|store| (store, cluster.load_score(store))).collect();
     stores.sort_by(|a, b| b.1.total_cmp(&a.1).then(a.0.cmp(&b.0)));
-    // Weight the average by capacity. Otherwise one replica on a tiny disk would widen the tolerated gap between all
-    // other stores.
+    // Weight the average load by each store's capacity. The tolerated load difference between stores is a fraction of
+    // this average, so otherwise one replica on a tiny disk would increase it for all other stores.
     let shares: f64 = stores.iter().map(|(store, _)| cluster.view.capacity_share(*store)).sum();
     let loads: f64 = stores.iter().map(|(store, score)| score * cluster.view.capacity_share(*store)).sum();
     let average = if stores.is_empty() { 0.0 } else { loads / shares };
@@ -182,7 +183,7 @@ pub fn explain_no_move(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> String 
 }
 
 /// Returns the reason why a healthy shard's replica may not move from `source` to `target`, if any. `difference` is the
-/// difference between their loads.
+/// difference between the loads of the two stores.
 fn balance_move_blocker(
     cluster: &Cluster,
     heartbeat: &ShardHeartbeat,
@@ -190,8 +191,8 @@ fn balance_move_blocker(
     target: StoreId,
     difference: f64,
 ) -> Option<String> {
-    // The target must not end up at a worse space level than the source. Otherwise a store that has shed replicas for
-    // lack of space would get them back because of its low load.
+    // The move must not leave the target store shorter of disk space than the source, as measured by their space
+    // levels. Otherwise a store that has shed replicas for lack of space would get them back because of its low load.
     if let Some(reason) =
         move_blocker(cluster, heartbeat, source, target, cluster.space_level(source).min(SpaceLevel::Tight))
     {

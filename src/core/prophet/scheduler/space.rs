@@ -32,9 +32,9 @@ pub fn schedule(cluster: &Cluster, scan: &mut StoreScanProgress) -> Option<(Shar
     scan.find_first_move(sources, |source| pick_largest_move(cluster, source, &candidates))
 }
 
-/// Returns a move for the largest replica on `source` that has a target, so that few moves are needed. Unlike
-/// balancing, this also moves shards that have an unresponsive voter: with a second voter on a full store, such a shard
-/// has no quorum that accepts writes.
+/// Returns a move for the largest replica on `source` for which a target store exists. Choosing the largest one frees
+/// the space with few moves. Unlike the balancing scheduler, this also moves shards that have an unresponsive voter: if
+/// another voter of such a shard is on a full store, the shard has no quorum that accepts writes.
 fn pick_largest_move(
     cluster: &Cluster,
     source: StoreId,

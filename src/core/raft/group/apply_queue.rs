@@ -21,12 +21,13 @@ const PREFETCH_WINDOW_MAX: usize = 1024;
 pub(super) struct ApplyQueue {
     /// The entries to apply: those deferred by the last ready cycle, followed by those committed since.
     entries: Vec<Entry>,
-    /// The remaining bytes of existing rows that this ready cycle's entries may read, in addition to their own size.
+    /// How many more bytes of existing rows may be read while applying entries in this ready cycle. The entries may
+    /// read this much in addition to their own size.
     row_read_bytes_left: u64,
     /// Whether the last ready cycle deferred so many entries that a follower must stop accepting new ones.
     has_backlog: bool,
-    /// The shard whose key range the next entry would take over, as in a merge, until the store confirms that the range
-    /// is free.
+    /// The shard whose key range the next entry would take over, as when it merges a neighbour into this shard. The
+    /// entry is not applied until the store confirms that the range is free.
     shard_awaiting_free_range: Option<Box<Shard>>,
     /// Whether the store has confirmed that the key range which the next entry takes over is free. Valid for the
     /// group's next ready cycle only.
@@ -48,7 +49,7 @@ pub(crate) enum PrefetchOutcome {
     Done,
     /// The prefetch is taking too long, so the next attempt blocks on the disk.
     TimedOut,
-    /// The store postponed the prefetch, so the cache miss does not count.
+    /// The store postponed the prefetch. The cache miss that asked for it is therefore not counted.
     NotStarted,
 }
 
@@ -69,9 +70,9 @@ pub(super) struct CorruptValueStall {
     /// instead. It must then append no entries, because a snapshot can be installed only if it covers the replica's
     /// whole log.
     needs_snapshot: bool,
-    /// Whether the replica keeps appending despite a backlog of unapplied entries. It must if all copies of a value are
-    /// lost, because the command that deletes that key comes later in the leader's log and may need this replica for a
-    /// quorum.
+    /// Whether the replica keeps appending log entries although it cannot apply them. It must do so if a value is
+    /// corrupt on all replicas. The command that deletes the affected key comes later in the leader's log, and
+    /// committing it may require this replica's acknowledgement.
     awaits_lost_key_deletion: bool,
     /// Whether the row with the corrupt value must be removed before the stalled entry is applied again.
     must_discard_corrupt_row: bool,
@@ -286,8 +287,8 @@ impl ApplyQueue {
     }
 }
 
-/// Entries that cannot be applied because they need a corrupt value. The setters do nothing unless the queue is stalled
-/// at such an entry.
+/// Methods for a queue that is stalled because its next entry needs a corrupt value. Those that update the stall do
+/// nothing if the queue is not stalled.
 impl ApplyQueue {
     /// Stalls the queue because the current entry needs the corrupt value of `key`. `earlier` is the previous stall, if
     /// this attempt was a retry.

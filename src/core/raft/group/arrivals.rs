@@ -1,6 +1,6 @@
-//! Records when entries arrive at a follower. A follower applies an entry only when it learns of the commit, which may
-//! be a heartbeat later. If the shard's clock counted from that moment, it would fall behind by that delay on every
-//! leader change.
+//! Records when log entries arrive at a follower, so that its copy of the shard's TTL clock can run from the arrival of
+//! a timestamped entry. A follower applies an entry only when it learns that the entry is committed, which may be a
+//! heartbeat later. If the clock ran from that moment instead, the shard would lose that delay at every leader change.
 
 use super::*;
 
@@ -13,8 +13,9 @@ pub(super) struct AppendArrival {
 }
 
 impl<M: Machine> Group<M> {
-    /// Records that `message` arrived at `now`, if it is an append with entries. The last two appends are kept, because
-    /// each append reports the commit of the previous one.
+    /// Records that `message` arrived at `now`, if it is a `MsgAppend` with entries. The arrival times of the last two
+    /// such messages are kept, because a follower usually learns that the entries of one are committed only from the
+    /// next.
     pub fn record_arrival(&mut self, message: &Message, now: Instant) {
         if let Some(last) = message.entries.last().filter(|_| message.get_msg_type() == MessageType::MsgAppend) {
             self.append_arrivals =

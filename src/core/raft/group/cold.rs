@@ -11,9 +11,11 @@ const PREFETCH_ENTRY_BYTES_MAX: usize = 256 << 10;
 /// The state of the prefetch of uncached log entries for a lagging follower.
 pub(super) enum LogPrefetch {
     Idle,
-    /// A prefetch is pending for this request. The cache miss is held here until the store takes it.
+    /// Log entries that raft-rs has requested for a lagging follower are being prefetched from disk. Holds that
+    /// request, and the cache miss that it caused until the store takes the miss to run the prefetch.
     Reading(Box<FetchRequest>, Option<Box<CacheMiss>>),
-    /// The prefetch has finished. The next read of old entries blocks on the disk if they are still not cached.
+    /// The prefetch of old log entries has finished. If they are still not cached, the next read blocks on the disk
+    /// instead of prefetching again.
     Done,
 }
 
@@ -44,7 +46,8 @@ impl<M: Machine> Group<M> {
         self.apply_queue.retry_after_prefetch(outcome);
     }
 
-    /// Returns the blocking mode for the next read of old log entries. The first read after a prefetch always blocks.
+    /// Returns whether the next read of old log entries may block on the disk. The first read after such entries were
+    /// prefetched may always block, even if they are still not cached.
     pub(super) fn take_log_blocking_mode(&mut self) -> BlockingMode {
         if matches!(self.log_prefetch, LogPrefetch::Done) {
             self.log_prefetch = LogPrefetch::Idle;
@@ -53,8 +56,9 @@ impl<M: Machine> Group<M> {
         if self.apply_queue.defers_entries_on_cache_miss() { BlockingMode::NonBlocking } else { BlockingMode::Blocking }
     }
 
-    /// Defers a read of old log entries until they are prefetched. Only one prefetch runs at a time, and the next
-    /// heartbeat repeats the request of any other follower.
+    /// Defers a read of old log entries for a lagging follower until they have been prefetched from disk. Only one
+    /// prefetch runs at a time. If one is already running, `request` is dropped, and the next heartbeat triggers it
+    /// again.
     pub(super) fn wait_for_log_prefetch(&mut self, request: FetchRequest, miss: Box<CacheMiss>) {
         probe!(Raft, "a follower waits until the old entries of its leader are read");
         if matches!(self.log_prefetch, LogPrefetch::Idle) {
@@ -68,7 +72,7 @@ impl<M: Machine> Group<M> {
         if let LogPrefetch::Reading(_, miss) = &mut self.log_prefetch { miss.take() } else { None }
     }
 
-    /// Retries the read of old log entries after the prefetch for [`Self::take_log_miss`] has finished.
+    /// Retries the read of old log entries after the prefetch for [`Self::take_log_cache_miss`] has finished.
     pub(crate) fn retry_log_read(&mut self) {
         if let LogPrefetch::Reading(request, _) = std::mem::replace(&mut self.log_prefetch, LogPrefetch::Done) {
             self.raft.mut_store().requeue_fetch(*request);

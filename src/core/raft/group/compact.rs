@@ -24,10 +24,10 @@ impl<M: Machine> Group<M> {
         let applied = applied_in_view.min(self.apply_state.applied);
         let mut to = self.compaction_limit(applied, 1);
         if self.is_leader() {
-            // A leader retains a longer stretch of the log, from index `window` on, for the followers that are within
-            // it. It also retains entries for followers that are catching up. Any other follower gets a snapshot. A
-            // match index below the start of the log may simply be out of date, so treat such a follower as if it had
-            // all compacted entries.
+            // A leader keeps more of its log than a follower, so that lagging followers do not need a snapshot. It
+            // keeps the entries that a follower lacks if that follower has reached the index `window`, or is catching
+            // up. Any other follower gets a snapshot. A match index below the start of the log may simply be out of
+            // date, so treat such a follower as if it had all compacted entries.
             let window = self.compaction_limit(applied, LEADER_RETENTION_FACTOR);
             let is_waited_for = |(id, progress): &(&u64, &raft::Progress)| {
                 progress.matched.max(log.truncated_index()) >= window || self.is_catching_up(**id, progress)
@@ -36,15 +36,15 @@ impl<M: Machine> Group<M> {
             to = waited_for.chain(retention_index).fold(to, u64::min);
         }
         if log.bytes() > budget {
-            // The store's budget for the size of its raft logs takes precedence: a follower that needs these entries
-            // gets a snapshot instead.
+            // This log exceeds its share of the store's budget for raft logs. Truncate it to fit, even if a lagging
+            // follower still needs the entries. That follower gets a snapshot instead.
             to = to.max(log.truncation_index_for(budget).min(applied).min(retention_index.unwrap_or(u64::MAX)));
         }
         let keep = self.config.compact_threshold.max(1);
         let is_long = log.bytes() > self.config.compact_bytes.min(budget);
         let is_due = to >= log.truncated_index() + if is_long { 1 } else { keep };
-        // A ready cycle that applies entries writes the apply state anyway, so it is cheap to remove even a single
-        // entry that no replica needs.
+        // Truncating the log requires writing the replica's apply state. A ready cycle that applies entries writes that
+        // state anyway, so in such a cycle it is cheap to remove even a single entry that no replica needs.
         let unneeded = self
             .fully_replicated_index()
             .min(applied)
@@ -80,8 +80,8 @@ impl<M: Machine> Group<M> {
         self.raft.prs().iter().map(|(_, progress)| progress.matched).min().unwrap_or(0)
     }
 
-    /// Returns the highest index up to which the log may be compacted. The entries that are retained before `applied`
-    /// are limited by count and by size, and both configured limits are multiplied by `windows`.
+    /// Returns the highest index up to which the log may be compacted. The log retains some entries before `applied`,
+    /// up to a configured count and a configured size. `windows` is a factor by which both limits are multiplied.
     pub(super) fn compaction_limit(&self, applied: u64, windows: u64) -> u64 {
         let GroupConfig { compact_threshold, compact_bytes, .. } = self.config;
         let by_bytes = self

@@ -20,8 +20,9 @@ pub(super) struct ReadFence {
 }
 
 impl<M: Machine> Group<M> {
-    /// Makes all unconfirmed reads wait for the proposals made so far. A leader that is transferring leadership accepts
-    /// no proposals, so it rejects those reads instead, and they are retried on its successor.
+    /// Makes all reads whose read index is not confirmed yet wait until the proposals made so far are applied. A leader
+    /// that is transferring its leadership accepts no proposals, so it rejects those reads instead, and they are
+    /// retried on its successor.
     pub fn fence_reads(&mut self) {
         self.read_fence.must_raise_read_index = true;
         if self.is_transferring() {
@@ -30,8 +31,8 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// Raises the minimum read index to the end of the log, if [`Self::fence_reads`] requested that. Call this after
-    /// all queued proposals have been appended.
+    /// Raises the lower bound for this leader's read indexes to its last log index, if [`Self::fence_reads`] requested
+    /// that. Reads then wait for all entries proposed so far. Call this after all queued proposals have been appended.
     pub(super) fn advance_read_fence(&mut self) {
         if std::mem::take(&mut self.read_fence.must_raise_read_index) {
             self.read_fence.read_index_min = self.raft.raft_log.last_index();

@@ -20,7 +20,8 @@ use crate::{
 const PROBE_BYTES_MAX: Threshold<u64> = threshold!("probe-bytes", 16 << 10);
 /// A follower counts as catching up for this many election timeouts after it last acknowledged a new entry.
 const CATCH_UP_ELECTION_TIMEOUTS: u64 = 3;
-/// The log is retained for a follower that is catching up, to at most this multiple of `compact_bytes`.
+/// Log compaction keeps the entries that a follower needs to catch up, until the log reaches this multiple of
+/// `compact_bytes`.
 const CATCH_UP_LOG_RETENTION_FACTOR: u64 = 16;
 
 /// The leader's flow control state for one follower.
@@ -30,7 +31,7 @@ pub(super) struct FollowerFlowControl {
     send_window_share_bytes: u64,
     /// The follower's match index at the last tick, and the log's byte offset at that index.
     last_match_index_and_offset: (u64, u64),
-    /// The last tick at which the follower's match index had advanced.
+    /// The most recent tick at which the leader saw that the follower's match index had advanced, if any.
     last_progress_tick: Option<u64>,
     /// The index of the last entry that was sent over the bulk channel.
     last_bulk_sent_index: u64,
@@ -52,8 +53,8 @@ impl<M: Machine> Group<M> {
         (in_flight == 0 || in_flight < share).then(|| (share - in_flight).min(share / 2))
     }
 
-    /// Returns how many bytes to read from disk for the followers whose next entry is `from`, or `None` if their
-    /// windows are full.
+    /// Returns how many bytes of log entries to read from disk for the followers whose next entry has the index `from`.
+    /// Returns `None` if flow control allows sending nothing more to any of them.
     pub(super) fn log_fetch_budget_bytes(&self, from: u64) -> Option<u64> {
         planted!(SendAllAppends, return Some(u64::MAX));
         let credit = |(id, progress): (&u64, &Progress)| match progress.state {
@@ -83,7 +84,8 @@ impl<M: Machine> Group<M> {
             return Some(false);
         }
         if append.index >= progress.next_idx {
-            // An earlier append was withheld, so the follower would reject this one.
+            // Drop this append. An earlier append to the same follower was held back, so the follower would reject this
+            // one for leaving a gap in its log.
             return None;
         }
         if bytes > 0 && append.index > matched && self.send_budget_bytes(append.to, progress, append.index).is_none() {
@@ -115,8 +117,8 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// Reports each follower's progress to `windows`, and updates its share of the send window. Call this after each
-    /// tick.
+    /// Reports each follower's replication progress to `windows`, which limits the bytes in flight to each store. Then
+    /// updates each follower's share of that limit. Call this after each tick.
     pub(crate) fn update_window_shares(&mut self, windows: &mut SendWindows) {
         let Some(machine) = self.machine.as_ref().filter(|_| self.is_leader() && !self.is_quiesced()) else { return };
         let raft = &self.raft;

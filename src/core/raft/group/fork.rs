@@ -26,9 +26,9 @@ pub struct LogDivergence {
 pub(super) struct LogForkCheck {
     /// The committed index at which the leader was found to have a different entry, if any.
     diverged_at_index: Option<u64>,
-    /// The lowest leader term for which a conflict with a committed entry proves that the logs have diverged. A
-    /// pre-vote can advance the commit index without advancing the term, and a leader of an earlier term may then
-    /// legitimately have a different entry at that index (Raft, figure 8).
+    /// A conflict between an append and a committed entry proves that the logs have diverged only if the leader's term
+    /// is at least this. A pre-vote can advance this replica's commit index without advancing its term. A leader of an
+    /// earlier term may then legitimately have a different entry at that index (Raft, figure 8).
     divergence_proof_term_min: u64,
 }
 
@@ -73,8 +73,8 @@ impl<M: Machine> Group<M> {
     fn conflicts_with_committed(&self, index: u64, term: u64) -> bool {
         let log = &self.raft.raft_log;
         let compacted = log.first_index() - 1;
-        // raft-rs returns 0 as the term of a compacted entry. Terms never decrease, so the term of the last compacted
-        // entry is an upper bound.
+        // raft-rs returns 0 as the term of a compacted entry. In that case, use the term of the last compacted entry
+        // instead. Terms never decrease along the log, so that term is an upper bound for the term at `index`.
         let Ok(own @ 1..) = log.term(index.max(compacted)) else { return false };
         if index < compacted { term > own } else { term != own }
     }

@@ -1,13 +1,15 @@
-//! Hashes of a replica's state, for comparison with its peers. Under load, replicas are never queried at the same
-//! applied index, so each also keeps the hashes at recent multiples of fixed strides.
+//! Hashes of a replica's state, for comparison with its peers. Two hashes are comparable only at the same applied
+//! index, and under load the replicas are never at the same index when they are queried. Each replica therefore also
+//! keeps its hash at the last log index that was a multiple of each of a few fixed intervals.
 
 use super::*;
 
-/// The intervals of log indexes at which a hash of the state machine is kept for comparison between replicas. For each
-/// interval, only the hash at its most recent multiple is kept.
+/// Replicas keep hashes of their state machine at log indexes that are multiples of these numbers, so that they can be
+/// compared at the same index. For each number, only the hash at its most recent multiple is kept.
 const STATE_HASH_INDEX_INTERVALS: [u64; 3] = [32, 512, 8192];
 
-/// The applied index and state hash for each of [`STATE_HASH_INDEX_INTERVALS`]. Both are zero until the first multiple is applied.
+/// One log index and state hash for each interval in [`STATE_HASH_INDEX_INTERVALS`], recorded at the last applied index
+/// that was a multiple of that interval. Both are zero until such an index has been applied.
 #[derive(Default)]
 pub(super) struct RecentHashes([(u64, u64); STATE_HASH_INDEX_INTERVALS.len()]);
 

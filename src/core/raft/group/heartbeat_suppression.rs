@@ -12,7 +12,7 @@ use crate::probe::probe;
 pub(super) struct LogGrowthTracker {
     /// The last log index and the time at each of the last two ticks, oldest first.
     last_index_samples: [(u64, Instant); 2],
-    /// The last tick at which the log had grown.
+    /// The most recent tick at which the raft log was found to have new entries, if any.
     last_growth_tick: Option<u64>,
 }
 

@@ -33,7 +33,7 @@ pub(super) struct LeaderChange {
     shutdown_transfer_count: Option<u8>,
 }
 
-/// Methods for the old leader.
+/// Methods for the replica that is handing over its leadership.
 impl LeaderChange {
     #[inline]
     pub fn pending_transfer(&self) -> Option<PendingTransfer> {
@@ -68,7 +68,7 @@ impl LeaderChange {
     }
 }
 
-/// Methods for a potential successor.
+/// Methods for a follower that may become the group's next leader.
 impl LeaderChange {
     pub fn delay_timeout_now(&mut self, timeout_now: Message) {
         self.delayed_timeout_now = Some(Box::new(timeout_now));

@@ -66,8 +66,9 @@ impl<M: Machine> Group<M> {
     /// Handles `MsgTimeoutNow` by campaigning, and schedules retries. The votes may be lost, for example if this node
     /// has just started and the others have no connection to it yet.
     pub(super) fn on_timeout_now(&mut self, message: Message) {
-        // Ignore the transfer during shutdown, because the node could depose the leader and then exit as a candidate.
-        // The leader aborts the transfer when this node exits. A witness should not lead either.
+        // Ignore the leadership transfer during shutdown, because this node could depose the leader and then exit as a
+        // candidate. The leader aborts the transfer when this node exits. Also ignore it on a witness (a replica that
+        // votes but applies no entries), which should not lead.
         if self.leader_change.is_stopping() || self.is_witness {
             return;
         }
@@ -89,8 +90,8 @@ impl<M: Machine> Group<M> {
             return;
         }
         let voters = self.voters();
-        // Let a candidate wait until every voter has had its chance to campaign, because the votes of its first
-        // election may still be in flight.
+        // Voters take turns to campaign. A replica that is already a candidate skips its turn until every voter has had
+        // one, because the votes of its first election may still be in flight.
         let may_campaign = self.raft.state != StateRole::Candidate || waited as usize > voters.len();
         if voters[waited as usize % voters.len()] == self.replica() && may_campaign {
             probe!(Raft, "fast failover: the first election fails, and a voter asks again in its turn");
@@ -186,8 +187,9 @@ impl<M: Machine> Group<M> {
             .filter(|id| **id != own && !self.is_peer_slow(**id) && !self.peers.is_unreachable(**id));
         let progress = |id: &u64| {
             let raft::Progress { recent_active, matched, .. } = *self.raft.prs().get(*id)?;
-            // raft-rs clears `recent_active` for all followers once per election timeout, so also accept a follower
-            // that is not silent.
+            // Consider only followers that are responding. `recent_active` alone does not show that, because raft-rs
+            // clears it for all followers once per election timeout. So also accept a follower that has acknowledged
+            // entries and was heard from recently.
             (recent_active || matched > 0 && !self.is_peer_unresponsive(*id))
                 .then(|| (recent_active, matched, self.peers.last_message_tick(*id).filter(|_| !recent_active)))
         };

@@ -102,13 +102,15 @@ impl<M: Machine> Group<M> {
         self.handle_role_change();
     }
 
-    /// Returns whether a ReadIndex round is already in flight for this follower context.
+    /// Returns whether this leader is already confirming the ReadIndex request that a follower has tagged with
+    /// `context`.
     fn is_read_index_in_flight(&self, context: &[u8]) -> bool {
         self.raft.read_only.read_index_queue.iter().any(|round| round.starts_with(context))
     }
 
-    /// Records that `from` is alive. If the sender is not in the local descriptor, also remembers its store, because it
-    /// may be a leader that joined recently.
+    /// Records that the replica `from` is alive. If this replica's shard descriptor does not list the sender, also
+    /// remembers the sender's store so that messages can be sent back to it: it may be a leader that joined the group
+    /// recently.
     fn remember_sender(&mut self, from: Peer) {
         self.has_new_follower |= self.peers.mark_reachable(from.replica.0);
         if self.raft.prs().get(from.replica.0).is_some() {
@@ -142,8 +144,8 @@ impl<M: Machine> Group<M> {
             // Drop a ReadIndex request on a follower, because raft-rs would forward it. Also drop one without exactly
             // one entry, because raft-rs assumes that this entry, the read's context, is present.
             MessageType::MsgReadIndex => !self.is_leader() || message.entries.len() != 1,
-            // Drop this message if this replica is the only voter: it would win the election at once, and become leader
-            // before its log is durable.
+            // Drop `MsgTimeoutNow` if this replica is the only voter. It would win the election at once, and become
+            // leader before its log is durable.
             MessageType::MsgTimeoutNow => self.apply_state.voters == [own],
             MessageType::MsgAppend => is_malformed_append(message),
             // A stale rejection of an index that has since matched would move `next` below `matched` (raft-rs #557).
@@ -221,7 +223,9 @@ impl<M: Machine> Group<M> {
         let machine = self.machine.as_ref();
         let epoch = machine.map_or(Epoch::NONE, M::epoch);
         let range = machine.filter(|_| may_create).and_then(M::range).cloned();
-        // raft-rs has no quiesce flag, so set ours on the heartbeats of the ready cycle in which the leader quiesced.
+        // A raft-rs message cannot announce quiescence, so MatrixKV's `RaftMessage` wrapper does that with
+        // `quiesce_index`. A leader sets it on the heartbeats of the ready cycle in which it quiesced, and a quiesced
+        // follower on its heartbeat responses.
         let quiesce_index = match kind {
             MessageType::MsgHeartbeat
                 if self.quiescence.has_unsent_quiesce_heartbeats && self.quiescence.is_quiesced =>

@@ -67,7 +67,8 @@ use crate::{
 /// The size in bytes above which a message is sent over the separate channel for bulk data, so that it does not
 /// delay heartbeats.
 const BULK_MESSAGE_THRESHOLD_BYTES: Threshold<usize> = threshold!("bulk-message-bytes", 256 << 10);
-/// The maximum number of commands per entry that may read a row without replacing it.
+/// The maximum number of commands in one raft entry that read an existing row without replacing it. A small command may
+/// read a large row, so the size of an entry alone does not bound the work of applying it.
 const READING_COMMANDS_PER_ENTRY_MAX: Threshold<u32> = threshold!("entry-row-reads", 32);
 /// The maximum number of remembered senders that are not in the shard's descriptor.
 const UNKNOWN_SENDERS_MAX: Threshold<usize> = threshold!("unknown-senders", 64);
@@ -106,7 +107,8 @@ pub struct GroupReady<R, E> {
     pub ready_reads: Vec<Token>,
     /// Reads that were rejected.
     pub refused_reads: Vec<Token>,
-    /// Events for the store, to be handled in the same batch.
+    /// The events that the state machine emitted while it applied entries. The store must handle them in the same write
+    /// batch as those entries.
     pub events: Vec<E>,
     /// The last entry applied in this ready cycle that carried a proposal timestamp.
     pub last_timestamped_entry: Option<TimestampedEntry>,
@@ -242,8 +244,8 @@ impl<M: Machine> Group<M> {
         Log::write_initial_state(shard, batch)
     }
 
-    /// Writes an empty replica that waits for a snapshot. `conf_ver_at_creation` is the `conf_ver` of the leader or candidate
-    /// whose message created the replica.
+    /// Writes the state of an empty replica that waits for a snapshot. `first_conf_ver` is the `conf_ver` of the leader
+    /// or candidate whose message created the replica.
     pub fn write_uninitialised(shard: ShardId, replica: ReplicaId, first_conf_ver: u64, batch: &mut Batch) {
         ApplyState::uninitialised(replica, first_conf_ver).write(shard, batch);
     }
@@ -287,8 +289,8 @@ impl<M: Machine> Group<M> {
     pub fn conf_ver(&self) -> u64 {
         let first = self.apply_state.conf_ver_at_creation;
         let Some(machine) = &self.machine else { return first };
-        // If the replica has applied its own removal, the last `conf_ver` that included it is one less than the current
-        // one.
+        // Applying the replica's own removal has incremented `conf_ver`. In that case subtract one, to get the last
+        // `conf_ver` in which the replica was a member.
         machine.epoch().conf_ver.saturating_sub(u64::from(!self.apply_state.is_member())).max(first)
     }
 
@@ -397,7 +399,8 @@ impl<M: Machine> Group<M> {
         self.is_observed_by_simulator = has_observer;
     }
 
-    /// Returns the state machine mutably, only so that the caller can drain state that is not replicated.
+    /// Returns the state machine mutably. The caller may use this only to take out local data that is not replicated,
+    /// and must not change the replicated state.
     pub(crate) fn machine_mut(&mut self) -> Option<&mut M> {
         self.machine.as_mut()
     }
@@ -411,7 +414,7 @@ impl<M: Machine> Group<M> {
     }
 
     /// Allows the next call of [`Self::ready`] to apply the entry that takes over the key range of
-    /// [`Self::pending_range_claim`]. The caller guarantees that the range is free during that call.
+    /// [`Self::shard_awaiting_free_range`]. The caller guarantees that the range is free during that call.
     pub(crate) fn grant_range_claim(&mut self) {
         self.apply_queue.grant_range_claim();
     }

@@ -2,9 +2,9 @@
 //!
 //! | field | on a role or term change | on the peer's removal |
 //! |---|---|---|
-//! | `flow`, `round_latency` | cleared | cleared |
-//! | `heard_at`, `silence_ended_at`, `retain_log_until` | | cleared |
-//! | `is_unreachable`, `was_lost_at_quiesce`, `snapshot_idle_ticks` | | |
+//! | `flow`, `heartbeat_round_trip` | cleared | cleared |
+//! | `last_message_tick`, `silence_ended_at`, `retain_log_until` | | cleared |
+//! | `is_unreachable`, `was_absent_when_quiesced`, `snapshot_idle_ticks` | | |
 //!
 //! The last three fields are cleared by their own events: the peer's next message, the next quiescence, and the end of
 //! the snapshot transfer.

@@ -126,7 +126,8 @@ impl<M: Machine> Group<M> {
             let is_voter = self.apply_state.voters.contains(id);
             voters += usize::from(is_voter);
             let is_absent = absent.contains(id) && !self.is_new_learner(ReplicaId(*id));
-            // A broken connection would drop the final heartbeat, and the followers would then elect another leader.
+            // Do not quiesce while this follower may be unreachable. It would miss the last heartbeat, which announces
+            // that the group is quiescing, and would then start an election.
             let is_reached = !self.is_peer_unresponsive(*id) && !self.peers.is_unreachable(*id);
             let has_all = progress.matched == last && progress.state != raft::ProgressState::Snapshot;
             let is_complete = has_all && !is_absent && is_reached && !self.is_peer_slow(*id);

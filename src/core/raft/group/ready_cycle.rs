@@ -39,7 +39,8 @@ impl<M: Machine> Group<M> {
     }
 
     fn propose_membership(&mut self, token: Token, change: MemberChange, encoded: Vec<u8>) -> Result<(), Refused> {
-        // While a change is pending, raft-rs would append an empty entry instead, which looks like success.
+        // Reject the proposal if another membership change is still pending. raft-rs would silently append an empty
+        // entry in its place, and the proposal would appear to have succeeded.
         if self.raft.has_pending_conf() {
             probe!(Raft, "a membership change meets another one");
             return Err(Refused::ChangePending);
@@ -144,7 +145,8 @@ impl<M: Machine> Group<M> {
         self.quiescence.has_unsent_quiesce_heartbeats = false;
         self.collect_messages(ready.take_persisted_messages(), &mut out.send_after_commit);
         if !ready.snapshot().is_empty() {
-            // The snapshot is beyond the commit index, so it covers all entries that were waiting to be applied.
+            // The snapshot's index is beyond the commit index, so the snapshot already includes all committed entries
+            // that are waiting to be applied. Drop them.
             let covered = self.apply_queue.len();
             planted!(ApplyBehindSnapshot, let covered = 0);
             self.apply_queue.drop_covered_entries(covered);
@@ -212,9 +214,10 @@ impl<M: Machine> Group<M> {
                     .write(self.shard, batch);
             }
         });
-        // Applied data need no sync: after a power failure they are replayed from the log, which is durable on a
-        // quorum. A membership change must be synced, or the restarted replica would request votes from replicas that
-        // no longer exist. Events must be synced too, because the store handles each of them only once.
+        // Decide whether the batch can skip its sync. Changes to rows need none: after a power failure they are
+        // replayed from the log, which is durable on a quorum. A membership change must be synced, or the restarted
+        // replica would request votes from replicas that no longer exist. A batch in which the state machine emitted
+        // events for the store must be synced too, because the store handles each event only once.
         let changes_only_rows = out.events.is_empty() && !changes_members && !has_unapplied_conf_change;
         let must_sync = ready.must_sync();
         planted!(VoteWithoutSync, let must_sync = {
@@ -233,8 +236,9 @@ impl<M: Machine> Group<M> {
         Ok(out)
     }
 
-    /// Returns a trace event if the leader's commit index has advanced. Call this at the start of a ready cycle: only
-    /// applying entries changes the voters, so they are still the ones that raft-rs used for the quorum.
+    /// Returns a trace event if the leader's commit index has advanced. Call this at the start of a ready cycle, before
+    /// entries are applied. Applying an entry may change the voters, and the event must list the voters that raft-rs
+    /// used for the quorum.
     fn commit_trace_event(&mut self) -> Option<TraceEvent> {
         let raft = &self.raft;
         let index = raft.raft_log.committed;

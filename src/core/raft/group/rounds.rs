@@ -157,8 +157,9 @@ impl<M: Machine> Group<M> {
     fn start_read_index_round(&mut self) {
         self.quorum_check.last_round_at = self.now();
         if self.apply_state.voters == [self.apply_state.replica.0] {
-            // A sole voter sends no heartbeats for a round, so reset the measured latencies. Otherwise a learner that
-            // was slow once would count as slow forever, and never be promoted.
+            // A sole voter confirms a read without sending heartbeats, so the latencies of its learners are not
+            // measured again. Clear the old measurements. Otherwise a learner that was slow once would count as slow
+            // forever, and never be promoted.
             self.peers.clear_heartbeat_round_trips();
         }
         let context = self.pending_reads.start_round(self.apply_state.replica.0, self.incarnation.0, self.now());
@@ -174,9 +175,9 @@ impl<M: Machine> Group<M> {
         if let Some(started_at) = started_at {
             self.peers.set_heartbeat_round_trip(message.from, self.now().since(started_at));
             if self.is_peer_slow(message.from) {
-                // The sender responded slowly, and counts as slow until it responds quickly to a later heartbeat round.
-                // The group may already have quiesced, because a quorum of faster replicas completed this round. Resume
-                // ticking, so that another round starts.
+                // Resume ticking, so that another heartbeat round starts. The sender responded slowly, and counts as
+                // slow until it responds quickly in a later round. Without ticks there may be no later round: a quorum
+                // of faster replicas may have completed this one, and the group may have quiesced since.
                 self.resume_ticking();
             }
         }

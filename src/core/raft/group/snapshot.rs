@@ -102,7 +102,8 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// Fills in the placeholder snapshot messages created since the last ready cycle, and queues them for sending.
+    /// Adds the content to the raft snapshot messages that were created empty since the last ready cycle, and queues
+    /// them for sending.
     pub(super) fn fill_snapshots(
         &mut self,
         view: &View,

@@ -16,7 +16,8 @@ use crate::probe::probe;
 impl<M: Machine> Group<M> {
     /// Returns the key whose corrupt value prevents this replica from applying its log, if any.
     pub(crate) fn stalled_key(&self) -> Option<&Bytes> {
-        // If raft-rs has just accepted a snapshot, the snapshot covers the entry that needs the corrupt value.
+        // Report no key if raft-rs has just accepted a snapshot. The snapshot covers the log entry that needs the
+        // corrupt value, so that entry no longer has to be applied.
         self.apply_queue.stalled_key().filter(|_| self.raft.snap().is_none())
     }
 
@@ -66,8 +67,8 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// Removes the corrupt row if [`Self::discard_lost_value`] requested it. Runs just before the entry that needs the
-    /// row is retried.
+    /// Removes the corrupt row that has stalled the application of a log entry, if [`Self::discard_lost_value`] has
+    /// requested that. Runs just before the entry is applied again.
     #[inline]
     pub(super) fn discard_corrupt_row(
         &mut self,

@@ -21,10 +21,12 @@ impl<M: Machine> Group<M> {
         self.is_witness = true;
     }
 
-    /// Returns whether this replica is a witness, and must leave its committed entries unapplied to avoid a corrupt
-    /// page. A witness risks applying them during a recovery from quorum loss, and once its log has grown too large. It
-    /// also does so as the leader once a quorum has its log: if the corrupt page then makes this node exit, another
-    /// replica can be elected.
+    /// Returns whether this replica is a witness: it votes and appends entries, but must leave them unapplied, because
+    /// applying them could hit a corrupt page. A witness still takes the risk of applying entries in three cases:
+    /// - during a recovery from quorum loss;
+    /// - once its log has grown too large;
+    /// - as the leader, once a quorum has its log. If the corrupt page then makes this node exit, another replica can
+    ///   be elected.
     #[inline]
     pub(super) fn witness_skips_apply(&self) -> bool {
         planted!(WitnessServesReads if self.pending_reads.len() > 0, return false);

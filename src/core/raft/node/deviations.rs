@@ -101,9 +101,9 @@ impl Node {
         }
     }
 
-    /// Jumps to a much later term like [`Self::jump_to_later_term`], if this replica is the only voter and is about to
-    /// campaign. `jump_to_later_term` acts on a candidate between two raft steps, but a sole voter goes from follower to leader
-    /// in a single step.
+    /// Makes the jump to a much later term that a restore requires, if this replica is the only voter and is about to
+    /// campaign. Other replicas make that jump as candidates, in [`Self::jump_to_later_term`]. A sole voter cannot,
+    /// because it goes from follower to leader in a single raft step.
     pub(super) fn skip_terms_if_sole_voter(&mut self) {
         if self.must_skip_terms_after_restore && self.prs().is_singleton() && !self.is_leader() {
             self.must_skip_terms_after_restore = false;
@@ -116,7 +116,8 @@ impl Node {
     /// raft-rs would keep leading without a progress entry for itself, and panic on the next acknowledgement.
     pub fn step_down_as_removed(&mut self) -> Vec<Message> {
         self.broadcast_commit();
-        // Take the messages before stepping down: raft-rs holds a follower's messages back until the next sync.
+        // Take the outgoing messages before stepping down. Once this replica is a follower, raft-rs would hold them
+        // back until the next disk sync.
         let final_messages = std::mem::take(&mut self.raw.raft.msgs);
         self.step_down();
         final_messages
@@ -176,8 +177,8 @@ impl Node {
         self.raw.raft.bcast_append();
     }
 
-    /// Rewinds the progress of follower `to` after its append following `index` was withheld, so that raft-rs resends
-    /// those entries.
+    /// Makes raft-rs resend the entries after `index` to the follower `to`, by rewinding that follower's progress.
+    /// Called when raft-rs has produced an append with those entries, but the message was not sent.
     pub fn rewind_append(&mut self, to: u64, index: u64) {
         let progress = self.raw.raft.mut_prs().get_mut(to).expect("only a member gets appends");
         assert!(progress.state == ProgressState::Replicate && progress.matched < index && index < progress.next_idx);
@@ -213,9 +214,11 @@ impl Node {
         }
     }
 
-    /// Handles an append that starts below the commit index. raft-rs would acknowledge all committed entries without
-    /// comparing them. Until an entry of this leader's term is committed, we acknowledge only the entries in the
-    /// append, so that the leader sends the rest and `group::fork` can compare them. Acknowledging less is always safe.
+    /// Handles an append that starts below this follower's commit index. raft-rs would acknowledge all committed
+    /// entries without comparing them with the leader's, which could hide a diverged log.
+    ///
+    /// Until an entry of this leader's term is committed, we acknowledge only the entries in the append. The leader
+    /// then sends the rest, and `group::fork` can compare them. Acknowledging less is always safe.
     pub fn step_append_below_commit(&mut self, append: Message) {
         assert!(append.index < self.raft_log.committed);
         let last_in_append = append.index + append.entries.len() as u64;

@@ -73,9 +73,9 @@ impl SessionSummary {
             probe!(Retries, "a retry in a session meets the result of its first try");
             return Ok(Ok(Some(result)));
         }
-        // Reject sequence numbers that any expired session has reached, even if this session has not expired here.
-        // Another shard may have executed a later write of this session, expired the session, and then been merged into
-        // this shard.
+        // Reject a sequence number unless it is above those that this session and the expired sessions have reached.
+        // The expired sessions count even if this session is still alive in this shard: another shard may have executed
+        // a later write of the same session, expired the session, and then been merged into this shard.
         let used = entries.iter().map(|entry| entry.last_sequence_number).fold(self.stale_sequence_number_max, u64::max);
         if sequence.number <= used {
             probe!(Retries, "a shard refuses an old number of a session");
@@ -125,8 +125,9 @@ impl SessionSummary {
     ) -> Result<Option<[u8; 16]>, EngineError> {
         let owner = SessionKey::from_sequence(sequence);
         let last = rows::read_session_entry(shard, owner, batch)?;
-        // Keep a newer entry. A transaction is recorded when it releases its locks, which happens after it has
-        // responded, so the session's next write may have been recorded first.
+        // Do not overwrite the session's entry if it has the same or a higher sequence number. A transaction is
+        // recorded only when it releases its locks, after the client has received the response. The session's next
+        // write may therefore have been recorded first.
         if last.is_some_and(|last| last.last_sequence_number >= sequence.number) {
             return Ok(None);
         }
@@ -164,7 +165,8 @@ impl SessionSummary {
         self.add_and_prune(shard, table, time, batch)
     }
 
-    /// Returns the summary for a shard that keeps none of these sessions, but rejects all their sequence numbers.
+    /// Returns a summary in which all client sessions have expired. A shard with that summary stores no sessions, but
+    /// still rejects every sequence number that they have used.
     pub fn with_all_sessions_expired(self) -> SessionSummary {
         SessionSummary {
             stale_sequence_number_max: self.highest_sequence_number,
@@ -217,8 +219,8 @@ impl SessionSummary {
         let mut old = self.load_sessions(shard, batch)?;
         let mut new = old.clone();
         for (owner, entry) in added.0 {
-            // Replace the entry's time with this shard's current time. The old value was measured on the clock of the
-            // shard that was merged into this one.
+            // Stamp the session with this shard's current time. Its old timestamp is meaningless here, because it was
+            // measured on the clock of the shard that was merged into this one.
             new.insert_if_higher(owner, SessionWatermark { last_change_millis: time, ..entry });
         }
         self.stale_sequence_number_max = self.stale_sequence_number_max.max(new.prune(time));

@@ -12,7 +12,7 @@ pub(super) const IDLE_TIMEOUT_MILLIS: u64 = 10 * 60_000;
 /// The number of session entries that triggers pruning. A merge sends all entries, of about 60 bytes each, in one
 /// message with the shard's rows, and that message must fit into a network frame.
 pub(super) const SESSION_ENTRIES_MAX: u32 = 4096;
-/// The maximum number of sessions left after pruning. The gap to [`ENTRIES_MAX`] amortizes pruning over many writes.
+/// The maximum number of sessions left after pruning. The gap to [`SESSION_ENTRIES_MAX`] amortizes pruning over many writes.
 pub(super) const SESSIONS_KEPT: usize = 3072;
 /// The maximum number of per-user floors left after pruning. A floor is the highest sequence number of a user's expired
 /// sessions.

@@ -35,7 +35,8 @@ fn engine() -> Engine {
     Engine::open(&MemoryDisk::default(), "/store.redb".as_ref()).unwrap()
 }
 
-/// Requests are delayed and duplicated. Like a transaction, each one locks its key and is recorded at some later time.
+/// Simulates requests that the network delays and duplicates. Like a transaction, each request first locks its key, and
+/// records its sequence number in the client's session at some later time.
 #[test]
 fn no_number_is_executed_twice_across_expiry_splits_and_merges() {
     let engine = engine();
@@ -54,7 +55,8 @@ fn no_number_is_executed_twice_across_expiry_splits_and_merges() {
                 sent.push((rng.below(4), rng.below(3) as u8, step));
             }
             let (key, session, number) = sent[sent.len().saturating_sub(1 + rng.below(8) as usize)];
-            // Any attempt may come through a node that does not know of any user yet.
+            // Any attempt of a write may pass through a node that has not learned of the cluster's first user yet, and
+            // that therefore treats the caller as anonymous.
             let user = if seed % 2 == 1 && rng.chance(0.5) { "" } else { "user" };
             let sequence = SessionSequence::new(user, &[session], number);
             let (&first, shard) = by_first_key.range_mut(..=key).next_back().unwrap();

@@ -43,7 +43,8 @@ impl MergeTargets {
         self.shards_awaiting_free_range.entry(shard).or_default();
     }
 
-    /// Returns the shards whose replicas are still waiting for the keys of a merge, and stops tracking the others.
+    /// Returns the shards whose replicas cannot apply a merge yet, because this store has not freed the right
+    /// neighbour's key range. Stops tracking the shards that no longer wait for that.
     pub fn waiting_shards(&mut self, replicas: &Replicas) -> Vec<ShardId> {
         self.shards_awaiting_free_range
             .retain(|shard, _| replicas.group(*shard).is_some_and(|group| group.shard_awaiting_free_range().is_some()));

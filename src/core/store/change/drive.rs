@@ -96,8 +96,9 @@ impl Store {
         let Some(replica) =
             local_replica.filter(|id| !self.was_destroyed(shard.id, *id) && !newer(*id) && !is_quarantined)
         else {
-            // The local replica of the shard that this split creates was already destroyed, or is quarantined without
-            // data. No replica will own the rows of the right half, so release them.
+            // The split creates a new shard, but this store's replica of that shard was already destroyed, or is
+            // quarantined without data. No local replica will own the rows of the right half, so discard them or keep
+            // them as an orphaned range.
             self.replicas[left_id].change_histories.split(&kept, None);
             let rows = OrphanedRange::new(
                 self.replicas.group(left_id).expect("replica exists after applying a split"),
@@ -177,14 +178,15 @@ impl Store {
         Ok(())
     }
 
-    /// Handles the left shard's response to [`Send::Absorb`]. Once the merge is confirmed, notifies all replicas of
+    /// Handles the left shard's response to [`Send::AbsorbRequest`]. Once the merge is confirmed, notifies all replicas of
     /// `shard` that they are removed.
     pub(in crate::store) fn on_absorb_response(&mut self, shard: ShardId, response: Option<RangeReply>) {
         let Some(frozen) = self.jobs.merges.on_absorb_response(shard, response, &self.replicas, &mut self.cx) else {
             return;
         };
-        // Send the frozen shard's epoch version with the removal. A peer at another version has missed a split, so it
-        // also holds keys that the left shard did not take over, and must keep their rows.
+        // Notify the replicas of the merged-away shard of their removal, and include the epoch version at which the
+        // shard was frozen. A replica at another version has missed a split. It still holds keys that the left shard
+        // did not take over in the merge, and must keep their rows.
         let epoch = Epoch { version: frozen.epoch.version, ..Epoch::MERGED };
         for peer in frozen.peers {
             let removal = RemovalNotice { shard, replica: peer.replica, epoch };
@@ -203,8 +205,8 @@ impl Store {
         }
     }
 
-    /// Frees the key ranges that replicas need to apply a merge. A replica whose keys are free applies its merge in the
-    /// same write batch.
+    /// Frees the key ranges that replicas need in order to apply a merge, by removing this store's replicas of the
+    /// shard that is merged away. Once a range is free, the waiting replica applies its merge in the same write batch.
     pub(in crate::store) fn free_ranges_for_merges(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
         let mut budget = Budget::with_bytes(self.cx.config.snapshot_chunk_bytes);
         for shard in self.jobs.merge_targets.waiting_shards(&self.replicas) {
@@ -219,8 +221,9 @@ impl Store {
             if !self.merge_range_claim_checker().is_merged_range_free(shard, &right) {
                 continue;
             }
-            // Rows that former replicas left in the merged range are deleted directly below. Do not register their
-            // range as garbage, or the merge would also have to wait for the garbage collector.
+            // Forget the orphaned ranges (rows kept from former replicas) within the merged range. The next statement
+            // deletes their rows directly. Do not register their key range as garbage, or the merge would also have to
+            // wait for the garbage collector.
             if !self.cx.key_space.orphaned_ranges.take_range(&right.range, None, batch).is_empty() {
                 self.cx.key_space.garbage.schedule_unowned_row_sweep(right.id, batch);
             }

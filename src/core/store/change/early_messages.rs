@@ -34,7 +34,7 @@ pub fn message_type(message: &RaftMessage) -> Option<MessageType> {
     Message::parse_from_bytes(&message.message).ok().map(|inner| inner.get_msg_type())
 }
 
-/// Returns whether a message is small enough to be a new leader's first append.
+/// Returns whether `message` is small enough to be the first `MsgAppend` that a newly elected leader sends.
 pub fn could_be_first_append(message: &RaftMessage) -> bool {
     message.message.len() <= BUFFERED_APPEND_BYTES_MAX
 }

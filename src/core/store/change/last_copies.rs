@@ -20,7 +20,9 @@ use crate::{
     wire::OperatorCommand,
 };
 
-/// A scan of a shard's rows that must finish before a voter is removed from the membership `conf_ver`.
+/// A leader's scan of its shard's rows for corrupt values. It must finish before the leader removes a voter, which may
+/// hold the last intact copy of such a value. `conf_ver` identifies the membership from which the voter is to be
+/// removed.
 struct LastCopyCheck {
     conf_ver: u64,
     /// Prophet's removal order, and the time at which it was last received.

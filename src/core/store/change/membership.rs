@@ -130,8 +130,8 @@ impl Store {
         self.replica_lifecycle.early_messages.buffer(message);
     }
 
-    /// Returns the key range of a peer that has `shard` at `epoch`. The range is known only if the local replica has
-    /// the same epoch version.
+    /// Returns the key range that `shard` has at `epoch`, the epoch reported by another replica. Returns `None` unless
+    /// the local replica has the same epoch version, since the range is unknown otherwise.
     fn range_of_peer(&self, shard: ShardId, epoch: Epoch) -> Option<KeyRange> {
         let own = self.replicas.descriptor(shard)?;
         (own.epoch.version == epoch.version).then(|| own.range.clone())
@@ -156,8 +156,9 @@ impl Store {
                 self.mark_removed(shard, copied);
             }
         } else if let Some(quarantined) = self.replicas.quarantined_mut(shard) {
-            // If the local replica's id is unreadable, accept any removal for this shard. A store has one replica per
-            // shard, so the removal refers either to the local replica or to a newer one.
+            // If the id of the quarantined replica is unreadable, accept any removal notice for this shard. A store has
+            // at most one replica per shard, so the notice refers either to this replica or to a newer one on this
+            // store.
             let is_target = quarantined.replica == replica || quarantined.replica.is_none();
             if is_target && !was_destroyed && epoch.conf_ver > quarantined.first_conf_ver {
                 probe!(Membership, "a quarantined replica hears of its removal");
@@ -205,8 +206,8 @@ impl Store {
     }
 
     /// Schedules an early check with Prophet that the local replicas are still members of their shards. Used when a
-    /// local replica occupies keys that another shard needs: its own shard may have been merged away, which only
-    /// Prophet can tell.
+    /// local replica occupies keys that another shard needs. That replica may be obsolete because its shard was merged
+    /// into another one, which only Prophet can tell.
     pub(in crate::store) fn check_membership_soon(&mut self) {
         self.reporting_state.timers.next_membership_check_at =
             self.reporting_state.timers.next_membership_check_at.min(self.cx.now + self.shard_heartbeat_interval());

@@ -38,7 +38,7 @@ const ROW_OVERHEAD_BYTES: usize = 8;
 /// How long a merge that an administrator requested may hold back new writes while pending ones drain, before the shard
 /// is frozen.
 const WRITE_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
-/// The timeout for the node's response to [`Send::Absorb`], after which the response is considered lost.
+/// The timeout for the node's response to [`Send::AbsorbRequest`], after which the response is considered lost.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The delay before a frozen shard's request to be absorbed is sent to its left neighbour again.
 const ABSORB_RETRY_DELAY: Duration = Duration::from_millis(300);
@@ -61,8 +61,8 @@ struct MergeJob {
     stage: MergeStage,
     /// The time at which the current stage began.
     stage_started_at: Instant,
-    /// The shard's last known state machine. The job keeps a copy because the local replica may be destroyed before the
-    /// job finishes.
+    /// A copy of the merging shard's state machine, as last seen. The merge job needs its own copy because the local
+    /// replica may be destroyed before the job finishes.
     machine: KvMachine,
     /// The time at which the left neighbour first reported that it has absorbed this shard's rows.
     absorbed_at: Option<Instant>,
@@ -263,7 +263,7 @@ impl Merges {
         }
     }
 
-    /// Handles the left shard's response to [`Send::Absorb`], or its absence. Returns the frozen shard's descriptor
+    /// Handles the left shard's response to [`Send::AbsorbRequest`], or its absence. Returns the frozen shard's descriptor
     /// once its replicas may be removed.
     pub fn on_absorb_response(
         &mut self,

@@ -29,7 +29,8 @@ use crate::{
 
 /// A shard is considered alive for this many election timeouts after a message from its leader.
 const SHARD_LIVENESS_ELECTION_TIMEOUTS: u32 = 2;
-/// The maximum number of live shards without a local replica that are tracked.
+/// The maximum number of shards that this store remembers as alive because their leader recently sent it a message,
+/// although the store has no replica of them.
 const TRACKED_LIVE_SHARDS_MAX: usize = 1024;
 
 /// The state of a store's recoveries from quorum loss.
@@ -75,7 +76,8 @@ impl QuorumLossRecoveries {
         self.shards_without_quorum = shards;
     }
 
-    /// Records that a shard without a local replica has a live leader, so that no recovery takes its keys.
+    /// Records that the shard of `message`, which has no replica on this store, has a live leader. This keeps a
+    /// recovery from quorum loss on this store from taking over that shard's keys.
     pub fn record_live_leader(&mut self, message: &RaftMessage, now: Instant, config: &StoreConfig) {
         let group = &config.group;
         let live_period = group.tick * group.election_ticks as u32 * SHARD_LIVENESS_ELECTION_TIMEOUTS;
@@ -217,8 +219,8 @@ impl Store {
                 Some(group) => !group.has_applied_all() && !self.merge_range_claim_checker().is_at_unplanned_merge(shard),
                 None => self.replicas.get(shard).is_some(),
             };
-            // Wait for replicas that are being created: a split in the log may have produced shards that Prophet does
-            // not know.
+            // Postpone the recovery while this store is creating any replica. That replica may come from a split that
+            // was just applied from the log, and Prophet may not know the new shard.
             let is_splitting = !self.replicas.in_state(StateKind::Creating).is_empty();
             if is_splitting || recovery.new_shards.iter().map(|target| target.id).chain([id]).any(is_unfinished) {
                 continue;
@@ -303,8 +305,9 @@ impl Store {
         Ok(())
     }
 
-    /// Creates the only replica of the target shard, over the part of `rows` that lies in its range. `end` is the last
-    /// term and index of the raft group that held the rows.
+    /// Recreates a shard after a quorum loss, by writing its only replica. The replica takes over those of the
+    /// surviving `rows` that lie in the shard's range. `end` is the last term and index of the raft group that held the
+    /// rows.
     fn create_recovered_replica(
         &mut self,
         rows: &OrphanedRange,
@@ -313,8 +316,8 @@ impl Store {
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
         let machine = &KvMachine::decode(&rows.encoded_machine)?;
-        // The surviving rows may cover a different range than Prophet planned: the log may contain a split that Prophet
-        // did not know about, or may lack a merge.
+        // Recover only the keys that the surviving replica has rows for. Its range may differ from the one that Prophet
+        // planned, because its log may contain a split that Prophet did not know about, or may lack a merge.
         let shared = range.intersection(rows.range()).expect("source rows overlap the target range");
         let epoch = Epoch { version: epoch.version + u64::from(shared != range), ..epoch };
         let stats = match shared == machine.shard().range {

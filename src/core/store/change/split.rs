@@ -60,8 +60,9 @@ enum SplitStage {
     IdsAllocated(SplitIds),
     /// Waiting for the outcome of the `PrepareSplit` proposal.
     Preparing(SplitIds),
-    /// Computing the stats of the rows left of the split key. The `ShardStats` hold the effect of the writes applied
-    /// between `PrepareSplit` and the scanned view. They are subtracted to get the stats as of `PrepareSplit`.
+    /// The leader is scanning a view to compute the stats of the rows left of the split key. That view may include
+    /// writes that were applied after `PrepareSplit`. The `ShardStats` hold the effect of those writes, which is
+    /// subtracted from the scan's result to get the stats as of `PrepareSplit`.
     Counting(SplitIds, Option<(SplitScan, ShardStats)>),
     /// Waiting for the outcome of the `Split` proposal, which creates the given shard.
     Splitting(ShardId),
@@ -73,7 +74,7 @@ struct SplitJob {
     /// The split key, or `None` while the job is still searching for one.
     key: Option<Bytes>,
     stage: SplitStage,
-    /// The time from which [`STAGE_TIMEOUT`] counts.
+    /// The time from which the split job's timeout, [`STAGE_TIMEOUT`], is measured.
     stage_timer_started_at: Instant,
     /// The administrator's request to respond to, or `None` for an automatic split by size or load.
     ticket: Option<Ticket>,
@@ -104,7 +105,7 @@ struct SplitScan {
     last_key: Vec<u8>,
 }
 
-/// The result of one increment of a split's scan.
+/// The result of one step of the incremental scan over a shard's rows that prepares a split.
 #[derive(PartialEq)]
 enum ScanProgress {
     /// The ready cycle's budget is exhausted, and rows may remain.
@@ -127,7 +128,8 @@ impl SplitScan {
     fn read(&mut self, budget: &mut Budget, stop: ScanStopCondition) -> Result<ScanProgress, EngineError> {
         let mut counted = None;
         let progress = self.read_rows(budget, stop, &mut counted);
-        // Resume after the last counted key, even if this call failed on an uncached row.
+        // Make the next call resume after the last key that was counted, even if this call failed because a row was not
+        // cached.
         if let Some(key) = counted {
             self.range.start = key;
             self.range.start.push(0);
@@ -135,7 +137,8 @@ impl SplitScan {
         progress
     }
 
-    /// Runs the scan loop of [`Self::read`], and stores the key of the last counted row in `counted`.
+    /// Runs the loop of [`Self::read`], which scans the shard's rows for a split. Stores the key of the last row that
+    /// was added to the stats in `counted`.
     fn read_rows(
         &mut self,
         budget: &mut Budget,
@@ -172,8 +175,8 @@ pub struct Splits {
     /// The new shards of splits that this store proposed. An entry lives from the proposal's outcome until the same
     /// ready cycle creates the replica.
     new_shards_proposed_locally: BTreeSet<ShardId>,
-    /// Shards whose split failed, each with the earliest time for a retry. An entry outlives the replica, since
-    /// retiring a replica aborts its split.
+    /// Shards whose split failed, each with the earliest time for a retry. An entry is kept even after the shard's
+    /// replica has left service on this store, because that is itself one of the ways in which a split gets aborted.
     retry_at: BTreeMap<ShardId, Instant>,
 }
 
@@ -225,7 +228,7 @@ impl Splits {
     }
 
     /// Starts splitting the shard of `replica` at `key`. `ticket` identifies an administrator's request, and is `None`
-    /// for a split that Prophet ordered. If `is_pinned` is set, the boundary is exactly `key`. Otherwise it is adjusted
+    /// for a split that Prophet ordered. If `is_boundary_pinned` is set, the boundary is exactly `key`. Otherwise it is adjusted
     /// to [a legal boundary](valid_split_key).
     pub fn split_at(
         &mut self,

@@ -1,6 +1,8 @@
-//! Finds a row that exists only in a replica's unapplied log entries. A replica that is stalled on one corrupt value
-//! may hold the last copy of another value in later entries, and the snapshot that would unblock the replica needs that
-//! very copy.
+//! Finds a row that exists only in a replica's unapplied log entries.
+//!
+//! A replica stops applying entries when it hits a corrupt value, and may need a raft snapshot to continue. The sender
+//! of that snapshot may first have to repair a different value, whose last intact copy is in the stalled replica's
+//! unapplied entries.
 
 use std::collections::BTreeSet;
 
@@ -23,7 +25,8 @@ pub enum LogSearchResult {
     Found(Bytes),
     /// Replaying the unapplied log did not produce the wanted row.
     Missing {
-        /// The keys whose corrupt values prevented commands from being applied. Repairing them may still yield the row.
+        /// The keys whose corrupt values prevented commands from being replayed. Once those values are repaired,
+        /// another replay may still produce the wanted row.
         blocked_by: BTreeSet<Bytes>,
     },
 }

@@ -133,8 +133,9 @@ pub(super) fn collect_range_owners(view: &View, inspection: &mut Inspection) -> 
         };
         let (range, owner) = match (decode_machine(shard, &row), installing) {
             (Ok(Some(machine)), Some(installing)) => {
-                // Both ranges start at the same key. The snapshot's range is the longer one if it includes a merge that
-                // the replica has not applied.
+                // The replica is installing a snapshot, so it owns the longer of its old range and the snapshot's
+                // range. Both start at the same key, and the snapshot's is longer if it includes a merge that the
+                // replica has not applied.
                 let old = &machine.shard().range;
                 (installing.range().filter(|new| new.covers(old)).unwrap_or(old).clone(), RangeOwner::Installing)
             }
@@ -173,9 +174,9 @@ pub(super) fn collect_range_owners(view: &View, inspection: &mut Inspection) -> 
         }
         owners.insert(range.start.clone(), (range.clone(), RangeOwner::Garbage));
     }
-    // Among the other owners, only an active replica must not overlap an orphaned range (rows kept from a former
-    // replica). A replica that is installing a snapshot may overlap one, because it is still listed with its old range.
-    // So may an unfinished snapshot, if the orphaned range has no rows.
+    // Check the orphaned ranges (rows kept from a former replica) for overlaps. Only an overlap with an active replica
+    // is a fault. A replica that is installing a snapshot may overlap an orphaned range, because it is still listed
+    // with its old range. An unfinished snapshot may also overlap one, if the orphaned range has no rows.
     let owned: Vec<_> = owners.values().map(|(range, _)| range.clone()).collect();
     for range in OrphanedRanges::open(view)?.ranges() {
         let replica =

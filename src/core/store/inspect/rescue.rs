@@ -22,8 +22,8 @@ use crate::{
 pub struct RescuedTtl {
     /// The remaining TTL in milliseconds, as of the last timestamp that the replica applied from its log.
     pub millis: u64,
-    /// The Unix time in milliseconds from which `millis` counts. Each replica has its own, since one may lag far
-    /// behind.
+    /// The Unix time in milliseconds at which `millis` of the TTL remained. This time differs between replicas, because
+    /// one replica may lag far behind the others.
     pub as_of_unix_millis: Option<u64>,
 }
 

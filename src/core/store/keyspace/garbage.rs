@@ -39,7 +39,7 @@ pub struct Garbage {
     /// The position at which the last sweep stopped. Resuming there avoids scanning past the rows that were just
     /// deleted.
     sweep_cursor: Option<(GarbageId, Vec<u8>)>,
-    /// The remaining time, in ticks, for which rows without an owner are kept before they are deleted. It runs down
+    /// The remaining grace period, in ticks, before the rows that belong to no replica are deleted. It counts down
     /// `SNAPSHOT_WAIT_GRACE_FACTOR` times faster when no replica is waiting for a snapshot.
     grace_period_ticks_left: u64,
 }
@@ -86,8 +86,8 @@ impl Garbage {
         );
     }
 
-    /// Returns the ranges of the snapshots that are marked as unfinished. An aborted snapshot keeps its mark until its
-    /// rows are deleted.
+    /// Returns the key ranges of the incoming raft snapshots that the garbage table marks as unfinished. An aborted
+    /// snapshot stays marked until the rows that it has written are deleted.
     pub fn unfinished_snapshot_ranges(view: &View) -> Result<Vec<KeyRange>, EngineError> {
         let ranges = Garbage::open(view)?.ranges.into_iter();
         Ok(ranges
@@ -107,16 +107,17 @@ impl Garbage {
         self.ranges.insert((shard, origin), None);
     }
 
-    /// Delays the deletion of the rows that the replica of `shard` gives up by installing a snapshot from after a split
-    /// that it never applied. The rows stay on disk without blocking their keys, because the leader of the split-off
-    /// shard may need them to repair a value before it can send its own snapshot.
+    /// Schedules rows of `shard` for deletion after a grace period. This is for a replica that missed a split, and now
+    /// installs a snapshot from after that split, which leaves the rows of the split-off range without an owner. Those
+    /// rows stay on disk without reserving their key range, because the leader of the split-off shard may need them to
+    /// repair a corrupt value before it can send its own snapshot.
     pub fn add_with_grace_period(&mut self, shard: ShardId, election_ticks: u64, batch: &mut Batch) {
         self.schedule_unowned_row_sweep(shard, batch);
         self.restart_grace_period(election_ticks);
     }
 
-    /// Records that some rows of `shard` lose their owner in this batch, without occupying their key range. They are
-    /// deleted by the next sweep of all unowned keys.
+    /// Records in `batch` that some rows of `shard` no longer belong to any replica. Their key range is not reserved,
+    /// so a new replica may still take it. The store deletes the rows in its next sweep over all unowned keys.
     pub fn schedule_unowned_row_sweep(&mut self, shard: ShardId, batch: &mut Batch) {
         self.add_without_range(shard, GarbageOrigin::Unowned, batch);
         // Restart any sweep in progress, since it may already have passed these rows.
@@ -137,8 +138,9 @@ impl Garbage {
         }
     }
 
-    /// Returns whether `shard` has given up rows whose deletion is deferred until the next sweep of all keys without an
-    /// owner, for example by installing a snapshot from after a split.
+    /// Returns whether the replica of `shard` has left behind rows that now belong to no replica, and that are not
+    /// deleted yet. That happens, for example, when it installs a snapshot taken after a split. Such rows are deleted
+    /// in the next pass over all keys without an owner.
     pub fn has_deferred_rows(&self, shard: ShardId) -> bool {
         self.ranges.contains_key(&(shard, GarbageOrigin::Unowned))
     }
@@ -166,7 +168,7 @@ impl Garbage {
         self.ranges.is_empty()
     }
 
-    /// Returns the number of garbage ranges whose bounds are unknown.
+    /// Returns the number of pending row deletions for which the key range to delete is unknown.
     pub fn unknown_bounds_range_count(&self) -> usize {
         self.ranges.values().filter(|range| range.is_none()).count()
     }

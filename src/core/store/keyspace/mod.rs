@@ -152,9 +152,9 @@ impl KeySpace {
 }
 
 impl Store {
-    /// Releases the rows of a replica that is being destroyed. Rows within `copied` have another copy and become
-    /// garbage, while all others are kept as orphaned ranges. This is the only way in which readable rows may lose
-    /// their replica.
+    /// Disposes of the rows of a replica that is being destroyed. The rows within `copied` also exist on another store,
+    /// so they are scheduled for deletion. All others may be the last copy, and are kept as orphaned ranges. This is
+    /// the only way in which readable rows may lose their replica.
     pub(super) fn discard_or_orphan_rows(
         &mut self,
         rows: &OrphanedRange,
@@ -168,8 +168,8 @@ impl Store {
         }
     }
 
-    /// Keeps the parts of `rows` that may be the last copy, as orphaned ranges. `copied` is the key range that is known
-    /// to have another copy.
+    /// Keeps those `rows` of a former replica that may be the last copy of their keys, and records them as orphaned
+    /// ranges. Rows in `copied`, the key range that is known to have a copy elsewhere, are left out.
     pub(super) fn keep_as_orphaned(&mut self, rows: &OrphanedRange, copied: Option<&KeyRange>, batch: &mut Batch) {
         for range in rows.range().subtract(Vec::from_iter(copied.cloned())) {
             probe!(Membership, "a store keeps rows of which it knows no other copy");

@@ -39,7 +39,8 @@ pub struct OrphanedRange {
 }
 
 impl OrphanedRange {
-    /// Creates a record of all rows of `machine`, as of the last entry that `group` has applied.
+    /// Creates an orphaned range that covers all keys of the shard `machine`, and records the last log entry that
+    /// `group` has applied to them.
     pub fn new(group: &Group<KvMachine>, machine: &KvMachine) -> OrphanedRange {
         let report = LeaderlessReplica {
             replica: group.replica(),
@@ -94,7 +95,7 @@ impl OrphanedRanges {
         self.by_start.values().map(OrphanedRange::range)
     }
 
-    /// Returns descriptions of the first [`LeaderlessReplica::MAX`] orphaned ranges, for Prophet and for
+    /// Returns descriptions of the first [`LeaderlessReplica::PER_HEARTBEAT_MAX`] orphaned ranges, for Prophet and for
     /// administrators.
     pub fn range_reports(&self) -> Vec<LeaderlessReplica> {
         self.by_start.values().take(LeaderlessReplica::PER_HEARTBEAT_MAX).map(|orphan| orphan.former_replica.clone()).collect()
@@ -145,7 +146,7 @@ impl OrphanedRanges {
     }
 }
 
-/// Returns descriptions of the orphaned ranges in `view`. See [`OrphanedRanges::reports`].
+/// Returns descriptions of the orphaned ranges in `view`. See [`OrphanedRanges::range_reports`].
 pub fn stored_orphaned_ranges(view: &View) -> Result<Vec<LeaderlessReplica>, EngineError> {
     Ok(OrphanedRanges::open(view)?.range_reports())
 }

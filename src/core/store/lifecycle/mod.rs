@@ -2,12 +2,12 @@
 //!
 //! | from | to | function | when |
 //! |---|---|---|---|
-//! | nothing | `Creating` | `write_creations` | Prophet orders it, or a leader or a candidate sends it a message |
+//! | nothing | `Creating` | `write_pending_replicas` | Prophet orders it, or a leader or a candidate sends it a message |
 //! | nothing, `AwaitingSnapshot` | `Creating` | `create_with_data` | a split or a recovery gives it existing rows |
 //! | `Creating` | active, `Quarantined` | `open_replica` | the next ready cycle; at startup, for each replica on disk |
-//! | `AwaitingSnapshot`, `Serving` | `Installing` | `begin_install` | a snapshot is staged, and its stats match |
-//! | active | `Installing` | `begin_install` | an interrupted installation is found at startup |
-//! | `Installing` | `Serving` | `finish_install` | the staged rows have replaced the old ones |
+//! | `AwaitingSnapshot`, `Serving` | `Installing` | `begin_snapshot_install` | a snapshot is staged, and its stats match |
+//! | active | `Installing` | `begin_snapshot_install` | an interrupted installation is found at startup |
+//! | `Installing` | `Serving` | `finish_snapshot_install` | the staged rows have replaced the old ones |
 //! | open | `Quarantined` | `quarantine` | a row cannot be decoded, or an assertion in its raft group fails |
 //! | active | `Removing` | `mark_removed` | it was removed, or its shard was merged; `Quarantined` gets a flag |
 //! | `Removing`, `Quarantined` | a tombstone | `destroy_removed` | the end of this ready cycle or the next |
@@ -300,7 +300,8 @@ impl Store {
             // Keep a replica whose rows a recovery still needs, even if it has applied its own removal.
             let must_keep = self.jobs.recoveries.needs_rows_of(shard);
             planted!(ReadAfterRemoval, let must_keep = {
-                // The planted bug: keep the replica, and let it serve reads, until a newer one replaces it.
+                // This bug is injected only to test the simulator's checks: keep the removed replica, and let it serve
+                // reads, until a newer replica replaces it.
                 must_keep
                     || self.replicas.group(shard).map(Group::replica).is_some_and(|replica| {
                         let is_new = !self.was_destroyed(shard, replica);
@@ -334,8 +335,8 @@ impl Store {
         replica
     }
 
-    /// Deletes the raft state of a replica that is marked as removed. Unlike [`Self::erase`], this also releases its
-    /// rows.
+    /// Deletes the raft state of a replica that is marked as removed. Unlike [`Self::erase_raft_state`], this also gives up the
+    /// replica's key range, and either discards its rows or keeps them as an orphaned range.
     fn erase_removed(&mut self, shard: ShardId, batch: &mut Batch) -> Replica {
         let replica = self.replicas.remove(shard);
         let ReplicaState::Removing(open, copied) = replica.state() else {

@@ -82,7 +82,7 @@ pub enum ReplicaState {
     Removing(Box<OpenReplica>, Option<Box<KeyRange>>),
 }
 
-/// A replica that the current batch is creating.
+/// The state of a replica while the write batch that creates it is not committed yet.
 #[derive(Default)]
 pub struct CreatingReplica {
     /// The shard descriptor, or `None` if the replica starts without data and waits for a snapshot.
@@ -96,7 +96,8 @@ pub struct CreatingReplica {
 pub enum FirstLeader {
     /// Lead without an election, because this store proposed the split. See [`Group::lead_first_term`].
     WithoutElection,
-    /// Campaign without waiting for an election timeout, because this store leads the parent shard.
+    /// Campaign without waiting for an election timeout, because this store leads the shard from which the new shard
+    /// was split off.
     Campaign,
 }
 
@@ -110,7 +111,8 @@ pub struct OpenReplica {
 /// The persisted record of a snapshot installation in progress, from which it resumes after a crash.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct SnapshotInstallRecord {
-    /// The raft snapshot message, which is passed to raft once all rows are in place.
+    /// The raft snapshot message. It is passed to raft once all of the snapshot's rows have been moved into the data
+    /// table.
     pub header: RaftMessage,
     pub id: SnapshotId,
     /// The id under which the snapshot's rows are stored in the staging table.
@@ -139,7 +141,8 @@ pub struct QuarantinedReplica {
     pub epoch_version: u64,
     /// The members of the shard, or empty if they are unknown.
     pub peers: Vec<Peer>,
-    /// The staging id of the snapshot's rows, if the quarantine interrupted an installation.
+    /// If the quarantine interrupted the installation of a raft snapshot, the id under which that snapshot's rows are
+    /// stored in the staging table.
     pub snapshot_staging_id: Option<u64>,
     /// Whether the replica was removed from its shard. If so, the next ready cycle destroys it.
     pub is_removed: bool,
@@ -291,8 +294,8 @@ impl Replicas {
         before
     }
 
-    /// Moves the state out of the replica of `shard`, so that its raft group can pass to the next state. The replica
-    /// is `CreatingReplica` until the caller [sets](Self::set_state) that state.
+    /// Takes the state out of the replica of `shard`, so that the caller can move its raft group into a new state. A
+    /// placeholder `Creating` state is left behind until the caller [sets](Self::set_state) the new one.
     pub(super) fn take_state(&mut self, shard: ShardId) -> ReplicaState {
         self.set_state(shard, ReplicaState::Creating(Box::default()))
     }

@@ -59,13 +59,13 @@ pub enum ReadOutput {
 type Work = Box<dyn FnOnce() -> (ReadOutput, Result<(), EngineError>) + Send>;
 
 /// A blocking disk read for a reader thread. The node must pass its result back to the store as
-/// [`Input::Read`](crate::store::Input::Read).
+/// [`Input::ReadJobFinished`](crate::store::Input::ReadJobFinished).
 pub struct ReadJob {
     /// The queue in which the job waits for a thread.
     pub queue: ReadQueue,
     shard: Option<ShardId>,
-    /// The remaining timeout of the client request, and the output to report if the job is queued for that long. `None`
-    /// for other jobs.
+    /// For a job that serves a client request: the time left until the request times out, and the output to report
+    /// instead of reading if the job waits in the queue for that long. `None` for other jobs.
     pub(super) timeout_and_fallback: Option<(Duration, ReadOutput)>,
     work: Work,
 }

@@ -138,8 +138,8 @@ pub fn prefetch_for_background_work(
                 rows.prefetch_range(miss.table, range, (usize::MAX, limits.1), PrefetchDepth::WholeRow)
             }
             BackgroundWork::LastCopyChecks => rows.prefetch_range(miss.table, range, limits, PrefetchDepth::WholeRow),
-            // An installation first deletes the old rows, and then moves the staged ones. Only the move needs the
-            // values.
+            // Installing a raft snapshot first deletes the replica's old rows, and then moves the snapshot's rows out
+            // of the staging table. Only the second step needs values, so prefetch them only for that table.
             BackgroundWork::SnapshotInstallations if miss.table == Table::Stage => {
                 rows.prefetch_range(miss.table, range, limits, PrefetchDepth::WholeRow)
             }
@@ -150,8 +150,9 @@ pub fn prefetch_for_background_work(
                 rows.prefetch_range(miss.table, range, limits, PrefetchDepth::Header)
             }
         }?;
-        // If the cache miss was in the value log, also prefetch that row's value explicitly. The prefetch of row
-        // headers above may have skipped the value log, because a header may be longer than its first byte suggests.
+        // If the cache miss was in the value log, also prefetch the value of the row that missed. The prefetch above
+        // loads only row headers, and judges from a header's first byte whether it needs the value log. It may
+        // therefore have skipped a header that is longer than that byte suggests.
         if miss.is_in_value_log { rows.prefetch_keys(miss.table, &[(&miss.key, PrefetchDepth::WholeRow)]) } else { Ok(()) }
     })
 }

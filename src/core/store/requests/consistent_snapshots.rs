@@ -63,7 +63,8 @@ const LISTED_LOCKS_MAX: Threshold<usize> = threshold!("cut-locks", 256);
 struct WritePause {
     snapshot_id: ConsistentSnapshotId,
     purpose: SnapshotPurpose,
-    /// The coordinator's pending request. `None` once the view is pinned and the response is sent.
+    /// Identifies the request with which the snapshot's coordinator started this pause. `None` once the store has
+    /// pinned the snapshot's view and responded to that request.
     ticket: Option<Ticket>,
     /// Whether to pin the snapshot's engine view now, without waiting any longer for this store's leaders to apply
     /// their logs.
@@ -84,14 +85,16 @@ pub struct SnapshotShardView {
     term_and_last_index: (u64, u64),
     /// The time on the shard's TTL clock when the view was pinned, in milliseconds.
     ttl_clock_millis: u64,
-    /// An upper bound for the Unix time in milliseconds at `time`, if known. See [`ShardViewTime`].
+    /// An upper bound for the Unix time in milliseconds at which the shard's TTL clock read `ttl_clock_millis`, if
+    /// known. See [`ShardViewTime`].
     unix_millis: Option<u64>,
     /// The shard's revision in the view. See [`ShardViewRevision`].
     revision: u64,
     /// The locked keys that the shard's leader knew of when the read view was pinned. The list may be truncated; see
     /// `more_locks_from`.
     locked_keys: Vec<Bytes>,
-    /// The key from which `locked` may be incomplete, if any.
+    /// If the list of locked keys in `locked` was truncated, the key from which on locks may be missing from it. `None`
+    /// if the list is complete.
     more_locks_from: Option<Bytes>,
 }
 
@@ -382,7 +385,8 @@ impl ConsistentSnapshots {
         writes
     }
 
-    /// Releases the view of a consistent snapshot, and fails its pending `Resume`, if any.
+    /// Releases this store's read view for the consistent snapshot `id`. If the coordinator is still waiting for the
+    /// response to its `Resume` request, responds that the snapshot was not found.
     pub fn release(&mut self, id: ConsistentSnapshotId, out: &mut StoreReady) {
         if let Some(ticket) = self.pinned.remove(&id).and_then(|snapshot| snapshot.resume_request_ticket) {
             out.send_before_commit.push(Send::ConsistentSnapshotResponse { ticket, reply: ConsistentSnapshotReply::NotFound });
@@ -396,8 +400,9 @@ impl ConsistentSnapshots {
         self.pinned.get_mut(&id)?.candidate_shards.take()
     }
 
-    /// Makes a `Resume` request wait for the leadership confirmations in `confirming`. Returns the response immediately
-    /// if there are none.
+    /// Defers the response to a consistent snapshot's `Resume` request, which ends the write pause, until this store's
+    /// leadership of each shard in `confirming` has been confirmed. Returns the response immediately if `confirming` is
+    /// empty.
     pub fn await_confirmations(
         &mut self,
         ticket: Ticket,
@@ -563,7 +568,8 @@ impl ConsistentSnapshots {
         let stamp = shard_view.and_then(|shard_view| shard_view.unix_millis);
         let mut corruption = None;
         let reply = match reply {
-            // The snapshot was released during the read, or the replica was quarantined.
+            // Discard the result, because the snapshot no longer holds a view of this shard. Either the snapshot was
+            // released during the read, or the replica was quarantined.
             Ok(Ok(_) | Err(EngineError::CorruptRow(_))) | Err(_) if !is_trusted => ConsistentSnapshotReply::NotFound,
             Ok(Err(EngineError::CorruptRow(reason))) | Err(ReplicaFault(reason)) => {
                 self.release(snapshot_id, out);
@@ -618,14 +624,15 @@ impl ConsistentSnapshots {
         }
     }
 
-    /// Stops serving `shard` from all pinned views.
+    /// Removes `shard` from all consistent snapshots that this store holds, so that they no longer serve its rows.
     pub fn remove_shard(&mut self, shard: ShardId) {
         self.pinned
             .values_mut()
             .for_each(|snapshot| snapshot.shard_views.retain(|_, shard_view| shard_view.shard != shard));
     }
 
-    /// Asserts that a `Resume` request is pending exactly as long as leadership confirmations are.
+    /// Asserts that each consistent snapshot has an unanswered request to resume writes if, and only if, some of its
+    /// shards are still waiting for their leadership to be confirmed.
     pub fn check_invariants(&self) {
         for (id, snapshot) in &self.pinned {
             invariant!(

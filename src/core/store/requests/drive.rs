@@ -129,7 +129,8 @@ impl Store {
     ) -> Option<ConsistentSnapshotReply> {
         let refusal = self.jobs.consistent_snapshots.admit(id, purpose, &self.cx);
         if refusal.is_none() {
-            // Propose the removal of expired keys first, since nothing is proposed during the pause.
+            // Propose the removal of expired keys now, because nothing can be proposed once the consistent snapshot has
+            // paused writes.
             self.expire_before_snapshot();
             self.jobs.consistent_snapshots.begin_write_pause(ticket, id, purpose, length, self.cx.now);
         }
@@ -141,8 +142,8 @@ impl Store {
         for write in self.jobs.consistent_snapshots.end_write_pause(id, self.cx.now, &mut self.cx.out) {
             self.restart_request(write);
         }
-        // Run Prophet's orders after the writes: an order may start a leadership transfer, during which the leader
-        // would reject the writes.
+        // Run the operator commands that Prophet sent during the pause only after restarting the paused writes. A
+        // command may start a leadership transfer, during which the leader would reject those writes.
         for order in orders.into_values() {
             self.execute_order(order);
         }
@@ -183,8 +184,9 @@ impl Store {
         self.jobs.consistent_snapshots.await_confirmations(ticket, id, confirming)
     }
 
-    /// Pins the view for a write pause if it is due, and reads requested snapshot pages. `view` must contain everything
-    /// that the raft groups have applied.
+    /// Does the pending work for consistent snapshots: pins `view` for the snapshot that has paused this store's
+    /// writes, if it is time to do so, and reads the requested pages of rows. `view` must contain everything that the
+    /// raft groups have applied.
     pub(in crate::store) fn work_on_consistent_snapshots(&mut self, view: &View) -> Result<(), EngineError> {
         if self.jobs.consistent_snapshots.should_pin_view(&self.replicas) {
             // Ignore expired keys on a full disk: they cannot be removed, and a backup must still be possible.

@@ -130,7 +130,8 @@ impl Exports {
         Ok(())
     }
 
-    /// Returns the number and view of the first export that has a pending page request.
+    /// Finds the first export that is waiting for a page to be read, and returns its id number and its pinned engine
+    /// view.
     pub fn next_page_request(&self) -> Option<(u64, View)> {
         let (number, export) = self.in_progress.iter().find(|(_, export)| export.pending_request.is_some())?;
         Some((*number, export.view.get().clone()))

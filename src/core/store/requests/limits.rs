@@ -41,13 +41,15 @@ pub fn check_limits(op: &Op, config: &StoreConfig) -> Result<(), Refusal> {
         return check_transaction(op, config);
     }
     if let Op::Range(op) = op {
-        // Check no key length here: a range may start just after a key of the maximum length.
+        // Do not apply the key length limit to range operations. A range may start just after a key of the maximum
+        // length, which makes its start key one byte longer than the limit.
         let is_empty = matches!(&**op, RangeOp::Merge(key) if key.is_empty())
             || matches!(&**op, RangeOp::List { range, .. } | RangeOp::Delete(range) if !range.contains(&range.start));
         return if is_empty { Err(Refusal::invalid("the range or the key is empty".into())) } else { Ok(()) };
     }
-    // Exempt pages from the key limit. A page starts where the last one ended, which may be just after a key of the
-    // maximum length, or at a key from before the limit was lowered.
+    // Do not apply the key length limit to the start key of a scan or export. Each page starts where the previous one
+    // ended, which may be just after a key of the maximum length, or at a key that was written before the limit was
+    // lowered.
     let is_page = matches!(op, Op::Scan { .. } | Op::Export { .. });
     if !is_page {
         Program::check_key(op.key(), config.key_bytes_max)?;

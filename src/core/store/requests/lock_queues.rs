@@ -57,7 +57,8 @@ impl LockQueue {
     }
 }
 
-/// The term and epoch version in which a shard's wait queues are valid.
+/// The raft term and the shard's epoch version under which a leader has queued the requests that wait for locked keys.
+/// The queues are valid only while both stay the same.
 #[derive(Clone, Copy, PartialEq)]
 pub struct LockQueueLeadership {
     pub term: u64,

@@ -124,9 +124,10 @@ impl Replica {
                 next_overdue_report_at: now + REPORT_LOCK_OLDER_THAN,
                 is_releasing: false,
             });
-            // After a broken connection, a retry may be queued behind its first attempt, whose response is lost, and
-            // would then wait for its own lock. Reject the retry. The router resends it, and as the lock's owner it
-            // then bypasses the queue.
+            // Reject any queued lock request from the transaction that now owns the lock. Such a request is a retry
+            // after a broken connection: its first attempt took the lock, but the response was lost. Left in the queue,
+            // it would wait for its own lock. The router resends the rejected request, which then bypasses the queue
+            // because it comes from the lock's owner.
             refuse_lock_requests_of(queue, owner.id, cx);
         }
     }
@@ -305,7 +306,8 @@ impl LockScheduler {
         None
     }
 
-    /// Unblocks the wait queue that `request` came from, because its proposal has a result.
+    /// If `request` was taken from the wait queue of a locked key, lets the next request in that queue proceed. Call
+    /// this when the proposal of `request` has a result.
     #[inline]
     pub fn wake_queue_of(&mut self, replica: &mut Replica, request: &PendingDataRequest) {
         let WaitState::DequeuedFromLockQueue(key) = &request.wait_state else { return };
@@ -459,7 +461,7 @@ impl LockScheduler {
 
 /// What happens to a new write after it is checked against the known locks.
 pub enum LockDecision {
-    /// The write is proposed.
+    /// The write does not have to wait, and is proposed to the shard's raft group.
     Propose,
     /// The write waits in the queue of this key.
     Wait(Bytes),
@@ -486,8 +488,8 @@ impl LockDecision {
     }
 }
 
-/// Returns the cutoff for queued requests. Those with an earlier deadline are rejected now, since the next tick could
-/// be too late.
+/// Returns the earliest deadline that a request waiting for a lock may have in order to keep waiting. Requests with an
+/// earlier deadline are rejected now, since they could time out before the next tick.
 fn queued_request_deadline_cutoff(cx: &Context) -> Instant {
     cx.now + 2 * cx.config.group.tick
 }
@@ -500,7 +502,8 @@ fn refuse_lock_requests_of(queue: &mut LockQueue, id: TxnId, cx: &mut Context) {
     }
 }
 
-/// Rejects all requests in wait queues that their replica no longer serves.
+/// Rejects all requests in the given lock wait queues with `refusal`. Called when the replica no longer serves their
+/// keys, for example after a split or an election.
 fn refuse_queues(queues: impl IntoIterator<Item = (Bytes, LockQueue)>, refusal: &Refusal, cx: &mut Context) {
     for request in queues.into_iter().flat_map(|(_, queue)| queue.into_requests()) {
         probe!(Transactions, "a split or an election refuses a request that waits for a held key");

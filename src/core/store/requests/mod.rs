@@ -250,7 +250,8 @@ impl Store {
                 return Ok(());
             }
         });
-        // The group has encoded the command, so move it back into the pending request instead of cloning it.
+        // The raft group has serialized the command and no longer needs it. Move the operation out of the command and
+        // into the pending request, which avoids a clone.
         let op = match command {
             Command::Write(write, _) => Op::Write(write),
             Command::Txn(op, _) => Op::Txn(op),

@@ -22,7 +22,7 @@ use crate::{
 /// The maximum number of rows with a lock, a TTL or a write id that one page examines when it searches for locks.
 const LOCK_SEARCH_ROWS_MAX: Threshold<usize> = threshold!("cut-lock-search-rows", 4096);
 
-/// The result of a read, or the panic message if it panicked.
+/// The result of a read. The outer error is a failure that affects only one replica, such as a panic during the read.
 type ResultOrPanic<T> = Result<Result<T, EngineError>, ReplicaFault>;
 
 /// A job that reads a page of rows, or a transaction's primary lock, from a consistent snapshot.

@@ -27,7 +27,8 @@ use crate::{
 
 /// The maximum number of long-poll watch requests that may wait in a store.
 const WAITING_POLLS_MAX: usize = 4096;
-/// The maximum number of parts that one watch poll may have, once its key ranges are divided at shard boundaries.
+/// The maximum number of subranges in one long-poll watch request, after its watched key ranges have been divided at
+/// shard boundaries.
 const SPAN_PARTS_MAX: usize = 4 * WatchPoll::SPANS_MAX;
 /// The maximum time that a long-poll watch request waits for changes.
 const LONG_POLL_WAIT_MAX: Duration = Duration::from_secs(10);
@@ -222,8 +223,9 @@ impl<'a> WatchPollReplicas<'a> {
         group.machine().zip(replica.change_histories.for_watches.as_ref())
     }
 
-    /// Returns the state machine and change history for `part`, if the shard's range is unchanged and its history is
-    /// still complete.
+    /// Returns the state machine and change history of the shard that contains `part`, a piece of a watched key range.
+    /// Returns `None` if the shard's range has changed since the watch request arrived, or if its history no longer has
+    /// all changes that the request needs.
     fn machine_and_history_for(&self, part: &SpanPart, allows_followers: bool) -> Option<(&KvMachine, &History)> {
         self.machine_and_history(part.shard, allows_followers).filter(|(machine, history)| {
             let is_known = |(_, is_known): &(KeyRange, bool)| *is_known;
@@ -237,8 +239,9 @@ impl<'a> WatchPollReplicas<'a> {
         history.is_some_and(|history| history.changes_after(&part.range, part.unchanged_until_revision).next().is_some())
     }
 
-    /// Advances `part` to its shard's current revision. Returns false if the request must be answered instead: the keys
-    /// have changed, or this replica can no longer serve them.
+    /// Records that `part`, a watched key range within one shard, has no changes up to the shard's current revision.
+    /// Returns false if the watch request must be answered instead of waiting longer: the keys have changed, or this
+    /// replica can no longer serve them.
     fn advance_if_unchanged(&self, part: &mut SpanPart, allows_followers: bool) -> bool {
         let Some((machine, history)) = self.machine_and_history_for(part, allows_followers) else { return false };
         let is_same = history.changes_after(&part.range, part.unchanged_until_revision).next().is_none();
@@ -254,7 +257,8 @@ impl<'a> WatchPollReplicas<'a> {
         &self,
         PendingPoll { span_parts: mut parts, bytes_max, allows_followers, .. }: PendingPoll,
     ) -> Vec<SpanUpdate> {
-        // Rotate which part goes first, so that a busy shard cannot use up the byte budget of the others.
+        // Start with a different one of the watched key ranges each time, so that a busy shard cannot always use up the
+        // response's byte budget before the other shards get their turn.
         let first = self.round_robin_offset as usize % parts.len().max(1);
         parts.rotate_left(first);
         let mut polled = Vec::new();

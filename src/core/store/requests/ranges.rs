@@ -24,7 +24,7 @@ const CONCURRENT_SWEEPS_MAX: Threshold<usize> = threshold!("sweeps", 2);
 
 /// The part of a range that one command may delete.
 enum DeletablePrefix {
-    /// This prefix of the range can be deleted, as far as it lies within the shard.
+    /// The keys in this range, a prefix of the requested one, can be deleted as far as they lie within the shard.
     Range(KeyRange),
     /// No key can be deleted, since the first key of the range is locked.
     FirstKeyLocked,
@@ -99,8 +99,8 @@ impl Store {
         }
     }
 
-    /// Proposes to delete the next batch of rows under range tombstones, if the last ready cycle applied a range
-    /// deletion or such a batch.
+    /// Proposes to physically delete the next batch of rows that range tombstones cover. Does so only if the last ready
+    /// cycle applied a range deletion, or the deletion of the previous batch of such rows.
     pub(in crate::store) fn continue_tombstone_sweeps(&mut self) {
         if !self.jobs.copy_pacer.is_paused() && std::mem::take(&mut self.jobs.is_tombstone_sweep_due) {
             self.sweep_range_tombstones();

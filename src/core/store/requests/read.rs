@@ -28,8 +28,8 @@ pub struct TtlReadTimes {
     pub ttl_clock_millis: Option<u64>,
     /// The read must not return a value that expires before this time on the shard's TTL clock.
     pub expiry_cutoff: u64,
-    /// An export may pin a view only if the last timestamp applied from the shard's log is at least this. An older view
-    /// could show keys that have expired.
+    /// The earliest time on the shard's TTL clock at which an export may pin a view. The last timestamp applied from
+    /// the shard's log must have reached it, because an older view could show keys that have expired.
     pub export_shard_time_min: u64,
 }
 

@@ -71,8 +71,8 @@ pub enum ScanResult {
 }
 
 impl Store {
-    /// Hands the confirmed read with `token` to the node if it is a long scan. Returns `None` if the store must serve
-    /// it.
+    /// Hands the read request `token`, whose read index is confirmed, to the node if it is a long scan, so that it runs
+    /// outside the store's event loop. Returns `None` if the store must serve the read itself.
     pub(super) fn detach_scan(
         &mut self,
         token: u64,

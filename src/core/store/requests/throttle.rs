@@ -29,7 +29,7 @@ const THROTTLE_TIMEOUT_DIVISOR: u32 = 4;
 /// The maximum bytes of throttled writes released in one ready cycle, plus one write. Releasing all of them together
 /// could fill the WAL.
 const RELEASED_BYTES_PER_CYCLE_MAX: Threshold<usize> = threshold!("throttle-release-bytes", 1 << 20);
-/// The bytes of throttled raft appends released in one ready cycle are limited to [`RELEASE_BYTES_MAX`] divided by
+/// The bytes of throttled raft appends released in one ready cycle are limited to [`RELEASED_BYTES_PER_CYCLE_MAX`] divided by
 /// this. The limit is lower because appends are not bounded by the clients' requests in flight, and because their data
 /// is written a second time when the entries are applied.
 const THROTTLED_APPEND_BYTES_DIVISOR: usize = 8;
@@ -43,7 +43,8 @@ pub(in crate::store) struct WriteThrottle {
     /// The delayed raft appends, oldest first.
     appends: VecDeque<RaftMessage>,
     append_bytes: usize,
-    /// The follower replicas whose next entry needs uncached rows, and whose prefetch is delayed.
+    /// The shards whose follower replica must prefetch uncached rows before it can apply its next entry, and for which
+    /// the write throttle is delaying that prefetch.
     delayed_prefetches: BTreeSet<ShardId>,
 }
 
@@ -74,8 +75,8 @@ impl Store {
         None
     }
 
-    /// Returns whether an incoming append must be delayed. Once one is, all later ones are too, since raft would reject
-    /// them as out of order and resend everything.
+    /// Returns whether an incoming raft append must be delayed. Once one append is delayed, all later ones must be too.
+    /// Otherwise raft would reject them as out of order, and the leader would resend everything.
     #[inline]
     pub(in crate::store) fn must_throttle_append(&self, has_commands: impl FnOnce() -> bool) -> bool {
         !self.disk_state.write_throttle.appends.is_empty() || self.disk_state.write_throttle.lag == FlushLag::Overdue && has_commands()

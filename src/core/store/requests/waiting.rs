@@ -30,13 +30,14 @@ pub enum WaitState {
     New,
     /// A write that has just left the wait queue of this key.
     DequeuedFromLockQueue(Bytes),
-    /// A read that has waited for this transaction. Any other lock on the key was taken after the read began.
+    /// A read that has already waited for the lock of the given transaction. If it now finds another lock on the key,
+    /// that lock was taken after the read began.
     WaitedFor(TxnId),
-    /// A [scan that ran outside the store's loop](super::scans), and was handed back for the store to finish. It has
-    /// not waited for any lock yet.
+    /// A [scan that was read outside the store's event loop](super::scans), but could not be completed there and was
+    /// returned to the store. It has not waited for any lock yet.
     ReturnedFromDetachedScan,
-    /// A local read, which needs no read index and has not waited. If it finds a lock, it continues as an ordinary
-    /// read.
+    /// A read that is served from this replica's applied state without a read index, and so is not linearizable. It has
+    /// not waited for any lock. If it finds a locked key, it continues as an ordinary read.
     LocalRead,
 }
 

@@ -12,7 +12,7 @@ pub struct ChunkJob {
     pub id: SnapshotId,
     pub number: u32,
     pub header: RaftMessage,
-    /// The key range that this chunk and all later chunks cover.
+    /// The part of the snapshot's key range that is left to read, from this chunk on.
     pub range: KeyRange,
     pub bytes_max: u64,
     pub view: View,

@@ -184,8 +184,9 @@ impl Store {
     /// Preserves the rows outside `range` that the replica of `shard` loses by installing a snapshot from after a
     /// split. The snapshot contains no copy of those rows.
     fn keep_split_off_rows(&mut self, shard: ShardId, range: &KeyRange, batch: &mut Batch) {
-        // Defer the deletion of the split-off rows to a later sweep of all keys without an owner. If such a sweep is
-        // already in progress for this shard, it restarts, so that it covers these rows too.
+        // The rows that the split moved to another shard are not deleted now. They are left to a later sweep, which
+        // deletes all rows that no replica owns. If such a sweep is already in progress for this shard, it restarts, so
+        // that it covers these rows too.
         probe!(Snapshots, "a replica that skips a split spares the rows of the other half");
         self.cx.key_space.garbage.add_with_grace_period(shard, self.cx.config.group.election_ticks as u64, batch);
         planted!(DeleteRowsOfSkippedSplit, return);
@@ -227,8 +228,9 @@ impl Store {
         Ok(installed)
     }
 
-    /// Completes the installations whose snapshots raft accepted in this ready cycle: releases the reservations, since
-    /// the replicas now hold the keys, and acknowledges the snapshots.
+    /// Completes the installation of the snapshots that raft accepted in this ready cycle. Releases the key range that
+    /// was reserved for each snapshot, since its replica now owns those keys, and acknowledges the snapshot to its
+    /// sender.
     ///
     /// A replica that was quarantined while raft processed the snapshot has the new rows but its old metadata. Its
     /// record in `Table::Install` is kept, so that the installation resumes when the replica is reopened.

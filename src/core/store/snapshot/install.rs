@@ -89,9 +89,9 @@ pub fn replica_missed_split(header: &RaftMessage, replicas: &Replicas) -> bool {
     header.range.as_ref().zip(replicas.descriptor(header.shard)).is_some_and(|(new, old)| !new.covers(&old.range))
 }
 
-/// Returns the ranges to clear before installing a snapshot: the snapshot's range, and the replica's old range. The old
-/// range is omitted if the snapshot is from after a split that the replica never applied, because the split-off rows
-/// are deleted later.
+/// Returns the key ranges to clear before installing a raft snapshot: the snapshot's range, and the replica's old
+/// range. The old range is omitted if the shard has been split and the replica never applied that split. The rows that
+/// were split off are then deleted later.
 pub fn ranges_to_clear(header: &RaftMessage, replicas: &Replicas, garbage: &Garbage) -> Vec<KeyRange> {
     let old = replicas.descriptor(header.shard).filter(|_| !garbage.has_deferred_rows(header.shard));
     header.range.iter().chain(old.map(|old| &old.range)).cloned().collect()

@@ -110,8 +110,8 @@ pub struct IncomingSnapshots {
     /// The staging ids whose rows are no longer needed, each with the key at which to resume deleting.
     stale_stage_cursors: BTreeMap<u64, Vec<u8>>,
     last_stage_id: u64,
-    /// The last shard whose chunks were staged. Staging resumes after it, round-robin, because a sender aborts a
-    /// snapshot that makes no progress.
+    /// The shard whose snapshot chunks were last written to the staging table. The next write continues with the
+    /// following shard, round-robin, because a sender aborts a snapshot that makes no progress.
     last_staged_shard: ShardId,
 }
 
@@ -166,7 +166,8 @@ impl IncomingSnapshots {
         !self.stale_stage_cursors.is_empty()
     }
 
-    /// Schedules the rows with the staging id `stage` for deletion.
+    /// Schedules the deletion of the rows that an incoming raft snapshot has written to the staging table under the id
+    /// `stage`.
     pub fn discard_staged_rows(&mut self, stage: u64) {
         self.stale_stage_cursors.insert(stage, staged_row_key(stage, &[]));
     }

@@ -45,8 +45,8 @@ pub(super) const SLOWEST_LINK_BYTES_PER_TIMEOUT: u64 = 128 << 10;
 struct OutgoingSnapshot {
     id: SnapshotId,
     header: RaftMessage,
-    /// The view that the rows are read from. Its idle time counts from the receiver's last progress, or from the last
-    /// resend.
+    /// The engine view from which the snapshot's rows are read. It counts as idle since the receiver last made
+    /// progress, or since chunks were last resent.
     view: PinnedView,
     end_key: Vec<u8>,
     /// The first key of each chunk by chunk number, from the first unacknowledged chunk to the next one to send.
@@ -144,7 +144,8 @@ impl OutgoingSnapshot {
         self.chunk_limits_and_sizes.retain(|start, _| *start >= number.min(last));
         (self.acked_chunks, self.is_stalled) = (number, false);
         self.view.mark_used();
-        // Skip ahead if chunks sent before a rewind have arrived after all.
+        // After a lack of acknowledgements, the sender goes back and resends chunks. If this acknowledgement shows that
+        // the original chunks have arrived after all, skip them.
         self.next_chunk_number = self.next_chunk_number.max(number);
         bytes
     }
@@ -274,8 +275,8 @@ impl OutgoingSnapshots {
         let mut free_slots = self.free_chunk_slots(maximum);
         let mut bytes = 0;
         let mut failed = Vec::new();
-        // Serve the oldest snapshots first. One that gets no share of the window is eventually aborted, and the newest
-        // loses the least work by that.
+        // Send the chunks of the oldest snapshots first. A snapshot that gets no share of the send window is eventually
+        // aborted, and aborting the newest one wastes the least work.
         let mut oldest_first: Vec<_> = self.jobs.iter().map(|(to, job)| (job.id, *to)).collect();
         oldest_first.sort_unstable();
         for (_, to) in oldest_first {
@@ -353,8 +354,9 @@ impl OutgoingSnapshots {
                     if ticks > 1 { ChunkReadState::AwaitingRepair(ticks - 1) } else { ChunkReadState::Unread };
             }
             job.send_window_bytes = windows.window_for(job.header.to.store);
-            // Estimate the transfer time in ticks. A link carries one window per election timeout; double that, because
-            // appends may be queued on the link too.
+            // Estimate how many ticks the queued snapshot bytes need to reach the receiver. Assume that the network
+            // link carries one send window of bytes per election timeout. Double the result, because raft appends may
+            // be queued on the same link.
             let transfer_ticks = 2 * timeout * queued / job.send_window_bytes.max(SLOWEST_LINK_BYTES_PER_TIMEOUT);
             if job.view.idle_ticks() >= timeout + transfer_ticks {
                 job.resend();

@@ -65,9 +65,9 @@ impl TtlScheduler {
         if group.is_leader() && group.leadership().1 == entry.term {
             return;
         }
-        // Look up when the entry arrived, in order to start the TTL clock from that moment. The arrival time is unknown
-        // if the entry was read from the replica's own log, or was sent by a later leader. In both cases the entry's
-        // timestamp may be old.
+        // Look up when the timestamped raft entry arrived, so that the shard's TTL clock can run on from that moment.
+        // The arrival time is unknown if the entry was read from the replica's own log, or was sent by a later leader
+        // than the one that proposed it. In both cases the entry's timestamp may be old.
         let arrival = group.arrival_time(entry.index, entry.term).filter(|_| !entry.is_from_snapshot);
         let is_fresh = |at: Instant| self.last_stall.is_none_or(|stall| at >= stall.ended_at + POST_STALL_BACKLOG_WINDOW);
         let has_gap = !arrival.is_some_and(is_fresh);

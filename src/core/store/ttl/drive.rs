@@ -53,7 +53,8 @@ impl Store {
         Ok(())
     }
 
-    /// Continues the TTL scans, and proposes the removal of expired keys.
+    /// Continues the scans with which new leaders find the keys that have a TTL, and proposes the removal of expired
+    /// keys.
     pub(in crate::store) fn advance_key_expiry(&mut self, view: &View) -> Result<(), EngineError> {
         let mut budget = Budget::with_bytes(SCAN_BYTES_PER_CYCLE.get());
         for shard in self.jobs.ttls.shards_with_active_scan() {

@@ -21,7 +21,7 @@ fn capacity_weight(key: &[u8]) -> usize {
 pub(super) struct ExpiryQueue {
     by_key: BTreeMap<Bytes, u64>,
     by_time: BTreeSet<(u64, Bytes)>,
-    /// The sum of the keys' weights.
+    /// How much of the queue's capacity is in use, counted in keys. A long key counts as several.
     total_key_weight: usize,
     /// The queue contains every key that expires before this time. `u64::MAX` if no key was evicted.
     complete_until_millis: u64,

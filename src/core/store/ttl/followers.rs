@@ -1,9 +1,11 @@
-//! Lets a follower report the same remaining TTL as its leader would. The follower's own shard clock lags by the
-//! delivery delay of the last timestamped entry, or by minutes after a restart, so it would overstate the TTL.
+//! Lets a follower report the same remaining TTL as its leader would. On its own, a follower would overstate the TTL,
+//! because its copy of the shard's clock lags: by the delivery delay of the last timestamped entry, or by minutes after
+//! a restart.
 //!
-//! The leader writes its shard time into the follower's ReadIndex request, in a field that raft-rs ignores and echoes
-//! back. That time was sampled during every read that waits for the index. Zero means that no time is available, in
-//! which case the follower leaves keys with a TTL to the leader.
+//! When the leader receives a follower's ReadIndex request, it writes the time on its own shard clock into a field that
+//! raft-rs ignores and echoes back in the response. Every read that waits for this read index was already in progress
+//! when the leader read its clock, so the time is valid for all of them. Zero means that no time is available, in which
+//! case the follower leaves reads of keys with a TTL to the leader.
 
 use raft::eraftpb::{Message, MessageType};
 

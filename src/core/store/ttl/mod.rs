@@ -92,8 +92,9 @@ pub(super) struct TtlScheduler {
 }
 
 impl TtlScheduler {
-    /// Returns the expiry state of `replica` with its time updated, or `None` if the replica does not lead. The state
-    /// is rebuilt in each term.
+    /// Returns the state with which a leader expires its shard's keys, updated to the current time, together with the
+    /// shard's state machine. Returns `None` if `replica` is not the leader. The expiry state is rebuilt in each raft
+    /// term.
     fn leader_expiry_state<'a>(&mut self, replica: &'a mut Replica, cx: &Context) -> Option<(&'a mut ExpiryState, &'a KvMachine)> {
         let shard = replica.shard;
         let (ttl, group) = replica.ttl_and_group();
@@ -133,7 +134,8 @@ impl TtlScheduler {
         }
     }
 
-    /// Starts a TTL scan of the rows from `start` on, which a merge has added. A scan in progress reaches them anyway.
+    /// Starts scanning the rows that a merge has added to the shard, from the key `start` on, for keys with a TTL. Does
+    /// nothing if such a scan is already in progress, because it will reach those rows anyway.
     pub fn scan_from(&mut self, replica: &mut Replica, start: &[u8], cx: &Context) {
         if replica.ttl.has_clock() && self.leader_expiry_state(replica, cx).is_some_and(|(expiries, _)| !expiries.needs_initial_scan) {
             self.scan_cursors.entry(replica.shard).or_insert_with(|| start.to_vec());
@@ -179,7 +181,7 @@ impl TtlScheduler {
         let Some((expiries, machine)) = self.leader_expiry_state(replica, cx) else { return Ok(()) };
         let end = &machine.shard().range.end;
         if !end.is_empty() && from >= *end {
-            // The keys that remained to be scanned were split off into another shard.
+            // The scan is complete, because a split has moved all keys that it had not reached yet to another shard.
             return Ok(());
         }
         let must_pause = budget.is_exhausted() || expiries.is_queue_full_of_expired_keys();
@@ -285,7 +287,8 @@ impl TtlScheduler {
         self.scan_cursors.remove(&shard);
     }
 
-    /// Asserts that the replicas with an expiry queue are listed and have a clock, and that each queue is consistent.
+    /// Asserts that `led_shards` lists exactly the replicas that have an expiry queue, that each of them has a TTL
+    /// clock, and that each queue is consistent.
     pub fn check_invariants(&self, replicas: &Replicas) {
         let mut led_shards = BTreeSet::new();
         for Replica { shard, ttl, .. } in replicas.iter() {

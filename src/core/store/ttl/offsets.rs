@@ -21,9 +21,9 @@ use crate::{
     store::{context::Context, lifecycle::replica::Replica},
 };
 
-/// How long a leader whose shard clock may have missed downtime waits for a majority of wall clocks that agree. Voters
-/// send their clocks with their votes, so it rarely waits at all. After the timeout, it counts only the downtime that
-/// the available clocks prove.
+/// A shard's TTL clock may have missed downtime, which its leader then measures with the wall clocks of the voters.
+/// This is how long the leader waits for a majority of those clocks to agree. Voters send their clocks with their
+/// votes, so it rarely waits at all. After the timeout, it counts only the downtime that the available clocks prove.
 const WALL_CLOCK_WAIT: Duration = Duration::from_secs(1);
 
 impl TtlScheduler {

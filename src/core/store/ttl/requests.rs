@@ -1,9 +1,10 @@
 //! Keeps requests from seeing expired keys. A replica cannot simply hide such a key, because the next leader's clock
-//! may lag and the key would reappear. The leader therefore proposes the removal first, and the request follows it in
-//! the log.
+//! may lag, and the key would then reappear. The leader therefore proposes the key's removal first, and the request
+//! follows that removal in the log.
 //!
-//! A consistent snapshot or an export cannot wait for removals once its view is pinned. The leader therefore logs its
-//! time beforehand, which binds all later leaders, and the view hides the keys that are overdue at that time.
+//! A consistent snapshot or an export cannot wait for removals once its read view is pinned. So before pinning the
+//! view, the leader writes its current time to the raft log, and no later leader's clock can fall behind that time. The
+//! view then hides the keys that are past their expiry and its grace period at that time.
 
 use super::TtlScheduler;
 use crate::{
@@ -24,11 +25,13 @@ impl Replica {
     /// Returns whether the command for `op` must carry a timestamp from the shard's TTL clock.
     pub fn needs_ttl_timestamp(&self, op: &Op) -> bool {
         match op {
-            // A write that keeps the TTL needs the time too, because watches report the remaining TTL.
+            // A write that keeps the key's existing TTL also needs a timestamp, because its watch event reports how
+            // much of that TTL is left.
             Op::Write(write) => write.needs_shard_time() || write.ttl == Ttl::Keep && self.ttl.has_clock(),
-            // A transaction needs the time to remove expired keys itself. A lock request always gets a timestamp, which
-            // starts the shard's TTL clock. Only in a shard with that clock does a new leader scan the rows, and so
-            // find the locks taken under earlier leaders.
+            // A transaction needs a timestamp because it removes the expired keys that it touches. A lock request
+            // always gets one, even in a shard without TTLs, in order to start the shard's TTL clock. A new leader
+            // scans the rows, and thereby finds the locks taken under earlier leaders, only in a shard that has this
+            // clock.
             Op::Txn(op) => {
                 !matches!(&**op, TxnOp::Run(program, None) | TxnOp::RunSteps(program) if !program.needs_shard_time())
                     || self.ttl.has_clock()
@@ -70,9 +73,9 @@ impl TtlScheduler {
         Ok(expiry)
     }
 
-    /// Returns the shard time that `replica` must reach, by applying its log, before an engine view is pinned for a
-    /// request that arrived at `arrived`. The view then hides all keys that had expired when the request arrived.
-    /// Returns zero if the leader knows that there were no such keys.
+    /// Returns the time on the shard's TTL clock that `replica` must reach, by applying its log, before a point-in-time
+    /// view is pinned for a request that arrived at `arrived`. Such a view hides all keys that had expired when the
+    /// request arrived. Returns zero if the leader knows that no key had expired by then.
     fn required_shard_time(&self, replica: &Replica, arrived: Instant) -> u64 {
         let time = replica.ttl.time_at(arrived);
         let overdue = time.saturating_sub(EXPIRY_GRACE_MILLIS);
@@ -93,7 +96,7 @@ impl TtlScheduler {
         replica.ttl.clock_may_have_missed_time() || replica.applied_time().is_some_and(is_behind)
     }
 
-    /// Returns the times on the shard's TTL clock that `read` needs to evaluate TTLs. On a follower, `leader_time`
+    /// Returns the times on the shard's TTL clock that `read` needs to evaluate TTLs. On a follower, `leader_clock_time`
     /// returns the time that came with the read index.
     #[inline]
     pub fn ttl_times_for_read(
@@ -110,14 +113,15 @@ impl TtlScheduler {
         let leader_time = leader_time();
         let leads = replica.is_leader();
         if clock.may_have_missed_downtime && leader_time.is_none() {
-            // Any key with a TTL may have expired during downtime that the shard's clock has not counted yet, so a read
-            // that finds one must be retried.
+            // The shard's TTL clock may have missed a period of downtime, during which any key with a TTL may have
+            // expired. A read that finds such a key must therefore be retried.
             let logged_time_min = if matches!(read.op, Op::Export { .. }) { u64::MAX } else { 0 };
             return TtlReadTimes { ttl_clock_millis: None, expiry_cutoff: u64::MAX, export_shard_time_min: logged_time_min };
         }
         let now = if leads { Some(clock.millis_at(now)) } else { leader_time };
         let expiry_cutoff = clock.millis_at(arrived).max(leader_time.unwrap_or(0)).saturating_sub(EXPIRY_GRACE_MILLIS);
-        // On a full disk, treat no key as expired: removals cannot be logged, and the leader must still serve reads.
+        // Expired keys are removed through the raft log, which a leader with a full disk cannot append to. It must
+        // still serve reads, so it treats no key as expired.
         if leads && is_disk_full {
             return TtlReadTimes { ttl_clock_millis: now, ..TtlReadTimes::default() };
         }

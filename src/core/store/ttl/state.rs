@@ -17,7 +17,7 @@ use crate::{
 #[derive(Default)]
 pub struct ShardTtl {
     pub clock: Option<ShardClock>,
-    /// The state for expiring keys, which only a leader has. Only [`super::Ttls::expiries`] creates and drops it.
+    /// The state for expiring keys, which only a leader has. Only [`super::Ttls::leader_expiry_state`] creates and drops it.
     pub(super) expiry_state: Option<Box<ExpiryState>>,
 }
 
@@ -60,8 +60,9 @@ impl ShardTtl {
         }
     }
 
-    /// Handles the outcome of a `SetClock` proposal. If it was not applied, the next `SetClock` must record that the
-    /// shard may have been unable to accept writes.
+    /// Handles the outcome of a proposed `SetClock` command, which updates the shard's TTL clock. If the command was
+    /// not applied, the shard may have been unable to accept writes, and the next `SetClock` must record that as an
+    /// outage.
     pub fn on_clock_outcome(&mut self, outcome: &Outcome<Reply>) {
         if let Some(expiries) = &mut self.expiry_state {
             expiries.may_have_been_unavailable |= !matches!(outcome, Outcome::Applied(_));
@@ -108,7 +109,7 @@ pub(super) struct ExpiryState {
     pub may_have_been_unavailable: bool,
     /// The number of pending `SetClock` proposals.
     pub pending_clock_proposals: usize,
-    /// The time on the shard's TTL clock at the last call of [`super::Ttls::expiries`].
+    /// The time on the shard's TTL clock at the last call of [`super::Ttls::leader_expiry_state`].
     pub ttl_clock_millis: u64,
     pub queue: ExpiryQueue,
     /// The capacity of `queue`, in keys.
@@ -157,15 +158,16 @@ impl ExpiryState {
         self.has_expiry_before(self.ttl_clock_millis.saturating_sub(EXPIRY_GRACE_MILLIS))
     }
 
-    /// Returns whether a known key that is not removed yet expired before `time`.
+    /// Returns whether any key that is queued for expiry, or whose removal is still in flight, expires before `time`.
     pub fn has_expiry_before(&self, time: u64) -> bool {
         let removing = self.removals_in_flight.values().filter_map(|keys| Some(keys.first()?.1));
         removing.chain(self.queue.earliest_expiry()).any(|expiry| expiry < time)
     }
 
-    /// Returns the keys for the next `Expire` proposal, or `None` if none is due. An empty list means that the proposal
-    /// only logs the time. Keys are batched while a proposal is in flight, unless they become overdue and would block
-    /// reads. `last_applied_timestamp` is the last timestamp in the log.
+    /// Returns the expired keys to remove with the next `Expire` proposal, or `None` if no proposal is due. An empty
+    /// list means that the proposal only records the current time in the raft log. While a proposal is in flight,
+    /// further keys wait for the next one, unless they become so overdue that they would block reads. `logged_time` is
+    /// the last timestamp in the log.
     pub fn next_removal(&mut self, logged_time: u64, bytes_max: usize) -> Option<Vec<(Bytes, u64)>> {
         let is_urgent = self.queue.earliest_expiry().is_some_and(|expiry| self.is_overdue(expiry));
         let may_add =

@@ -80,7 +80,8 @@ pub trait IssueCertificate: fmt::Debug + Send + Sync {
 #[derive(Debug)]
 struct CertificateSource {
     files: TlsFiles,
-    /// Issues certificates in memory. If set, `files.ca` is the cluster secret file, and `files.own` is `None`.
+    /// Issues this process's certificates in memory, instead of loading them from files. If set, `files.ca` is the
+    /// cluster secret file, and `files.own` is `None`.
     issuer: Option<Box<dyn IssueCertificate>>,
 }
 

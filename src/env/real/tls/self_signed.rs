@@ -41,7 +41,9 @@ impl ServerCertVerifier for SelfSignedVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         match self.standard_verifier.verify_server_cert(certificate, intermediates, name, ocsp, now) {
-            // webpki has already checked the validity period when it reports this error, but not yet the host name.
+            // webpki rejects a CA certificate that a server presents as its own. Accept it if it is one of the trusted
+            // CA certificates. webpki reports this error after checking the validity period but before checking the
+            // host name, so check the name here.
             Err(Error::InvalidCertificate(CertificateError::Other(other)))
                 if matches!(other.0.downcast_ref(), Some(webpki::Error::CaUsedAsEndEntity)) =>
             {

@@ -17,7 +17,8 @@ use crate::error::{Cause, Error};
 pub struct ConsistentSnapshotRevisions {
     /// The stores that hold the snapshot.
     pub stores: Vec<(StoreId, Incarnation)>,
-    /// The revision and all locked keys of each shard, in key order. The shards cover the whole key space.
+    /// For each shard in key order, its revision in the snapshot and all of its locked keys. Together, the shards cover
+    /// the whole key space.
     pub shard_views: Vec<ShardViewRevision>,
     /// The reading of each shard's TTL clock in the snapshot. Shards without such a clock are omitted.
     pub shard_clock_times: Vec<ShardViewTime>,

@@ -275,9 +275,10 @@ impl ConsistentSnapshotCoordinator {
                 return Err(Error::unexpected_reply("a snapshot request"));
             };
             if order == Order::Descending && *part.start < *page.end && part.extends_past(&page.end) {
-                // The range extends into a later shard that this node did not know, and a descending scan must start in
-                // the last shard. Retry from that shard's start. The request above has cached the locations of all
-                // shards of the snapshot, except those whose stores did not respond.
+                // The range extends beyond the shard that was queried, into a later shard that this node did not know
+                // about. A descending scan must begin in the last shard, so retry from where the queried shard ends.
+                // The request above has cached the locations of all shards of the snapshot, except those whose stores
+                // did not respond.
                 part.start = page.end.into();
                 continue;
             }
@@ -289,8 +290,8 @@ impl ConsistentSnapshotCoordinator {
         }
     }
 
-    /// Reads the first rows of `range` in `order` from one shard of a consistent snapshot. Locks are resolved, so each
-    /// row has `content` and no `writer`.
+    /// Reads the first rows of `range` in `order` from one shard of a consistent snapshot. Transaction locks on these
+    /// rows are already resolved, so each returned row has its `content` set and its `writer` unset.
     pub fn read_page(
         &self,
         snapshot: ConsistentSnapshotId,
@@ -302,7 +303,7 @@ impl ConsistentSnapshotCoordinator {
         self.read_page_with_detail(snapshot, ScanDetail::Values, range, order, rows_max, bytes_max)
     }
 
-    /// Reads a page like [`Self::page`]. Values may be empty unless `detail` requests them.
+    /// Reads a page like [`Self::read_page`]. Values may be empty unless `detail` requests them.
     pub fn read_page_with_detail(
         &self,
         snapshot: ConsistentSnapshotId,
@@ -358,8 +359,8 @@ impl ConsistentSnapshotCoordinator {
                     content = apply_change(content, change);
                 }
             }
-            // Enforce the byte limit again, because the committed values may be larger than those that the store
-            // counted.
+            // The store has already applied the byte limit, but enforce it again. Locked keys may have been replaced
+            // above with the values that their transactions committed, and those may be larger.
             let length = key.len() + content.as_ref().map_or(0, |(value, _)| value.len());
             if bytes > 0 && bytes + length > bytes_max as usize {
                 page.next_page_cursor = Some(order.scan_position_of(key));

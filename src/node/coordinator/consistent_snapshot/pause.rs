@@ -49,9 +49,10 @@ pub(super) struct SnapshotAttemptResult {
 }
 
 impl SnapshotAttemptResult {
-    /// Returns whether a longer write pause might capture more shards. Halfway through its pause, a store stops waiting
-    /// and responds without the shards that still have writes in flight, so a response that late suggests missing
-    /// shards. The threshold is 40% instead of 50%, because the store's clock may run slightly faster than this node's.
+    /// Returns whether pausing writes for longer might let the consistent snapshot include more shards. A store waits
+    /// for in-flight writes only for the first half of its pause, and then responds without the shards that still have
+    /// some. A response that arrives that late therefore suggests that shards are missing. The threshold is 40% instead
+    /// of 50%, because the store's clock may run slightly faster than this node's.
     fn was_pause_too_short(&self) -> bool {
         self.slowest_response >= self.write_pause_duration * 4 / 10
     }
@@ -123,8 +124,8 @@ impl ConsistentSnapshotCoordinator {
                 self.send_in_background(responsive.clone(), snapshot, ConsistentSnapshotStep::Release);
                 return Err(refusal);
             }
-            // Do not count the response time of an unresponsive store, because a longer write pause would not help that
-            // store.
+            // The slowest response determines the length of the next write pause. Ignore a store that failed to pause
+            // and is known to be unresponsive, because a longer pause would not help it.
             if has_paused || !self.router.is_unresponsive_at(address) {
                 slowest_response = self.router.env().now().since(started_at);
             }

@@ -131,7 +131,8 @@ impl ConsistentSnapshotCache {
         self.0.remove(&snapshot);
     }
 
-    /// Returns the start key of the snapshot's last cached shard in `range`, or the start of `range` if there is none.
+    /// Returns the start key of the last shard in `range` whose location this node has cached for the consistent
+    /// snapshot `snapshot`. Returns the start of `range` if no such shard starts inside it.
     pub fn last_shard_boundary_in(&self, snapshot: ConsistentSnapshotId, range: &KeyRange) -> Vec<u8> {
         let end = if range.end.is_empty() { Bound::Unbounded } else { Bound::Excluded(&range.end) };
         let last = self

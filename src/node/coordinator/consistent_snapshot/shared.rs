@@ -31,7 +31,8 @@ const WAITING_SCANS_MAX: usize = 1 << 16;
 /// release is lost, the stores expire the snapshot themselves.
 const TRACKED_SNAPSHOTS_MAX: usize = 64;
 /// The minimum interval between the starts of two consistent snapshots, as a multiple of the time for which each pauses
-/// writes. So after a pause, a store refuses the next one for nine times as long.
+/// writes. With a ratio of 10, a store that has paused writes refuses further pauses for nine times the length of that
+/// pause.
 const SNAPSHOT_INTERVAL_TO_PAUSE_RATIO: u32 = 10;
 /// Retry delay after a store refuses to pause its writes for a consistent snapshot although it had reported being
 /// ready, as happens when two nodes take snapshots at the same time.
@@ -82,9 +83,10 @@ impl Drop for SharedSnapshotHandle {
 }
 
 impl ConsistentSnapshotCoordinator {
-    /// Waits for a shared snapshot that covers `needed` and starts after this call. Failed attempts are not retried
-    /// after `deadline`. The wait for the stores to allow their next write pause may exceed the deadline, because
-    /// otherwise scans would fail in a healthy cluster with slow disks.
+    /// Waits for a consistent snapshot that covers `needed`, is taken after this call begins, and may be shared with
+    /// other scans. Failed attempts are not retried after `deadline`. An attempt may itself run past the deadline,
+    /// while it waits until the stores allow their writes to be paused again. Otherwise scans would fail in a healthy
+    /// cluster with slow disks.
     pub async fn acquire_shared(&self, needed: &KeyRange, deadline: Instant) -> Result<SharedSnapshotHandle, Error> {
         let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
         let mut host = self.choose_snapshot_host();
@@ -124,8 +126,8 @@ impl ConsistentSnapshotCoordinator {
         let (sender, receiver) = oneshot::channel();
         let coordinator = self.clone();
         let needed = needed.clone();
-        // Use a separate task, so that if the caller is cancelled, the handle is still created and dropped, which
-        // releases the snapshot.
+        // Request the snapshot in a separate task, which keeps running if the caller is cancelled. The task then still
+        // creates the snapshot's handle and drops it, which releases the snapshot.
         self.router.env().spawn("ask for a shared cut", async move {
             let shared = match &host {
                 Some(address) => coordinator.request_shared_snapshot_from(address, needed).await,
@@ -274,7 +276,8 @@ impl ConsistentSnapshotCoordinator {
         } else {
             fail_waiters(unserved, &attempt.missing_shards_reason());
         }
-        // Count this task as a reader, so that the snapshot is not released before every waiter has received it.
+        // The snapshot is released when its count of readers reaches zero. Count this task as one more reader, so that
+        // this cannot happen before all waiting scans have received the snapshot.
         self.track_readers(TrackedSnapshot { id, readers: served.len() + 1, store_addresses: attempt.paused_store_addresses });
         for WaitingScan { needed_range: needed, reply } in served {
             if reply.send(Ok(SharedSnapshot { id, shard_views: attempt.shard_views.overlapping(&needed) })).is_err() {

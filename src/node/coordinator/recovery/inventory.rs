@@ -23,7 +23,8 @@ pub(super) struct ClusterInventory {
     pub orphaned_ranges: Vec<(StoreId, KeyRange)>,
     /// Stores whose node restarted empty after quarantining corrupt files.
     pub with_quarantined_files: BTreeSet<StoreId>,
-    /// Set, with the reason, if a Prophet member may not know all stores yet.
+    /// The reason why the list of stores may be incomplete, if a Prophet member may not know all stores yet. Otherwise
+    /// `None`.
     incomplete_reason: Option<String>,
 }
 

@@ -88,7 +88,8 @@ impl RecoveryCoordinator {
                         continue;
                     }
                     Ok(ProphetReply::RetryLater(reason)) => reason,
-                    // This member was removed from Prophet, and its node runs only a store.
+                    // The node has responded, but not as a member of Prophet. So this member was removed from Prophet,
+                    // and its node runs only a store: skip it.
                     Ok(_) if inventory.has_responded(member.node) => continue,
                     Ok(_) => "it is not a member of Prophet yet".into(),
                     Err(()) => "it does not answer; start it, or give it up as well".into(),
@@ -121,8 +122,9 @@ impl RecoveryCoordinator {
         lost_members.retain(|member| lost.contains(&member.name));
         let responses =
             join_all(lost_members.iter().map(|member| self.call_member(member, ProphetRequest::LastLogPosition))).await;
-        // A node that has lost its data directory responds too, but it is no longer a member, so it sends neither of
-        // the replies below. Such a node still counts as lost.
+        // Only a running Prophet member sends one of the two replies matched below. A node that has lost its data
+        // directory also responds, but with neither of them because it is no longer a member, so it still counts as
+        // lost.
         let is_running =
             |(_, response): &(_, _)| matches!(response, Ok(ProphetReply::LogEnd(_) | ProphetReply::RetryLater(_)));
         match lost_members.iter().zip(responses).find(is_running) {

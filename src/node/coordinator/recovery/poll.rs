@@ -26,7 +26,8 @@ const QUARANTINE_QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 /// Collects and merges the inventories of all reachable nodes, following each newly discovered address.
 pub(super) fn collect_inventory(router: &Router) -> BoxFuture<'_, Result<ClusterInventory, Error>> {
     Box::pin(async move {
-        // Fail on a new node that knows no stores, which would wrongly conclude that no node has survived.
+        // Fail if this node knows no stores and has not registered yet. It would have nobody to poll, and would wrongly
+        // conclude that no node has survived.
         if router.store_addresses().is_empty() {
             router.require_registered()?;
         }

@@ -37,10 +37,11 @@ pub struct RecoveryPreview {
     pub user_count: usize,
 }
 
-/// The locked keys of healthy shards whose primary lock is in a shard that has lost its quorum.
+/// The keys that a recovery from quorum loss puts at risk although their own shards are healthy. Each is locked by a
+/// transaction whose primary lock, which records whether it has committed, is in a shard that has lost its quorum.
 #[derive(Debug, Default)]
 pub struct AtRiskKeys {
-    /// The affected keys that the search found.
+    /// The keys found so far that are locked by a transaction whose primary lock is in a shard without a quorum.
     pub keys: BTreeSet<Bytes>,
     /// False if the search was incomplete, so that more keys may be affected.
     pub is_search_complete: bool,
@@ -189,9 +190,9 @@ impl SurvivingReplicas<'_> {
             }
             let (own, merged) = self.partition_by_surviving_data(&shard);
             predictions.extend(self.predict_without_quorum(&own, Some(&shard), &kept));
-            // `merged` holds the keys that the shard gained in a merge which its surviving replicas have not applied.
-            // The prediction for these keys is not final: a replica's log may still contain the merge, and applying it
-            // would give the replica those keys.
+            // `merged` holds the key ranges that the shard gained in a merge, but that its surviving replicas lack
+            // because they have not applied the merge. The prediction for these ranges may still change: the merge may
+            // be in a replica's log, and applying it would give the replica those keys.
             let parts = merged.iter().flat_map(|range| self.predict_without_quorum(range, None, &kept));
             predictions.extend(parts.map(|part| RangePrediction { shard_id: Some(shard.id), is_final: false, ..part }));
         }
@@ -254,8 +255,9 @@ impl SurvivingReplicas<'_> {
         let survives = |peer: &Peer| self.replicas.contains_key(&peer.store);
         let mut predictions = Vec::new();
         for range in range.subtract(empty.clone()) {
-            // The prediction is not final if a majority of the voters are on surviving stores. A voter that has no data
-            // there may have been removed long ago, but it may also still receive its data and restore the quorum.
+            // The prediction for this range may still change if a majority of the shard's voters are on surviving
+            // stores. Such a store may have no data for its voter because the voter was removed long ago. But the voter
+            // may also be about to receive its data, which would restore the quorum.
             let may_improve = shard.is_some_and(|shard| has_majority(shard, survives));
             predictions.push(RangePrediction { range, shard_id: id, predicted_outcome: Fate::OneReplica, is_final: !may_improve });
         }

@@ -51,8 +51,9 @@ struct Candidate {
     /// The revision at which this call wrote the candidate's key. A later call with the same lease takes over the
     /// candidacy by writing that key again.
     written_revision: i64,
-    /// Whether it is certain that no earlier call with the same lease was told that this candidate is the leader. That
-    /// holds if this call created the candidate's key, or saw it waiting behind another candidate.
+    /// Whether it is certain that this candidate has not already won the election in an earlier `Lock` or `Campaign`
+    /// call with the same lease. That is certain if this call created the candidate's key, or saw the key waiting
+    /// behind another candidate.
     is_first_election_win: bool,
 }
 
@@ -259,8 +260,8 @@ impl Session {
                 let is_taken_over = read.first_kv_of(1).is_some_and(|kv| kv.mod_revision != candidate.written_revision);
                 return if is_taken_over { self.rewrite_leader_key(candidate).await } else { Ok(read.revision()) };
             };
-            // Another candidate is still ahead of this key, so no earlier call with the same lease can have been told
-            // that it has won. Such a call may still be waiting, though.
+            // Another candidate is still ahead of this candidate's key, so the key has not won the election yet. An
+            // earlier call with the same lease may still be waiting, but none can have been told that it has won.
             candidate.is_first_election_win = true;
             if predecessor_subscription.as_ref().is_some_and(|watched| watched.range == predecessor) {
                 probe!(Etcd, "a candidate for an etcd lock waits");
@@ -273,9 +274,9 @@ impl Session {
         }
     }
 
-    /// Writes the key of a winning candidate again, after a later call with the same lease has overwritten it. If that
-    /// later call gives up, it deletes the key only if its own write is still the latest. The rewrite therefore keeps
-    /// it from deleting the winner's key.
+    /// Rewrites the key of a candidate that has won the election, after a later `Lock` or `Campaign` call with the same
+    /// lease has overwritten that key. If the later call gives up, it deletes the key, but only if its own write is
+    /// still the latest. Rewriting the key therefore protects the winner from that deletion.
     async fn rewrite_leader_key(&self, candidate: &Candidate) -> Result<i64, Status> {
         let LeaderKey { key, rev, lease, .. } = &candidate.leader_key;
         let put = PutRequest { key: key.clone(), lease: *lease, ignore_value: true, ..PutRequest::default() };
@@ -292,7 +293,8 @@ impl Session {
         read: TxnRequest,
     ) -> Result<TxnResponse, Status> {
         loop {
-            // Arm the subscriptions before the read, so that no change between the two is missed.
+            // Make each subscription wait for its next event before reading the keys. If this were done after the read,
+            // a change between the two steps would wake nobody.
             for subscription in subscriptions {
                 subscription.try_park(i64::MAX);
             }

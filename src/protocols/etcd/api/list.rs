@@ -34,7 +34,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A large range response whose key-value pairs have been measured but not sent yet.
 pub(crate) struct StreamedRange {
-    /// The request, pinned to the revision at which the response was measured.
+    /// The range request, pinned to the revision at which the size of its response was computed.
     request: RangeRequest,
     /// The keyspace's generation when the size of the response was measured. The generation changes when an admin tool
     /// replaces the keyspace's contents.
@@ -127,8 +127,9 @@ impl StreamedRange {
             let page = next_page(cache, &mut cursor, || {}).await?;
             let page_bytes: usize = page.iter().flatten().map(|kv| message::encoded_len(KVS_FIELD, kv)).sum();
             bytes += page_bytes;
-            // Before sending a page, check that the sizes still agree with those measured for the message's length
-            // prefix. The client must never receive the last byte of a wrong response.
+            // The length prefix of the response has already been computed from an earlier pass over the keys. Before
+            // sending a page, check that the sizes still agree with that pass. If they do not, the response is wrong,
+            // and must fail before the client receives its last byte.
             let is_last = keys + page.as_ref().map_or(0, Vec::len) == self.key_count;
             let is_same = draft.view.head().await?.generation == self.keyspace_generation
                 && if is_last { bytes == self.encoded_bytes } else { bytes < self.encoded_bytes };

@@ -30,7 +30,7 @@ pub struct KeyspaceSizes {
     pub leases: u64,
 }
 
-/// The last result of a [`SizeMeter`], and when its next measurement is due.
+/// The last result of a [`KeyspaceSizeMeter`], and when its next measurement is due.
 #[derive(Default)]
 struct MeterState {
     last_measured_sizes: Option<KeyspaceSizes>,
@@ -65,7 +65,7 @@ impl KeyspaceSizeMeter {
         state.last_measured_sizes
     }
 
-    /// Returns the latest result like [`Self::last`], but first waits briefly for a running measurement.
+    /// Returns the latest result like [`Self::last_measured_sizes`], but first waits briefly for a running measurement.
     pub async fn wait_for_latest(self: &Arc<Self>) -> Option<KeyspaceSizes> {
         let finished = self.measurement_finished.notified();
         self.last_measured_sizes();

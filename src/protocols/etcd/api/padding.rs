@@ -8,8 +8,8 @@ use bytes::Bytes;
 
 use crate::format::Status;
 
-/// The padding: the encoded field `more = true`, repeated. Even a client that ignored the status would know that keys
-/// are missing.
+/// The bytes that fill up a range response to its announced length if it fails midway: the protobuf field `more =
+/// true`, repeated. Even a client that ignored the error status would then know that keys are missing.
 static RANGE_RESPONSE_PADDING: [[u8; 2]; 8 << 10] = [[0x18, 1]; 8 << 10];
 /// A three-byte encoding of `more = true`, for padding an odd number of bytes.
 const ODD_LENGTH_PADDING: &[u8] = &[0x18, 0x81, 0];
@@ -31,8 +31,8 @@ impl MessagePadder {
         MessagePadder { sent_bytes: bytes, unsent_bytes: bytes, failure: None }
     }
 
-    /// Polls the next item of the response. If the stream has failed, first pads the rest of the message and then
-    /// returns the error.
+    /// Polls for the next chunk of the response. If the stream fails in the middle of a message, first yields padding
+    /// up to the message's announced length, and only then returns the error.
     pub fn poll_padded_chunk(&mut self, poll_list: impl FnOnce() -> Poll<ResponseStreamItem>) -> Poll<ResponseStreamItem> {
         if self.failure.is_none() {
             self.failure = match ready!(poll_list()) {

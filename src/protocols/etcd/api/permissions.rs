@@ -104,7 +104,7 @@ impl Session {
     }
 
     /// Checks each lease to which `txn` may attach a key, and fails if the lease already has a key that the caller may
-    /// not write. See [`Self::require_lease`].
+    /// not write. See [`Self::require_lease_permission`].
     pub async fn require_leases(&self, txn: &TxnRequest) -> Result<(), Status> {
         let mut leases = BTreeSet::new();
         collect_leases(txn, &mut leases);
@@ -118,7 +118,7 @@ impl Session {
     /// itself, so that a keep-alive does not have to queue behind writes at the keyspace's sequencer (the task that
     /// orders its writes).
     pub async fn require_lease_permission(&self, lease: i64) -> Result<(), Status> {
-        // Skip the lease id zero, which would match all keys without a lease.
+        // Skip the check for the lease id zero. It means "no lease", and so would match every key without a lease.
         let Some(prefixes) = self.writable_prefixes().filter(|_| lease != 0) else { return Ok(()) };
         let read = || async {
             let mut draft = Draft::new(View::new(self.cache(), self.memory_timeout));

@@ -44,7 +44,8 @@ pub struct Connection {
 
 /// The response to a call that has a single request.
 enum UnaryResponse {
-    /// A gRPC frame that still has to be converted to the client's format and charged to a memory pool.
+    /// A response that is encoded as a gRPC frame. It must still be converted to JSON if the client uses JSON, and its
+    /// memory must still be reserved from a pool.
     Framed(Bytes),
     /// A response that is already in the client's format, and charged to a memory pool.
     Ready(Bytes),
@@ -178,8 +179,8 @@ impl Connection {
         Ok(response_with_content_type(content_type, Body::new(StreamBody::new(stream::iter(frames)))))
     }
 
-    /// Charges `response` to `pool` and adds it to the backlog until the client has read it. Returns `None` if the pool
-    /// is exhausted.
+    /// Reserves memory for `response` in `pool`, and counts it among the connection's unread responses until the client
+    /// has read it. Returns `None` if the pool is exhausted.
     fn reserve_response_memory(&self, response: Bytes, pool: Pool) -> Option<Bytes> {
         if response.len() <= Budget::UNCHARGED_BYTES {
             return Some(response);

@@ -71,8 +71,8 @@ impl Session {
         Err(Error::unavailable("the revision was repeatedly compacted during this read; request fewer keys"))
     }
 
-    /// Returns a [`Draft`] without changes on which to run the read-only transaction `txn`, with the rows that `txn`
-    /// needs prefetched.
+    /// Prefetches the rows that the read-only transaction `txn` needs, and returns an empty [`Draft`] (a view of the
+    /// keyspace that buffers uncommitted changes) against which to evaluate it.
     async fn draft_for(&self, txn: &TxnRequest) -> Result<Draft<'_>, Error> {
         let view = View::new(self.cache(), self.memory_timeout);
         prefetch(&view, txn).await?;

@@ -48,8 +48,8 @@ pub(crate) enum Command {
     /// Requests the URL at which a node serves etcd clients. Any node can respond.
     #[prost(message, tag = 11)]
     GetClientUrl(Empty),
-    /// A single put, wrapped in a transaction. Unlike `Txn`, it reports a missing lease before a missing key, as etcd's
-    /// `Put` does.
+    /// A single put, wrapped in a transaction. It differs from `Txn` in which error takes precedence: if both the lease
+    /// and the key are missing, it reports the missing lease, as etcd's `Put` does.
     #[prost(message, tag = 12)]
     Put(TxnRequest),
     /// Tells the sequencer (the task that orders a keyspace's writes) with the given id to stop and hand over its lease
@@ -151,7 +151,7 @@ pub(crate) struct Reply {
     /// The node's number of watchers, by keyspace name.
     #[prost(btree_map = "string, uint64", tag = 11)]
     pub watchers: BTreeMap<String, u64>,
-    /// The encoded result of each of the [`Writes`], in order. Results at the end are missing if the call timed out.
+    /// The encoded result of each of the [`ForwardedWrites`], in order. Results at the end are missing if the call timed out.
     #[prost(bytes = "bytes", repeated, tag = 12)]
     pub outcomes: Vec<Bytes>,
 }

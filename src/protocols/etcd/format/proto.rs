@@ -310,7 +310,7 @@ pub(crate) enum Op<'a> {
 }
 
 impl RequestOp {
-    /// Returns the operation, or `None` unless exactly one member is set.
+    /// Returns the operation, or `None` unless exactly one of the four `request_*` fields is set.
     pub(crate) fn op(&self) -> Option<Op<'_>> {
         match (&self.request_range, &self.request_put, &self.request_delete_range, &self.request_txn) {
             (Some(range), None, None, None) => Some(Op::Range(range)),

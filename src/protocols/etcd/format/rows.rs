@@ -1,7 +1,7 @@
 //! The rows that store etcd keyspaces. Data directories and backups contain them, so their keys and field numbers must
 //! never change.
 //!
-//! Every row key begins with [`RESERVED`]. For a keyspace, this is followed by `s`, the keyspace's name, a zero byte
+//! Every row key begins with [`RESERVED_RANGE_START`]. For a keyspace, this is followed by `s`, the keyspace's name, a zero byte
 //! and one of these suffixes:
 //!
 //! | suffix | row | value |
@@ -43,7 +43,7 @@ pub fn repair_status_key() -> Bytes {
 }
 
 /// Returns whether `key` and `value` form a valid row of some keyspace. Such a row proves that the etcd layer's key
-/// range is reserved, even if a recovery or a rescue has lost the row at [`RESERVED`] that records the reservation.
+/// range is reserved, even if a recovery or a rescue has lost the row at [`RESERVED_RANGE_START`] that records the reservation.
 pub fn is_keyspace_row(key: &[u8], value: &[u8]) -> bool {
     let Some(name) = RowKeys::keyspace_of(key) else { return false };
     let Some((kind, rest)) = key[RowKeys::for_keyspace(name).prefix.len()..].split_first() else { return false };
@@ -82,7 +82,8 @@ pub struct Head {
     /// The revision up to which the next automatic compaction will compact.
     #[prost(int64, tag = 6)]
     pub next_compaction: i64,
-    /// The time since `next_compaction` was the latest revision, in milliseconds, as measured by the sequencers.
+    /// How long ago `next_compaction` was the keyspace's latest revision, in milliseconds. The tasks that order the
+    /// keyspace's writes (its sequencers) measure this time.
     #[prost(uint64, tag = 7)]
     pub next_compaction_age_ms: u64,
     /// Whether a restore, an import or a deletion of the keyspace is in progress. A closed keyspace serves no requests.
@@ -104,8 +105,8 @@ pub struct Head {
     /// restore, and nodes with checkpoints disabled all write zero here, which invalidates them.
     #[prost(uint64, tag = 12)]
     pub lease_clock: u64,
-    /// The current time of the clock [`Self::lease_clock`]: the number of milliseconds for which lease timers have run
-    /// since that clock was created.
+    /// The reading of the keyspace's lease clock, in milliseconds. That clock advances only while lease timers are
+    /// running, and started at zero when it got its id, [`Self::lease_clock`].
     #[prost(uint64, tag = 13)]
     pub lease_time: u64,
 }
@@ -124,7 +125,7 @@ impl Head {
         head.filter(is_valid).ok_or_else(|| Error::corrupt("the head row is malformed"))
     }
 
-    /// Returns whether the keyspace is open and no key was ever written to it.
+    /// Returns whether no key was ever written to the keyspace, and no admin tool has closed it.
     pub fn is_open_and_never_written(&self) -> bool {
         self.revision == 1 && !self.is_closed
     }
@@ -134,8 +135,8 @@ impl Head {
         if self.is_closed { Err(Cause::KeyspaceClosed.into()) } else { Ok(self) }
     }
 
-    /// Returns whether the two heads cannot belong to the same commit history, because one has a higher revision
-    /// without having more commits.
+    /// Returns whether these two versions of a keyspace's metadata row cannot belong to the same commit history,
+    /// because one has a higher revision without having more commits.
     pub(crate) fn contradicts(&self, other: &Head) -> bool {
         self.revision != other.revision && self.revision.cmp(&other.revision) != self.commits.cmp(&other.commits)
     }
@@ -145,10 +146,9 @@ impl Head {
         self.revision.max(self.former_revision)
     }
 
-    /// Returns the head with which this keyspace continues after a restore, and an empty log row that covers the
-    /// skipped revisions. The revision jumps far ahead, so that no client mistakes its cache for up to date. `replaced`
-    /// is the highest revision of the keyspace being overwritten, which may itself come from a restore of the same
-    /// backup.
+    /// Returns the keyspace's metadata after a restore, and a log record without events that covers the skipped
+    /// revisions. The revision jumps far ahead, so that no client mistakes its cache for up to date. `replaced` is the
+    /// highest revision of the keyspace being overwritten, which may itself come from a restore of the same backup.
     pub fn with_bumped_revision(&self, replaced: i64) -> (Head, LogRow) {
         let revision = self.highest_revision().max(replaced) + RESTORE_REVISION_BUMP;
         let applied = self.applied;
@@ -175,10 +175,11 @@ pub struct LeaseRow {
 /// The stored time at which a lease expires unless it is renewed. A checkpoint keeps a failover from resetting the TTL.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct LeaseCheckpoint {
-    /// The id of the lease clock. The checkpoint is valid only while it equals [`Head::lease_clock`].
+    /// The id of the clock against which this checkpoint's expiry time is measured. The checkpoint is valid only while
+    /// this equals the id of the keyspace's current clock, [`Head::lease_clock`].
     #[prost(uint64, tag = 1)]
     pub clock: u64,
-    /// The expiry time in milliseconds, on the scale of [`Head::lease_time`].
+    /// The time at which the lease expires, in milliseconds on the keyspace's lease clock, [`Head::lease_time`].
     #[prost(uint64, tag = 2)]
     pub deadline: u64,
     /// The number of restores and recoveries that had affected the shards of the lease and of its keyspace's metadata
@@ -188,24 +189,26 @@ pub struct LeaseCheckpoint {
     pub rollbacks: u64,
 }
 
-/// A row of the log, which holds the revisions added by one commit.
+/// One stored entry of a keyspace's event log. It holds the events of the revisions that one commit has added.
 #[derive(Clone, PartialEq, Message)]
 pub struct LogRow {
-    /// The revision that precedes the first revision of this row.
+    /// The keyspace's revision before this commit. The first revision that the commit adds is `after + 1`.
     #[prost(int64, tag = 1)]
     pub after: i64,
-    /// The last revision of this row.
+    /// The last revision whose events this row of the event log covers.
     #[prost(int64, tag = 2)]
     pub last: i64,
     /// The events in order, each with the previous contents of its key. They come after any events that were stored in
     /// separate rows, see [`Self::parts`].
     #[prost(message, repeated, tag = 3)]
     pub events: Vec<Event>,
-    /// The key bounds of each staged part. Events are staged in separate part rows if they do not fit into one log row.
+    /// If a commit has too many events for this row, some are written to separate rows beforehand. This list has one
+    /// element for each such row, with a key range that contains all keys of its events.
     #[prost(message, repeated, tag = 4)]
     pub parts: Vec<PartBounds>,
-    /// The value of [`Head::commits`] before this commit. The row keys of this commit's [`Self::parts`] include it, so
-    /// they cannot collide with those of another commit attempt.
+    /// The value of [`Head::commits`] before this commit. If the commit is so large that its events are stored in
+    /// separate rows ([`Self::parts`]), the keys of those rows include this number, so that they cannot collide with
+    /// those of another commit attempt.
     #[prost(uint64, tag = 5)]
     pub commits: u64,
 }
@@ -270,7 +273,7 @@ impl RowKeys {
         self.key(b'k', &[], key)
     }
 
-    /// Returns the key range of the per-key rows for the client keys in `range`.
+    /// Maps `range`, a range of etcd keys, to the range of the storage rows that hold the current values of those keys.
     pub(crate) fn current_value_range(&self, range: &KeyRange) -> KeyRange {
         let end = if range.end.is_empty() {
             KeyRange::of_prefix(&self.current_value_key(&[])).end
@@ -280,12 +283,12 @@ impl RowKeys {
         KeyRange { start: self.current_value_key(&range.start).into(), end }
     }
 
-    /// Returns the key of the log row that ends at `revision`.
+    /// Returns the key of the row of the keyspace's event log whose last revision is `revision`.
     pub fn log_row_key(&self, revision: i64) -> Bytes {
         self.key(b'l', &[revision as u64], &[])
     }
 
-    /// Returns the key of the head (metadata) row.
+    /// Returns the key of the keyspace's metadata row, the [`Head`].
     pub fn head_row_key(&self) -> Bytes {
         self.key(b'm', &[], &[])
     }
@@ -295,7 +298,8 @@ impl RowKeys {
         self.key(b'n', &[id as u64], &[])
     }
 
-    /// Returns the key range of all lease attachments and per-key rows.
+    /// Returns the key range that holds the keyspace's current data: the row of each etcd key, and the rows that attach
+    /// keys to leases.
     pub(crate) fn data_range(&self) -> KeyRange {
         KeyRange { start: self.prefix.to_vec(), end: self.log_row_key(0).into() }
     }
@@ -310,8 +314,8 @@ impl RowKeys {
         KeyRange::of_prefix(&self.key(b'n', &[], &[]))
     }
 
-    /// Returns the key of the *applier row*, which holds the id of the only sequencer (the task that orders a
-    /// keyspace's writes) that may copy the log to the per-key rows.
+    /// Returns the key of the *applier row*. It holds the id of the only sequencer (the task that orders a keyspace's
+    /// writes) that may apply the keyspace's log of committed events to the rows that store the keys' current values.
     pub fn applier_id_key(&self) -> Bytes {
         self.key(b'o', &[], &[])
     }
@@ -322,8 +326,9 @@ impl RowKeys {
         self.key(b'q', &[], &[])
     }
 
-    /// Returns the keys of the *fence rows*, which hold the fencing token for applying the log to the per-key rows.
-    /// There is one for each transaction that may run concurrently.
+    /// Returns the keys of the *fence rows*. They hold the fencing token that a transaction must match in order to
+    /// apply the keyspace's log to the stored values. There is one such row for each transaction that may run
+    /// concurrently.
     pub fn fence_rows(&self) -> impl Iterator<Item = Bytes> {
         (0..FENCE_ROWS_PER_KEYSPACE).map(|lane| self.key(b'q', &[], &[lane]))
     }

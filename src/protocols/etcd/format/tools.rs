@@ -8,7 +8,7 @@ use super::rows::RowKeys;
 /// Extends an admin tool's `program` so that it stops all appliers (the tasks that copy a keyspace's log to its per-key
 /// rows) from writing.
 ///
-/// A tool closes a keyspace by removing its [applier row](RowKeys::applier). An applier's writes are conditional not on
+/// A tool closes a keyspace by removing its [applier row](RowKeys::applier_id_key). An applier's writes are conditional not on
 /// that row but on the tokens in its [fence rows](RowKeys::fence_rows), so those must be removed in the same
 /// transaction. Fence rows are also never restored from a backup, because an old token would let a delayed write from
 /// that time succeed.

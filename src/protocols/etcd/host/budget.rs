@@ -16,7 +16,8 @@ pub(crate) struct Budget<'a> {
 }
 
 impl<'a> Budget<'a> {
-    /// The number of bytes that are not charged to the pool, because the call's fixed overhead is larger anyway.
+    /// The number of bytes that a call may use without reserving them from the memory pool. Such a small amount is less
+    /// than the fixed overhead of the call itself.
     pub const UNCHARGED_BYTES: usize = 4 << 10;
 
     pub fn new(host: &'a dyn Host, pool: Pool, bytes_max: usize) -> Budget<'a> {
@@ -31,7 +32,8 @@ impl<'a> Budget<'a> {
             return Err(Error::exhausted(format_args!("{reason}; request fewer keys, or keys without values")));
         }
         if self.used_bytes > self.reserved_bytes {
-            // Reserve an extra eighth, to keep the number of permits small.
+            // Reserve an eighth more memory than is needed now, so that a growing response needs only a few separate
+            // reservations.
             let more = (self.used_bytes + self.used_bytes / 8).min(self.bytes_max) - self.reserved_bytes;
             self.permits.push(self.host.reserve_memory(self.pool, more).ok_or(Cause::NoMemory)?);
             self.reserved_bytes += more;

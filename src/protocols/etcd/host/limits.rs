@@ -7,8 +7,8 @@ use matrixkv_base::{
     threshold::{Threshold, threshold},
 };
 
-/// The maximum size in bytes of the events in one log row, of one page of a scan, and of one transaction that applies
-/// the log.
+/// The size limit in bytes for each of three things: the events stored in one row of a keyspace's event log, one page
+/// of a scan, and one transaction that applies logged events to the per-key rows.
 const ROW_AND_PAGE_BYTES_MAX: Threshold<usize> = threshold!("etcd-part-bytes", 2 << 20);
 /// The maximum number of rows in one page of a scan.
 pub(crate) const SCAN_PAGE_ROWS_MAX: Threshold<usize> = threshold!("etcd-page-rows", 1000);

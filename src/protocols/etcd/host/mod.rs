@@ -82,8 +82,8 @@ pub trait Host: Send + Sync + 'static {
     /// Returns whether this node leads the shard of `key`, and its replica has served a linearizable read that began at
     /// or after `time`.
     fn has_led_since(&self, key: &[u8], time: Instant) -> bool;
-    /// Returns a number that changes whenever this node becomes the leader of one of the layer's shards. It is zero
-    /// while the node leads none of them.
+    /// Returns a number that changes whenever this node becomes the leader of a shard that stores etcd data. It is zero
+    /// while the node leads no such shard.
     fn leadership_version(&self) -> u64;
     /// Extends the timeout `usual`, which suits nearby nodes, to allow for the network latency of this cluster.
     fn scale_timeout(&self, usual: Duration) -> Duration;

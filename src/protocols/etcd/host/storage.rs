@@ -32,12 +32,12 @@ pub struct Scan {
 /// The queue in which an expensive scan waits at a store. Stores serve the queues round-robin, for fairness.
 #[derive(Clone, Copy)]
 pub enum ScanQueue {
-    /// The scan bypasses the queues. Used to read the keyspace head (metadata) row, which every request needs and which
-    /// is usually cheap.
+    /// The scan runs without waiting in any of the store's scan queues. Used to read the keyspace's metadata row (the
+    /// head), which every request needs and which is usually cheap to read.
     Unqueued,
     /// The queue for the node's background work, such as committing and applying writes.
     Background,
-    /// The queue for the clients of the keyspace with the given number.
+    /// The queue for the scans that clients request in one keyspace. The number identifies that keyspace.
     KeyspaceClients(u64),
 }
 
@@ -83,7 +83,7 @@ pub trait Storage: Send + Sync + 'static {
 /// `limits.disk-reserve` holds back.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum DiskSpacePolicy {
-    /// Only the free space beyond `limits.disk-reserve`.
+    /// The transaction may use only the free space beyond `limits.disk-reserve`.
     MayNotUseReserve,
     /// The free space and half of `limits.disk-reserve`. Used for writes that eventually free space: deletions, and
     /// everything that a compaction depends on.

@@ -22,14 +22,15 @@ const REVISION_SPAN_MAX: i64 = 2048;
 #[derive(Default)]
 pub(super) struct AppliedHistory(VecDeque<(Instant, i64)>);
 
-/// What a read may assume about the rows on the local replica, which can be stale: if the replica satisfies
-/// `freshness`, its rows reflect at least the revision `oldest`. Captured when the read starts.
+/// The conditions under which a read may use the local replica, which can be stale. If the replica satisfies
+/// `freshness`, its rows reflect at least the revision `oldest_applied_revision`. Captured when the read starts.
 #[derive(Clone, Copy)]
 pub(super) struct StaleReadBounds {
     /// How recently the local replica must have served a linearizable read.
     pub freshness: Freshness,
-    /// The oldest applied revision of the keyspace that a read may assume for rows from the local replica. This node
-    /// saw that revision at the time [`Freshness::last_read_required_after`].
+    /// The revision up to which the keyspace's rows on the local replica are guaranteed to be up to date, provided that
+    /// the replica satisfies `freshness`. This node saw that the revision was applied at the time
+    /// [`Freshness::last_read_required_after`].
     pub oldest_applied_revision: i64,
 }
 

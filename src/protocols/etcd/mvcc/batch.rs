@@ -1,4 +1,5 @@
-//! A decoded log row, with an index of its events by key.
+//! The decoded form of one row of a keyspace's change log. Such a row holds the events of one commit, which are indexed
+//! by key here.
 
 use std::sync::Arc;
 
@@ -12,14 +13,16 @@ use crate::format::{
     rows::{LogRow, PartBounds},
 };
 
-/// The number of key bytes kept in the key bounds of a [staged part](LogRow::parts). Truncating keys lets one log row
-/// list thousands of parts.
+/// A commit that is too large for one row of the log stores its events in separate [parts](LogRow::parts), and its row
+/// lists the key bounds of each. Those bounds are truncated to this many bytes, so that one row can list thousands of
+/// parts.
 const TRUNCATED_KEY_BOUND_BYTES: usize = 64;
 
-/// A decoded log row or [staged part](LogRow::parts), with an index of its events by key.
+/// The decoded events of one stored row of a keyspace's log, with an index of the events by key. The row is either that
+/// of a commit, or an [overflow row](LogRow::parts) of a large commit.
 pub(crate) struct LogBatch {
     pub row: LogRow,
-    /// The indexes of the row's events, sorted by key and then by log order.
+    /// The indexes into `row.events`, sorted by each event's key. Events on the same key stay in their original order.
     event_indexes_by_key: Vec<u32>,
     /// The approximate memory usage, in bytes.
     pub bytes: usize,
@@ -47,8 +50,8 @@ impl LogBatch {
         if rest.first().is_some_and(is_inside) { &rest[..rest.partition_point(is_inside)] } else { &[] }
     }
 
-    /// Returns this row's events in `range` in log order, excluding those stored in separate [part
-    /// rows](LogRow::parts).
+    /// Returns the events of this commit whose keys are in `range`, in log order. Omits the events that a large commit
+    /// stores in [additional rows](LogRow::parts).
     pub fn events_in(&self, range: &KeyRange) -> impl Iterator<Item = &Event> + use<'_> {
         let mut indexes = self.indexes_in(range).to_vec();
         indexes.sort_unstable();
@@ -67,14 +70,14 @@ impl LogBatch {
         first?.prev_kv.as_ref()
     }
 
-    /// Returns key ranges that together cover all events, including those stored in separate [part
-    /// rows](LogRow::parts).
+    /// Returns key ranges that together cover the keys of all events in this commit, including the events that a large
+    /// commit stores in [additional rows](LogRow::parts).
     pub fn changed_key_ranges(&self) -> impl Iterator<Item = KeyRange> {
         let of_parts = self.row.parts.iter().map(|part| KeyRange { start: part.start.clone(), end: part.end.clone() });
         self.row.events.iter().map(|event| KeyRange::of_key(&event.key_value().key)).chain(of_parts)
     }
 
-    /// Returns the numbers of the [part rows](LogRow::parts) that may have events in `range`.
+    /// Returns the indexes of this commit's [overflow rows](LogRow::parts) that may have events for keys in `range`.
     pub fn staged_parts_overlapping(&self, range: &KeyRange) -> Vec<usize> {
         let overlaps =
             |part: &PartBounds| range.overlaps(&KeyRange { start: part.start.clone(), end: part.end.clone() });
@@ -83,7 +86,8 @@ impl LogBatch {
 }
 
 impl PartBounds {
-    /// Returns the bounds of a part with the given events, which must not be empty.
+    /// Returns key bounds that enclose all of `events`, which make up one separately stored part of a large commit.
+    /// `events` must not be empty.
     pub(crate) fn from_events(events: &[Event]) -> PartBounds {
         let keys = || events.iter().map(|event| &event.key_value().key[..]);
         let short = |key: Option<&[u8]>| {

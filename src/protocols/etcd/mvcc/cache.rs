@@ -1,8 +1,9 @@
-//! Caches the contents of recently read or written keys, so that a get, or the compare of an update, needs no row read.
+//! Caches the contents of recently read or written keys, so that a get, or the compare of an update, needs no read from
+//! the cluster.
 //!
-//! Invariant: each cached key has had its cached contents from its `mod_revision` up to the end of the
-//! [tail](super::log::LogTail). The tail owns the cache and applies each log row to it, so a gap discards both
-//! (test `a_cached_key_does_not_hide_a_write_on_another_node`).
+//! Invariant: no cached key has changed between its `mod_revision` and the last revision in the node's [cache of recent
+//! commits](super::log::LogTail). That cache owns this one and applies each commit to it, so both are discarded if a
+//! commit is missed (test `a_cached_key_does_not_hide_a_write_on_another_node`).
 
 use std::{collections::BTreeMap, ops::Bound};
 
@@ -35,10 +36,10 @@ impl KeyCache {
         self.keys.get(key)
     }
 
-    /// Applies the events of the next log row to the cache.
+    /// Updates the cached keys with the events in `batch`, which must be the next row of the keyspace's event log.
     pub fn apply_batch(&mut self, batch: &LogBatch, bytes_max: usize) {
-        // A large commit stores some events in separate part rows, which are not read here, so any cached key may have
-        // changed.
+        // The events of a large commit are stored in additional rows, which this method does not read. Any cached key
+        // may therefore have changed, so clear the cache.
         if !batch.row.parts.is_empty() {
             *self = KeyCache::default();
         }

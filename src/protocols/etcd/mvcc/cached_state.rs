@@ -1,7 +1,8 @@
-//! A node's cached state of a keyspace, as plain data: the head (metadata row) and recent log rows.
+//! A node's cached state of a keyspace, as plain data: the keyspace's metadata row (the *head*), and the recent rows of
+//! its change log.
 //!
-//! Invariant: within a generation the head never moves backwards, unless a recovery of the cluster has lost commits
-//! (asserted).
+//! Invariant: the cached head never goes back to an earlier commit, unless the keyspace's contents were replaced, which
+//! starts a new generation, or a recovery of the cluster has lost commits (asserted).
 
 use std::{sync::Arc, time::Duration};
 
@@ -39,11 +40,10 @@ pub(super) struct CachedState {
 /// How a newly read head (the keyspace's metadata row) relates to the cached one.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum CommitHistoryRelation {
-    /// The head (the keyspace's metadata row) belongs to the same commit history, though it may be older than the
-    /// cached one.
+    /// The newly read metadata row belongs to the same commit history as the cached one, though it may be older.
     SameHistory,
-    /// The head (the keyspace's metadata row) starts a new history, after an admin tool or a recovery, or it is the
-    /// first head that the node has read.
+    /// The newly read metadata row does not continue the cached commit history, because an admin tool or a recovery has
+    /// replaced that history. Also used for the first metadata row that the node reads.
     NewHistory,
     /// The keyspace's contents were replaced while the head (its metadata row) was being read, so that head must be
     /// ignored.
@@ -78,7 +78,8 @@ impl CachedState {
         self.pending_read_since.map_or(Duration::ZERO, |started_at| now.since(started_at))
     }
 
-    /// Returns whether the cached rows belong to the same generation as `head`.
+    /// Returns whether the cached rows belong to the same generation of the keyspace as `head` (the keyspace's metadata
+    /// row). The generation changes when an admin tool replaces the keyspace's contents.
     pub fn has_generation_of(&self, head: &Head) -> bool {
         self.head().is_some_and(|cached| cached.generation == head.generation)
     }
@@ -104,7 +105,8 @@ impl CachedState {
         }
     }
 
-    /// Discards all cached state and starts over at `head`, which begins a new commit history.
+    /// Discards all cached state, and starts over from `head`, a newly read metadata row of the keyspace that does not
+    /// continue the cached commit history.
     pub fn reset(&mut self, head: &Head, now: Instant) {
         self.head = Some(head.clone());
         self.log_tail = LogTail::starting_after(head.applied);
@@ -123,8 +125,9 @@ impl CachedState {
             *cached = head.clone();
         }
         batches.into_iter().for_each(|batch| self.log_tail.push(batch, size));
-        // If the cached log ends before the applied revision, replace it with an empty cache that starts after that
-        // revision. Reads of the latest revision need no earlier log rows.
+        // Events up to the applied revision have already been written to the per-key rows, so reads of the latest
+        // revision do not need them from the event log. If the cached tail of that log ends before the applied
+        // revision, replace it with an empty one that starts after that revision.
         if self.log_tail.last_revision < head.applied {
             self.log_tail = LogTail::starting_after(head.applied);
         }

@@ -28,8 +28,9 @@ impl CountCache {
         self.0.lock().expect("lock poisoned")
     }
 
-    /// Returns the cached count of the smallest range that has the same end as `range` and the same or an earlier
-    /// start.
+    /// Returns the cached key count from which the count of `range` is cheapest to derive: that of the smallest cached
+    /// range which contains `range` and has the same end. Only counts taken at `version`, the keyspace's generation and
+    /// revision, are considered.
     pub fn smallest_enclosing_count(&self, version: (u64, i64), range: &KeyRange) -> Option<RangeKeyCount> {
         let fits = |count: &&RangeKeyCount| {
             count.generation_and_revision == version && count.range.end == range.end && count.range.start <= range.start

@@ -29,15 +29,17 @@ pub(crate) struct Draft<'a> {
     completed_revision_count: i64,
     /// Whether the next revision is in progress, that is, already has an event.
     is_revision_in_progress: bool,
-    /// The contents of the keys that were changed or prefetched. They take precedence over `deleted`.
+    /// The contents of the keys that uncommitted requests have changed, or that were prefetched. For a key that is also
+    /// within a range in `deleted`, the entry here takes precedence.
     changed_or_prefetched_keys: Changes,
     /// The key ranges that uncommitted requests have deleted.
     deleted_ranges: Vec<KeyRange>,
-    /// The draft's events that are still in memory. They come after the events already written to the rows in `parts`.
+    /// The uncommitted events that are still in memory. In a large commit, they follow the events that were already
+    /// written ahead to separate rows, which `staged_part_bounds` describes.
     events: Vec<Event>,
     event_bytes: usize,
-    /// The key bounds of each *staged part*: a row with events that were written ahead of the commit, because they do
-    /// not fit into one log row.
+    /// The key bounds of each overflow row (*staged part*) written so far. If the events of a commit do not fit into
+    /// its single row in the log, they are written to such rows ahead of the commit.
     staged_part_bounds: Vec<PartBounds>,
     /// The number of concurrent reads that the next [`Self::get_batch`] starts.
     read_concurrency: usize,
@@ -59,7 +61,8 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// Returns the revision that reads of the draft see, counting a revision that is still in progress.
+    /// Returns the keyspace's revision including the uncommitted changes. A revision counts as soon as it has its first
+    /// change, even if more changes may follow.
     pub async fn revision(&self) -> Result<i64, Error> {
         Ok(self.view.head().await?.revision + self.completed_revision_count + i64::from(self.is_revision_in_progress))
     }
@@ -79,19 +82,21 @@ impl<'a> Draft<'a> {
         self.completed_revision_count > 0
     }
 
-    /// Returns whether the draft has outgrown one log row, and so may have written some of its events to storage in
-    /// separate [part rows](LogRow::parts).
+    /// Returns whether the uncommitted events no longer fit into one row of the keyspace's log. If so, some of them may
+    /// already have been written to storage in [separate rows](LogRow::parts).
     pub fn has_staged_parts(&self) -> bool {
         !self.staged_part_bounds.is_empty()
     }
 
-    /// Returns whether further requests must wait for the next commit. The threshold leaves enough room that the events
-    /// of one more ordinary request still fit into the commit's log row.
+    /// Returns whether the uncommitted changes are so large that further requests must wait for the next commit. The
+    /// threshold leaves enough room that the events of one more ordinary request still fit into the row in which the
+    /// log stores this commit.
     pub fn is_full(&self) -> bool {
         self.has_staged_parts() || self.event_bytes > self.view.cache.limits().row_and_page_bytes_max / 2
     }
 
-    /// Converts the draft into a log row, or returns `None` if it has no revisions.
+    /// Converts these uncommitted changes into a row for the keyspace's log. Returns `None` if they contain no
+    /// revisions.
     pub async fn into_log_row(self) -> Result<Option<LogRow>, Error> {
         assert!(!self.is_revision_in_progress, "cannot commit while a revision is in progress");
         let (after, commits) = self.view.head().await.map(|head| (head.revision, head.commits))?;
@@ -123,15 +128,17 @@ impl<'a> Draft<'a> {
             bytes += kv.as_ref().map_or(0, |kv| kv.value.len());
             found.push(kv);
         }
-        // Adapt the concurrency. If the page filled up before all reads were used, the others were wasted, so start
-        // fewer next time. Otherwise start twice as many.
+        // Adapt the number of concurrent reads for the next batch. If this batch reached its size limit before all
+        // reads were consumed, the remaining reads were wasted, so start only as many as were used. Otherwise start
+        // twice as many.
         let concurrent_reads = if reads.is_empty() { 2 * self.read_concurrency } else { found.len() };
         drop(reads);
         self.read_concurrency = concurrent_reads.min(CONCURRENT_READS_MAX);
         Ok(found)
     }
 
-    /// Prefetches up to about a page of `keys` concurrently, so that they need not be read one by one later.
+    /// Reads `keys` concurrently and caches their contents, so that they need not be read one by one later. Stops once
+    /// the values read exceed the size limit of one page.
     pub async fn prefetch(&mut self, keys: BTreeSet<Bytes>) -> Result<(), Error> {
         let mut keys = &Vec::from_iter(keys)[..];
         let mut bytes = 0;
@@ -145,8 +152,8 @@ impl<'a> Draft<'a> {
         Ok(())
     }
 
-    /// Returns the first page of `range` at the committed `revision`. If that is `None`, the page includes the draft's
-    /// changes.
+    /// Returns the first page of `range` as of the committed `revision`. If `revision` is `None`, returns the latest
+    /// contents instead, including the uncommitted changes collected in `self`.
     pub async fn page(&self, range: &KeyRange, spec: PageSpec, revision: Option<i64>) -> Result<KeyValuePage, Error> {
         if revision.is_none() && matches!(spec, PageSpec::SingleKey) {
             return Ok(KeyValuePage { kvs: Vec::from_iter(self.get(&range.start).await?), next_page_start: None });
@@ -200,8 +207,9 @@ impl<'a> Draft<'a> {
 
     /// Deletes a key because its lease is being revoked.
     pub async fn delete_leased(&mut self, kv: KeyValue) -> Result<(), Error> {
-        // Record the deletion for later requests of the same commit. Skip that once the commit has outgrown one log
-        // row, because it then accepts no further request that could read the key.
+        // Record the deletion, so that later requests in the same commit see it. That is unnecessary once the commit
+        // has grown too large for one row of the change log. Such a commit accepts no further requests, so none could
+        // read the key.
         if !self.has_staged_parts() {
             self.changed_or_prefetched_keys.insert(kv.key.clone(), None);
         }
@@ -225,8 +233,9 @@ impl<'a> Draft<'a> {
         Ok(())
     }
 
-    /// Writes the buffered events of a large commit to a separate *part* row, ahead of the commit. Readers ignore that
-    /// row until a committed log row refers to it.
+    /// Writes the buffered events of a large commit to a separate row ahead of the commit, because they would not all
+    /// fit into one row of the change log. Readers ignore that separate row until the commit's own row in the change
+    /// log refers to it.
     async fn stage_events_as_part(&mut self) -> Result<(), Error> {
         probe!(Etcd, "a large etcd revision is staged in parts");
         let cache = self.view.cache;
@@ -240,7 +249,8 @@ impl<'a> Draft<'a> {
         Ok(())
     }
 
-    /// Returns the existing keys that the draft has put or prefetched.
+    /// Returns the contents of the keys that uncommitted requests have put or that were prefetched, skipping keys that
+    /// do not exist.
     pub(super) fn overridden_keys(&self) -> impl Iterator<Item = &KeyValue> {
         self.changed_or_prefetched_keys.values().flatten()
     }

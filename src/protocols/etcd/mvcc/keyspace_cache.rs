@@ -39,11 +39,11 @@ use crate::{
     host::{Host, Limits, SCAN_PAGE_ROWS_MAX, Scan, ScanQueue, DiskSpacePolicy, Storage},
 };
 
-/// The maximum number of log pages that one [`KeyspaceCache::sync_head`] reads. Readers fetch the remaining rows on
+/// The maximum number of log pages that one [`KeyspaceCache::read_linearizable_head`] reads. Readers fetch the remaining rows on
 /// demand.
 const LOG_PAGES_PER_REFRESH_MAX: usize = 8;
 
-/// A node's cache of one keyspace: its head (metadata) row, recent log rows and recently used keys. [`Self::sync_head`]
+/// A node's cache of one keyspace: its head (metadata) row, recent log rows and recently used keys. [`Self::read_linearizable_head`]
 /// refreshes the cache from the cluster.
 pub(crate) struct KeyspaceCache {
     pub shared_resources: Arc<SharedResources>,
@@ -54,7 +54,7 @@ pub(crate) struct KeyspaceCache {
     revision_advanced: Notify,
     head_reads_started: AtomicU64,
     /// The sequence number and the result of the last read of the head (the keyspace's metadata row) by
-    /// [`Self::sync_head`].
+    /// [`Self::read_linearizable_head`].
     last_head_read: AsyncMutex<(u64, Result<Head, Error>)>,
     subscriptions: Subscriptions,
     key_count_cache: CountCache,
@@ -117,9 +117,9 @@ impl KeyspaceCache {
         Reply::decode_outcome(self.host().call(node, call.encode_to_vec().into(), timeout).await?)
     }
 
-    /// Returns whether the default keyspace may take the place of this user's keyspace, because this one is unused or
-    /// not known to be used. `ctl etcd give` can assign the default keyspace to the user of an unused keyspace, and may
-    /// already have done so.
+    /// Returns whether this is a user's keyspace that is unused, or whose metadata this node has not read yet. The
+    /// default keyspace may take the place of such a keyspace: `ctl etcd give` can assign it to the user of an unused
+    /// keyspace, and may already have done so.
     pub fn may_be_replaced_by_default(&self) -> bool {
         !self.keyspace_name.is_empty() && self.lock().head().is_none_or(Head::is_open_and_never_written)
     }
@@ -130,7 +130,7 @@ impl KeyspaceCache {
         self.shared_resources.default_keyspace_owner().is_some_and(|owner| *owner == self.keyspace_name) && self.may_be_replaced_by_default()
     }
 
-    /// Returns the error for a request to a keyspace that [was replaced](Self::is_replaced_by_default_keyspace) by the default keyspace.
+    /// Returns the error for a request to a keyspace that [was replaced](Self::is_replaced_by_default) by the default keyspace.
     pub fn replaced_error() -> Error {
         Error::unavailable("the user has got the keyspace default in place of this one")
     }
@@ -160,8 +160,9 @@ impl KeyspaceCache {
         self.lock().unreachable_for(now)
     }
 
-    /// Updates the cache with a committed `head` and with the log rows that were read before it. `before` is the head
-    /// that was cached when those reads began.
+    /// Updates the cache with a committed `head` (the keyspace's metadata row), and with `batches`, the rows of the
+    /// keyspace's event log that were read before it. `before` is the metadata row that was cached when those reads
+    /// began.
     pub fn update(&self, before: Option<&Head>, head: &Head, batches: Vec<Arc<LogBatch>>) {
         let size = self.tail_cache_limits();
         let now = self.host().now();
@@ -253,7 +254,8 @@ impl KeyspaceCache {
         }
     }
 
-    /// Returns whether the cached log tail has an event in `range` after the applied revision of `head`.
+    /// Returns whether the cached part of the keyspace's event log has an event in `range` that is not applied to the
+    /// per-key rows yet, according to `head` (the keyspace's metadata row).
     pub fn has_unapplied_event_in(&self, range: &KeyRange, head: &Head) -> bool {
         let state = self.lock();
         state.has_generation_of(head) && state.log_tail.has_event(range, head.applied)
@@ -269,7 +271,8 @@ impl KeyspaceCache {
         state.log_tail.key_at(key, head.revision).filter(|_| state.has_generation_of(head))
     }
 
-    /// Caches `kv`, which must be the contents of its key at the revision of `head`.
+    /// Caches the key-value pair `kv`. It must be the state of its key at `head.revision`, where `head` is the
+    /// keyspace's metadata row.
     pub fn cache_key_value(&self, kv: &KeyValue, head: &Head) {
         let (size, mut state) = (self.tail_cache_limits(), self.lock());
         // Compare the whole head (the keyspace's metadata row), not just the generation: after a recovery, a revision
@@ -279,7 +282,8 @@ impl KeyspaceCache {
         }
     }
 
-    /// Returns whether the cached log tail contains the log row that follows `revision`.
+    /// Returns whether the cache of the keyspace's latest events has those that directly follow `revision`. Returns
+    /// false if the cache belongs to another generation of the keyspace than `head` (the keyspace's metadata row).
     pub fn has_cached_log_after(&self, revision: i64, head: &Head) -> bool {
         let state = self.lock();
         state.has_generation_of(head) && !state.log_tail.contiguous_batches_after(revision, 1).is_empty()
@@ -293,16 +297,17 @@ impl KeyspaceCache {
         work(&mut state.overlays)
     }
 
-    /// Returns about one page of the log rows after `revision` from the cached log tail, or `None` if the tail lacks
-    /// the first of them.
+    /// Returns about one page of the change log after `revision`, taken from the cache of the log's newest rows.
+    /// Returns `None` if the row that follows `revision` is not in that cache.
     pub fn cached_log_batches_after(&self, revision: i64, head: &Head) -> Option<Vec<Arc<LogBatch>>> {
         let state = self.lock();
         let batches = state.log_tail.contiguous_batches_after(revision, self.limits().row_and_page_bytes_max);
         (state.has_generation_of(head) && !batches.is_empty()).then_some(batches)
     }
 
-    /// Returns one or more contiguous log rows, starting with the row that contains the revision after `revision`. That
-    /// revision must not be beyond `head`. Fails with [`Cause::Compacted`] if the row has been removed.
+    /// Returns one or more consecutive commits from the keyspace's event log, starting with the commit that contains
+    /// `revision + 1`. That revision must not exceed the latest one in `head`, the keyspace's metadata row. Fails with
+    /// [`Cause::Compacted`] if that commit has been removed from the log.
     pub async fn read_log(&self, revision: i64, head: &Head) -> Result<Vec<Arc<LogBatch>>, Error> {
         if let Some(batches) = self.cached_log_batches_after(revision, head) {
             return Ok(batches);
@@ -311,7 +316,8 @@ impl KeyspaceCache {
             return Ok(batches);
         }
         let _reading = self.read_queues.acquire_log_read().await;
-        // Check the cache again: a reader ahead of this one in the queue may have fetched the same rows.
+        // Check the cache again: while this reader waited for its permit, another reader may have fetched the same part
+        // of the log.
         let epoch = match self.lookup_history(revision, head) {
             Ok(batches) => return Ok(batches),
             Err(epoch) => epoch,
@@ -336,8 +342,9 @@ impl KeyspaceCache {
         if batches.is_empty() { Err(Cause::Compacted.into()) } else { Ok(batches) }
     }
 
-    /// Looks up the log rows after `revision` in the cache of older log rows. On a miss, the error is the cache's
-    /// current epoch, which the caller passes back when it adds the rows that it has read from storage.
+    /// Looks up the commits after `revision` in the cache of older log entries. On a miss, returns the cache's current
+    /// epoch as the error. The caller passes that epoch back when it caches what it has read from storage, so that
+    /// stale entries are rejected if the cache was cleared meanwhile.
     fn lookup_history(&self, revision: i64, head: &Head) -> Result<Vec<Arc<LogBatch>>, u64> {
         let (now, mut state) = (self.host().now(), self.lock());
         state.history.used_at = now;
@@ -351,8 +358,8 @@ impl KeyspaceCache {
         self.lock().evict_unused_history(now);
     }
 
-    /// Returns the [staged part](crate::format::rows::LogRow::parts) `number` of the large commit `batch`, from the
-    /// cache or from the cluster.
+    /// Returns part `number` of the events of `batch`, a commit so large that its events are stored in [separate
+    /// rows](crate::format::rows::LogRow::parts). Reads the part from the cluster if it is not cached.
     pub async fn read_staged_part(&self, batch: &LogBatch, number: usize) -> Result<Arc<LogBatch>, Error> {
         let key = self.row_keys.staged_part_key(batch.row.after, batch.row.commits, number);
         let _reading = self.read_queues.acquire_log_read().await;
@@ -370,7 +377,8 @@ impl KeyspaceCache {
         Ok(part)
     }
 
-    /// Calls `visit` for each event in `range` after `revision` and up to `head`, in log order.
+    /// Calls `visit`, in log order, for each event on a key in `range` whose revision is above `revision`, up to the
+    /// latest revision recorded in `head` (the keyspace's metadata row).
     pub async fn visit_log(
         &self,
         range: &KeyRange,
@@ -396,7 +404,7 @@ impl KeyspaceCache {
     }
 
     /// Builds a transaction that applies `writes` only if `sequencer` is still the id of the task that may write the
-    /// keyspace's rows, as recorded in [`RowKeys::applier`].
+    /// keyspace's rows, as recorded in [`RowKeys::applier_id_key`].
     pub fn fenced_write_txn(&self, sequencer: u64, writes: impl IntoIterator<Item = (Bytes, Edit)>) -> Program {
         let conditions = vec![(self.row_keys.applier_id_key(), KeyCondition::Value(encode_number_row_value(sequencer)))];
         let then = writes.into_iter().map(|(key, edit)| Step::Write(key, edit, Ttl::Forever)).collect();

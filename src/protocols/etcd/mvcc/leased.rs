@@ -74,8 +74,8 @@ impl LeasedKeys {
     pub async fn all_have_prefix(draft: &mut Draft<'_>, lease: i64, prefixes: &[Bytes]) -> Result<bool, Error> {
         let mut keys = LeasedKeys::for_lease(draft, lease).await?;
         loop {
-            // Only candidates outside the prefixes need to be read, to check whether they are still attached to the
-            // lease.
+            // Each candidate key must be read to check whether it is still attached to the lease. Skip those that begin
+            // with one of `prefixes`, since they cannot change the result.
             keys.candidate_keys.retain(|key| !prefixes.iter().any(|prefix| key.starts_with(prefix)));
             match keys.next(draft).await? {
                 Some(others) if others.is_empty() => {}

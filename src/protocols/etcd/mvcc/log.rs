@@ -15,12 +15,14 @@ use crate::format::proto::KeyValue;
 /// revision, visit the same rows one after another, so the cache lets them share one read of each row.
 #[derive(Default)]
 pub(crate) struct HistoryCache {
-    /// The cached log rows, keyed by their last revision.
+    /// The cached rows of the keyspace's log, each holding one commit, keyed by the commit's last revision.
     batches: BTreeMap<i64, Arc<LogBatch>>,
-    /// The keys of `batches` in the order in which they were read, for eviction.
+    /// The keys (revisions) of the entries in `batches`, in the order in which they were cached. Eviction removes the
+    /// earliest first.
     eviction_order: VecDeque<i64>,
-    /// The most recently read [staged parts](crate::format::rows::LogRow::parts) of large commits, with their row keys.
-    /// They are cached because reading any key within a part's bounds needs the whole part.
+    /// The most recently read [parts](crate::format::rows::LogRow::parts) of commits that were too large for one row of
+    /// the log, each with its row key. They are cached because reading a single key from such a part requires loading
+    /// the whole part.
     staged_parts: VecDeque<(Bytes, Arc<LogBatch>)>,
     bytes: usize,
     /// Incremented when the cache is cleared, so that a read which began earlier cannot insert stale rows.
@@ -29,8 +31,8 @@ pub(crate) struct HistoryCache {
 }
 
 impl HistoryCache {
-    /// Caches `batches` if their read began in the current `epoch`, and evicts the earliest reads to stay within
-    /// `bytes_max`.
+    /// Caches `batches`, unless the cache was cleared while they were being read. `epoch` is the cache's epoch at the
+    /// start of that read. Evicts the batches that were cached first, to stay within `bytes_max`.
     pub fn add(&mut self, epoch: u64, batches: &[Arc<LogBatch>], bytes_max: usize) {
         for batch in batches.iter().filter(|_| epoch == self.clear_count) {
             if let Entry::Vacant(new) = self.batches.entry(batch.row.last) {
@@ -44,8 +46,9 @@ impl HistoryCache {
         }
     }
 
-    /// Caches a [staged part](crate::format::rows::LogRow::parts) of a large commit, unless the cache was cleared since
-    /// its read began in `epoch`. Evicts the earliest parts to stay within `bytes_max`.
+    /// Caches one of the [separate rows](crate::format::rows::LogRow::parts) that hold the events of a large commit,
+    /// unless the cache was cleared while the row was being read. `epoch` is the cache's epoch at the start of that
+    /// read. Evicts the rows that were cached first, to stay within `bytes_max`.
     pub fn cache_staged_part(&mut self, epoch: u64, key: Bytes, part: Arc<LogBatch>, bytes_max: usize) {
         if epoch == self.clear_count {
             self.staged_parts.push_front((key, part));
@@ -59,7 +62,8 @@ impl HistoryCache {
         self.staged_parts.iter().find(|(own, _)| own == key).map(|(_, part)| part.clone())
     }
 
-    /// Returns about `bytes_max` of contiguous log rows after `revision`, or none if the first of them is not cached.
+    /// Returns the consecutive cached rows of the keyspace's event log that follow `revision`, up to a total size of
+    /// about `bytes_max`. Returns an empty list if the row directly after `revision` is not cached.
     pub fn contiguous_batches_after(&self, revision: i64, bytes_max: usize) -> Vec<Arc<LogBatch>> {
         let mut rows = Vec::new();
         let mut bytes = 0;
@@ -84,12 +88,13 @@ impl HistoryCache {
 pub(crate) struct LogTail {
     log_batches: VecDeque<Arc<LogBatch>>,
     bytes: usize,
-    /// The last revision that the tail covers. The next row must begin right after it.
+    /// The last revision of the cached commits. The next commit that is appended must begin right after it.
     pub last_revision: i64,
     cache: KeyCache,
 }
 
-/// The memory limits of a keyspace's cache of recent log rows, and of its cache of keys.
+/// The memory limits of two caches of an etcd keyspace: the one for its most recent commits (the tail of its log), and
+/// the one for its keys.
 #[derive(Clone, Copy)]
 pub(crate) struct TailLimits {
     pub log_tail_cache_bytes: usize,
@@ -97,12 +102,14 @@ pub(crate) struct TailLimits {
 }
 
 impl LogTail {
-    /// Returns an empty tail whose first row will begin after `revision`.
+    /// Returns an empty cache of the keyspace's latest commits. The first commit added to it must directly follow
+    /// `revision`.
     pub fn starting_after(revision: i64) -> LogTail {
         LogTail { last_revision: revision, ..LogTail::default() }
     }
 
-    /// Appends `batch` if it directly follows the tail, and evicts the oldest rows to stay within `size`.
+    /// Appends `batch` to the cached end of the keyspace's log, and evicts the oldest batches to stay within `size`.
+    /// Does nothing unless `batch` starts right after the last cached revision.
     pub fn push(&mut self, batch: Arc<LogBatch>, size: TailLimits) {
         if batch.row.after != self.last_revision {
             return;
@@ -116,7 +123,7 @@ impl LogTail {
         }
     }
 
-    /// Returns the revision that precedes the first cached row.
+    /// Returns the revision just before the first revision in this cache of the change log.
     pub fn start_revision(&self) -> i64 {
         self.log_batches.front().map_or(self.last_revision, |batch| batch.row.after)
     }
@@ -143,7 +150,8 @@ impl LogTail {
         self.log_batches.range(self.log_batches.partition_point(|batch| batch.row.last <= revision)..)
     }
 
-    /// Returns about `bytes_max` of the log rows after `revision`, or none if the first of them is not cached.
+    /// Returns the cached rows of the keyspace's event log that follow `revision`, up to a total size of about
+    /// `bytes_max`. Returns an empty list if the row directly after `revision` is not cached.
     pub fn contiguous_batches_after(&self, revision: i64, bytes_max: usize) -> Vec<Arc<LogBatch>> {
         let mut rows = Vec::new();
         let mut bytes = 0;
@@ -157,7 +165,7 @@ impl LogTail {
         rows
     }
 
-    /// Returns whether the tail has an event in `range` after `revision`.
+    /// Returns whether this cached end of the keyspace's log has an event for a key in `range` after `revision`.
     pub fn has_event(&self, range: &KeyRange, revision: i64) -> bool {
         self.batches_after(revision).any(|batch| batch.row.after >= revision && !batch.indexes_in(range).is_empty())
     }

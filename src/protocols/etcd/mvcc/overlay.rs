@@ -1,4 +1,5 @@
-//! The result of replaying the log for a read: for each key with events, its contents at the requested revision.
+//! An overlay holds the result of replaying a keyspace's change log for a read. For each key that has events in the
+//! replayed part, it has the key's contents at the requested revision.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -30,16 +31,17 @@ pub(crate) type Changes = BTreeMap<Bytes, Option<KeyValue>>;
 pub(crate) struct RevisionOverlay {
     keyspace_generation: u64,
     revision: i64,
-    /// The key range that the overlay covers. Its end is lowered as needed to keep the changes within `bytes_max`.
+    /// The key range for which this overlay holds the changes replayed from the log. If those changes would exceed
+    /// `bytes_max`, the end of the range is lowered until they fit.
     pub range: KeyRange,
-    /// The revision after which the replay of the log began.
+    /// The log was replayed starting with the first event after this revision.
     replayed_after_revision: i64,
     /// The last revision whose events have been replayed.
     pub last_replayed_revision: i64,
     changes: Changes,
     bytes: usize,
     bytes_max: usize,
-    /// The reserved memory, if the overlay may be cached for later pages.
+    /// The memory reservation for these changes. Set only if they may be cached for later pages of the same range read.
     permit: Option<Permit<'static>>,
 }
 
@@ -48,7 +50,8 @@ fn bytes_of(key: &Bytes, kv: &Option<KeyValue>) -> usize {
 }
 
 impl RevisionOverlay {
-    /// Returns an empty overlay that will collect the events after the revision `after`.
+    /// Creates an empty set of corrections that will bring the stored rows of `range` to their state at `revision`. It
+    /// is filled by replaying the events that follow the revision `after`.
     pub fn new(head: &Head, revision: i64, range: KeyRange, after: i64, bytes_max: usize) -> RevisionOverlay {
         let generation = head.generation;
         let changes = Changes::new();
@@ -65,12 +68,14 @@ impl RevisionOverlay {
         }
     }
 
-    /// Attaches reserved memory to the overlay, which allows [`OverlayCache::insert`] to cache it.
+    /// Returns `self` with the `permit` that accounts for its memory. [`OverlayCache::insert`] caches only values that
+    /// hold such a permit.
     pub fn with_memory(self, permit: Permit<'static>) -> RevisionOverlay {
         RevisionOverlay { permit: Some(permit), ..self }
     }
 
-    /// Applies the next event of the log. Events outside the overlay's range are ignored.
+    /// Updates the recorded contents of a key with `event`, the next event of the keyspace's log. Events for keys
+    /// outside `self.range` are ignored.
     pub fn add(&mut self, event: &Event) {
         let KeyValue { key, mod_revision, .. } = event.key_value();
         let is_later = *mod_revision > self.revision;
@@ -129,7 +134,8 @@ impl OverlayCache {
         self.0.remove(self.0.iter().position(fits)?)
     }
 
-    /// Caches `overlay` if it has reserved memory, evicting the oldest one if necessary.
+    /// Caches `overlay`, the result of replaying the change log for a range read, and evicts the oldest cached overlay
+    /// if the cache is full. Does nothing if no memory is reserved for `overlay`.
     pub fn insert(&mut self, overlay: RevisionOverlay) {
         if overlay.permit.is_some() {
             self.0.truncate(CACHED_OVERLAYS_MAX - 1);

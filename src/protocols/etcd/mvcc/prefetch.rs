@@ -1,6 +1,6 @@
-//! Prefetches the rows that a request will probably need. Rows are validated by reading the keyspace's head (metadata)
-//! row afterwards, so fetching them all first lets one read of the head cover them. A wrong guess only costs an extra
-//! round trip.
+//! Prefetches the rows that a request will probably need. Every read of rows must be validated by a later read of the
+//! keyspace's metadata row, so fetching all rows up front lets a single such read validate them all. A wrong guess only
+//! costs an extra round trip.
 
 use std::{borrow::Cow, collections::BTreeMap};
 
@@ -19,8 +19,8 @@ const PREFETCH_KEYS_MAX: usize = 128;
 /// The keys and ranges that a transaction may read.
 #[derive(Default)]
 struct ReadSet<'a> {
-    /// The individual keys. The flag is set if the key is read at an explicit revision, which the key cache cannot
-    /// serve.
+    /// The individual keys that the transaction may read. The flag is set if a key is read at an explicit revision, in
+    /// which case the cache of current key values cannot serve it.
     keys: BTreeMap<&'a [u8], bool>,
     ranges: Vec<Cow<'a, RangeRequest>>,
 }

@@ -26,7 +26,8 @@ const SORT_BY_KEY: i32 = 0;
 /// A page that reads only keys holds this many times more rows than a page that also reads values.
 const KEYS_ONLY_PAGE_ROWS_FACTOR: usize = 10;
 
-/// Returns which rows to read per page in order to visit all keys of a request with this `range_end`.
+/// Returns what each page reads when visiting all keys of an etcd request: the single key if `range_end` is empty, and
+/// otherwise a full page of keys with their values.
 pub(crate) fn full_page_spec(range_end: &[u8]) -> PageSpec {
     if range_end.is_empty() { PageSpec::SingleKey } else { PageSpec::KeysWithValues(SCAN_PAGE_ROWS_MAX.get()) }
 }
@@ -88,7 +89,8 @@ impl RangeRequest {
         if self.limits_before_sorting() { self.keys_max().saturating_add(1) } else { usize::MAX }
     }
 
-    /// Returns which rows to read for the next page, given that `wanted` more keys are needed.
+    /// Returns what to read from storage for the next page of results. Unless the request has filters, the page is
+    /// limited to `wanted`, the number of keys that are still needed.
     fn next_page_spec(&self, wanted: usize) -> PageSpec {
         match full_page_spec(&self.range_end) {
             PageSpec::KeysWithValues(rows) if !self.has_filters() => PageSpec::KeysWithValues(rows.min(wanted)),

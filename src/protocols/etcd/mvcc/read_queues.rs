@@ -19,8 +19,9 @@ pub(super) struct ReadQueues {
     /// Limits this keyspace's concurrent log reads to one less than the node's limit, which leaves room for other
     /// keyspaces.
     log_readers: Semaphore,
-    /// Lets only one range read of this keyspace at a time wait in the node-wide queue for page memory, so that a busy
-    /// keyspace cannot starve the others.
+    /// Range reads reserve the memory for each page of results through a queue that all keyspaces of the node share.
+    /// This semaphore lets only one read of this keyspace at a time wait in that queue, so that a busy keyspace cannot
+    /// starve the others.
     page_memory_wait_slot: Semaphore,
 }
 
@@ -37,7 +38,7 @@ impl ReadQueues {
         }
     }
 
-    /// Returns the queue in which the scans of this keyspace's clients wait at the stores.
+    /// Returns the scan queue for this keyspace's clients. Their scans wait in that queue until a store can serve them.
     pub fn client_scan_queue(&self) -> ScanQueue {
         ScanQueue::KeyspaceClients(self.keyspace_number)
     }

@@ -44,8 +44,8 @@ pub(crate) struct SharedResources {
     stream_permits: Arc<Semaphore>,
     /// Limits the concurrent log reads from the cluster, each of which returns up to one page.
     log_read_permits: Semaphore,
-    /// Limits the memory of the pages that range reads have fetched, but not yet brought up to date with the log. One
-    /// permit is one byte.
+    /// Limits the memory of the pages of stored key-value rows that range reads have fetched, but not yet updated with
+    /// the newer events in the keyspace's event log. One permit is one byte.
     page_memory_permits: Arc<Semaphore>,
     /// The cached value of the row [`rows::default_keyspace_owner_key`], which never changes once written.
     default_keyspace_owner: OnceLock<Bytes>,

@@ -1,5 +1,6 @@
-//! Reads the per-key rows as they are stored. This is the first half of a [view](super::view)'s read, which then
-//! corrects them from the log.
+//! Reads the stored rows that hold the keys of an etcd keyspace, one row per key. These rows may be older or newer than
+//! the revision that a client reads at. This is the first half of a [view](super::view)'s read: the second half
+//! corrects the rows using the keyspace's log.
 
 use bytes::Bytes;
 use matrixkv_base::{invariant::invariant, probe::probe, types::KeyRange};
@@ -39,8 +40,9 @@ impl StoredPage {
         queue: ScanQueue,
     ) -> Result<StoredPage, Error> {
         let generation = before.generation;
-        // Do not read the key's row if the cached log has an unapplied event for the key. That event determines the
-        // contents anyway, and the row may be locked by the transaction that applies it.
+        // Do not read the key's stored value if the cached part of the keyspace's log has a newer event for the key
+        // that is not applied yet. That event determines the key's contents anyway, and the stored row may be locked by
+        // the transaction that applies the event.
         if spec == PageSpec::SingleKey && cache.has_unapplied_event_in(range, before) {
             return Ok(StoredPage { page: KeyValuePage::default(), keyspace_generation: generation, applied_revision: before.applied });
         }

@@ -32,7 +32,8 @@ struct SubscriptionTable {
     /// Notified when the number of listeners rises from zero to one.
     first_listener_added: Arc<Notify>,
     next_subscription_number: u64,
-    /// The revision up to which all events have woken their subscriptions.
+    /// The last revision whose events have been dispatched. Every subscription that matches an event up to this
+    /// revision has been woken.
     revision: i64,
 }
 
@@ -109,9 +110,9 @@ impl Subscriptions {
         Subscription { subscriptions: self.clone(), range, subscription_number: number, is_awaiting_event: is_parked }
     }
 
-    /// Wakes the subscriptions affected by the events up to `revision`, the revision of the new head (the keyspace's
-    /// metadata row). `batches` are the log rows that were read with that head. If they leave a gap, all subscriptions
-    /// are woken.
+    /// Wakes the subscriptions that are affected by the events up to `revision`, the keyspace's new latest revision.
+    /// `batches` are the decoded rows of the change log that hold those events. If some revisions are missing from
+    /// them, all subscriptions are woken.
     pub fn advance(&self, revision: i64, batches: &[Arc<LogBatch>]) {
         let mut table = self.lock();
         for batch in batches {

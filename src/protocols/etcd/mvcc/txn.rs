@@ -1,5 +1,5 @@
-//! Evaluates a transaction on a draft. A single range, put or delete request is treated as a transaction with one
-//! operation.
+//! Evaluates an etcd transaction on a [`Draft`], a view of the keyspace that collects uncommitted changes. A single
+//! range, put or delete request is treated as a transaction with one operation.
 //!
 //! As in etcd, all compares, including those of nested transactions, see the keyspace as it was before the transaction.
 //! All selected operations are validated before the first one runs.
@@ -162,8 +162,9 @@ fn kv_matches(kv: &KeyValue, compare: &Compare) -> bool {
     }
 }
 
-/// Executes the selected branch of `txn`. `outcomes` holds the results of [`select_branches`] in reverse order, so that
-/// the next one can be popped.
+/// Executes the success or the failure branch of `txn`. `outcomes` says, for `txn` and each nested transaction, whether
+/// its comparisons held. It is the result of [`select_branches`] in reverse order, so that the next outcome can be
+/// popped.
 fn execute<'a>(
     draft: &'a mut Draft<'_>,
     txn: &'a TxnRequest,

@@ -31,8 +31,8 @@ use crate::{
 /// The maximum number of attempts of a read. A read is retried if the log is trimmed while it runs.
 const READ_ATTEMPTS: usize = 4;
 
-/// Is notified each time the sequencer (the task that orders a keyspace's writes) completes a storage access, so that a
-/// long batch of writes is not mistaken for a hang.
+/// An observer that is notified each time the sequencer (the task that orders a keyspace's writes) completes a storage
+/// access. This keeps a long batch of writes from being mistaken for a hang.
 pub(crate) trait SequencerProgressObserver: Sync {
     fn record_progress(&self);
 }
@@ -49,8 +49,8 @@ pub(crate) struct View<'a> {
     progress_observer: Option<&'a dyn SequencerProgressObserver>,
     /// The maximum time to wait for the memory for a page.
     memory_timeout: Duration,
-    /// Rows that were fetched before `head`, the keyspace's metadata row, was read. Fetching them first lets a single
-    /// read of that row validate them all.
+    /// Rows that were fetched for the request before the keyspace's metadata row (`head`) was read. Stored rows must be
+    /// validated against a later read of the metadata row, so fetching them first lets one such read validate them all.
     prefetched: Mutex<Vec<PrefetchedPage>>,
 }
 
@@ -102,9 +102,9 @@ impl<'a> View<'a> {
 
     /// Returns the contents of `key` at the view's revision.
     pub async fn get(&self, key: &[u8]) -> Result<Option<KeyValue>, Error> {
-        // Try the key cache first. A lookup needs the keyspace's head (metadata) row, but fetch that only if the cache
-        // has the key. A key that is not cached must be read from storage before the head is, so fetching the head here
-        // would mean fetching it twice.
+        // Try the cache of recently used keys first. A cache lookup needs the keyspace's metadata row (the head), but
+        // fetch that row only if the key is cached. On a cache miss, the metadata row must be read after the key is
+        // read from storage, so fetching it here would mean fetching it twice.
         if self.cache.has_cached_key(key)
             && let Some(kv) = self.cache.cached_key(key, self.head().await?)
         {
@@ -112,8 +112,8 @@ impl<'a> View<'a> {
             return Ok(Some(kv));
         }
         let kv = Box::pin(self.page(&KeyRange::of_key(key), PageSpec::SingleKey, None)).await?.kvs.pop();
-        // Cache the result only for a client's read. The write path reads at a revision that its commit has yet to
-        // confirm as the latest, so its result may be stale.
+        // Cache the key only if it was read for a client. The write sequencer reads at a revision that it only assumes
+        // to be the latest until its commit succeeds, so what it reads may be stale.
         if let Some(kv) = kv.as_ref().filter(|_| !self.is_for_sequencer()) {
             self.cache.cache_key_value(kv, self.head().await?);
         }
@@ -247,8 +247,9 @@ impl<'a> View<'a> {
         let shared = if is_costly { self.cached_or_new_overlay(range, revision, after, head) } else { None };
         let new_page_overlay = || RevisionOverlay::new(head, revision, window.clone(), after, page_bytes);
         let mut overlay = self.extend_overlay(shared.unwrap_or_else(new_page_overlay), head).await?;
-        // The overlay (the result of replaying the log) that all pages of this read share drops its last keys when it
-        // grows too large. If it no longer covers this page, build a separate one.
+        // All pages of this read share one overlay, which holds the key changes obtained by replaying the event log. An
+        // overlay that grows too large drops its highest keys. If it no longer covers this page, build a separate
+        // overlay for the page.
         if !overlay.range.contains(&window.start) {
             overlay = self.extend_overlay(new_page_overlay(), head).await?;
         }
@@ -265,7 +266,8 @@ impl<'a> View<'a> {
         Ok(())
     }
 
-    /// Adds the log's events up to `head` to `overlay`.
+    /// Replays further events of the keyspace's log into `overlay`, the corrections to the stored rows, up to the
+    /// revision in `head`.
     async fn extend_overlay(&self, mut overlay: RevisionOverlay, head: &Head) -> Result<RevisionOverlay, Error> {
         let range = overlay.range.clone();
         let until = overlay.last_replayed_revision;

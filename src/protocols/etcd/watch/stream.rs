@@ -260,8 +260,9 @@ impl<'a> WatchStream<'a> {
         let batches = match cache.cached_log_batches_after(first - 1, head) {
             Some(batches) => Ok(batches),
             None => {
-                // Rows read from the cluster are valid only if the keyspace was not replaced in the meantime, so check
-                // the generation afterwards.
+                // The log is not cached, so read it from the cluster. The result is invalid if an admin tool has
+                // replaced the keyspace's contents in the meantime. That changes the keyspace's generation, so check it
+                // again after the read.
                 let batches = cache.read_log(first - 1, head).await;
                 if !cache.read_linearizable_head().await.is_ok_and(|after| after.generation == head.generation) {
                     return false;
@@ -271,8 +272,8 @@ impl<'a> WatchStream<'a> {
         };
         match batches {
             Ok(mut batches) => {
-                // Drop rows beyond `head`: a progress notification reports the head's revision, which must not be
-                // behind the events sent.
+                // Drop the commits that are newer than `head`, the keyspace's metadata row. A progress notification
+                // reports the revision in `head`, and must not be behind the events that were already sent.
                 batches.retain(|batch| batch.row.after < head.revision);
                 let last = batches.last().map_or(first, |batch| batch.row.last);
                 let header = cache.shared_resources.header(0).unwrap_or_default();
@@ -282,8 +283,9 @@ impl<'a> WatchStream<'a> {
                     if !(first..=last).contains(&watcher.next_revision) {
                         continue;
                     }
-                    // A large commit stores its events in separate part rows, whose number has no limit, so reserve
-                    // memory before reading them. Ordinary log rows need no reservation, because their size is bounded.
+                    // A commit that is too large for one row of the keyspace's log stores its events in any number of
+                    // additional rows, so reserve memory before reading those. Ordinary rows of the log need no
+                    // reservation, because their size is bounded.
                     let staged = watcher.staged_event_bytes(cache, &batches);
                     let granted = (staged > 0).then(|| cache.shared_resources.reserve_memory(Pool::Events, staged));
                     if matches!(granted, Some(None)) {
@@ -347,7 +349,8 @@ impl<'a> WatchStream<'a> {
             || watcher.next_revision <= head.revision && !self.awake_watcher_ids.contains(&watcher.id)
     }
 
-    /// Responds to a pending progress request, once all watchers have received the events up to `head`.
+    /// Responds to the client's pending progress request, once all watchers of this stream have received the events up
+    /// to the revision in `head`, the keyspace's metadata row.
     fn report_progress(&mut self, head: &Head) {
         if self.progress_request_revision.is_none_or(|wanted| wanted > head.revision) {
             return;

@@ -25,8 +25,8 @@ pub(crate) struct Watcher {
     pub id: i64,
     pub request: WatchCreateRequest,
     pub subscription: Subscription,
-    /// The first revision that the watcher has not been sent yet. This is not advanced while the watcher sleeps,
-    /// because it is woken by its next event.
+    /// The first revision that has not been sent to the watcher yet. It does not advance while the watcher sleeps,
+    /// because the watcher is woken only by the next event in its key range.
     pub next_revision: i64,
     /// Whether the watcher has had no event since the last periodic progress notification was due.
     pub is_idle: bool,
@@ -50,16 +50,18 @@ pub(crate) struct ResponseBuilder {
     prev_kvs_in_staged_parts: BTreeMap<(i64, Bytes), Option<KeyValue>>,
 }
 
-/// The error for a log row whose events could not be delivered to a watcher.
+/// A failure to deliver the events in one row of the keyspace's event log to a watcher.
 pub(crate) struct DeliveryError {
-    /// The first revision after those in the log row whose events could not be delivered.
+    /// The revision at which delivery can resume: the first one after the revisions whose events could not be
+    /// delivered.
     pub resume_revision: i64,
     pub error: Error,
 }
 
 impl Watcher {
-    /// Returns an upper bound for the bytes that this watcher's responses need for the events of `batches` that are
-    /// stored in separate [part rows](crate::format::rows::LogRow::parts).
+    /// Returns an upper bound on the response bytes that this watcher needs for the large commits in `batches`. Counts
+    /// only the events that did not fit into a commit's log record, and are stored in separate [overflow
+    /// rows](crate::format::rows::LogRow::parts).
     pub fn staged_event_bytes(&self, cache: &KeyspaceCache, batches: &[Arc<LogBatch>]) -> usize {
         let unseen = batches.iter().filter(|batch| batch.row.last >= self.next_revision);
         let limits = cache.limits();
@@ -143,7 +145,8 @@ impl Watcher {
     fn finish_response(&self, responses: &mut ResponseBuilder, header: &ResponseHeader, fragment: bool) {
         let mut frame = std::mem::take(&mut responses.current_response);
         if !frame.is_empty() {
-            // Some clients resume after the revision in the header, so it must not be ahead of the events.
+            // Set the header's revision to that of the last event in this response. Some clients resume a watch after
+            // the header's revision, so a later one would make them skip events.
             let header = Some(ResponseHeader { revision: responses.last_event_revision, ..header.clone() });
             WatchResponse { header, watch_id: self.id, fragment, ..WatchResponse::default() }.encode_raw(&mut frame);
             responses.bytes += frame.len();

@@ -1,11 +1,12 @@
-//! Applies the log of a keyspace to its per-key rows and lease attachments, in the background.
+//! Applies the event log of a keyspace in the background, to the rows that hold each key's current contents and the
+//! rows that attach keys to leases.
 //!
 //! Invariants:
-//! - each write goes through a [`FencedWriter`]. The applied revision alone would not keep a predecessor's delayed
-//!   write from overwriting a newer row (test `a_late_write_of_an_applier_changes_no_row`);
-//! - the applied revision advances only after all rows up to it are written, and a successor resumes at the applied
-//!   revision of the head. The successor may then write older contents to a row, which readers correct from the log
-//!   (asserted in `progress.rs`).
+//! - each write goes through a [`FencedWriter`]. The applied revision alone would not keep a delayed write of the
+//!   previous sequencer from overwriting a newer row (test `a_late_write_of_an_applier_changes_no_row`);
+//! - the applied revision advances only after all rows up to it are written, and the next sequencer resumes at the
+//!   applied revision in the keyspace's metadata row. That sequencer may then write older contents to a row, which
+//!   readers correct from the log (asserted in `progress.rs`).
 
 use std::{convert::Infallible, mem, time::Duration};
 
@@ -39,7 +40,8 @@ pub(crate) struct Applier<'a> {
     cache: &'a KeyspaceCache,
     progress: &'a ApplyProgress,
     fenced_writer: FencedWriter<'a>,
-    /// The disk space that the batch of log rows being applied may use.
+    /// Whether the writes that apply the current batch of the log may use the disk space that `limits.disk-reserve`
+    /// holds back.
     space_policy: DiskSpacePolicy,
     /// Whether the last attempt to apply the log failed because the disk is full.
     lacks_space: bool,
@@ -74,14 +76,17 @@ impl<'a> Applier<'a> {
         }
     }
 
-    /// Applies the next stretch of the log. Returns whether more remains to be applied right away.
+    /// Copies the next committed events from the keyspace's change log to the per-key rows. Returns whether more events
+    /// should be copied right away.
     async fn apply_next(&mut self) -> Result<bool, Error> {
         let head = self.progress.head();
         let mut has_more = false;
         if self.progress.applied_revision() < head.revision {
-            // Decide whether applying the log may use the disk reserve. Doing so freely could use up more than half of
-            // the reserve, after which even a compaction is rejected. So allow it only if it frees space: all removable
-            // log rows are already gone, and more compacted rows become removable once they are applied.
+            // Decide whether applying the log may use the disk reserve (the space that a full disk keeps for
+            // deletions). Unrestricted, it could use up more than half of the reserve, after which even an etcd
+            // compaction is rejected. So allow it only if it frees space. That is the case if the log has been trimmed
+            // as far as it was applied, and further commits are already compacted and can be trimmed as soon as they
+            // are applied.
             let applied = self.progress.applied_revision();
             let frees_space = head.compacted > applied && self.progress.trimmed_revision() >= applied;
             self.space_policy = if frees_space { DiskSpacePolicy::MayUseReserve } else { DiskSpacePolicy::MayNotUseReserve };
@@ -101,8 +106,9 @@ impl<'a> Applier<'a> {
         Ok(has_more)
     }
 
-    /// Applies the next batch of log rows, and returns the last applied revision. A batch is about half as large as the
-    /// backlog at which client writes are throttled, so that they can continue meanwhile.
+    /// Copies the next batch of commits from the keyspace's log to the per-key rows, and returns the last applied
+    /// revision. A batch is about half the size of the unapplied backlog at which client writes are throttled, so that
+    /// client writes can continue while it is applied.
     async fn apply_pass(&mut self, head: &Head) -> Result<i64, Error> {
         let mut writes = PendingWrites::default();
         let mut done = self.progress.applied_revision();
@@ -129,8 +135,9 @@ impl<'a> Applier<'a> {
             let key = &event.key_value().key;
             let old_lease = event.prev_kv.as_ref().map_or(0, |kv| kv.lease);
             let lease = event.new_contents().map_or(0, |kv| kv.lease);
-            // Always write the removal of the key's attachment to its old lease, even if the attachment is still among
-            // the pending writes. Before a failover, another node may already have stored it.
+            // Always delete the row that attaches the key to its old lease. If the creation of that row is still among
+            // the pending writes, merely dropping it is not enough: before a failover, another node may already have
+            // stored the row.
             if old_lease != lease && old_lease != 0 {
                 writes.insert(rows.lease_attachment_key(old_lease, key), Edit::Remove, 0);
             }

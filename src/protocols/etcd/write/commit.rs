@@ -30,8 +30,9 @@ use crate::{
 /// The maximum number of attempts for a commit whose outcome is unknown. Retrying is safe, because the commit is a
 /// compare-and-swap and so is applied at most once.
 const COMMIT_ATTEMPTS: usize = 3;
-/// The interval at which an idle keyspace persists the clock that lease checkpoints refer to. A failover loses the time
-/// since then, and so extends a lease with a checkpoint by at most this much.
+/// The interval at which an idle keyspace persists its lease clock, against which stored lease expiry times
+/// (checkpoints) are measured. After a failover, the clock resumes from its last persisted reading. A failover
+/// therefore extends a lease with a checkpoint by at most this interval.
 const LEASE_CLOCK_SAVE_INTERVAL_MS: u64 = 1500;
 
 /// Holds the head (the keyspace's metadata row) that a write sequencer wrote last, and replaces it by compare-and-swap.
@@ -89,7 +90,7 @@ impl<'a> Committer<'a> {
         &self.apply_progress
     }
 
-    /// Reads the head (the keyspace's metadata row), and fails with [`Cause::Deposed`] if another writer has changed
+    /// Reads the head (the keyspace's metadata row), and fails with [`Cause::SequencerReplaced`] if another writer has changed
     /// it.
     pub async fn confirm_head(&self) -> Result<(), Error> {
         if self.cache.read_linearizable_head().await? == self.head { Ok(()) } else { Err(Cause::SequencerReplaced.into()) }
@@ -102,8 +103,9 @@ impl<'a> Committer<'a> {
         self.history_retention = self.cache.shared_resources.retention();
         let next = self.next_head();
         let published_fields = |head: &Head| (head.applied, head.compacted, head.next_compaction);
-        // Persist the lease clock at shorter intervals right after a takeover. Otherwise the clock would never advance
-        // under frequent failovers, and leases would never expire.
+        // Right after this sequencer has taken over, persist the clock that measures lease TTLs at shorter intervals. A
+        // failover loses the time since the clock was last persisted, so under frequent failovers the clock would
+        // otherwise never advance, and leases would never expire.
         let interval = LEASE_CLOCK_SAVE_INTERVAL_MS.min(active_for.as_millis() as u64 / 3);
         let is_clock_due =
             next.lease_time >= self.head.lease_time + interval && self.writer.state().leases.has_checkpoints();
@@ -114,10 +116,10 @@ impl<'a> Committer<'a> {
         }
     }
 
-    /// Discards evaluated changes that will not be committed. `has_staged_part_rows` says that some of their events were already
-    /// written to [part rows](crate::format::rows::LogRow::parts), the overflow rows of a large commit. The keys of
-    /// those rows include the keyspace's commit count, so this method then raises the count with an empty commit, which
-    /// keeps the next attempt from reusing the keys.
+    /// Discards changes that were evaluated but will not be committed. `has_parts` says whether some of their events
+    /// were already written to [part rows](crate::format::rows::LogRow::parts), the overflow rows of a large commit.
+    /// The keys of those rows include the keyspace's commit count. In that case this method makes an empty commit,
+    /// which raises the count, so that the next attempt does not reuse those keys.
     pub async fn abandon_draft(&mut self, has_parts: bool) -> Result<(), Error> {
         if !has_parts {
             return self.confirm_head().await;
@@ -194,17 +196,17 @@ impl<'a> Committer<'a> {
         let batch = row.map(|row| LogBatch::decode(row).expect("a log row that this node encoded is valid"));
         self.cache.update(Some(&self.head), &next, Vec::from_iter(batch.clone()));
         self.apply_progress.record_commit(&next, batch.as_deref());
-        // The time since `committed_at` was added to the head row's `next_compaction_age_ms` in whole milliseconds, so
-        // advance `committed_at` by exactly that much. Setting it to the current time would lose a fraction of a
-        // millisecond with every commit.
+        // This commit has stored the time elapsed since `committed_at` in the keyspace's metadata
+        // (`next_compaction_age_ms`), rounded down to whole milliseconds. Advance `committed_at` by that rounded
+        // amount. Setting it to the current time would lose a fraction of a millisecond with every commit.
         self.committed_at = self.committed_at + Duration::from_millis(elapsed.as_millis() as u64);
         self.head = next;
         self.encoded_head_row = Some(next_row);
         Ok(())
     }
 
-    /// Runs the commit's transaction, and retries while its outcome is unknown. If a retry finds `next_row` already in
-    /// place, an earlier attempt has succeeded.
+    /// Runs the transaction that replaces the keyspace's head (metadata) row with `next_row`, and retries while its
+    /// outcome is unknown. If a retry finds that the row already equals `next_row`, an earlier attempt has succeeded.
     async fn swap_head_row(&self, program: Program, next_row: &Bytes, space: DiskSpacePolicy) -> Result<(), Error> {
         let mut attempts = Attempts::default();
         for _ in 0..COMMIT_ATTEMPTS {

@@ -34,7 +34,8 @@ const ROW_OVERHEAD_BYTES: usize = 128;
 /// The row changes collected in one pass over the log. Only the last change of each row is kept.
 #[derive(Default)]
 pub(super) struct PendingWrites {
-    /// The edit for each row key, and the size of the row's old value, which a shard reads in order to lock the row.
+    /// For each row key, the pending edit and the size in bytes of the row's old value. That size matters because a
+    /// shard reads the old value when it locks the row.
     edits_by_row_key: BTreeMap<Bytes, (Edit, usize)>,
     bytes: usize,
 }
@@ -59,7 +60,7 @@ impl PendingWrites {
 /// invalidates earlier transactions that may still be in flight.
 pub(super) struct FencedWriter<'a> {
     cache: &'a KeyspaceCache,
-    /// The id of the write sequencer that this log applier belongs to.
+    /// The id of the sequencer (the task that orders a keyspace's writes) on whose behalf these rows are written.
     sequencer_id: u64,
     /// The current fencing token. `None` if a new one is needed, because a transaction with the old one may still be in
     /// flight.
@@ -103,8 +104,9 @@ impl<'a> FencedWriter<'a> {
         failures.into_iter().next().map_or(Ok(()), Err)
     }
 
-    /// Returns the current fencing token. If there is none, first generates one and writes it to all fence rows, which
-    /// each of this writer's transactions checks.
+    /// Returns the current fencing token. If there is none, first generates a random one and stores it in all fence
+    /// rows. Each transaction of this writer checks its token against a fence row, so transactions with an older token
+    /// then fail.
     async fn ensure_fencing_token(&mut self) -> Result<u64, Error> {
         if let Some(token) = self.fencing_token {
             return Ok(token);
@@ -113,9 +115,9 @@ impl<'a> FencedWriter<'a> {
         let rows = &self.cache.row_keys;
         let writes =
             rows.fence_rows().chain([rows.legacy_fencing_token_key()]).map(|fence| (fence, Edit::Put(encode_number_row_value(token))));
-        // This write sets a new fencing token, and it is safe if it reports a failure but takes effect later. The new
-        // token has never been used, so it authorizes no old transaction. A late write only invalidates the token in
-        // use at that time, and the applier then replaces that token.
+        // Write the new fencing token. It is safe even if this write reports a failure but takes effect later. In that
+        // case no transaction has ever used the new token, so the late write authorizes none. It only invalidates the
+        // token that is in use at that time, and the log applier then sets another one.
         let result = self
             .cache
             .storage()
@@ -124,7 +126,8 @@ impl<'a> FencedWriter<'a> {
         if result.conditions_held { Ok(*self.fencing_token.insert(token)) } else { Err(Cause::SequencerReplaced.into()) }
     }
 
-    /// Groups `writes` by shard, and splits each group into transactions.
+    /// Groups `writes` by shard, and splits each shard's writes into transactions. Returns one list of transactions per
+    /// shard.
     fn split_into_shard_txns(&self, writes: PendingWrites) -> Vec<Vec<Vec<(Bytes, Edit)>>> {
         let (rows, old_bytes): (Vec<_>, Vec<_>) =
             writes.edits_by_row_key.into_iter().map(|(key, (edit, old))| ((key, edit), old)).unzip();
@@ -156,9 +159,9 @@ impl<'a> FencedWriter<'a> {
         space: DiskSpacePolicy,
     ) -> Result<(), Error> {
         let mut program = self.cache.fenced_write_txn(self.sequencer_id, rows);
-        // By default, `fenced_program` checks a single row of the keyspace to fence off a deposed writer. Check for the
-        // fencing token in the row `fence` instead. Each concurrent transaction has its own such row, so they do not
-        // contend for a lock.
+        // Replace the condition that `fenced_write_txn` has set. That condition fences off a deposed writer by checking a
+        // single row that the whole keyspace shares. Check for the fencing token in the row `fence` instead: each
+        // concurrent transaction has its own such row, so they do not contend for a lock.
         program.conditions = vec![(fence.clone(), KeyCondition::Value(encode_number_row_value(token)))];
         probe!(Etcd, "an etcd applier sends a transaction");
         let result = self.cache.storage().transact(program, space).await?;

@@ -78,7 +78,7 @@ pub(crate) async fn follow(writer: Arc<Writer>) {
     }
 }
 
-/// Resolves when commands would be routed to a node other than `target`.
+/// Resolves when this node would forward the keyspace's writes to a node other than `target`.
 async fn until_target_changes(writer: &Writer, target: Option<u64>) {
     loop {
         writer.host().sleep(SEQUENCER_MOVE_CHECK_INTERVAL).await;

@@ -39,9 +39,9 @@ struct ForwardedWrite {
     is_put: bool,
 }
 
-/// Returns whether a transaction with this `branch` may be forwarded in a batch: it must either only read, or only
-/// write without returning previous values. A response that is too large for the batch then comes from a read, which
-/// can safely be repeated.
+/// Returns whether a transaction with this `branch` may be forwarded in a batch with other requests. The branch must
+/// either only read, or only write without returning previous values. Then only a read can produce a response that is
+/// too large for the batch, and a read can safely be repeated.
 fn is_batchable_branch(branch: &[RequestOp]) -> bool {
     let ops = || branch.iter().filter_map(RequestOp::op);
     ops().all(|op| matches!(op, Op::Range(_)))

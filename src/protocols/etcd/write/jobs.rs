@@ -51,7 +51,8 @@ impl Jobs {
 
     /// Fails all jobs, because the sequencer (the task that orders a keyspace's writes) has exited with `error`.
     pub fn fail(self, error: Error) {
-        // A job that was not part of a commit certainly had no effect, so its caller may retry.
+        // Jobs that were not part of a commit certainly had no effect. If `error` has an unknown outcome, give them a
+        // definite error instead, so that their callers may retry.
         let not_done = if error.may_have_happened() { Cause::SequencerReplaced.into() } else { error };
         let batch_error = if self.is_commit_sent { Error::UNKNOWN } else { not_done.clone() };
         self.current_batch.into_iter().for_each(|job| job.respond(Err(batch_error.clone())));

@@ -1,15 +1,15 @@
-//! The timers of a keyspace's leases, which exist only on the write sequencer's node. A failover resets each lease to
-//! its full TTL. So does an *outage*, a period in which no keep-alive could be acknowledged.
+//! The timers of a keyspace's leases. They exist only on the node of the sequencer, the task that orders the keyspace's
+//! writes. A failover resets each lease to its full TTL. So does an *outage*, a period in which no keep-alive could be
+//! acknowledged.
 //!
-//! With `etcd.lease-checkpoints`, a long lease is extended only by the duration of the failover or outage. Its row gets
-//! a *checkpoint*: the expiry time on a clock that is stored in the head and pauses during outages. The row is
-//! therefore written only once, however long the lease goes without a keep-alive. A short lease gets a checkpoint only
-//! after a failover. Its keep-alives thus usually write nothing, and only the first failover after a keep-alive resets
-//! its TTL.
+//! With `etcd.lease-checkpoints`, a long lease is extended only by the duration of the failover or outage. For that,
+//! its row gets a *checkpoint*: the lease's expiry time, measured on a clock that is stored in the keyspace's metadata
+//! row and pauses during outages. An outage does not change that expiry time, so the lease's row is written only once,
+//! however long the lease goes without a keep-alive. A short lease gets a checkpoint only after a failover. Its
+//! keep-alives thus usually write nothing, and only the first failover after a keep-alive resets its TTL.
 //!
-//! Invariant: the timer of a lease with a checkpoint never restarts, because a successor would not know about the
-//! restart
-//! (test `a_keep_alive_clears_the_checkpoint_before_it_is_confirmed_also_on_a_full_disk`).
+//! Invariant: the timer of a lease with a checkpoint never restarts, because the next sequencer would not know about
+//! the restart (test `a_keep_alive_clears_the_checkpoint_before_it_is_confirmed_also_on_a_full_disk`).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -31,8 +31,9 @@ pub(crate) const LEASE_TTL_SECONDS_MIN: i64 = 2;
 /// The maximum TTL of a lease in seconds, as in etcd.
 pub(crate) const LEASE_TTL_SECONDS_MAX: i64 = 9_000_000_000;
 
-/// If no keep-alive could be acknowledged for this long, that counts as an outage, for which leases are extended. It is
-/// less than two thirds of the minimum TTL, because clients renew a lease when two thirds of its TTL are left.
+/// If no keep-alive could be acknowledged for this long, the cluster is assumed to have had an outage, and leases are
+/// extended to make up for it. Clients renew a lease when two thirds of its TTL are left, so this threshold is less
+/// than two thirds of the minimum TTL.
 const OUTAGE_THRESHOLD: Duration = Duration::from_millis(1200);
 
 /// The TTL in seconds above which a lease counts as long. The expiry time of a long lease is stored in a checkpoint
@@ -57,17 +58,19 @@ enum CheckpointState {
     NotNeeded,
     /// A checkpoint must be written at the given time.
     DueAt(Instant),
-    /// The given checkpoint has been written, or may have been.
+    /// This checkpoint (the lease's persisted expiry time) has been written to the lease's row, or the outcome of that
+    /// write is unknown.
     Written(LeaseCheckpoint),
 }
 
 /// The clock that lease checkpoints refer to. It pauses during outages.
 #[derive(Clone, Copy)]
 pub(super) struct LeaseClock {
-    /// The clock's id, see [`crate::format::rows::Head::lease_clock`].
+    /// The random id of this lease clock. A stored lease expiry time is valid only for the id under which it was
+    /// written, see [`crate::format::rows::Head::lease_clock`].
     pub id: u64,
-    /// The clock's reading at the instant `since`, in milliseconds. The clock does not advance during an outage, so
-    /// each outage moves `since` forward by its duration.
+    /// The reading of the clock by which leases expire, in milliseconds, at the instant `since`. The clock does not
+    /// advance during an outage, so each outage moves `since` forward by its duration.
     pub reading_millis: u64,
     pub reading_taken_at: Instant,
 }
@@ -90,7 +93,7 @@ pub(super) enum TimerRestart {
 pub(crate) struct Leases {
     by_id: BTreeMap<i64, Lease>,
     by_deadline: BTreeSet<(Instant, i64)>,
-    /// The leases in the state [`CheckpointState::Due`], ordered by the time at which their checkpoint is due.
+    /// The leases in the state [`CheckpointState::DueAt`], ordered by the time at which their checkpoint is due.
     by_checkpoint_time: BTreeSet<(Instant, i64)>,
     /// The number of leases that have a checkpoint.
     checkpointed_lease_count: usize,
@@ -120,7 +123,7 @@ impl LeaseClock {
     }
 
     /// Returns the remaining time of a lease with this `checkpoint` after a failover or an outage. That is at least the
-    /// [`grace_period`], but the lease never outlives its checkpoint by more than one such period. Otherwise frequent
+    /// [`failover_grace_period`], but the lease never outlives its checkpoint by more than one such period. Otherwise frequent
     /// failovers would keep it alive forever.
     fn remaining(self, checkpoint: LeaseCheckpoint, now: Instant) -> Duration {
         let deadline = Duration::from_millis(checkpoint.deadline);
@@ -158,8 +161,8 @@ impl Leases {
             .zip(self.clock)
             .map(|(checkpoint, clock)| clock.remaining(checkpoint, now).min(ttl_to_duration(row.ttl)));
         let deadline = now + remaining.or(by_checkpoint).unwrap_or(ttl_to_duration(row.ttl));
-        // After a failover, store the expiry time in a checkpoint immediately. Each failover resets a lease without one
-        // to its full TTL, so frequent failovers would keep it alive forever.
+        // After a failover, a lease that has no checkpoint (a persisted expiry time) must get one immediately. Each
+        // failover resets such a lease to its full TTL, so frequent failovers would otherwise keep it alive forever.
         let checkpoint_state = match row.checkpoint {
             Some(checkpoint) => CheckpointState::Written(checkpoint),
             None if remaining.is_none() && self.clock.is_some() => CheckpointState::DueAt(now),
@@ -256,7 +259,8 @@ impl Leases {
         self.by_deadline = self.by_id.iter().map(|(id, lease)| (lease.deadline, *id)).collect();
     }
 
-    /// Returns the next value of [`crate::format::rows::Head::lease_time`], excluding the time of an ongoing outage.
+    /// Returns the reading in milliseconds of the clock that measures lease TTLs, to be persisted as
+    /// [`crate::format::rows::Head::lease_time`]. The time of an ongoing outage is not counted.
     pub fn lease_clock_millis(&self, now: Instant) -> Option<u64> {
         self.clock.map(|clock| clock.millis_at(now.min(self.cluster_last_available_at + OUTAGE_THRESHOLD)))
     }
@@ -277,8 +281,9 @@ impl Leases {
         self.by_checkpoint_time.first().is_some_and(|(due, _)| *due <= now)
     }
 
-    /// Creates up to `count_max` checkpoints that are due, marks their leases as [changing](Self::ids_awaiting_commit), and
-    /// returns the rows to write. `rollbacks` returns [`LeaseCheckpoint::rollbacks`] for a lease id.
+    /// Creates up to `count_max` of the checkpoints (persisted expiry times of leases) that are due, and returns the
+    /// lease rows to write. Marks those leases as [awaiting a commit](Self::ids_awaiting_commit). Given a lease id,
+    /// `rollbacks` returns the value for [`LeaseCheckpoint::rollbacks`].
     pub fn take_checkpoints(
         &mut self,
         now: Instant,
@@ -303,8 +308,8 @@ impl Leases {
         rows
     }
 
-    /// Forgets the checkpoint in `row`, and schedules the next one for `time`. The caller must be certain that `row` is
-    /// not stored and never will be.
+    /// Forgets the checkpoint (a lease's persisted expiry time) in `row`, and schedules the lease's next checkpoint for
+    /// `time`. The caller must be certain that `row` was not written to storage and never will be.
     pub fn forget_checkpoint(&mut self, row: LeaseRow, time: Instant) {
         if let Some(lease) = self
             .get(row.id)
@@ -323,7 +328,8 @@ impl Leases {
             .filter(|_| now.since(self.cluster_last_available_at) <= OUTAGE_THRESHOLD)
     }
 
-    /// Returns up to `count_max` expired leases, oldest first, and marks them as [changing](Self::ids_awaiting_commit).
+    /// Returns the ids of up to `count_max` expired leases, oldest first, and marks them as [awaiting the
+    /// commit](Self::ids_awaiting_commit) that revokes them.
     pub fn take_expired(&mut self, now: Instant, count_max: usize) -> Vec<i64> {
         if self.next_expiry(now).is_none() {
             return Vec::new();
@@ -339,8 +345,8 @@ impl Leases {
         self.ids_awaiting_commit.extend(ids);
     }
 
-    /// Clears the set of changing leases, once the outcome of the write sequencer's commit is known. Returns whether
-    /// there were any.
+    /// Clears the set of leases that the write sequencer's pending commit may change. Call this once the outcome of
+    /// that commit is known. Returns whether the set was non-empty.
     pub fn clear_leases_awaiting_commit(&mut self) -> bool {
         !mem::take(&mut self.ids_awaiting_commit).is_empty()
     }

@@ -1,9 +1,9 @@
 //! Serves lease keep-alives outside the write sequencer's queue of writes, so that a busy sequencer neither delays them
 //! nor looks like an outage.
 //!
-//! Invariant: a keep-alive is acknowledged only if the head still has the sequencer's id after the timer has restarted.
-//! A successor's timers start later than that, because it loads the leases after writing its own id
-//! (test `no_keep_alive_is_confirmed_after_a_takeover`).
+//! Invariant: a keep-alive is acknowledged only if the keyspace's metadata row still has this sequencer's id after the
+//! lease's timer has restarted. The next sequencer's lease timers start later than that, because it loads the leases
+//! after writing its own id to that row (test `no_keep_alive_is_confirmed_after_a_takeover`).
 
 use std::{collections::BTreeMap, convert::Infallible, time::Duration};
 
@@ -32,8 +32,9 @@ use crate::{
 /// The interval at which the write sequencer reads the head (the keyspace's metadata row) in order to detect outages.
 const OUTAGE_CHECK_INTERVAL: Duration = Duration::from_millis(300);
 
-/// Returns the id and the time of the lease clock with which a new sequencer (the task that orders a keyspace's writes)
-/// continues after `head`. Both are zero if lease checkpoints are disabled.
+/// Returns the id and the initial reading of the lease clock for a new sequencer (the task that orders a keyspace's
+/// writes). It continues the clock stored in the keyspace's metadata `head`, or starts a new clock if there is none.
+/// Both values are zero if lease checkpoints (persisted expiry times) are disabled.
 pub(super) fn initial_lease_clock(cache: &KeyspaceCache, head: &Head) -> (u64, u64) {
     if !cache.limits().lease_checkpoints {
         return (0, 0);
@@ -41,16 +42,18 @@ pub(super) fn initial_lease_clock(cache: &KeyspaceCache, head: &Head) -> (u64, u
     if head.lease_clock == 0 { (cache.host().random(), 0) } else { (head.lease_clock, head.lease_time) }
 }
 
-/// Returns the current value of [`crate::format::rows::LeaseCheckpoint::rollbacks`] for the lease `id`, or `None` if a
-/// shard's route is unknown.
+/// Returns how many restores and recoveries have affected the shards that hold the lease `id` and its keyspace's
+/// metadata, or `None` if the route of either shard is unknown. See
+/// [`crate::format::rows::LeaseCheckpoint::rollbacks`].
 pub(super) fn lease_data_rollback_count(cache: &KeyspaceCache, id: i64) -> Option<u64> {
     let host = cache.host();
     let recoveries = host.quorum_loss_recovery_count(&cache.row_keys.head_row_key())? + host.quorum_loss_recovery_count(&cache.row_keys.lease_key(id))?;
     Some(host.restore_generation().wrapping_add(recoveries))
 }
 
-/// Loads the leases for the new write sequencer of `head`. Each lease gets its full TTL, unless it has a valid
-/// checkpoint or the predecessor has handed over its time in `remaining`.
+/// Loads the leases for a new sequencer (the task that orders a keyspace's writes). `head` is the keyspace's metadata
+/// row. Each lease gets its full TTL, unless it has a valid checkpoint (a stored expiry time), or the previous
+/// sequencer has handed over its remaining time in `remaining`.
 pub(super) async fn load_leases(
     cache: &KeyspaceCache,
     head: &Head,
@@ -135,8 +138,9 @@ async fn clear_checkpoint(writer: &Writer, row: LeaseRow) -> Result<(), Error> {
     let now = writer.host().now();
     let mut state = writer.state();
     state.leases.forget_checkpoint(row, now);
-    // Renew the lease before releasing the lock. Otherwise an identical checkpoint could be written in between, and a
-    // concurrent keep-alive that has just removed the old one would wrongly mark the new one as removed.
+    // Renew the lease while `state` is still locked. Otherwise an identical checkpoint (the lease's stored expiry time)
+    // could be written before the renewal. A concurrent keep-alive that has just removed the old checkpoint would then
+    // wrongly mark the new one as removed.
     state.renew(row.id, now);
     Ok(())
 }

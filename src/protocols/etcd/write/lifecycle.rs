@@ -46,8 +46,8 @@ pub(super) enum WriteCapacity {
     Available,
     /// Writes wait until the log applier catches up.
     ApplierBehind,
-    /// Writes are rejected, except for some deletions. Leases do not expire, because deleting their keys would add to
-    /// the log.
+    /// The disk is full, so writes are rejected, except for some deletions. Leases do not expire, because deleting
+    /// their keys would append events to the keyspace's log.
     DiskFull,
 }
 
@@ -86,14 +86,15 @@ pub(super) struct SequencerState {
     disk_full_until: Instant,
     /// Whether the log applier's last pass failed because the disk is full.
     applier_lacks_space: bool,
-    /// The number of log bytes that deletions have written to the disk reserve since the last compaction.
+    /// The bytes that deletions have added to the keyspace's event log while using the reserved space of a full disk,
+    /// since the last compaction.
     disk_reserve_used_bytes: usize,
 }
 
 impl SequencerState {
     fn transition(&mut self, from: SequencerPhase, to: SequencerPhase) {
-        // Never leave the phase `Resigned`. Another node can force a resignation at any time, and the resigned task may
-        // still attempt a transition before it exits.
+        // Ignore all transitions once the phase is `Resigned`. Another node can force this sequencer to resign at any
+        // time, and the sequencer's task may still attempt a transition before it exits.
         if self.phase != SequencerPhase::Resigned {
             assert_eq!(self.phase, from, "invalid sequencer transition to {to:?}");
             self.phase = to;
@@ -128,8 +129,8 @@ impl SequencerState {
         may_start
     }
 
-    /// Completes the takeover. The id `sequencer_id` must already be committed to the head (the keyspace's metadata
-    /// row), and `leases` must have been read after that commit.
+    /// Makes this node the active write sequencer of the keyspace. `sequencer_id` must already be committed to the
+    /// keyspace's metadata row, and `leases` must have been read after that commit.
     pub fn activate(&mut self, sequencer_id: u64, leases: Leases, now: Instant) {
         self.transition(SequencerPhase::TakingOver, SequencerPhase::Idle);
         self.last_progress = now;
@@ -188,8 +189,9 @@ impl SequencerState {
         self.leases.hand_over(now)
     }
 
-    /// Returns the next value of [`crate::format::rows::Head::lease_time`], if the write sequencer with the id
-    /// `sequencer_id` is active and uses lease checkpoints.
+    /// Returns the reading of the keyspace's lease clock at `now`, for the next commit to store in
+    /// [`crate::format::rows::Head::lease_time`]. Returns `None` unless the write sequencer with the id `sequencer_id`
+    /// is active and persists lease expiry times (checkpoints).
     pub fn lease_clock_millis(&self, sequencer_id: u64, now: Instant) -> Option<u64> {
         self.leases.lease_clock_millis(now).filter(|_| self.is_active(sequencer_id))
     }
@@ -207,7 +209,7 @@ impl SequencerState {
         }
     }
 
-    /// Returns whether the keyspace currently accepts writes. `is_behind` is whether the log applier lags too far
+    /// Returns whether the keyspace currently accepts writes. `is_apply_backlog_full` is whether the log applier lags too far
     /// behind.
     pub fn write_capacity(&self, is_behind: bool, now: Instant) -> WriteCapacity {
         if now < self.disk_full_until || self.applier_lacks_space {

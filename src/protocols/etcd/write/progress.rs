@@ -1,4 +1,5 @@
-//! Tracks which part of the log is committed but not yet applied, and which part may be trimmed.
+//! Tracks which part of a keyspace's change log is committed but not yet copied to the per-key rows, and which part may
+//! be deleted after a compaction.
 
 use std::{
     collections::VecDeque,
@@ -22,8 +23,8 @@ pub(crate) struct ApplyProgress {
     backlog_ready: Notify,
     /// Notified when the trimmer has rows to remove.
     has_rows_to_trim: Notify,
-    /// The size of the unapplied log, in bytes, at which client writes must wait. It is half of the cache of recent log
-    /// rows, so that the backlog normally stays cached.
+    /// The size in bytes of the committed but unapplied log at which client writes must wait. It is half the size of
+    /// the node's cache of recent commits, so that the unapplied commits normally stay cached.
     backlog_bytes_max: usize,
     log_part_bytes_max: usize,
 }
@@ -38,8 +39,9 @@ struct ProgressState {
     backlog_bytes: usize,
     /// The revision before which the log has been removed.
     log_trimmed_to_revision: i64,
-    /// The failed commit attempts whose [staged parts](crate::format::rows::LogRow::parts) must be removed, because no
-    /// log row can refer to them anymore.
+    /// The failed commit attempts that have left rows behind. A large commit writes some of its events to [separate
+    /// rows](crate::format::rows::LogRow::parts) beforehand. If it fails, the change log can never refer to those rows,
+    /// so they must be removed.
     failed_commits_to_clean: Vec<FailedCommitAttempts>,
 }
 
@@ -56,8 +58,9 @@ impl ProgressState {
     }
 }
 
-/// Identifies the failed commit attempts of a keyspace. Each attempt is based on a head (the keyspace's metadata row).
-/// An attempt has failed if its head has this `revision` and a commit count below `commits`.
+/// Identifies the failed commit attempts of a keyspace. Each attempt is based on one version of the keyspace's metadata
+/// row. An attempt has failed if that version has the revision `head_revision`, and a commit count below
+/// `commit_count_bound`.
 #[derive(Clone, Copy)]
 pub(super) struct FailedCommitAttempts {
     pub head_revision: i64,
@@ -95,8 +98,8 @@ impl ApplyProgress {
             }
         }
         if done < head.revision {
-            // The rest of the unapplied log was not read, so its size is unknown. Count it as a full backlog, which
-            // makes writes wait until it has been applied.
+            // The remaining unapplied commits were not read from the log, so their size is unknown. Assume that they
+            // reach the limit on unapplied bytes, which makes new writes wait until they have been applied.
             progress.lock().add(head.revision, progress.backlog_bytes_max);
         }
         progress
@@ -154,9 +157,9 @@ impl ApplyProgress {
         self.commit_notifier.notify_one();
     }
 
-    /// Schedules the removal of the [part rows](crate::format::rows::LogRow::parts) in which failed commit attempts
-    /// staged their events. `head` is the keyspace's metadata row, as committed after those attempts. It still has the
-    /// revision at which they wrote their rows, which proves that none of them succeeded.
+    /// Schedules the removal of the [rows](crate::format::rows::LogRow::parts) to which large commits wrote some of
+    /// their events in advance, before they failed. `head` is the keyspace's metadata row, as committed after those
+    /// attempts. It still has the revision on which they were based, which proves that none of them succeeded.
     pub fn schedule_failed_commit_cleanup(&self, head: &Head) {
         self.lock()
             .failed_commits_to_clean
@@ -164,8 +167,8 @@ impl ApplyProgress {
         self.has_rows_to_trim.notify_one();
     }
 
-    /// Returns the oldest failed commit attempts whose [part rows](crate::format::rows::LogRow::parts) still have to be
-    /// removed.
+    /// Returns the oldest failed commit attempts that still need cleaning up. A large commit first stores its events in
+    /// [separate rows](crate::format::rows::LogRow::parts), which a failed attempt leaves behind.
     pub fn oldest_failed_commit_attempts(&self) -> Option<FailedCommitAttempts> {
         self.lock().failed_commits_to_clean.first().copied()
     }
@@ -203,7 +206,8 @@ impl ApplyProgress {
         self.commit_notifier.notified().await;
     }
 
-    /// Resolves when the backlog is so large that the log applier should not wait for more commits.
+    /// Resolves when so many committed events are unapplied that the task which writes them to the per-key rows should
+    /// run now, instead of waiting for more commits.
     pub async fn wait_for_large_backlog(&self) {
         self.backlog_ready.notified().await;
     }

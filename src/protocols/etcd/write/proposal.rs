@@ -99,7 +99,7 @@ impl<'a> Proposal<'a> {
     }
 
     /// Executes one command, adding its changes to the next commit. A failed command has changed nothing, unless
-    /// [`Draft::is_revision_open`] holds afterwards.
+    /// [`Draft::is_revision_in_progress`] holds afterwards.
     async fn execute(&mut self, command: &Command) -> Result<Reply, Error> {
         let mut reply = Reply::default();
         match command {
@@ -183,7 +183,8 @@ impl<'a> Proposal<'a> {
         self.revoke(*id).await
     }
 
-    /// Deletes the keys that `keys` lists in one revision, and removes their lease.
+    /// Removes a lease and deletes all keys that are attached to it, in a single revision. `keys` identifies the lease
+    /// and iterates over its keys.
     async fn delete_lease(&mut self, mut keys: LeasedKeys) -> Result<(), Error> {
         while let Some(kvs) = keys.next(&mut self.draft).await? {
             for kv in kvs {

@@ -66,7 +66,7 @@ impl SequencerLocator {
         self.failed_sequencer.is_some()
     }
 
-    /// Sends `command` to `target` once, and records the result for the next choice of [`Self::target`].
+    /// Sends `command` to `target` once, and records the result for the next choice of [`Self::next_node_to_try`].
     pub async fn send(
         &mut self,
         writer: &Arc<Writer>,
@@ -88,8 +88,9 @@ impl SequencerLocator {
             }
         };
         *self = match &outcome {
-            // Either the current sequencer (the task that orders the keyspace's writes) is alive but busy, or the shard
-            // leader that was asked could not take over from it. Send the next attempt to the current sequencer's node.
+            // There are two cases. Either the current sequencer (the task that orders the keyspace's writes) is alive
+            // but busy. Or the request went to a shard leader that should have taken over as the sequencer, but could
+            // not. In both cases, send the next attempt to the node of the current sequencer.
             Err(error) if error.is(Cause::Busy) || error.is_transient() && is_successor => {
                 SequencerLocator { has_leader_declined_takeover: true, ..SequencerLocator::default() }
             }
@@ -147,8 +148,9 @@ pub(crate) async fn execute(writer: &Arc<Writer>, command: Command, timeout: Dur
         } else {
             None
         };
-        // If the sequencer (the task that orders a keyspace's writes) has exited in the meantime, its lease timers are
-        // still there to be handed over.
+        // If the sequencer (the task that orders a keyspace's writes) did not reply successfully, try to resign on its
+        // behalf. That works even if the task has exited in the meantime, because its lease timers outlive it and can
+        // still be handed over.
         return reply.filter(Result::is_ok).unwrap_or_else(|| handover::resign_if_stalled(writer, sequencer_id));
     }
     if !writer.has_sequencer() && host.leader_of(&cache.row_keys.head_row_key(), 0) != Some(host.cluster_and_node_id().1) {

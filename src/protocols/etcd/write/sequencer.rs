@@ -1,6 +1,6 @@
 //! The sequencer assigns revisions to the writes of a keyspace. In each *round* it evaluates a batch of commands
-//! against the head (metadata row) that it wrote last, and [commits](super::commit) the log row together with the next
-//! head.
+//! against the keyspace's metadata row (the *head*) as it last wrote it. It then [commits](super::commit) the resulting
+//! events, as one row of the change log, together with the updated head.
 //!
 //! Invariants:
 //! - no result is returned until a commit or a read has shown that the head is unchanged. This also applies to range
@@ -8,8 +8,8 @@
 //! - the sequencer exits after any failed commit, and its successor recovers from the stored rows alone. The exception
 //!   is a full disk, where the commit has certainly not happened (workload `etcd`);
 //! - a commit that adds no row may use the reserve of a full disk, so compaction always works. Deletions may use a
-//!   small part of the reserve between two compactions, so that keys can be removed too
-//!   (test `a_compaction_cures_a_full_disk`).
+//!   small part of the reserve between two compactions, so that keys can be removed too (test
+//!   `a_compaction_cures_a_full_disk`).
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -39,8 +39,9 @@ use crate::{
 
 /// The interval at which an idle write sequencer checks or updates the head (the keyspace's metadata row).
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
-/// The initial tick interval in a keyspace with leases. It doubles up to [`TICK_INTERVAL`], so that the stored lease
-/// clock advances even under frequent failovers.
+/// The first tick interval of a new write sequencer in a keyspace with leases. The interval then doubles up to
+/// [`TICK_INTERVAL`]. It starts short so that the stored clock by which leases expire advances even if failovers are
+/// frequent.
 const FIRST_TICK_INTERVAL: Duration = Duration::from_millis(250);
 /// The maximum number of lease checkpoints in one commit. A transaction is limited to 1,024 keys.
 const LEASE_CHECKPOINTS_PER_COMMIT_MAX: usize = 1000;
@@ -151,7 +152,7 @@ impl<'a> Sequencer<'a> {
             let compacted = self.committer.head().compacted;
             let outcome = if !jobs.current_batch.is_empty() || expiry.is_some_and(|expiry| expiry <= now) {
                 self.writer.state().begin_job_batch();
-                // Call `end_round` only on success, because it unblocks the keep-alives that wait for this commit. A
+                // Call `end_job_batch` only on success, because it unblocks the keep-alives that wait for this commit. A
                 // failed commit may still take effect, so they must wait until this task has exited.
                 self.commit_job_batch(jobs, capacity, now).await.map(|()| self.writer.finish_job_batch())
             } else if now >= next_tick {
@@ -218,14 +219,14 @@ impl<'a> Sequencer<'a> {
         };
         jobs.is_commit_sent = false;
         if is_full && adds_rows && is_no_space(&outcome) {
-            // Reject the whole batch for lack of space. This fails no unrelated job, because on a full disk the only
-            // batch that adds rows consists of a single deletion.
+            // Reject the whole batch for lack of space. No unrelated job fails as a result: while the disk is full, a
+            // batch that adds rows always consists of a single job, which is a deletion.
             jobs.current_batch.drain(..).for_each(|job| job.respond(Err(Cause::NoSpace.into())));
             return self.committer.abandon_draft(has_parts).await;
         }
         if adds_rows && is_no_space(&outcome) {
-            // Requeue all jobs, because their results rest on changes that were not committed. The next batch rejects
-            // the writes and reruns the other jobs.
+            // The commit failed on a full disk. Requeue all jobs, because their results depend on changes that were not
+            // committed. When they are evaluated again, the writes are rejected and the other jobs run normally.
             jobs.requeue_from(0);
             return self.discard_changes_on_full_disk(has_parts).await;
         }
@@ -239,8 +240,9 @@ impl<'a> Sequencer<'a> {
     async fn store_checkpoints(&mut self, now: Instant) -> Result<(), Error> {
         let cache = &self.writer.cache;
         self.writer.state().begin_job_batch();
-        // If a shard's number of rollbacks is unknown, store an impossible number. The checkpoint is then ignored after
-        // a failover, and the lease gets its full TTL.
+        // A lease checkpoint records how often its shards were rolled back by a recovery or a restore, and is valid
+        // only while that count is unchanged. If the count is unknown, store an impossible value. The checkpoint is
+        // then ignored after a failover, and the lease gets its full TTL.
         let rollbacks = |id| lessor::lease_data_rollback_count(cache, id).unwrap_or(u64::MAX);
         let rows = self.writer.state().leases.take_checkpoints(now, LEASE_CHECKPOINTS_PER_COMMIT_MAX, rollbacks);
         let writes = rows.iter().map(|row| (cache.row_keys.lease_key(row.id), Edit::Put(row.encode_to_vec().into())));
@@ -259,8 +261,8 @@ impl<'a> Sequencer<'a> {
         Ok(())
     }
 
-    /// Counts `row`, the log row of a deletion, against this keyspace's share of the disk reserve, the space that
-    /// remains usable on a full disk. Returns false if the row does not fit.
+    /// Counts the size of `row`, which records a deletion in the keyspace's log, against this keyspace's share of the
+    /// disk reserve (the space that remains usable on a full disk). Returns false if the row does not fit.
     fn charge_disk_reserve(&self, row: &LogRow) -> bool {
         let shared = &self.writer.cache.shared_resources;
         let bytes_max = shared.per_keyspace_bytes(shared.limits.disk_reserve_bytes);

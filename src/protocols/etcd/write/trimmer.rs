@@ -26,7 +26,8 @@ use crate::{
 const FIRST_TRIM_BATCH_ROWS: usize = 8;
 /// The delay before a failed read or removal is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
-/// How long log rows are kept after their compaction, so that watchers that are keeping up still receive their events.
+/// How long compacted events stay in the keyspace's log before they are removed, so that watchers that are keeping up
+/// still receive them.
 const TRIM_DELAY_AFTER_COMPACTION: Duration = Duration::from_secs(3);
 
 /// The write sequencer's background task that removes the rows of compacted history.
@@ -71,7 +72,8 @@ impl<'a> Trimmer<'a> {
         }
     }
 
-    /// Removes the log rows before the revision `bound`, along with their part rows.
+    /// Removes the rows of the keyspace's log before the revision `bound`. Also removes the additional rows in which
+    /// large commits have stored their events.
     async fn trim_log_before(&mut self, bound: i64) {
         let rows = &self.cache.row_keys;
         self.cache.host().sleep(TRIM_DELAY_AFTER_COMPACTION).await;
@@ -84,9 +86,9 @@ impl<'a> Trimmer<'a> {
         self.progress.record_trimmed_revision(bound);
     }
 
-    /// Returns the lowest revision whose [part rows](crate::format::rows::LogRow::parts) (the overflow rows of large
-    /// commits) must be kept when trimming the log to `bound`. It is below `bound`, because part rows are keyed by the
-    /// revision that precedes their commit.
+    /// A large commit stores some of its events in [overflow rows](crate::format::rows::LogRow::parts), which are keyed
+    /// by the revision that precedes the commit. Returns the lowest such revision whose overflow rows must be kept when
+    /// the change log is trimmed to `bound`. Because of how they are keyed, the result is below `bound`.
     async fn oldest_needed_staged_part_revision(&self, bound: i64, head: &Head) -> i64 {
         loop {
             match self.cache.read_log(bound - 1, head).await {

@@ -55,7 +55,7 @@ impl Conditions {
         }
     }
 
-    /// Returns whether one conditional write to the shard, with the condition from [`Self::first_attempt`], is always
+    /// Returns whether one conditional write to the shard, with the condition from [`Self::initial_write_condition`], is always
     /// enough to evaluate these conditions. Other conditions, such as a list of several ETags, may need a retry.
     pub fn fit_one_conditional_write(&self) -> bool {
         match (&self.if_match, &self.if_none_match) {
@@ -204,7 +204,8 @@ mod tests {
         assert!(Conditions::for_write(&headers(&["*"], &["*"])).is_err());
     }
 
-    /// Other clients may write between attempts, so each attempt may find the key in a later state.
+    /// A conditional write may take several attempts, and other clients may change the key in between. The test
+    /// therefore lets each attempt find the key in a later state.
     #[test]
     fn a_write_succeeds_exactly_when_its_conditions_hold() {
         let forms: [&[&str]; 6] = [&[], &["*"], &["\"2\""], &["\"1\", \"3\""], &["\"2\", \"3\""], &["W/\"1\""]];

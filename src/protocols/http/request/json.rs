@@ -65,7 +65,9 @@ pub fn describe_error(body: &[u8], error: &serde_json::Error) -> String {
         let letter = String::from_utf8_lossy(&after[..after.len().min(4)]).chars().take(1).collect::<String>();
         return lookalike_hint(&letter).map_or(message.clone(), |cause| format!("{message}: {cause}"));
     }
-    // serde rejects an array or an object before it reads the bracket, so the last byte read may be the field's colon.
+    // If a field has an array or an object in place of another type, serde reports the error before it reads the
+    // opening bracket. The error position may then be the colon after the field's name. Include that colon, so that
+    // `last_field_name` finds the name.
     let before = if after.starts_with(b":") { &line[..=before.len()] } else { before };
     let (Some(field), Some(mismatch)) = (last_field_name(before), TypeMismatch::detect(error, after)) else {
         return message;

@@ -13,9 +13,10 @@ pub const CLIENT_SESSION: HeaderName = HeaderName::from_static("client-session")
 
 const NAME_BYTES_MAX: usize = 255;
 
-/// How far a session's sequence number may exceed the Unix time in microseconds (by 142 years). A shard accepts a new
-/// session only if its number is higher than those of all expired sessions. With a fixed maximum, one request that used
-/// it would block all new sessions forever, so the limit moves with the clock.
+/// How far a client session's sequence number may exceed the current Unix time in microseconds: about 142 years. The
+/// limit moves with the clock, because a shard accepts a new session only if its sequence number is higher than those
+/// of all expired sessions. With a fixed maximum, one request that used the maximum would block all new sessions
+/// forever.
 const SEQUENCE_AHEAD_OF_CLOCK_MAX: u64 = 1 << 52;
 
 /// A parsed `Client-Session` header: the session's name and the write's sequence number.

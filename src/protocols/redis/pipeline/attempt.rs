@@ -157,8 +157,9 @@ impl CommandBatch {
         }
         let unchanged = plan.count_leading_unchanged_commands(&self.read_unlocked_keys(&keys).await?.key_states);
         probe!(Transactions, unchanged < plan.command_count(), "a key of a pipeline changes between its two reads");
-        // A read of a single key is atomic by itself. So if the first command reads only one key, accept its result
-        // even if the second read found that key changed.
+        // The keys were read twice, and `unchanged` counts the leading commands whose keys were the same in both reads.
+        // A read of a single key is atomic without that check. So if the first command reads only one key, accept its
+        // result even if that key has changed.
         Ok(if commands[0].command.0.len() == 1 { unchanged.max(1) } else { unchanged })
     }
 

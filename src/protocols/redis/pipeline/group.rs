@@ -77,7 +77,7 @@ fn passes_access_and_size_checks((parts, _): &PerKeyCommand, gateway: &Gateway) 
 /// Which kinds of transaction may write the same key several times within one shard, given the cluster version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RepeatedWriteSupport {
-    /// Only transactions without conditions may write a key more than once.
+    /// Only a transaction that has no conditions may write the same key more than once.
     UnconditionalOnly,
     AllTransactions,
 }
@@ -127,8 +127,9 @@ impl CommandGroup {
             has_multi_key_write |= parts.len() > 1 && !is_read(command.command);
             are_all_plain &= command.is_plain_write;
             let can_run = if longer.is_one_shard {
-                // Keep multi-key writes out of a group that writes a key twice. A shard runs such a group step by step
-                // and may stop after any step, which would break the atomicity of an `MSET`.
+                // If a group of pipelined commands writes a key twice, it must not contain a multi-key write. A shard
+                // runs such a group step by step and may stop after any step, which could leave an `MSET` partly
+                // applied.
                 let is_supported = supported == RepeatedWriteSupport::AllTransactions || are_all_plain;
                 !longer.has_repeated_writes || is_supported && !has_multi_key_write
             } else {
@@ -181,7 +182,7 @@ pub(super) mod tests {
         pipeline.split("; ").map(command).collect()
     }
 
-    /// Describes test commands, using the first byte of each key as its shard id.
+    /// Wraps each test command in a `PipelinedCommand`, using the first byte of each key as the id of that key's shard.
     pub fn described(commands: &[PerKeyCommand]) -> Vec<PipelinedCommand<'_>> {
         let mut shards = commands.iter().flat_map(|(parts, _)| parts).map(|(key, _)| Some(ShardId(key[0].into())));
         let describe = |(index, on_keys)| PipelinedCommand::new(index, on_keys, &mut shards, CLOCK, true);

@@ -71,8 +71,9 @@ impl Pipeline {
             let outcomes = try_next_group_per_lane(&lanes[..batch.running_pipeline_lanes], batch).await;
             batch.running_pipeline_lanes = 1;
 
-            // If memory ran out, run only one lane (independent command sequence) in the next round. A command may wait
-            // for memory only if no other lane is running.
+            // The pipeline is split into independent command sequences (lanes), which normally run concurrently. If
+            // memory ran out, run only one of them in the next round, because a command may wait for memory only while
+            // no other sequence is running.
             let lacks_memory = outcomes.iter().any(|(_, outcome)| outcome.lacks_memory());
             lanes_max = if lacks_memory { 1 } else { CONCURRENT_PIPELINE_LANES_MAX.get().min(2 * lanes_max) };
             let waited = batch.elapsed();

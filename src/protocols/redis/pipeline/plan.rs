@@ -28,7 +28,8 @@ pub(super) fn keys_to_read(commands: &[&PipelinedCommand]) -> Vec<(Bytes, bool)>
         commands.iter().filter(move |command| command.is_plain_write == is_plain).flat_map(|command| &command.command.0)
     };
     let mut keys = Vec::from_iter(parts_of(false).map(|(key, part)| (key.clone(), part.key_use().needs_value)));
-    // Deduplication keeps the first of equal keys, so sort the entries that need the value first.
+    // `dedup_by` keeps only the first entry for each key. Among the entries of one key, sort those that need its value
+    // first, so that this requirement is not lost.
     keys.sort_unstable_by(|one, other| one.0.cmp(&other.0).then(other.1.cmp(&one.1)));
     keys.dedup_by(|later, first| later.0 == first.0);
     for (key, part) in parts_of(true) {
@@ -150,7 +151,8 @@ impl GroupPlan {
         self.cumulative_step_counts.len()
     }
 
-    /// Takes the conditional transaction that applies the planned changes, or returns `None` if there are no changes.
+    /// Removes the planned writes, and returns them as a transaction that applies only if the keys that were read still
+    /// have the same versions. Returns `None` if there are no writes.
     pub fn take_program(&mut self) -> Option<Program> {
         if self.steps.is_empty() {
             return None;

@@ -25,7 +25,7 @@ pub(super) enum MatchError {
     /// The pattern is invalid. The message is the one that Lua would raise.
     InvalidPattern(&'static str),
     OutOfSteps,
-    /// The match needs more than [`DEPTH_MAX`] stack frames. Lua 5.1 has no such limit.
+    /// The match needs more than [`MATCH_RECURSION_DEPTH_MAX`] stack frames. Lua 5.1 has no such limit.
     TooDeep,
 }
 

@@ -105,7 +105,7 @@ fn evaluate(script: &Script, draft: &mut TxnWorkingSet, budget: &Rc<ScriptBudget
         lua.set_hook(HookTriggers::new().every_nth_instruction(INSTRUCTIONS_PER_BUDGET_CHECK), count)?;
         runner.call(load_function(&lua, &script.source)?)
     })?;
-    // Check the time limit once more after the script has ended. The Lua hook checks it only every `BUDGET_CHECK_INSTRUCTIONS`
+    // Check the time limit once more after the script has ended. The Lua hook checks it only every `INSTRUCTIONS_PER_BUDGET_CHECK`
     // instructions, so never for a very short script, and a transaction may have thousands of short scripts.
     budget.spend(0)?;
     let (false, Value::Table(error)) = (is_done, &result) else { return reply_builder.reply(&result, 0) };
@@ -245,8 +245,9 @@ struct CommandRunner<'a> {
 }
 
 impl CommandRunner<'_> {
-    /// Executes one command of the script. If `must_be_known` is set, an unsupported command or database aborts the
-    /// transaction. A script written for Redis does not expect those errors, and would otherwise be left half applied.
+    /// Executes one Redis command that the script has called. If `must_be_known` is set, an unsupported command or a
+    /// database other than 0 aborts the whole transaction instead of returning an error to the script. A script written
+    /// for Redis does not expect those errors, and would otherwise be left half applied.
     fn run(&mut self, words: &Table, must_be_known: bool) -> mlua::Result<Reply> {
         let request = self.build_request(words)?;
         let error = |reason: &str| Ok(Reply::Error(reason.into()));
@@ -296,8 +297,8 @@ impl CommandRunner<'_> {
             return Err(self.budget.abort(format!("the script uses the key '{key}', which is not among its KEYS")));
         }
         let reply = self.draft.run(command).map_err(|failure| self.budget.abort(failure.to_string()))?;
-        // Check the size before converting: Lua copies each value of the reply, even if the same value occurs thousands
-        // of times.
+        // Check the reply's size before converting it to Lua values. The conversion copies each value in the reply,
+        // even if the same value occurs thousands of times.
         if reply.bytes() > self.budget.memory_max {
             return Err(self.budget.abort_out_of_memory());
         }

@@ -18,8 +18,9 @@ use crate::{
 /// second.
 const ADMIN_RESERVATION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long the next write pause stays reserved for a snapshot that scans will share, once its coordinator has
-/// announced it. Counts from the end of the cooldown that follows each pause.
+/// A store briefly pauses writes to take a consistent snapshot, and then allows no further pause for a cooldown period.
+/// This is how long after that cooldown the next pause stays reserved for a coordinator that has announced a snapshot
+/// to be shared by scans.
 const SHARED_SNAPSHOT_RESERVATION_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The age at which a consistent snapshot that scans share may be released to make room for the next one. The scan that
@@ -37,8 +38,8 @@ pub enum SnapshotPurpose {
     User,
     /// An administrator, who may pin one more snapshot on a store than ordinary users.
     Admin,
-    /// Scans that could not get a consistent result on their own, and share one snapshot. One such snapshot does not
-    /// count towards the store's limit.
+    /// Scans that could not get a consistent result on their own, and therefore share a snapshot. A store may hold one
+    /// shared snapshot in addition to its normal limit of consistent snapshots.
     SharedByScans,
 }
 

@@ -1,11 +1,12 @@
 //! Repairs the keyspaces after the cluster has been restored from volume snapshots. One node [repairs](repair) all of
-//! them and raises their revisions. The *restore row*, [`rows::repair_status_key`], records the restore for which this is
-//! complete.
+//! them and raises their revisions. The *restore row*, [`rows::repair_status_key`], records the restore for which this
+//! is complete.
 //!
 //! Invariants:
-//! - until the repair is complete, no node accepts a head and no admin tool writes a row. So no client sees an old
-//!   revision, and every keyspace that the repair finds comes from the snapshots (workload `copies`);
-//! - each write of a repair is conditional on the repair's claim in the restore row, and a repair stops at its first
+//! - until the repair is complete, no node accepts a keyspace's metadata row (its head), and no admin tool writes a
+//!   row. So no client sees an old revision, and every keyspace that the repair finds comes from the snapshots
+//!   (workload `copies`);
+//! - a repair first claims the restore row. Each of its writes is conditional on that claim, and it stops at its first
 //!   error. So a delayed write cannot take effect after the next repair has begun (by construction).
 
 mod repair;
@@ -96,8 +97,9 @@ async fn repair_all(shared: &SharedResources) -> Result<(), Error> {
     let restore = host.restore_generation();
     let mut fence =
         RepairFence { storage: &*shared.storage, expected_status_row: shared.storage.get(rows::repair_status_key()).await? };
-    // Stop if the keyspaces are already repaired for this restore. If the row has a higher restore number, stop too:
-    // this node has not learned of the latest restore yet.
+    // The repair's status row holds the number of the last restore after which the keyspaces were repaired. Stop if
+    // that is the current restore. Also stop if the number is higher, which means that this node has not learned of the
+    // latest restore yet.
     if fence.expected_status_row.as_ref().is_some_and(|row| *row >= encode_number_row_value(restore)) {
         return Ok(());
     }

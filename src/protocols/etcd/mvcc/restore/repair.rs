@@ -1,7 +1,7 @@
 //! Makes a keyspace consistent after its shards were restored to different points in time. Each key gets the newest
-//! contents found in either its per-key row or the log.
+//! contents found in either its own row or the keyspace's event log.
 //!
-//! Only the final write changes the head or the log, so a failed repair can safely start over.
+//! Only the final write changes the keyspace's metadata row or its event log, so a failed repair can safely start over.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -37,7 +37,8 @@ pub(super) struct KeyspaceRepair<'a> {
     row_keys: RowKeys,
     /// The highest revision seen in any row so far.
     highest_seen_revision: i64,
-    /// The latest event of each key that has not been compared with its per-key row yet, by row key.
+    /// The buffered events from the keyspace's log that have yet to be compared with the rows that store the keys'
+    /// current values. Holds only the latest event of each key, indexed by the key of that row.
     events: BTreeMap<Bytes, Event>,
     pending_event_bytes: usize,
 }
@@ -55,9 +56,10 @@ impl<'a> KeyspaceRepair<'a> {
         }
     }
 
-    /// Repairs the keyspace and sets its generation to `restore`, which tells a later attempt that it is done. Only a
-    /// malformed head (metadata row) is a permanent error. Other malformed rows are skipped, because otherwise the
-    /// revision would never be raised.
+    /// Repairs the keyspace after the restore with the number `restore`. Then sets the keyspace's generation to that
+    /// number, so that a later attempt can tell that the repair is done. Only a malformed head (the keyspace's metadata
+    /// row) is a permanent error. Other malformed rows are skipped, because otherwise the repair would never get to
+    /// raise the keyspace's revision.
     pub async fn run(mut self, restore: u64) -> Result<(), Error> {
         let head = Head::decode_row(self.shared_resources.storage.get(self.row_keys.head_row_key()).await?.as_ref())?;
         // Skip a keyspace that is already repaired. Also skip one that an admin tool has closed for a restore, an
@@ -80,8 +82,9 @@ impl<'a> KeyspaceRepair<'a> {
         let (raised, _) = head.with_bumped_revision(0);
         let revision = raised.revision;
         let raised = Head { applied: revision, generation: restore, ..raised };
-        // Write an empty log row for the new revision, because a watch that starts at that revision needs one. The row
-        // is not contiguous with the older log rows, and this gap keeps a later repair from replaying their events.
+        // Add an entry without events to the keyspace's log for the new revision, because a watch that starts at that
+        // revision needs an entry to read. This entry does not directly follow the older ones, and the gap keeps a
+        // later repair from replaying their events.
         let row = LogRow { after: revision - 1, last: revision, ..LogRow::default() };
         let writes = vec![
             (self.row_keys.log_row_key(revision), Edit::Put(row.encode_to_vec().into())),
@@ -104,10 +107,10 @@ impl<'a> KeyspaceRepair<'a> {
         while let Some(page) = self.next_page(&mut rest).await? {
             for row in page.into_iter().filter_map(|(_, row)| LogRow::decode(row).ok()) {
                 if row.after > end {
-                    // There is a gap in the log before this row. A compaction caused the gap if the missing revision is
-                    // at or below the compacted revision. It also did if the missing row would be in the same shard as
-                    // this row: that shard received the earlier row before this one, so only a compaction can have
-                    // removed it.
+                    // The event log has a gap before this row. Decide whether a compaction caused it, rather than the
+                    // restore. That is the case if the missing revision is at or below the compacted revision. It is
+                    // also the case if the missing row belongs to the same shard as this row: that shard received the
+                    // missing row before this one, so only a compaction can have removed it.
                     let neighbours = [row.after, row.last].map(|revision| (self.row_keys.log_row_key(revision), Edit::Remove));
                     if row.after <= head.compacted || storage.group_by_shard(&neighbours).len() == 1 {
                         trimmed = row.after;
@@ -135,8 +138,8 @@ impl<'a> KeyspaceRepair<'a> {
                 let Ok(batch) = LogBatch::decode(row) else { continue };
                 let row = &batch.row;
                 self.highest_seen_revision = self.highest_seen_revision.max(row.last);
-                // Skip a large commit that has lost one of its part rows, because replaying the rest would apply half a
-                // transaction.
+                // A commit that is too large for one row of the log stores its events in extra rows. Skip the commit if
+                // one of those rows is missing, because replaying the others would apply only part of a transaction.
                 if !self.has_all_staged_parts(row).await? {
                     continue;
                 }
