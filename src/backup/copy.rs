@@ -23,7 +23,7 @@ use matrixkv_client::{
         keys::Cut,
     },
     denials::DenialTracker,
-    http::{Answer, RequestError, host_of, format_error_response},
+    http::{Answer, RequestError, format_error_response, host_of},
     key_path,
     tool::parse_json_response,
 };

@@ -23,12 +23,18 @@ impl DeadRows {
     /// The applied log of the keyspace with this `head`, its parts, and the rows that count the applier's transactions.
     pub fn of(rows: &RowKeys, head: &Head) -> DeadRows {
         // A log row has its last revision in its key, and a part has the revision before its log row.
-        let log = KeyRange { start: rows.log_row_key(0).into(), end: rows.log_row_key(head.applied.saturating_add(1)).into() };
+        let log = KeyRange {
+            start: rows.log_row_key(0).into(),
+            end: rows.log_row_key(head.applied.saturating_add(1)).into(),
+        };
         let parts = KeyRange {
             start: rows.staged_part_key(0, 0, 0).into(),
             end: rows.staged_part_key(head.applied, 0, 0).into(),
         };
-        DeadRows { keyspace: rows.keyspace_range(), ranges: [log, parts, KeyRange::of_prefix(&rows.legacy_fencing_token_key())] }
+        DeadRows {
+            keyspace: rows.keyspace_range(),
+            ranges: [log, parts, KeyRange::of_prefix(&rows.legacy_fencing_token_key())],
+        }
     }
 
     /// Leaves out nothing, for rows that only look like a keyspace, or whose mark is not known.

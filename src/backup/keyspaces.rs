@@ -214,7 +214,10 @@ impl<'a> Keyspaces<'a> {
         let head = Head { is_closed: true, generation: self.generation(), former_revision, ..Head::empty() };
         let head = head.encode_to_vec();
         // Without its row, an applier that still runs can write nothing more.
-        if !self.commit(&txn.then(Step::set(rows.head_row_key(), &head)).then(Step::delete(rows.applier_id_key()))).await? {
+        if !self
+            .commit(&txn.then(Step::set(rows.head_row_key(), &head)).then(Step::delete(rows.applier_id_key())))
+            .await?
+        {
             return Ok(None);
         }
         let keyspace = Keyspace { name: name.into(), row: Some(head.into()) };
@@ -240,7 +243,8 @@ impl<'a> Keyspaces<'a> {
         let start = BASE64_STANDARD.encode(start);
         let start = utf8_percent_encode(&start, NON_ALPHANUMERIC);
         let path = format!("/scan?{options}&consistent=false&start-base64={start}");
-        let answer = self.tool.send_read_with_retries(Request { headers: &[ETCD_ROWS_HEADER], ..Request::get(&path) }).await?;
+        let answer =
+            self.tool.send_read_with_retries(Request { headers: &[ETCD_ROWS_HEADER], ..Request::get(&path) }).await?;
         parse_page(&accepted(answer)?).ok_or_else(not_understood)
     }
 

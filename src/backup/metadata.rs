@@ -62,7 +62,9 @@ impl Administrator {
         // A read finds a node that answers. A command that met a paused one could not be repeated.
         self.tool.send_read_with_retries(Request::get("/health")).await?;
         let why = match self.tool.command(path, &body).await {
-            Ok(answer) => return Ok(parse_json_response::<Outcome>(&answer).map(drop).map_err(|error| error.to_string())),
+            Ok(answer) => {
+                return Ok(parse_json_response::<Outcome>(&answer).map(drop).map_err(|error| error.to_string()));
+            }
             Err(Failure::Unknown(why)) => why,
             Err(failure) => return Err(failure),
         };

@@ -88,7 +88,8 @@ impl Rescued {
 /// may have left a gap, and then the current rows count as they are.
 fn fit_head(rows: &RowKeys, pairs: &Pairs) -> Head {
     let within = |range: KeyRange| pairs.range(range.start..range.end).map(|(_, entry)| &entry.value[..]);
-    let stored = pairs.get(&rows.head_row_key()[..]).and_then(|row| Head::decode_row(Some(&row.value.clone().into())).ok());
+    let stored =
+        pairs.get(&rows.head_row_key()[..]).and_then(|row| Head::decode_row(Some(&row.value.clone().into())).ok());
     let stored = stored.unwrap_or_else(Head::empty);
     let current =
         within(KeyRange::of_prefix(&rows.current_value_key(&[]))).filter_map(|row| KeyValue::decode(row).ok());
@@ -116,8 +117,10 @@ mod tests {
     fn the_mark_stands_behind_a_gap_in_the_log_and_a_lost_head_is_made_anew() {
         let rows = RowKeys::for_keyspace("");
         let row = |key: bytes::Bytes, value: Vec<u8>| (key.to_vec(), Entry::permanent(value));
-        let log = |after, last| row(rows.log_row_key(last), LogRow { after, last, ..LogRow::default() }.encode_to_vec());
-        let head = |revision, applied| row(rows.head_row_key(), Head { revision, applied, ..Head::default() }.encode_to_vec());
+        let log =
+            |after, last| row(rows.log_row_key(last), LogRow { after, last, ..LogRow::default() }.encode_to_vec());
+        let head =
+            |revision, applied| row(rows.head_row_key(), Head { revision, applied, ..Head::default() }.encode_to_vec());
         let fitted = |pairs: Vec<(Vec<u8>, Entry)>| {
             let head = fit_head(&rows, &Pairs::from_iter(pairs));
             (head.applied, head.revision)

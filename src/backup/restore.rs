@@ -176,9 +176,14 @@ pub async fn restore(
 
 /// Whether clients of any protocol have keys in the cluster.
 async fn has_keys(tool: &ToolClient) -> Result<bool, Failure> {
-    let answer =
-        tool.send_read_with_retries(Request { headers: &[ETCD_ROWS_HEADER], ..Request::get("/scan?limit=1&consistent=false") }).await?;
-    let is_empty = parse_json_response::<Scanned>(&answer).map_err(|error| Failure::Invalid(error.to_string()))?.rows.is_empty();
+    let answer = tool
+        .send_read_with_retries(Request {
+            headers: &[ETCD_ROWS_HEADER],
+            ..Request::get("/scan?limit=1&consistent=false")
+        })
+        .await?;
+    let is_empty =
+        parse_json_response::<Scanned>(&answer).map_err(|error| Failure::Invalid(error.to_string()))?.rows.is_empty();
     let first = parse_page(&answer.body).and_then(|page| page.rows.into_iter().next());
     if first.is_some_and(|(key, value)| key == RESERVED_RANGE_START && value == RESERVATION_VALUE) {
         return Ok(!Keyspaces::of(tool).list().await?.iter().all(Keyspace::is_free));

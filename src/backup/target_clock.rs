@@ -33,7 +33,8 @@ impl TargetClock {
             return Ok(TargetClock::NotNeeded);
         }
         let failed = |why| format!("the cluster does not tell its time, which is needed to shorten the TTLs: {why}");
-        let answer = tool.send_read_with_retries(Request::get("/time")).await.map_err(|failure| failed(failure.to_string()))?;
+        let answer =
+            tool.send_read_with_retries(Request::get("/time")).await.map_err(|failure| failed(failure.to_string()))?;
         // An older node demands the role `viewer` for a route that it does not know.
         if matches!(answer.status, 403 | 404) {
             return Ok(TargetClock::Unsupported);

@@ -142,8 +142,12 @@ impl Selection {
             let worker = async |_| {
                 while let Some((key, entry)) = take() {
                     let failed = |why| format!("{} cannot be read: {why}", abbreviate_key(&key));
-                    let answer =
-                        tool.send_read_with_retries(Request { key: Some(&key), ..Request::get(&matrixkv_client::key_path(&key)) }).await;
+                    let answer = tool
+                        .send_read_with_retries(Request {
+                            key: Some(&key),
+                            ..Request::get(&matrixkv_client::key_path(&key))
+                        })
+                        .await;
                     let answer = answer.map_err(|failure| failed(failure.to_string()))?;
                     let mut preview = preview.lock().expect("no holder panics");
                     match answer.status {
@@ -172,7 +176,8 @@ async fn demand_protection(tool: &ToolClient, backup: &Backup) -> Result<(), Str
     }
     let users = tool.send_read_with_retries(Request::get("/users")).await.map_err(|failure| failure.to_string())?;
     // Only a cluster with users refuses one of them, who may still write these keys.
-    if users.status == 403 || !parse_json_response::<Users>(&users).map_err(|error| error.to_string())?.users.is_empty() {
+    if users.status == 403 || !parse_json_response::<Users>(&users).map_err(|error| error.to_string())?.users.is_empty()
+    {
         return Ok(());
     }
     if backup.cluster != Some(tool.get::<Prophet>("/prophet").await.map_err(|error| error.to_string())?.cluster_id) {

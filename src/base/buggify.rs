@@ -54,8 +54,8 @@ macro_rules! declare_site {
     (@ $area:ident, $name:literal, $effect:ident, $condition:expr, $pause:ident, $on_fire:block $otherwise:block) => {{
         const SITE: $crate::buggify::Site = $crate::buggify::Site {
             name: $name,
-            area: $crate::probe::Area::$area,
-            effect: $crate::buggify::Effect::$effect,
+            area: $crate::probe::Subsystem::$area,
+            effect: $crate::buggify::FaultKind::$effect,
             file: file!(),
             line: line!(),
         };

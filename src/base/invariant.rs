@@ -16,7 +16,7 @@ use std::{
 #[macro_export]
 macro_rules! assert_invariant {
     ($condition:expr, $($message:tt)+) => {
-        if $crate::invariant::is_checked() {
+        if $crate::invariant::are_invariants_enabled() {
             let holds: bool = $condition;
             if !holds {
                 $crate::invariant::fail(format_args!($($message)+));
@@ -44,7 +44,11 @@ thread_local! {
 /// `report` receives the same failures as they occur. It may be called from a destructor, and must not call code that
 /// checks invariants.
 pub fn run_with_invariant_checks<T>(report: impl Fn(&str) + 'static, work: impl FnOnce() -> T) -> (T, Vec<String>) {
-    FAILURES.set(Some(InvariantFailures { locations: BTreeSet::new(), messages: Vec::new(), on_failure: Box::new(report) }));
+    FAILURES.set(Some(InvariantFailures {
+        locations: BTreeSet::new(),
+        messages: Vec::new(),
+        on_failure: Box::new(report),
+    }));
     IS_CHECKED.set(true);
     let result = work();
     IS_CHECKED.set(false);

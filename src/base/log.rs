@@ -15,7 +15,7 @@ const PUBLIC_CRATE: &[u8] = b"matrixkv::";
 macro_rules! log_event {
     ($level:ident, $($event:tt)+) => {{
         // `tracing` stores the target in a static, so the target must be a constant.
-        const BYTES: [u8; $crate::log::log_target_len(module_path!())] = $crate::log::target(module_path!());
+        const BYTES: [u8; $crate::log::log_target_len(module_path!())] = $crate::log::log_target_bytes(module_path!());
         $crate::log::tracing::$level!(target: $crate::log::as_str(&BYTES), $($event)+)
     }};
 }
@@ -82,7 +82,7 @@ mod tests {
 
     macro_rules! target_of {
         ($module:literal) => {
-            as_str(&target::<{ log_target_len($module) }>($module))
+            as_str(&log_target_bytes::<{ log_target_len($module) }>($module))
         };
     }
 

@@ -32,7 +32,7 @@ macro_rules! declare_probe {
     ($area:ident, $condition:expr, $situation:expr) => {{
         $crate::probe::submit!($crate::probe::Probe {
             situation: $situation,
-            area: $crate::probe::Area::$area,
+            area: $crate::probe::Subsystem::$area,
             file: file!(),
             line: line!(),
         });
@@ -50,8 +50,8 @@ macro_rules! declare_probes {
     ($condition:expr, $title:literal, $member:expr, $members:expr) => {{
         $crate::probe::submit!($crate::probe::ProbeGroup {
             title: $title,
-            members: || $members.into_iter().map(|member| member.to_string()).collect(),
-            file: file!(),
+            member_names: || $members.into_iter().map(|member| member.to_string()).collect(),
+            source_file: file!(),
             line: line!(),
         });
         if $crate::probe::is_listening() && $condition {

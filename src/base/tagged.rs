@@ -32,17 +32,17 @@ macro_rules! tagged_fields {
             }
 
             #[inline]
-            fn tagged_fields(&self) -> $crate::tagged::Fields {
-                $crate::tagged::Fields::default()
-                    $(.with($tag, &self.$field, &$crate::tagged_fields!(@missing $($missing)?)))*
+            fn tagged_fields(&self) -> $crate::tagged::EncodedFields {
+                $crate::tagged::EncodedFields::default()
+                    $(.with_field($tag, &self.$field, &$crate::tagged_fields!(@missing $($missing)?)))*
             }
 
             #[allow(unused_variables, reason = "a type may have no tagged field yet")]
             #[deny(unreachable_patterns, reason = "two fields would have the same tag")]
             fn set_field(&mut self, tag: u32, value: &[u8]) -> Result<(), $crate::tagged::BadField> {
                 match tag {
-                    $($tag => $crate::tagged::read(tag, value).map(|value| self.$field = value),)*
-                    unknown => $crate::tagged::skip(unknown),
+                    $($tag => $crate::tagged::decode_field(tag, value).map(|value| self.$field = value),)*
+                    unknown => $crate::tagged::skip_unknown_field(unknown),
                 }
             }
         }

@@ -33,7 +33,11 @@ fn ctl_reference_page_is_up_to_date() {
     for (name, command) in &commands {
         let usage = (*command).clone().render_usage().to_string().replace("Usage: ", "");
         let own = command.get_arguments().filter(|argument| !argument.is_global_set());
-        page += &format!("\n## `{name}`\n\n{}\n\n```text\n{usage}\n```\n{}", command_description(command), arguments_table(own));
+        page += &format!(
+            "\n## `{name}`\n\n{}\n\n```text\n{usage}\n```\n{}",
+            command_description(command),
+            arguments_table(own)
+        );
     }
     keep_current("tests/snapshots/ctl.md", &page);
 }

@@ -26,7 +26,7 @@ use super::{
     request::{KEY_PATH, Request},
     route_hint::{RouteHint, WANT_ROUTE_HINT},
 };
-use crate::api::batch::{PartResponse, BorrowedJsonString, append_field};
+use crate::api::batch::{BorrowedJsonString, PartResponse, append_field};
 
 /// Maximum number of requests in a batch. Batches are kept small, because a node starts executing a batch only after it
 /// has received all of it.
@@ -237,12 +237,16 @@ impl OutgoingBatch {
             // Rebuild the body that `/kv/KEY` would have returned: the value, or JSON with an `error` field.
             let body = match (value, value_base64) {
                 (Some(BorrowedJsonString(text)), _) => text.into_owned().into(),
-                (None, Some(BorrowedJsonString(base64))) => BASE64_STANDARD.decode(&*base64).map_err(|_| malformed_response_error())?.into(),
+                (None, Some(BorrowedJsonString(base64))) => {
+                    BASE64_STANDARD.decode(&*base64).map_err(|_| malformed_response_error())?.into()
+                }
                 (None, None) if status == 200 => Bytes::new(),
                 (None, None) => Bytes::copy_from_slice(line.as_bytes()),
             };
-            let response = Answer { status, tag: version.map(|BorrowedJsonString(version)| format!("\"{version}\"")), body };
-            let hint = route_hint.and_then(|BorrowedJsonString(hint)| RouteHint::parse(&hint)).or_else(|| own_hint.cloned());
+            let response =
+                Answer { status, tag: version.map(|BorrowedJsonString(version)| format!("\"{version}\"")), body };
+            let hint =
+                route_hint.and_then(|BorrowedJsonString(hint)| RouteHint::parse(&hint)).or_else(|| own_hint.cloned());
             let caller = self.callers.get_mut(part).and_then(Option::take).ok_or_else(malformed_response_error)?;
             let _ = caller.send(PartOutcome::Responded(response, hint));
         }

@@ -55,7 +55,11 @@ impl<E: Env> Client<E> {
 
     /// Starts following the leader changes of the election in `key`. Fails in the same cases as [`Self::watch`].
     pub async fn observe(&self, key: impl AsRef<[u8]>) -> Result<Leaders, Failure> {
-        Ok(Leaders { watch: self.watch(Keys::one(key), Start::List).await?, current_leader: None, last_reported_leader: None })
+        Ok(Leaders {
+            watch: self.watch(Keys::one(key), Start::List).await?,
+            current_leader: None,
+            last_reported_leader: None,
+        })
     }
 }
 

@@ -19,7 +19,12 @@ pub(super) fn injected_lost_response() -> RequestError {
 
 /// Sends `request` in the background after `pause`, as a slow proxy might. Returns the error that the caller sees
 /// immediately.
-pub(super) fn send_request_late(env: &Platform, pause: InjectedDelay, mut connection: Connection, request: Request) -> RequestError {
+pub(super) fn send_request_late(
+    env: &Platform,
+    pause: InjectedDelay,
+    mut connection: Connection,
+    request: Request,
+) -> RequestError {
     let method = request.method.to_owned();
     let path = request.path.to_owned();
     let headers = Vec::from_iter(request.headers.iter().map(|(name, value)| (name.to_string(), value.to_string())));

@@ -157,8 +157,9 @@ impl<E: Env> Client<E> {
 
     /// Returns a clone of this client with the timeout and retries that suit a lock with this `ttl`.
     fn client_for_lock_ttl(&self, ttl: Duration) -> Client<E> {
-        let client =
-            self.clone().with_timeout(self.nodes.timeout.min(REQUEST_TIMEOUT_MIN.max(ttl / REQUEST_TIMEOUT_TTL_DIVISOR)));
+        let client = self
+            .clone()
+            .with_timeout(self.nodes.timeout.min(REQUEST_TIMEOUT_MIN.max(ttl / REQUEST_TIMEOUT_TTL_DIVISOR)));
         if self.retries.is_some() { client } else { client.with_retries(DEFAULT_RETRY_PERIOD) }
     }
 

@@ -140,7 +140,9 @@ impl NodeClient {
                 None => Connection::open(env, &self.address).await?,
             };
             is_connected = true;
-            buggify!(Client, "client-request-postponed", |pause| return Err(send_request_late(env, pause, connection, request)));
+            buggify!(Client, "client-request-postponed", |pause| return Err(send_request_late(
+                env, pause, connection, request
+            )));
             let response = connection.exchange(request.method, request.path, request.headers, request.body).await?;
             buggify!(Client, "client-answer-lost", return Err(injected_lost_response()));
             buggify!(Client, "client-answer-late", response);

@@ -115,8 +115,11 @@ impl Retries {
             }
             let mut response = in_flight.send(nodes, request, &key).await;
             let mut renumbered = 0;
-            while let Some(stale) =
-                response.as_ref().ok().and_then(parse_stale_sequence_number).filter(|_| !in_flight.attempts.may_have_happened())
+            while let Some(stale) = response
+                .as_ref()
+                .ok()
+                .and_then(parse_stale_sequence_number)
+                .filter(|_| !in_flight.attempts.may_have_happened())
             {
                 if renumbered == STALE_SEQUENCE_RETRIES_MAX {
                     return Err(Failure::NotNow(stale.to_string()));
@@ -180,9 +183,9 @@ impl Retries {
             // Bound the retry of a write that may have happened. With a long timeout, it could otherwise wait for a
             // connection until the shard has forgotten the first attempt.
             result = match attempts.may_have_happened() {
-                true => {
-                    within(env, RETRY_PERIOD_MAX.max(self.retry_period) - spent, try_once()).await.unwrap_or(Err(failure))
-                }
+                true => within(env, RETRY_PERIOD_MAX.max(self.retry_period) - spent, try_once())
+                    .await
+                    .unwrap_or(Err(failure)),
                 false => try_once().await,
             };
         }

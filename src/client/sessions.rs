@@ -83,10 +83,15 @@ impl SessionPool {
         // to add to its clock.
         let micros = unix_time.as_micros() as u64;
         state.clock_offset_micros = state.clock_offset_micros.max(at_least.saturating_sub(micros));
-        state.last_sequence_number = micros.saturating_add(state.clock_offset_micros).max(state.last_sequence_number.saturating_add(1));
+        state.last_sequence_number =
+            micros.saturating_add(state.clock_offset_micros).max(state.last_sequence_number.saturating_add(1));
         let slot = state.idle_session_slots.pop().unwrap_or(state.session_count);
         state.session_count = state.session_count.max(slot + 1);
-        SessionLease { sessions: self, slot, session_header_value: format!("{}-{slot} {}", self.client_name, state.last_sequence_number) }
+        SessionLease {
+            sessions: self,
+            slot,
+            session_header_value: format!("{}-{slot} {}", self.client_name, state.last_sequence_number),
+        }
     }
 
     fn state(&self) -> MutexGuard<'_, SessionPoolState> {
@@ -111,7 +116,10 @@ pub fn parse_cluster_version(response: &Answer) -> Result<ClusterVersion, Respon
 
 impl Drop for SessionLease<'_> {
     fn drop(&mut self) {
-        invariant!(!self.sessions.state().idle_session_slots.contains(&self.slot), "two in-flight writes shared a session");
+        invariant!(
+            !self.sessions.state().idle_session_slots.contains(&self.slot),
+            "two in-flight writes shared a session"
+        );
         self.sessions.state().idle_session_slots.push(self.slot);
     }
 }

@@ -26,7 +26,7 @@ use matrixkv_env::{Backoff, Env, Platform, within};
 
 use super::{
     Failure,
-    http::{Answer, RequestError, read_full_response, format_error_response},
+    http::{Answer, RequestError, format_error_response, read_full_response},
     keys::Keys,
     kv::{Client, failure_from_response},
     node::NodeClient,

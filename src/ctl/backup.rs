@@ -22,8 +22,9 @@ use serde_json::json;
 use super::{
     CommandStatus, daily,
     dated::{RestoreTime, ensure_not_series, parse_restore_time},
+    format_error_response,
     markers::MarkingStorage,
-    progress, format_error_response, send_request,
+    progress, send_request,
     show::json,
     sidecars::write_header,
     storage::{Formats, MUST_WRITE_AGAIN, Storages, place},

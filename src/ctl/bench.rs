@@ -149,9 +149,11 @@ impl BenchClient {
         let mut writes = Vec::new();
         let mut reads = Vec::new();
         // Stagger the clients, so that their requests are spread evenly over the interval.
-        let mut scheduled_at = self.env.now() + options.request_interval().mul_f64(self.index as f64 / options.clients as f64);
+        let mut scheduled_at =
+            self.env.now() + options.request_interval().mul_f64(self.index as f64 / options.clients as f64);
         while self.env.now() < deadline && !results.is_aborted.load(Ordering::Relaxed) {
-            scheduled_at = if options.rate.is_some() { scheduled_at + options.request_interval() } else { self.env.now() };
+            scheduled_at =
+                if options.rate.is_some() { scheduled_at + options.request_interval() } else { self.env.now() };
             // Avoid a zero-length sleep, which would still last until the timer's next millisecond tick.
             if scheduled_at > self.env.now() {
                 self.env.sleep(scheduled_at.since(self.env.now())).await;
@@ -177,7 +179,9 @@ impl BenchClient {
         let path = key_path(key.as_bytes());
         let get = tool::Request { key: Some(key.as_bytes()), ..tool::Request::get(&path) };
         let response = match value {
-            Some(value) => self.cluster_client.write(tool::Request { method: "PUT", body: value.as_bytes(), ..get }).await?,
+            Some(value) => {
+                self.cluster_client.write(tool::Request { method: "PUT", body: value.as_bytes(), ..get }).await?
+            }
             None => self.cluster_client.send_read_with_retries(get).await?,
         };
         let is_done = response.status == 200 || response.status == 404 && value.is_none();

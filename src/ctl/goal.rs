@@ -122,7 +122,8 @@ impl AdminClient<'_> {
             }
             Goal::MergedAt { key } => {
                 let known: Shards = self.get("/shards").await?;
-                let is_merged = !has_key_space_gap(&known) && !known.all().iter().any(|shard| shard.range.begins_at(key));
+                let is_merged =
+                    !has_key_space_gap(&known) && !known.all().iter().any(|shard| shard.range.begins_at(key));
                 Ok((!is_merged).then(|| format!("a shard still begins at {key:?}")))
             }
             Goal::IsLeader { shard, store } => {

@@ -167,9 +167,11 @@ pub(super) async fn run(env: &Platform, nodes: &[String], command: KeyCommand) -
                 Err(exit_status) => exit_status,
             }
         }
-        KeyCommand::Delete { key: Some(key), prefix: None, end: None, if_version } => {
-            print_key_write_result(delete(&client, &key, WriteCondition { if_version, ..WriteCondition::default() }).await, &key, "deleted")
-        }
+        KeyCommand::Delete { key: Some(key), prefix: None, end: None, if_version } => print_key_write_result(
+            delete(&client, &key, WriteCondition { if_version, ..WriteCondition::default() }).await,
+            &key,
+            "deleted",
+        ),
         KeyCommand::Delete { key: Some(prefix), prefix: Some(None), .. }
         | KeyCommand::Delete { key: None, prefix: Some(Some(prefix)), .. } => {
             ranges::delete(&client, KeysToDelete::Prefix(prefix)).await

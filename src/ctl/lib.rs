@@ -98,7 +98,7 @@ use matrixkv_client::{
         cluster::{Shards, StoreState},
         operators::Admin,
     },
-    http::{Answer, Connection, RequestError, host_of, format_error_response},
+    http::{Answer, Connection, RequestError, format_error_response, host_of},
     parse_cluster_version,
 };
 use matrixkv_env::{
@@ -113,7 +113,7 @@ use serde_json::Value;
 pub use self::{
     args::{ConfigCommand, CtlArgs, CtlCommand, OutputFormat, ProphetChange, WaitArgs},
     backup::BackupArgs,
-    keys::{WriteCondition, KeyCommand, LoadArgs},
+    keys::{KeyCommand, LoadArgs, WriteCondition},
     lock::LockArgs,
     restore::RestoreArgs,
     rows::RowsFile,
@@ -197,7 +197,8 @@ fn connect_and_run(args: CtlArgs) -> Result<CommandStatus> {
     // Allow a trailing comma in `--node`, but reject an empty value. Otherwise `--node "$UNSET"` would silently select
     // the node on this machine.
     let given = args.node.iter().enumerate().filter(|(index, node)| *index == 0 || !node.trim().is_empty());
-    let given = given.map(|(_, node)| values::normalize_node_address(node, tls.is_some())).collect::<Result<Vec<_>, _>>()?;
+    let given =
+        given.map(|(_, node)| values::normalize_node_address(node, tls.is_some())).collect::<Result<Vec<_>, _>>()?;
     if let CtlCommand::User { command } = &args.command
         && let Err(error) = command.save_ca(tls_files.as_ref())
     {
@@ -332,9 +333,9 @@ async fn run(env: &Platform, nodes: &[String], command: CtlCommand) -> CommandSt
         CtlCommand::Shard { id, explain } => {
             let names = fetch_node_names(env, nodes).await;
             match print_response(get("/shards").await, |shards| show::render_shard_by_id(shards, id, &names)) {
-                CommandStatus::Done if explain => {
-                    print_response(get(&format!("/explain?shard={id}")).await, |lines| show::render_explanation(lines, &names))
-                }
+                CommandStatus::Done if explain => print_response(get(&format!("/explain?shard={id}")).await, |lines| {
+                    show::render_explanation(lines, &names)
+                }),
                 exit_status => exit_status,
             }
         }
@@ -400,7 +401,9 @@ async fn run(env: &Platform, nodes: &[String], command: CtlCommand) -> CommandSt
             };
             settled::wait_until_settled(env, nodes, options).await
         }
-        CtlCommand::Config { command: ConfigCommand::Show } => print_response(get("/config").await, show::render_settings),
+        CtlCommand::Config { command: ConfigCommand::Show } => {
+            print_response(get("/config").await, show::render_settings)
+        }
         CtlCommand::Config { command: ConfigCommand::Set { key, value, wait } } => {
             wait.admin_client(env, nodes).set_setting(&key, &value).await
         }
@@ -416,7 +419,9 @@ async fn run(env: &Platform, nodes: &[String], command: CtlCommand) -> CommandSt
         CtlCommand::Etcd { command } => etcd::run(env, nodes, command).await,
         CtlCommand::Top { once } => top::top(env, nodes, once).await,
         CtlCommand::Upgrade { finish: false, .. } => upgrade::show_upgrade_status(env, nodes).await,
-        CtlCommand::Upgrade { wait, .. } => upgrade::finish_upgrade(env, nodes, Duration::from_secs(wait.seconds)).await,
+        CtlCommand::Upgrade { wait, .. } => {
+            upgrade::finish_upgrade(env, nodes, Duration::from_secs(wait.seconds)).await
+        }
         CtlCommand::Stores => print_response(get("/stores").await, show::render_stores),
         CtlCommand::Prophet { change: Some(ProphetChange::Remove { member, wait }) } => {
             wait.admin_client(env, nodes).remove_member(&member).await

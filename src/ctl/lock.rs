@@ -103,7 +103,13 @@ async fn acquire(
     let remaining = |least: Duration| wait.map(|wait| wait.max(least).saturating_sub(env.now().since(began)));
     // Check connectivity with a short timeout first, since retries would hide a wrong address for a long time.
     let quick_client = client.clone().with_timeout(CONNECT_CHECK_TIMEOUT);
-    match with_optional_timeout(env, remaining(FIRST_ATTEMPT_TIMEOUT), quick_client.request("GET", "/health", None, &[])).await {
+    match with_optional_timeout(
+        env,
+        remaining(FIRST_ATTEMPT_TIMEOUT),
+        quick_client.request("GET", "/health", None, &[]),
+    )
+    .await
+    {
         Some(reached @ Err(RequestError::NotSent(_))) => {
             return Err(require_ok(reached).err().unwrap_or(CommandStatus::Unreachable));
         }

@@ -28,7 +28,8 @@ pub fn configure_allocator(memory_max: u64) {
     let delay = if memory_max < SMALL_NODE_MEMORY_BYTES { 0 } else { PURGE_DELAY_MS };
     mimalloc::option_set(mimalloc::sys::mi_option_purge_delay, delay);
     if delay > 0
-        && let Err(error) = thread::Builder::new().name("memory".into()).spawn(move || purge_allocator_near_limit(memory_max))
+        && let Err(error) =
+            thread::Builder::new().name("memory".into()).spawn(move || purge_allocator_near_limit(memory_max))
     {
         tracing::warn!(%error, "failed to start the thread that monitors the RSS, so freed memory may exceed limits.memory-max");
     }
@@ -119,6 +120,9 @@ mod tests {
     #[test]
     fn total_memory_is_read_from_meminfo() {
         assert_eq!(super::parse_mem_total("MemTotal:       24576000 kB\nMemFree: 1 kB\n"), Some(24_576_000 << 10));
-        assert_eq!(super::default_memory_limit().is_some_and(|bytes| bytes > 1 << 20), fs::exists("/proc/meminfo").unwrap());
+        assert_eq!(
+            super::default_memory_limit().is_some_and(|bytes| bytes > 1 << 20),
+            fs::exists("/proc/meminfo").unwrap()
+        );
     }
 }

@@ -16,9 +16,9 @@ use matrixkv_client::{
 };
 
 use super::{
-    CommandStatus,
+    CommandStatus, format_error_response,
     goal::{AdminClient, Goal, StoreRef},
-    print_if_successful, format_error_response, send_request,
+    print_if_successful, send_request,
     show::json,
     waiting::{FetchError, ProgressReporter},
 };
@@ -142,20 +142,29 @@ impl AdminClient<'_> {
                 }
                 // The outcome is unknown. Polling for the effect will show whether Prophet accepted the command.
                 Ok(Answer { status: 504, body, .. }) => {
-                    eprintln!("matrixkv: {}; checking whether the command took effect", format_error_response(504, &body));
+                    eprintln!(
+                        "matrixkv: {}; checking whether the command took effect",
+                        format_error_response(504, &body)
+                    );
                     CommandDelivery::MayStillArrive
                 }
                 Ok(Answer { status, body, .. }) => return report_error(&format_error_response(status, &body)),
                 Err(error) => {
                     eprintln!("matrixkv: {error}; checking whether the command took effect");
-                    if matches!(error, RequestError::NotSent(_)) { CommandDelivery::NotSent } else { CommandDelivery::MayStillArrive }
+                    if matches!(error, RequestError::NotSent(_)) {
+                        CommandDelivery::NotSent
+                    } else {
+                        CommandDelivery::MayStillArrive
+                    }
                 }
             };
             planted!(RestoreWithoutSession, let delivery = CommandDelivery::NotSent);
             match self.poll_goal(&goal, began, deadline, delivery).await {
                 GoalWaitResult::Finished(exit_status) => return exit_status,
                 // The command was based on a stale state of the shard, so send it again.
-                GoalWaitResult::ShardChanged if self.env.now() < deadline => self.env.sleep(CLUSTER_POLL_INTERVAL).await,
+                GoalWaitResult::ShardChanged if self.env.now() < deadline => {
+                    self.env.sleep(CLUSTER_POLL_INTERVAL).await
+                }
                 GoalWaitResult::ShardChanged => return report_error("not done: the shard keeps changing"),
             }
         }
@@ -237,7 +246,10 @@ impl AdminClient<'_> {
                 // Do not retry: a merge that has started completes by itself, and a second request could undo a later
                 // split.
                 Ok(Answer { status: 504, body, .. }) if !was_reached => {
-                    eprintln!("matrixkv: {}; checking whether the command took effect", format_error_response(504, &body));
+                    eprintln!(
+                        "matrixkv: {}; checking whether the command took effect",
+                        format_error_response(504, &body)
+                    );
                     return if self.wait_for(goal).await == CommandStatus::Done {
                         CommandStatus::Done
                     } else {
@@ -250,7 +262,13 @@ impl AdminClient<'_> {
     }
 
     /// Polls until `goal` is reached, the command turns out to have failed or been superseded, or `deadline` passes.
-    async fn poll_goal(&self, goal: &Goal, began: Instant, deadline: Instant, delivery: CommandDelivery) -> GoalWaitResult {
+    async fn poll_goal(
+        &self,
+        goal: &Goal,
+        began: Instant,
+        deadline: Instant,
+        delivery: CommandDelivery,
+    ) -> GoalWaitResult {
         let mut failures = 0;
         let mut progress = ProgressReporter::new(began);
         let mut denials = DenialTracker::default();

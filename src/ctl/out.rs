@@ -93,6 +93,6 @@ pub fn escape(bytes: &[u8]) -> String {
 /// Prints a message through [`line()`], with the syntax of `println!`.
 #[macro_export]
 macro_rules! print_line {
-    ($($line:tt)*) => { $crate::out::line(format_args!($($line)*)) };
+    ($($line:tt)*) => { $crate::out::print_message(format_args!($($line)*)) };
 }
 pub use crate::print_line;

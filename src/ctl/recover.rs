@@ -18,10 +18,10 @@ use matrixkv_etcd::rows::RESERVED_RANGE_START;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::{
-    CommandStatus, decode,
+    CommandStatus, decode, format_error_response,
     goal::{AdminClient, Goal, StoreRef},
     operate::{CLUSTER_POLL_INTERVAL, report_error},
-    format_error_response, send_request,
+    send_request,
     show::json,
 };
 use crate::out::print_line;
@@ -173,7 +173,9 @@ impl AdminClient<'_> {
                         return Ok(preview);
                     }
                 }
-                503 if self.env.now() < deadline => print_retry_reason_if_new(format_error_response(status, &body), &mut reported),
+                503 if self.env.now() < deadline => {
+                    print_retry_reason_if_new(format_error_response(status, &body), &mut reported)
+                }
                 _ => bail!(format_error_response(status, &body)),
             }
             self.env.sleep(CLUSTER_POLL_INTERVAL).await;
@@ -196,7 +198,9 @@ impl AdminClient<'_> {
                 }
                 Ok(Answer { status: status @ (503 | 504), body, .. }) => format_error_response(status, &body),
                 // Retry, because Prophet detects a dead store a few heartbeats later than `ctl status` does.
-                Ok(Answer { status: 400, body, .. }) if self.is_unresponsive(*store).await => format_error_response(400, &body),
+                Ok(Answer { status: 400, body, .. }) if self.is_unresponsive(*store).await => {
+                    format_error_response(400, &body)
+                }
                 Ok(Answer { status, body, .. }) => bail!(format_error_response(status, &body)),
                 Err(error) => error.to_string(),
             };

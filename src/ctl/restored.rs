@@ -11,10 +11,9 @@ use matrixkv_client::{
 };
 
 use super::{
-    CommandStatus, decode,
+    CommandStatus, decode, format_error_response,
     goal::{AdminClient, Goal},
     operate::{CLUSTER_POLL_INTERVAL, report_error},
-    format_error_response,
     recover::{describe_range, to_key_range},
     send_request,
     show::json,

@@ -99,8 +99,8 @@ type FirstLineByWarning = BTreeMap<&'static str, usize>;
 impl RowsFile {
     /// Reads all key-value pairs from the file, and prints any warnings. An error includes the line number.
     pub(super) fn read(&self) -> Result<Pairs> {
-        let input =
-            text::open_limited(&self.file, input_file_bytes_max()).map_err(|error| anyhow!(self.describe_io_error(&error)))?;
+        let input = text::open_limited(&self.file, input_file_bytes_max())
+            .map_err(|error| anyhow!(self.describe_io_error(&error)))?;
         let (pairs, warnings) = self.parse(input)?;
         for (warning, line) in warnings {
             eprintln!("matrixkv: warning: {}:{line}: {warning}", self.name());
@@ -149,7 +149,8 @@ impl RowsFile {
 /// Returns the limit, in bytes, for both the file's size and the memory of its rows. The limit is a third of the usable
 /// memory, because all rows are held at the same time and a load needs more on top.
 fn input_file_bytes_max() -> u64 {
-    static MEMORY_MAX: LazyLock<u64> = LazyLock::new(|| memory::usable_memory_bytes().map_or(u64::MAX, |bytes| bytes / 3));
+    static MEMORY_MAX: LazyLock<u64> =
+        LazyLock::new(|| memory::usable_memory_bytes().map_or(u64::MAX, |bytes| bytes / 3));
     *MEMORY_MAX
 }
 

@@ -175,7 +175,11 @@ impl ScanPager {
     /// Reads the next page of an output of up to `rows_max` rows. A single response is consistent by itself, so this
     /// first tries without a consistent snapshot, since a store keeps only a few of those. If the output needs more
     /// than one page, the scan restarts in a snapshot.
-    async fn read_next_output_page(&mut self, client: &Client<Platform>, rows_max: u64) -> Result<(Page, Bytes), CommandStatus> {
+    async fn read_next_output_page(
+        &mut self,
+        client: &Client<Platform>,
+        rows_max: u64,
+    ) -> Result<(Page, Bytes), CommandStatus> {
         let limit = rows_max.min(PAGE_ROWS_MAX);
         if self.wants_consistent_scan.is_none() {
             let mut plain = self.clone();
@@ -271,8 +275,11 @@ pub(super) async fn scan(client: &Client<Platform>, scan: ScanArgs) -> CommandSt
     // A program expects a single JSON object, which includes the start of the next page.
     let is_one_page = out::is_json() && !all;
     while rows_left > 0 && !pages.is_done() {
-        let read =
-            if is_one_page { pages.read(client, rows_left).await } else { pages.read_next_output_page(client, rows_left).await };
+        let read = if is_one_page {
+            pages.read(client, rows_left).await
+        } else {
+            pages.read_next_output_page(client, rows_left).await
+        };
         let (page, body) = match read {
             Ok(read) => read,
             Err(exit_status) => {

@@ -106,7 +106,11 @@ pub(super) async fn wait_until_settled(env: &Platform, nodes: &[String], options
     }
 }
 
-fn print_settled_summary(ClusterSample { shards, stores, operators_started, .. }: &ClusterSample, elapsed: Duration, quiet: Duration) {
+fn print_settled_summary(
+    ClusterSample { shards, stores, operators_started, .. }: &ClusterSample,
+    elapsed: Duration,
+    quiet: Duration,
+) {
     let count = |count: &usize, noun: &str| format!("{count} {noun}{}", if *count == 1 { "" } else { "s" });
     let quiet = if quiet.is_zero() { String::new() } else { format!("; then nothing moved for {quiet:.0?}") };
     let message = format!(

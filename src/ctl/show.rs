@@ -84,7 +84,8 @@ pub(super) fn render_status(status: Status, now: Duration) -> RenderedOutput {
     lines.extend(last_backup.map(|time| format!("The last backup was completed at {}", format_utc_timestamp(time))));
     if let Some(time) = last_point {
         let age = humantime::format_duration(Duration::from_secs(now.as_secs().saturating_sub(time)));
-        lines.push(format!("The newest point of the continuous backup is of {}, {age} ago", format_utc_timestamp(time)));
+        lines
+            .push(format!("The newest point of the continuous backup is of {}, {age} ago", format_utc_timestamp(time)));
     }
     for problem in problems {
         let since = problem.since_ms.map(|ms| Duration::from_secs(ms / 1000));
@@ -182,7 +183,10 @@ pub(super) fn render_explanation(Explained { explanation, .. }: Explained, names
 }
 
 /// Renders `/operators`: a table of operators, followed by the recent decisions.
-pub(super) fn render_operators(Operators { running, recent, decisions, .. }: Operators, names: &NodeNames) -> RenderedOutput {
+pub(super) fn render_operators(
+    Operators { running, recent, decisions, .. }: Operators,
+    names: &NodeNames,
+) -> RenderedOutput {
     let mut table = table_with_header(&["shard", "kind", "steps", "why", "outcome", "age"]);
     for operator in running.iter().chain(&recent) {
         let steps = (0..).zip(&operator.steps).map(|(step, what)| {
@@ -214,8 +218,17 @@ pub(super) fn render_settings(Settings { settings, .. }: Settings) -> RenderedOu
 
 /// Renders `/stores` as a table.
 pub(super) fn render_stores(Stores { fresh, stores }: Stores) -> RenderedOutput {
-    let mut table =
-        table_with_header(&["store", "name", "state", "raft", "internal RPC", "shards", "leaders", "free", "last heartbeat"]);
+    let mut table = table_with_header(&[
+        "store",
+        "name",
+        "state",
+        "raft",
+        "internal RPC",
+        "shards",
+        "leaders",
+        "free",
+        "last heartbeat",
+    ]);
     for store in stores {
         table.add_row(vec![
             store.store_id.to_string(),

@@ -200,14 +200,17 @@ pub(super) async fn run(env: &Platform, nodes: &[String], command: UserCommand) 
             issue_token(env, nodes, &name, rotate).await
         }
         UserCommand::Grant(args) => {
-            let response = send_user_change(env, nodes, Change::Grant { name: args.name.clone(), rights: args.rights() }).await;
+            let response =
+                send_user_change(env, nodes, Change::Grant { name: args.name.clone(), rights: args.rights() }).await;
             print_rights(response, find_user(env, nodes, &args.name).await)
         }
         UserCommand::Revoke(args) => {
-            let response = send_user_change(env, nodes, Change::Revoke { name: args.name.clone(), rights: args.rights() }).await;
+            let response =
+                send_user_change(env, nodes, Change::Revoke { name: args.name.clone(), rights: args.rights() }).await;
             let user = find_user(env, nodes, &args.name).await;
             if let (Ok(Answer { status: 200, .. }), Some(user)) = (&response, &user) {
-                for (right, _) in describe_rights_held(&args.rights(), user).into_iter().filter(|(_, is_held)| *is_held) {
+                for (right, _) in describe_rights_held(&args.rights(), user).into_iter().filter(|(_, is_held)| *is_held)
+                {
                     eprintln!("matrixkv: warning: the other rights of {} still include {right}", user.name);
                 }
             }
@@ -311,7 +314,9 @@ async fn issue_token(
 /// Prints the result of a grant or revocation, with the current rights of `user` if they are known.
 fn print_rights(response: Result<Answer, RequestError>, user: Option<User>) -> CommandStatus {
     match user {
-        Some(user) => print_if_successful(response, show::render_users(Users { users: vec![user], error: String::new() })),
+        Some(user) => {
+            print_if_successful(response, show::render_users(Users { users: vec![user], error: String::new() }))
+        }
         None => print_if_successful(response, "the rights are changed".to_owned()),
     }
 }

@@ -9,7 +9,7 @@ use anyhow::{Result, bail, ensure};
 use matrixkv_backup::{Pairs, Rescued, TargetClock, Tries};
 use matrixkv_client::{
     api::keys::Read,
-    http::{Answer, send_to_node, host_of, format_error_response},
+    http::{Answer, format_error_response, host_of, send_to_node},
     tool::ToolClient,
 };
 use matrixkv_env::Platform;

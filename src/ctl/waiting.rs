@@ -44,7 +44,9 @@ pub(super) async fn fetch_json<T: DeserializeOwned>(
         Ok(Answer { status: 401, body, .. }) => {
             Err(FetchError { message: format!("{}; {TOKEN_HINT}", format_error_response(401, &body)), is_denied: true })
         }
-        Ok(Answer { status, body, .. }) => Err(FetchError { message: format_error_response(status, &body), is_denied: status == 403 }),
+        Ok(Answer { status, body, .. }) => {
+            Err(FetchError { message: format_error_response(status, &body), is_denied: status == 403 })
+        }
         Err(error) => Err(FetchError::transient(error.to_string())),
     }
 }

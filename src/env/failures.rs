@@ -84,7 +84,8 @@ impl FailureTable {
     /// Returns the recent failures, ordered by channel and address.
     pub fn list(&mut self, now: Instant) -> Vec<LinkFailure> {
         self.evict_old(now);
-        let recent = self.0.iter().filter(|(_, failure)| now.since(failure.last_attempt_at) < UNREACHABLE_REPORT_WINDOW);
+        let recent =
+            self.0.iter().filter(|(_, failure)| now.since(failure.last_attempt_at) < UNREACHABLE_REPORT_WINDOW);
         let listed = recent.map(|((channel, address), failure)| LinkFailure {
             channel: *channel,
             address: address.clone(),

@@ -195,7 +195,9 @@ impl UserIndex {
     fn new(all: Vec<User>) -> UserIndex {
         let mut users = UserIndex { by_name: BTreeMap::new(), by_token_hash: BTreeMap::new() };
         for user in all.into_iter().map(Arc::new) {
-            users.by_token_hash.extend(user.old_tokens.iter().map(|old| (old.hash, (user.clone(), Some(old.expires_at)))));
+            users
+                .by_token_hash
+                .extend(user.old_tokens.iter().map(|old| (old.hash, (user.clone(), Some(old.expires_at)))));
             users.by_token_hash.insert(user.token_hash, (user.clone(), None));
             users.by_name.insert(user.name.clone(), user);
         }

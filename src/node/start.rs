@@ -213,8 +213,9 @@ impl Node {
         let services =
             ClientServices::new(router.clone(), &config.limits, access.clone(), metrics.clone(), stop.clone());
         let issuers = services.watches.resume_token_issuers.clone();
-        issuers
-            .set_own_incarnations(own_versions.iter().map(|own| TokenIssuer::new(data_dir.node_record.node, own.incarnation)).collect());
+        issuers.set_own_incarnations(
+            own_versions.iter().map(|own| TokenIssuer::new(data_dir.node_record.node, own.incarnation)).collect(),
+        );
         let disk_state = Arc::new(DiskState::new(data_dir.prophet.clone()));
         let fencing = Mutex::new(data_dir.new_fencing(&config));
         let saved_address_book = SavedAddressBook::new(data_dir.address_book.clone());

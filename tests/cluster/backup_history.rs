@@ -66,8 +66,8 @@ fn a_backup_of_keys_with_ten_updates_each_is_little_larger_than_they_are() {
     }
     // The first two shards end in the log, and each of the three has several pages of it.
     for revision in [150, 300] {
-        let boundary =
-            json!({ "key-base64": BASE64_STANDARD.encode(RowKeys::for_keyspace("").log_row_key(revision)) }).to_string();
+        let boundary = json!({ "key-base64": BASE64_STANDARD.encode(RowKeys::for_keyspace("").log_row_key(revision)) })
+            .to_string();
         within("the shard is split", || old.request("POST", "/presplit", boundary.as_bytes()).status == 200);
     }
     within("the mark has reached the last revision", || listed(&old, &[])[0]["lag"] == 0);
@@ -109,7 +109,11 @@ fn a_backup_keeps_the_log_behind_the_mark_of_its_own_snapshot() {
         for key in keys {
             set_row(&old, &rows.current_value_key(key.as_bytes()), &encode_key_row_value(&created(key, applied)));
         }
-        set_row(&old, &rows.head_row_key(), &Head { revision: 3, applied, commits: 3, ..Head::default() }.encode_to_vec());
+        set_row(
+            &old,
+            &rows.head_row_key(),
+            &Head { revision: 3, applied, commits: 3, ..Head::default() }.encode_to_vec(),
+        );
     };
     log_revision(&old, &rows, 2, ["a", "b"]);
     log_revision(&old, &rows, 3, ["c", "d"]);
@@ -144,7 +148,8 @@ fn keys_that_only_look_like_history_are_copied() {
     let node = single(&folder, "");
     let rows = RowKeys::for_keyspace("");
     let head = Head { revision: 3, applied: 3, ..Head::default() }.encode_to_vec();
-    for key in [RESERVED_RANGE_START.into(), rows.log_row_key(2), rows.head_row_key(), rows.legacy_fencing_token_key()] {
+    for key in [RESERVED_RANGE_START.into(), rows.log_row_key(2), rows.head_row_key(), rows.legacy_fencing_token_key()]
+    {
         assert_eq!(node.request("PUT", &key_path(&key), &head).status, 200);
     }
     done(&node, &["backup", backup.to_str().unwrap()]);

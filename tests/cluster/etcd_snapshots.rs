@@ -156,11 +156,17 @@ impl Torn<'_> {
 
     /// A head whose mark is at its revision.
     fn head(&self, revision: i64, compacted: i64) -> &Self {
-        self.set(self.rows.head_row_key(), &Head { revision, applied: revision, compacted, ..Head::default() }.encode_to_vec())
+        self.set(
+            self.rows.head_row_key(),
+            &Head { revision, applied: revision, compacted, ..Head::default() }.encode_to_vec(),
+        )
     }
 
     fn current(&self, revision: i64, key: &str) -> &Self {
-        self.set(self.rows.current_value_key(key.as_bytes()), &rows::encode_key_row_value(&event(revision, key).kv.unwrap()))
+        self.set(
+            self.rows.current_value_key(key.as_bytes()),
+            &rows::encode_key_row_value(&event(revision, key).kv.unwrap()),
+        )
     }
 
     fn log(&self, revision: i64, key: &str) -> &Self {

@@ -75,7 +75,11 @@ fn assert_replicas_are_equal(nodes: Vec<Node>) {
     });
     for (shard, rows) in groups.unwrap() {
         for row in &rows {
-            assert_eq!((row.rolling_hash, &row.machine_metadata), (rows[0].rolling_hash, &rows[0].machine_metadata), "{shard}");
+            assert_eq!(
+                (row.rolling_hash, &row.machine_metadata),
+                (rows[0].rolling_hash, &rows[0].machine_metadata),
+                "{shard}"
+            );
         }
     }
     for node in nodes {

@@ -359,7 +359,10 @@ async fn strangers_and_cut_frames_do_no_harm() {
     let ours = identity(1, 9, 1);
     let mut frames = hello(Hello::new(ours, Channel::Client));
     let start = frames.len();
-    link::put_envelope(&mut frames, &link::EnvelopeStamper::default().wrap_in_envelope(&ours, 0, Incarnation(1), question(1)));
+    link::put_envelope(
+        &mut frames,
+        &link::EnvelopeStamper::default().wrap_in_envelope(&ours, 0, Incarnation(1), question(1)),
+    );
     for cut in [0, 1, start - 1, start + 1, frames.len() - 1] {
         talk(&b.address, frames[..cut].to_vec()).await;
     }

@@ -69,7 +69,9 @@ fn files_stay_aside_while_a_store_does_not_report_on_its_disk() {
         };
         let (mut life, local) =
             (DataDirLifecycle::default(), DataDirStatus { has_quarantined_files: true, ..DataDirStatus::default() });
-        for event in [Event::ActionCompleted, Event::EnginesOpened(None), Event::ActionCompleted, Event::ActionCompleted] {
+        for event in
+            [Event::ActionCompleted, Event::EnginesOpened(None), Event::ActionCompleted, Event::ActionCompleted]
+        {
             life.step(Instant::default(), event, &local);
         }
         life.step(Instant::default(), Event::Surveyed(survey), &local)

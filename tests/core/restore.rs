@@ -43,8 +43,13 @@ fn node(id: u64, incarnation: u64, replicas: Vec<Shard>) -> NodeRestoreState {
         stores: (1..=3).map(|id| store(id, Incarnation(7))).collect(),
         ..ClusterKnowledge::default()
     };
-    let report =
-        RestoreReport { store: own, replicas, prophet_member: Some((member, (6, id))), cluster_knowledge: knowledge, ..RestoreReport::default() };
+    let report = RestoreReport {
+        store: own,
+        replicas,
+        prophet_member: Some((member, (6, id))),
+        cluster_knowledge: knowledge,
+        ..RestoreReport::default()
+    };
     NodeRestoreState {
         wait: Some(RestoreWait::new("monday".into(), report, vec![Incarnation(incarnation)])),
         ..NodeRestoreState::default()
@@ -134,9 +139,11 @@ fn a_snapshot_that_is_put_back_again_has_missed_the_restore() {
 #[test]
 fn a_node_with_outdated_users_gives_no_store_up() {
     let users = vec![User::new("root".into(), [1; 32], Role::Admin, Vec::new())];
-    let policy = Some(ClusterPolicy { version: 9, users, settings: Config::default().cluster, draining_stores: Vec::new() });
+    let policy =
+        Some(ClusterPolicy { version: 9, users, settings: Config::default().cluster, draining_stores: Vec::new() });
     let knowledge = ClusterKnowledge { policy, ..ClusterKnowledge::default() };
-    let newer = RestoreReport { store: store(2, Incarnation(2)), cluster_knowledge: knowledge, ..RestoreReport::default() };
+    let newer =
+        RestoreReport { store: store(2, Incarnation(2)), cluster_knowledge: knowledge, ..RestoreReport::default() };
     let mut older = node(1, 2, whole());
     wait(&mut older).step(vec![RestoreQueryReply::Waiting(Box::new(newer))]);
     assert!(wait(&mut older).confirm(&["node3".into()], false).unwrap_err().0.contains("node2 has newer users"));

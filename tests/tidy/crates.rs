@@ -52,7 +52,7 @@ fn the_kernel_depends_on_none_of_its_users() {
 /// A protocol with the router could skip the gateway's checks of permissions and limits.
 #[test]
 fn only_the_etcd_adapter_takes_the_router() {
-    let takes_router = |line: &str| line.contains("unchecked_router");
+    let takes_router = |line: &str| line.contains("router_bypassing_gateway");
     assert!(!wrong_lines(&["src/server/etcd"], takes_router).is_empty(), "the method has another name");
     let wrong = wrong_lines(&["src/protocols"], takes_router);
     assert!(wrong.is_empty(), "use the `Gateway`:\n{}", wrong.join("\n"));

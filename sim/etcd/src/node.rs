@@ -10,7 +10,7 @@ use matrixkv_base::{
     wire::{Edit, Program, ProgramResult, ScanDetail},
 };
 use matrixkv_etcd::{
-    Cause, Error, Freshness, Host, Pending, Permit, Pool, RowPage, Scan, ScanQueue, DiskSpacePolicy, StaleRead, Storage,
+    Cause, DiskSpacePolicy, Error, Freshness, Host, Pending, Permit, Pool, RowPage, Scan, ScanQueue, StaleRead, Storage,
 };
 
 use crate::world::{Access, Kind, World};

@@ -140,8 +140,12 @@ async fn harm(cluster: &Cluster, mut rng: Rng) {
             0 => cluster.elect(successor, &[]),
             1 | 2 => {
                 let rows = rows::RowKeys::for_keyspace("");
-                let boundaries =
-                    [rows.current_value_key(key(&mut rng).as_bytes()), rows.log_row_key(0), rows.head_row_key(), rows.applier_id_key()];
+                let boundaries = [
+                    rows.current_value_key(key(&mut rng).as_bytes()),
+                    rows.log_row_key(0),
+                    rows.head_row_key(),
+                    rows.applier_id_key(),
+                ];
                 let boundary = boundaries[rng.below(6).saturating_sub(2) as usize].clone();
                 cluster.rows(|stored| stored.split(boundary));
             }

@@ -16,7 +16,7 @@ use futures_util::{
 };
 use madsim::task::NodeId;
 use matrixkv::{
-    buggify::{self, FaultKind, Injector, InjectedDelay},
+    buggify::{self, FaultKind, InjectedDelay, Injector},
     probe::Subsystem,
     types::Rng,
 };

@@ -7,7 +7,7 @@ use matrixkv::{
     env::{
         ByteStream, Channel, Identity, Platform,
         link::{
-            Hello, DEFAULT_PROTOCOL_NUMBER,
+            DEFAULT_PROTOCOL_NUMBER, Hello,
             frame::{Frame, take_first_frame},
             put_envelope, put_hello,
         },

@@ -181,7 +181,9 @@ impl World {
                 return;
             }
             // An empty folder is that of a new store and a new member, and its node must stay.
-            Err(NodeError::DataDirRejected(_) | NodeError::StoreRemoved(_)) if slot.is_old_copy || slot.may_be_refused => {
+            Err(NodeError::DataDirRejected(_) | NodeError::StoreRemoved(_))
+                if slot.is_old_copy || slot.may_be_refused =>
+            {
                 self.0.record.count("old copies that ended their node", 1);
                 return;
             }

@@ -104,7 +104,12 @@ fn flushes_grow_with_the_file_while_the_disk_has_ample_space() {
         disk.set_capacity(disk.used() + free_bytes);
         assert!(disk.mount().open(&path()).unwrap().allocated_bytes().unwrap() > 4 * 4096);
         engine
-            .check_reclaimable_space(&mut Reclaimer::new(1 << 20, 1 << 20), &disk.mount(), &path(), Some(LiveDataSize::default()))
+            .check_reclaimable_space(
+                &mut Reclaimer::new(1 << 20, 1 << 20),
+                &disk.mount(),
+                &path(),
+                Some(LiveDataSize::default()),
+            )
             .unwrap();
         let fills_segment = |number: &u64| {
             let mut batch = Batch::new(engine.view());

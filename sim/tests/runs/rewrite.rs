@@ -45,7 +45,8 @@ impl Files {
         let Files { disk, engine, reclaimer } = self;
         for _ in 0..10 {
             engine.release_space().unwrap();
-            let (_, due) = engine.check_reclaimable_space(reclaimer, disk, &path(), Some(LiveDataSize::default())).unwrap();
+            let (_, due) =
+                engine.check_reclaimable_space(reclaimer, disk, &path(), Some(LiveDataSize::default())).unwrap();
             let Some(mut shrinking) = due else { continue };
             while !shrinking.is_done() {
                 while engine.flush().unwrap() {}

@@ -34,8 +34,10 @@ impl TryFrom<Revisions> for Position {
         if ranges.len() != starts.len() || !starts[0].is_empty() {
             return Err(INVALID);
         }
-        let spans =
-            ranges.into_iter().zip(&revisions.shards).map(|(range, shard)| RevisionSpan { range, revision: shard.revision });
+        let spans = ranges
+            .into_iter()
+            .zip(&revisions.shards)
+            .map(|(range, shard)| RevisionSpan { range, revision: shard.revision });
         let locked = revisions.shards.iter().flat_map(|shard| &shard.locked).map(|key| unescape(key));
         let locked = locked.collect::<Option<_>>().ok_or(INVALID)?;
         Ok(Position { spans: spans.collect(), locked, revisions })

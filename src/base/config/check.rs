@@ -137,7 +137,12 @@ impl Config {
         let prophet = &self.prophet;
         let etcd = &prophet.embed_etcd;
         [
-            listen_port("prophet.rpc-addr", &prophet.rpc_addr, "prophet.rpc-advertise-addr", &prophet.rpc_advertise_addr),
+            listen_port(
+                "prophet.rpc-addr",
+                &prophet.rpc_addr,
+                "prophet.rpc-advertise-addr",
+                &prophet.rpc_advertise_addr,
+            ),
             listen_port(
                 "prophet.embed-etcd.client-urls",
                 &etcd.client_urls,
@@ -318,7 +323,11 @@ fn check_distinct_addresses(earlier: &ListenPort<'_>, later: &ListenPort<'_>) ->
     }
     // Client ports need not have an advertised address.
     if !later.advertise.is_empty() && bare_address(earlier.advertise) == bare_address(later.advertise) {
-        return Err((later.advertise_config_key, quoted(later.advertise), used_by_message(earlier.advertise_config_key)));
+        return Err((
+            later.advertise_config_key,
+            quoted(later.advertise),
+            used_by_message(earlier.advertise_config_key),
+        ));
     }
     Ok(())
 }

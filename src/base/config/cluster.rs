@@ -173,8 +173,10 @@ impl ClusterSettings {
         let Some(kind @ (Kind::Duration(..) | Kind::Size(..))) = info.map(|info| info.kind) else {
             return Ok(text.to_owned());
         };
-        let written = parse_setting(kind, text).map_or_else(|| text.to_owned(), |setting| kind.format_setting(&setting));
-        kind.explain_ambiguity(text).map_or(Ok(written), |reason| Err(InvalidValue(format!("{key} = {text}: {reason}"))))
+        let written =
+            parse_setting(kind, text).map_or_else(|| text.to_owned(), |setting| kind.format_setting(&setting));
+        kind.explain_ambiguity(text)
+            .map_or(Ok(written), |reason| Err(InvalidValue(format!("{key} = {text}: {reason}"))))
     }
 
     /// Returns a store's effective heartbeat interval. This is the `configured` one, shortened if necessary so that

@@ -50,7 +50,7 @@ macro_rules! configuration {
             impl $name {
                 pub(super) fn read(values: SettingLookup) -> Self {
                     Self {
-                        $($field: field(values, $path),)*
+                        $($field: field_value_or_default(values, $path),)*
                         $($($section: <$section_type>::read(values),)*)?
                         $($($derived: Default::default(),)*)?
                     }
@@ -60,7 +60,7 @@ macro_rules! configuration {
 
         impl ClusterSettings {
             fn read(values: SettingLookup) -> Self {
-                Self { shard_capacity: DEFAULT_SHARD_CAPACITY, first_generation: 0, $($($($($c_field: field(values, $c_path),)?)*)?)* }
+                Self { shard_capacity: DEFAULT_SHARD_CAPACITY, first_generation: 0, $($($($($c_field: field_value_or_default(values, $c_path),)?)*)?)* }
             }
         }
     };

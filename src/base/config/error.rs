@@ -125,7 +125,9 @@ impl ConfigError {
     /// Appends the `warnings` that are likely mistakes to this error, since a misspelled variable may have caused it.
     pub(super) fn with_related_warnings(mut self, warnings: &[Warning]) -> ConfigError {
         if let Self::UnacceptableValue { valid, .. } = &mut self {
-            valid.extend(warnings.iter().filter(|warning| warning.is_likely_mistake()).map(|warning| format!("\n{warning}")));
+            valid.extend(
+                warnings.iter().filter(|warning| warning.is_likely_mistake()).map(|warning| format!("\n{warning}")),
+            );
         }
         self
     }

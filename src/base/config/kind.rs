@@ -10,7 +10,8 @@ use ipnet::IpNet;
 use toml::Value;
 
 use super::units::{
-    AMBIGUOUS_M_UNIT_ERROR, format_duration, format_size, has_ambiguous_month_unit, host_port, parse_duration, parse_size, split_address,
+    AMBIGUOUS_M_UNIT_ERROR, format_duration, format_size, has_ambiguous_month_unit, host_port, parse_duration,
+    parse_size, split_address,
 };
 
 /// The maximum length of a name. Names appear in every member list and in log lines.
@@ -74,21 +75,31 @@ impl Kind {
         match self {
             Self::Address => to_owned_string(value).filter(|it| split_address(it).is_some()).map(Setting::Text),
             Self::Url => to_owned_string(value).and_then(|it| normalize_url(&it)).map(Setting::Text),
-            Self::Urls => to_string_list(value)?.iter().map(|it| normalize_url(it)).collect::<Option<_>>().map(Setting::List),
-            Self::CommaSeparatedUrls => to_owned_string(value).and_then(|it| parse_comma_separated_urls(&it)).map(Setting::List),
+            Self::Urls => {
+                to_string_list(value)?.iter().map(|it| normalize_url(it)).collect::<Option<_>>().map(Setting::List)
+            }
+            Self::CommaSeparatedUrls => {
+                to_owned_string(value).and_then(|it| parse_comma_separated_urls(&it)).map(Setting::List)
+            }
             Self::Directory | Self::File => {
                 to_owned_string(value).filter(|it| !it.is_empty() && !it.contains('\0')).map(Setting::Text)
             }
             Self::Name => to_owned_string(value).filter(|it| is_name(it)).map(Setting::Text),
             Self::Names => to_string_list(value).filter(|it| are_distinct_names(it)).map(Setting::List),
-            Self::Networks => to_string_list(value)?.iter().map(|it| parse_ip_network(it)).collect::<Option<_>>().map(Setting::Networks),
+            Self::Networks => to_string_list(value)?
+                .iter()
+                .map(|it| parse_ip_network(it))
+                .collect::<Option<_>>()
+                .map(Setting::Networks),
             Self::Labels => parse_labels(value).map(Setting::Pairs),
             Self::AscendingKeys => to_string_list(value).filter(|it| keys_are_ascending(it)).map(Setting::List),
             Self::OneOf(words) => to_owned_string(value).filter(|it| words.contains(&it.as_str())).map(Setting::Text),
             Self::Flag => value.as_bool().map(Setting::Flag),
             Self::Duration(min, max) => parse_bounded_duration(value, min, max).map(Setting::Duration),
             Self::Size(min, max) => parse_byte_size(value).filter(|it| (min..=max).contains(it)).map(Setting::Number),
-            Self::Count(min, max) => parse_non_negative_integer(value).filter(|it| (min..=max).contains(it)).map(Setting::Number),
+            Self::Count(min, max) => {
+                parse_non_negative_integer(value).filter(|it| (min..=max).contains(it)).map(Setting::Number)
+            }
             Self::Ratio => parse_ratio(value).map(Setting::Ratio),
         }
     }

@@ -63,7 +63,8 @@ impl Limits {
 
     /// Returns the size in bytes of the page caches of `store.redb` and of the copy that a compaction writes.
     pub fn page_cache_bytes(&self) -> usize {
-        usize::try_from((self.memory_budget_bytes() / 4).max(PAGE_CACHE_BYTES_MIN).min(PAGE_CACHE_BYTES_MAX.get())).unwrap_or(usize::MAX)
+        usize::try_from((self.memory_budget_bytes() / 4).max(PAGE_CACHE_BYTES_MIN).min(PAGE_CACHE_BYTES_MAX.get()))
+            .unwrap_or(usize::MAX)
     }
 
     /// Returns the size in bytes of one WAL segment of `store.redb`. At most two segments are in memory.
@@ -71,14 +72,18 @@ impl Limits {
         // Rows take space in the data file only once they are flushed from the WAL. A nearly full disk must still be
         // able to flush both WAL segments, so their rows must fit into the disk reserve, or into the space that
         // deleting the ballast (placeholder) file frees.
-        let by_reserve = if self.disk_reserve == 0 { u64::MAX } else { (self.disk_reserve / 32).max(WAL_SEGMENT_BYTES_MIN) };
-        self.journal_bytes_max.min(usize::try_from(by_reserve.min(self.memory_budget_bytes() / 32)).unwrap_or(usize::MAX))
+        let by_reserve =
+            if self.disk_reserve == 0 { u64::MAX } else { (self.disk_reserve / 32).max(WAL_SEGMENT_BYTES_MIN) };
+        self.journal_bytes_max
+            .min(usize::try_from(by_reserve.min(self.memory_budget_bytes() / 32)).unwrap_or(usize::MAX))
     }
 
     /// Returns the budget in bytes for deferred rows. These are flushed rows that wait in memory until enough
     /// neighbours have accumulated to make a page of `store.redb` worth writing.
     pub fn deferred_rows_bytes_max(&self) -> usize {
-        usize::try_from(self.memory_budget_bytes() / 8).unwrap_or(usize::MAX).min(DEFERRED_ROWS_WAL_SEGMENTS_MAX * self.wal_segment_bytes())
+        usize::try_from(self.memory_budget_bytes() / 8)
+            .unwrap_or(usize::MAX)
+            .min(DEFERRED_ROWS_WAL_SEGMENTS_MAX * self.wal_segment_bytes())
     }
 
     /// Returns the maximum number of raft snapshots that a store sends concurrently. Further snapshots wait until raft
@@ -88,7 +93,9 @@ impl Limits {
     /// pin a read view, and are limited to half the returned number.
     pub fn outgoing_snapshots_max(&self) -> usize {
         let segments = 2 * self.wal_segment_bytes() as u64;
-        usize::try_from(self.memory_budget_bytes() / 4 / segments.max(1)).unwrap_or(usize::MAX).clamp(1, OUTGOING_SNAPSHOTS_MAX)
+        usize::try_from(self.memory_budget_bytes() / 4 / segments.max(1))
+            .unwrap_or(usize::MAX)
+            .clamp(1, OUTGOING_SNAPSHOTS_MAX)
     }
 
     /// Returns how long writes may be paused at most while a consistent snapshot is taken. This is `cut-pause-max` if

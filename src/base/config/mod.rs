@@ -33,7 +33,9 @@ mod variables;
 
 use std::path::Path;
 
-pub use cluster::{HEARTBEATS_PER_DOWN_TIME_MIN, SHARD_CAPACITY_BYTES_MAX, SHARD_CAPACITY_BYTES_MIN, SettingInfo, ZONE_LABEL, has_zone};
+pub use cluster::{
+    HEARTBEATS_PER_DOWN_TIME_MIN, SHARD_CAPACITY_BYTES_MAX, SHARD_CAPACITY_BYTES_MIN, SettingInfo, ZONE_LABEL, has_zone,
+};
 pub use default_toml::default_toml;
 pub use error::{ConfigError, InvalidValue, OverruledSetting, Warning, toml_error};
 pub use host::IMAGE_DATA_DIR;

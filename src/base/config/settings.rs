@@ -162,7 +162,12 @@ impl TomlWalker<'_> {
     }
 
     fn invalid_value(&self, path: &str, value: &Value, valid: String) -> ConfigError {
-        ConfigError::UnacceptableValue { file: self.file.to_owned(), key: path.to_owned(), value: value.to_string(), valid }
+        ConfigError::UnacceptableValue {
+            file: self.file.to_owned(),
+            key: path.to_owned(),
+            value: value.to_string(),
+            valid,
+        }
     }
 }
 

@@ -122,8 +122,12 @@ fn parse_and_set(
     source: &str,
     warnings: &mut Vec<Warning>,
 ) -> Result<(), ConfigError> {
-    let invalid_value =
-        |valid| ConfigError::UnacceptableValue { file: source.into(), key: key.path.into(), value: format!("{text:?}"), valid };
+    let invalid_value = |valid| ConfigError::UnacceptableValue {
+        file: source.into(),
+        key: key.path.into(),
+        value: format!("{text:?}"),
+        valid,
+    };
     // An env file may have Windows line endings.
     let text = text.trim();
     if text.contains(char::REPLACEMENT_CHARACTER) {

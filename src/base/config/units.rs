@@ -107,7 +107,11 @@ pub(super) fn has_ambiguous_month_unit(text: &str) -> bool {
 /// Parses a duration from user input, such as `15s`, `15S` or `1h 30m`. The ambiguous unit `M` is rejected, and the
 /// error explains what is wrong.
 pub fn parse_user_duration(text: &str) -> Result<Duration, InvalidValue> {
-    let reason = if has_ambiguous_month_unit(text) { AMBIGUOUS_M_UNIT_ERROR } else { "each number needs a unit: ms, s, m, h or d" };
+    let reason = if has_ambiguous_month_unit(text) {
+        AMBIGUOUS_M_UNIT_ERROR
+    } else {
+        "each number needs a unit: ms, s, m, h or d"
+    };
     let duration = parse_duration(text).filter(|_| !has_ambiguous_month_unit(text));
     duration.ok_or_else(|| InvalidValue(format!("{text:?} is not a duration such as \"12s 500ms\": {reason}")))
 }

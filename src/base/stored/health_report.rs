@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::{TAGGED_FIELDS_SENTINEL, ReleasedEncoding};
+use super::{ReleasedEncoding, TAGGED_FIELDS_SENTINEL};
 use crate::{
     tagged::Tagged,
     types::NodeToken,
@@ -34,7 +34,7 @@ const PROTECTED_MODE: &str = "protected mode";
 impl ReleasedEncoding for HealthReport {
     /// The node's name, its data directory token, whether it runs Prophet, its store's report, the unreachable
     /// addresses, and the time until its certificate expires.
-    type Form = (String, NodeToken, bool, Option<StoreHealthReport>, Vec<(String, String)>, Option<Duration>);
+    type EncodedForm = (String, NodeToken, bool, Option<StoreHealthReport>, Vec<(String, String)>, Option<Duration>);
 
     fn to_form(&self, fields_follow: bool) -> Self::EncodedForm {
         let mut entries = self.unreachable.clone();

@@ -1,12 +1,12 @@
 //! The released encoding of an operator, with its fields by position. A sentinel as the last step signals that tagged
 //! fields follow.
 
-use super::{TAGGED_FIELDS_SENTINEL, ReleasedEncoding};
+use super::{ReleasedEncoding, TAGGED_FIELDS_SENTINEL};
 use crate::{tagged::Tagged, types::ShardId, wire::OperatorInfo};
 
 impl ReleasedEncoding for OperatorInfo {
     /// The operator's shard, kind, steps, number of completed steps, reason, outcome and age in milliseconds.
-    type Form = (ShardId, String, Vec<String>, u32, String, String, u64);
+    type EncodedForm = (ShardId, String, Vec<String>, u32, String, String, u64);
 
     fn to_form(&self, fields_follow: bool) -> Self::EncodedForm {
         let OperatorInfo { shard, kind, mut steps, completed_steps: done, reason, outcome, age_ms, .. } = self.clone();

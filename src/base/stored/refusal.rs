@@ -27,7 +27,7 @@ pub(super) enum EncodedRefusal {
 }
 
 impl ReleasedEncoding for Refusal {
-    type Form = EncodedRefusal;
+    type EncodedForm = EncodedRefusal;
 
     fn to_form(&self, fields_follow: bool) -> EncodedRefusal {
         let text = self.text.clone();
@@ -59,7 +59,9 @@ impl ReleasedEncoding for Refusal {
             EncodedRefusal::KeyIsBusy(text) => Refusal::new(Cause::KeyIsBusy(None), text),
             EncodedRefusal::Locked => Cause::Locked.into(),
             EncodedRefusal::Lost(text) => Refusal::new(Cause::ValueLost, text),
-            EncodedRefusal::WithExplicitCause(cause, text, fields_follow) => return Some((Refusal::new(cause, text), fields_follow)),
+            EncodedRefusal::WithExplicitCause(cause, text, fields_follow) => {
+                return Some((Refusal::new(cause, text), fields_follow));
+            }
         };
         Some((refusal, false))
     }

@@ -25,7 +25,7 @@ const MERGE_AND_SPLIT_DEFAULTS: (Duration, u64) = (MERGE_AFTER_IF_MISSING, SPLIT
 pub(super) struct EncodedSettings(ClusterSettings, bool);
 
 impl ReleasedEncoding for ClusterSettings {
-    type Form = EncodedSettings;
+    type EncodedForm = EncodedSettings;
 
     fn to_form(&self, fields_follow: bool) -> EncodedSettings {
         EncodedSettings(self.clone(), fields_follow)

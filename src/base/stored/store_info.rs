@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::{TAGGED_FIELDS_SENTINEL, ReleasedEncoding};
+use super::{ReleasedEncoding, TAGGED_FIELDS_SENTINEL};
 use crate::{
     tagged::Tagged,
     types::{ClusterVersion, Incarnation, NodeToken, StoreId},
@@ -51,7 +51,7 @@ fn pop_trailing_label<T: std::str::FromStr + ToString>(labels: &mut Vec<(String,
 }
 
 impl ReleasedEncoding for StoreInfo {
-    type Form = EncodedStoreInfo;
+    type EncodedForm = EncodedStoreInfo;
 
     fn to_form(&self, fields_follow: bool) -> EncodedStoreInfo {
         let etcd_url = match &self.etcd_port {

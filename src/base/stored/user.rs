@@ -60,7 +60,11 @@ impl User {
         let backup = self.may_back_up.then(|| pseudo_grant(&[BACKUP_GRANT_PREFIX]));
         let keyspace = self.keyspace.as_ref().map(|name| pseudo_grant(&[KEYSPACE_GRANT_PREFIX, name.as_bytes()]));
         let old_tokens = self.old_tokens.iter().map(|OldToken { hash, expires_at }| {
-            pseudo_grant(&[OLD_TOKEN_GRANT_PREFIX, hash, &u64::try_from(expires_at.as_millis()).unwrap_or(u64::MAX).to_be_bytes()])
+            pseudo_grant(&[
+                OLD_TOKEN_GRANT_PREFIX,
+                hash,
+                &u64::try_from(expires_at.as_millis()).unwrap_or(u64::MAX).to_be_bytes(),
+            ])
         });
         backup.into_iter().chain(keyspace).chain(old_tokens)
     }
@@ -69,8 +73,10 @@ impl User {
     /// position of each pseudo-grant within the encoded `grants`, or an empty list if they come last and in their
     /// default order.
     fn find_pseudo_grant_positions(&self, grants: &[Grant]) -> Vec<usize> {
-        let positions: Vec<_> =
-            self.extra_fields_as_grants().filter_map(|marker| grants.iter().position(|grant| *grant == marker)).collect();
+        let positions: Vec<_> = self
+            .extra_fields_as_grants()
+            .filter_map(|marker| grants.iter().position(|grant| *grant == marker))
+            .collect();
         if positions.iter().copied().eq(self.grants.len()..grants.len()) { Vec::new() } else { positions }
     }
 
@@ -91,7 +97,7 @@ impl User {
 
 impl ReleasedEncoding for User {
     /// The user's name, token hash, role and grants.
-    type Form = (String, [u8; 32], Role, Vec<Grant>);
+    type EncodedForm = (String, [u8; 32], Role, Vec<Grant>);
 
     fn to_form(&self, fields_follow: bool) -> Self::EncodedForm {
         let mut grants = self.grants_in_stored_format();

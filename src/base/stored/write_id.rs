@@ -12,7 +12,7 @@ use serde::{
 use super::{ReleasedEncoding, next_element};
 use crate::{
     tagged::Tagged,
-    wire::{ConditionResult, RecentWrite, DeduplicationScope, SessionSequence, WriteId},
+    wire::{ConditionResult, DeduplicationScope, RecentWrite, SessionSequence, WriteId},
 };
 
 /// A reserved hash value which marks an encoded write id as belonging to a client session. It is followed by the real
@@ -37,8 +37,15 @@ impl WriteId {
     /// Creates a write id from `hash`, which is recorded in the written key's row. A few hash values serve as sentinels
     /// in the stored encoding, and are replaced with zeros.
     pub(crate) fn from_hash(hash: [u8; 16]) -> WriteId {
-        let is_reserved =
-            [CLIENT_SESSION_SENTINEL, STORED_RESULTS_SENTINEL, USER_SCOPED_SENTINEL, OVERFLOW_ALLOWED_SENTINEL, OVERFLOWED_SENTINEL, TAGGED_FIELDS_SENTINEL].contains(&hash);
+        let is_reserved = [
+            CLIENT_SESSION_SENTINEL,
+            STORED_RESULTS_SENTINEL,
+            USER_SCOPED_SENTINEL,
+            OVERFLOW_ALLOWED_SENTINEL,
+            OVERFLOWED_SENTINEL,
+            TAGGED_FIELDS_SENTINEL,
+        ]
+        .contains(&hash);
         WriteId::with_scope(if is_reserved { [0; 16] } else { hash }, DeduplicationScope::AnyUser)
     }
 }
@@ -48,7 +55,7 @@ impl WriteId {
 pub(super) struct EncodedWriteId(WriteId, bool);
 
 impl ReleasedEncoding for WriteId {
-    type Form = EncodedWriteId;
+    type EncodedForm = EncodedWriteId;
 
     #[inline]
     fn to_form(&self, fields_follow: bool) -> EncodedWriteId {
@@ -63,9 +70,20 @@ impl ReleasedEncoding for WriteId {
 
 impl Serialize for EncodedWriteId {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let EncodedWriteId(id @ WriteId { request_hash: hash, scope, stores_txn_results: keeps_results, may_use_overflow_bucket: may_spill, .. }, fields_follow) = *self;
+        let EncodedWriteId(
+            id @ WriteId {
+                request_hash: hash,
+                scope,
+                stores_txn_results: keeps_results,
+                may_use_overflow_bucket: may_spill,
+                ..
+            },
+            fields_follow,
+        ) = *self;
         match scope {
-            _ if fields_follow => (TAGGED_FIELDS_SENTINEL, (hash, scope, keeps_results, may_spill)).serialize(serializer),
+            _ if fields_follow => {
+                (TAGGED_FIELDS_SENTINEL, (hash, scope, keeps_results, may_spill)).serialize(serializer)
+            }
             _ if may_spill => (OVERFLOW_ALLOWED_SENTINEL, (hash, id.user_hash(), keeps_results)).serialize(serializer),
             DeduplicationScope::User(user) => (USER_SCOPED_SENTINEL, (hash, user, keeps_results)).serialize(serializer),
             _ if keeps_results => (STORED_RESULTS_SENTINEL, (hash, id.session_sequence())).serialize(serializer),
@@ -115,7 +133,13 @@ impl<'de> Visitor<'de> for WriteIdVisitor {
             hash => (hash, DeduplicationScope::AnyUser, false, false),
         };
         Ok(EncodedWriteId(
-            WriteId { request_hash: hash, scope, stores_txn_results: keeps_results, may_use_overflow_bucket: may_spill, ..WriteId::blank() },
+            WriteId {
+                request_hash: hash,
+                scope,
+                stores_txn_results: keeps_results,
+                may_use_overflow_bucket: may_spill,
+                ..WriteId::blank()
+            },
             first == TAGGED_FIELDS_SENTINEL,
         ))
     }
@@ -125,9 +149,10 @@ impl Serialize for RecentWrite {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let write = match *self {
             RecentWrite::Id(id, result) => (id, result),
-            RecentWrite::OverflowedToBucket => {
-                (WriteId::with_scope(OVERFLOWED_SENTINEL, DeduplicationScope::AnyUser), ConditionResult { is_applied: false, version: None })
-            }
+            RecentWrite::OverflowedToBucket => (
+                WriteId::with_scope(OVERFLOWED_SENTINEL, DeduplicationScope::AnyUser),
+                ConditionResult { is_applied: false, version: None },
+            ),
         };
         write.serialize(serializer)
     }
@@ -136,7 +161,11 @@ impl Serialize for RecentWrite {
 impl<'de> Deserialize<'de> for RecentWrite {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<RecentWrite, D::Error> {
         let (id, result): (WriteId, ConditionResult) = Deserialize::deserialize(deserializer)?;
-        Ok(if id.request_hash == OVERFLOWED_SENTINEL { RecentWrite::OverflowedToBucket } else { RecentWrite::Id(id, result) })
+        Ok(if id.request_hash == OVERFLOWED_SENTINEL {
+            RecentWrite::OverflowedToBucket
+        } else {
+            RecentWrite::Id(id, result)
+        })
     }
 }
 
@@ -147,7 +176,14 @@ mod tests {
 
     #[test]
     fn write_id_with_a_reserved_hash_still_round_trips() {
-        for hash in [CLIENT_SESSION_SENTINEL, STORED_RESULTS_SENTINEL, USER_SCOPED_SENTINEL, OVERFLOW_ALLOWED_SENTINEL, OVERFLOWED_SENTINEL, TAGGED_FIELDS_SENTINEL] {
+        for hash in [
+            CLIENT_SESSION_SENTINEL,
+            STORED_RESULTS_SENTINEL,
+            USER_SCOPED_SENTINEL,
+            OVERFLOW_ALLOWED_SENTINEL,
+            OVERFLOWED_SENTINEL,
+            TAGGED_FIELDS_SENTINEL,
+        ] {
             let write =
                 (RecentWrite::Id(WriteId::from_hash(hash), ConditionResult { is_applied: true, version: None }), 9_u8);
             assert_eq!(decode(&encode(&write)), Ok(write));

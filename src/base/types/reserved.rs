@@ -34,6 +34,8 @@ pub fn keyspaces_range() -> KeyRange {
 /// should not be split at such a key: every commit writes both the head row and a new row directly before it, so a
 /// boundary between them would double the round trips of every commit.
 pub fn is_etcd_head_row_key(key: &[u8]) -> bool {
-    let Some(rest) = key.strip_prefix(RESERVED_RANGE_START).and_then(|rest| rest.strip_prefix(b"s")) else { return false };
+    let Some(rest) = key.strip_prefix(RESERVED_RANGE_START).and_then(|rest| rest.strip_prefix(b"s")) else {
+        return false;
+    };
     rest.strip_suffix(b"\0m").is_some_and(|name| !name.contains(&0))
 }

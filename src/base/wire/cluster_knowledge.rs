@@ -64,8 +64,9 @@ impl ClusterKnowledge {
         self.shards = newest_descriptors(self.shards.iter().chain(&other.shards)).into_iter().cloned().collect();
         // Sort the records so that the newest one of each store comes last and wins. A store's state only moves from
         // live to lost to removed, and within one state a later run of the node is newer.
-        let recency_key =
-            |store: &StoreInfo| (store.state == StoreState::Removed, store.state.is_lost_or_removed(), store.incarnation);
+        let recency_key = |store: &StoreInfo| {
+            (store.state == StoreState::Removed, store.state.is_lost_or_removed(), store.incarnation)
+        };
         let mut all: Vec<_> = std::mem::take(&mut self.stores).into_iter().chain(other.stores).collect();
         all.sort_by_key(recency_key);
         let by_id: BTreeMap<_, _> = all.into_iter().map(|store| (store.id, store)).collect();

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::{LockOwner, KeysToUnlock};
+use super::{KeysToUnlock, LockOwner};
 use crate::types::{Incarnation, KeyRange, Order, ShardId, StoreId};
 
 /// The id of a consistent snapshot. The high bits are random and the low bits are a hash of the owner's user name, so

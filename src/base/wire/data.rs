@@ -99,7 +99,8 @@ pub struct ValueWithTtl {
 impl ValueWithTtl {
     /// Encodes the struct as the value of a scanned row. The timestamp is omitted if the key has no TTL.
     pub fn into_row(self) -> Bytes {
-        super::encode(&ValueWithTtl { ttl_base_unix_millis: self.millis_left.and(self.ttl_base_unix_millis), ..self }).into()
+        super::encode(&ValueWithTtl { ttl_base_unix_millis: self.millis_left.and(self.ttl_base_unix_millis), ..self })
+            .into()
     }
 }
 
@@ -181,7 +182,9 @@ impl Op {
     pub fn is_idempotent(&self) -> bool {
         match self {
             Op::Txn(op) => !matches!(**op, TxnOp::Run(_, None) | TxnOp::RunSteps(_) | TxnOp::Commit(..)),
-            Op::Range(op) => op.is_read() || matches!(**op, RangeOp::AbsorbRightNeighbour { .. } | RangeOp::RaiseGeneration { .. }),
+            Op::Range(op) => {
+                op.is_read() || matches!(**op, RangeOp::AbsorbRightNeighbour { .. } | RangeOp::RaiseGeneration { .. })
+            }
             _ => self.is_read() || matches!(self, Op::Write(Write { id: Some(_), .. })),
         }
     }

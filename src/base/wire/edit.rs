@@ -14,7 +14,7 @@ pub enum Edit {
     /// Leaves the value unchanged.
     Keep,
     /// Replaces the value.
-    Put(#[serde(deserialize_with = "super::shared::bytes")] Bytes),
+    Put(#[serde(deserialize_with = "super::shared::deserialize_shared_bytes")] Bytes),
     /// Deletes the key. Succeeds even if the key does not exist.
     Remove,
     /// Appends these bytes, treating a missing key as an empty value. The numeric result is the new length.

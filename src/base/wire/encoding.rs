@@ -16,8 +16,8 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::{
     ConditionResult, DataReply, Edit, ExportedPage, FoundValue, Op, OpResult, PinnedViewId, RangeOp, RangeReply, Read,
-    ReadDetail, Refusal, ScanDetail, SessionSequence, Ttl, TxnOp, TxnReply, When, Write, WriteReplyDetail, WriteId, Written,
-    encode,
+    ReadDetail, Refusal, ScanDetail, SessionSequence, Ttl, TxnOp, TxnReply, When, Write, WriteId, WriteReplyDetail,
+    Written, encode,
 };
 use crate::types::{ClusterVersion, KeyRange, Order};
 
@@ -85,7 +85,13 @@ impl EncodedWrite<'_> {
                 EncodedWrite::Delete(Delete(key))
             }
             (Some(change), ..) if is_short => EncodedWrite::Conditional(ConditionalWrite(key, when, change)),
-            _ => EncodedWrite::Update(EncodedGeneralWrite(key, when, Borrowed(edit), ttl, detail == WriteReplyDetail::OldValue)),
+            _ => EncodedWrite::Update(EncodedGeneralWrite(
+                key,
+                when,
+                Borrowed(edit),
+                ttl,
+                detail == WriteReplyDetail::OldValue,
+            )),
         }
     }
 
@@ -103,9 +109,13 @@ impl EncodedWrite<'_> {
                 let detail = if wants_old { WriteReplyDetail::OldValue } else { WriteReplyDetail::NumericResult };
                 Write { when, ttl, detail, ..plain(key, edit.into_owned()) }
             }
-            EncodedWrite::Idempotent(Idempotent(key, when, change, ttl, id)) => {
-                Write { when, ttl, id: Some(id), detail: WriteReplyDetail::NumericResult, ..plain(key, change.into_edit()) }
-            }
+            EncodedWrite::Idempotent(Idempotent(key, when, change, ttl, id)) => Write {
+                when,
+                ttl,
+                id: Some(id),
+                detail: WriteReplyDetail::NumericResult,
+                ..plain(key, change.into_edit())
+            },
         }
     }
 }
@@ -419,7 +429,13 @@ impl EncodedReply<'_> {
             let rows = rows.into_owned();
             let end = end.into_owned();
             let next = next.into_owned();
-            OpResult::Exported(ExportedPage { rows, end, next_page_cursor: next, ttl_millis_by_row_index: ttls, ttl_base_unix_millis: stamp })
+            OpResult::Exported(ExportedPage {
+                rows,
+                end,
+                next_page_cursor: next,
+                ttl_millis_by_row_index: ttls,
+                ttl_base_unix_millis: stamp,
+            })
         };
         DataReply::Done(match self {
             EncodedReply::Refused(refusal) => return DataReply::Refused(refusal.into_owned()),
@@ -430,9 +446,11 @@ impl EncodedReply<'_> {
             }
             EncodedReply::FoundWithTtl(timed) => found(timed, ReadDetail::VersionAndTtl),
             EncodedReply::Written => OpResult::Written(Written::APPLIED),
-            EncodedReply::WrittenWithVersion(condition_result) => {
-                OpResult::Written(Written { condition_result, detail_level: WriteReplyDetail::Version, ..Written::APPLIED })
-            }
+            EncodedReply::WrittenWithVersion(condition_result) => OpResult::Written(Written {
+                condition_result,
+                detail_level: WriteReplyDetail::Version,
+                ..Written::APPLIED
+            }),
             EncodedReply::Updated(condition_result, old, number) => {
                 let detail = if old.is_some() { WriteReplyDetail::OldValue } else { WriteReplyDetail::NumericResult };
                 OpResult::Written(Written {
@@ -478,7 +496,7 @@ mod tests {
     use super::*;
     use crate::{
         types::{Incarnation, ShardId, StoreId},
-        wire::{RefusalCause, ENCODING_VERSION, decode},
+        wire::{ENCODING_VERSION, RefusalCause, decode},
     };
 
     const VIEW: PinnedViewId = PinnedViewId { store: StoreId(3), incarnation: Incarnation(4), number: 5 };
@@ -594,8 +612,9 @@ mod tests {
 
     #[test]
     fn write_id_hash_matches_released_builds() {
-        let id =
-            |edit| write(When::Version(7), edit, Ttl::Millis(9), WriteReplyDetail::Version).with_deduplication_id(b"id").id;
+        let id = |edit| {
+            write(When::Version(7), edit, Ttl::Millis(9), WriteReplyDetail::Version).with_deduplication_id(b"id").id
+        };
         let hash = |bytes: &[u8]| Some(WriteId::from_hash(xxh3_128(bytes).to_be_bytes()));
         assert_eq!(id(put()), hash(b"\x0b\x02id\x03\x07\x00\x01v\x02\x09"));
         assert_eq!(id(Edit::Remove), hash(b"\x0b\x02id\x03\x07\x01\x02\x09"));

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::{DataRequest, EtcdMessage, WatchPoll, ProphetRequest};
+use super::{DataRequest, EtcdMessage, ProphetRequest, WatchPoll};
 
 /// A request for a node to relay. The node sends it only once, directly, and only to an address that it already knows.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

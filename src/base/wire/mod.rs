@@ -40,7 +40,7 @@ mod validate;
 mod watch;
 mod write_id;
 
-pub use activity::{StoreActivityReport, HotKey, SplitOrMergeCommand};
+pub use activity::{HotKey, SplitOrMergeCommand, StoreActivityReport};
 use bytes::Bytes;
 pub use cluster_knowledge::{ClusterKnowledge, ClusterPolicy, NodeInventory};
 pub(crate) use codec::strip_version;
@@ -52,7 +52,9 @@ pub use consistent_snapshot::{
     ConsistentSnapshotStep, InvalidSnapshotId, ShardViewRevision, ShardViewTime, SharedSnapshot,
 };
 pub use data::{DataReply, DataRequest, ExportedPage, Op, OpResult, PinnedViewId, ScanDetail, ValueWithTtl};
-pub use disk::{DiskReply, DiskReport, DiskRequest, Fullness, LockPage, RepairState, ReplicaHashes, VerificationProgress};
+pub use disk::{
+    DiskReply, DiskReport, DiskRequest, Fullness, LockPage, RepairState, ReplicaHashes, VerificationProgress,
+};
 pub use edit::{Edit, parse_integer};
 pub use forward::{ForwardEnvelope, ForwardedRequest};
 #[doc(hidden)]
@@ -66,12 +68,13 @@ pub use key::{
 pub use nodes::{EtcdPort, MemberInfo, StoreInfo, StoreState};
 pub use op_error::OpError;
 pub use program::{
-    Change, PROGRAM_KEYS_MAX, KeyEvaluationState, KeyUse, Program, ProgramResult, REDIS_TXN_KEYS_MAX, Step, StepResult, KeyCondition,
+    Change, KeyCondition, KeyEvaluationState, KeyUse, PROGRAM_KEYS_MAX, Program, ProgramResult, REDIS_TXN_KEYS_MAX,
+    Step, StepResult,
 };
 pub use prophet::{
     AdminRequest, Decision, JoinReply, JoinRequest, LeaderlessReplica, MembershipQuery, OperatorCommand, OperatorInfo,
-    OperatorOutcome, OrphanedKeysServedElsewhere, ProphetRefusal, ProphetReply, ProphetRequest, ShardRecoveryCommand,
-    ShardHeartbeat, ShardStep, StoreHeartbeat, StoreHeartbeatResponse,
+    OperatorOutcome, OrphanedKeysServedElsewhere, ProphetRefusal, ProphetReply, ProphetRequest, ShardHeartbeat,
+    ShardRecoveryCommand, ShardStep, StoreHeartbeat, StoreHeartbeatResponse,
 };
 pub use range::{FrozenShard, RangeOp, RangeReply};
 pub use refusal::{BusyKey, Refusal, RefusalCause, StaleSequenceNumber};
@@ -80,11 +83,15 @@ pub use restore::{RestoreLoss, RestorePlan, RestoreQuery, RestoreQueryReply, Res
 use serde::{Deserialize, Serialize};
 pub use shared::ZeroCopyGuard;
 pub use snapshot::{SnapshotAck, SnapshotChunk, SnapshotId, SnapshotRow, SnapshotState};
-pub use telemetry::{EventKind, LoadSample, TelemetryRecord, RecordContent, RunId, NodeRunInfo, TelemetryCursor, TelemetryPage};
-pub use top::{ShardLoad, SlowAttempts, SlowRequest, TopUsageReport, TopEntry};
+pub use telemetry::{
+    EventKind, LoadSample, NodeRunInfo, RecordContent, RunId, TelemetryCursor, TelemetryPage, TelemetryRecord,
+};
+pub use top::{ShardLoad, SlowAttempts, SlowRequest, TopEntry, TopUsageReport};
 pub use traffic::Traffic;
-pub use txn::{CommittedKeyChange, LockOwner, LockRequest, LongHeldLock, ObservedKey, KeysToUnlock, TxnId, TxnOp, TxnReply};
-pub use watch::{ChangeEvent, ChangeKind, WatchPoll, PollOutcome, RevisionSpan, SpanUpdate};
+pub use txn::{
+    CommittedKeyChange, KeysToUnlock, LockOwner, LockRequest, LongHeldLock, ObservedKey, TxnId, TxnOp, TxnReply,
+};
+pub use watch::{ChangeEvent, ChangeKind, PollOutcome, RevisionSpan, SpanUpdate, WatchPoll};
 pub(crate) use write_id::DeduplicationScope;
 pub use write_id::{SessionSequence, WriteId};
 

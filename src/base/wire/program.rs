@@ -35,16 +35,16 @@ pub enum KeyCondition {
     /// A condition on the key's existence or version.
     When(When),
     /// The key exists and has exactly this value.
-    Value(#[serde(deserialize_with = "shared::bytes")] Bytes),
+    Value(#[serde(deserialize_with = "shared::deserialize_shared_bytes")] Bytes),
 }
 
 /// One operation in a [`Program`]. A step sees the writes of the preceding steps.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Step {
     /// Reads a key.
-    Get(#[serde(deserialize_with = "shared::bytes")] Bytes),
+    Get(#[serde(deserialize_with = "shared::deserialize_shared_bytes")] Bytes),
     /// Writes or deletes a key.
-    Write(#[serde(deserialize_with = "shared::bytes")] Bytes, Edit, Ttl),
+    Write(#[serde(deserialize_with = "shared::deserialize_shared_bytes")] Bytes, Edit, Ttl),
     /// Copies the value and TTL of `from` to `to`. Does nothing if `from` does not exist.
     Copy {
         /// The key that is read.
@@ -79,7 +79,7 @@ impl KeyUse {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
     /// Sets the key's value and TTL.
-    Put(#[serde(deserialize_with = "shared::bytes")] Bytes, Ttl),
+    Put(#[serde(deserialize_with = "shared::deserialize_shared_bytes")] Bytes, Ttl),
     /// Keeps the key's value, if it exists, but gives it a new version and applies the TTL.
     KeepValue(Ttl),
     /// Deletes the key. This is also the net change if the transaction created the key and then deleted it.
@@ -174,8 +174,8 @@ impl Program {
     pub fn key_accesses(&self) -> impl Iterator<Item = (&Bytes, KeyUse)> {
         let replace = KeyUse { may_write: true, needs_value: false };
         let tested = self.conditions.iter();
-        let tested =
-            tested.map(|(key, test)| (key, KeyUse { may_write: false, needs_value: !matches!(test, KeyCondition::When(_)) }));
+        let tested = tested
+            .map(|(key, test)| (key, KeyUse { may_write: false, needs_value: !matches!(test, KeyCondition::When(_)) }));
         let used = self.steps().flat_map(move |step| match step {
             Step::Get(key) => [Some((key, KeyUse::READ)), None],
             Step::Write(key, Edit::Put(_) | Edit::Remove, _) => [Some((key, replace)), None],
@@ -263,7 +263,8 @@ impl Program {
     /// Evaluates the program on `slots`, which must have one slot for each of [`Self::keys`]. After an error, the slots
     /// must be discarded.
     pub fn evaluate(&self, slots: &mut [KeyEvaluationState], value_bytes_max: u64) -> Result<ProgramResult, OpError> {
-        let conditions_held = self.conditions.iter().all(|(key, test)| test.holds(key_state_mut(slots, key).found.as_ref()));
+        let conditions_held =
+            self.conditions.iter().all(|(key, test)| test.holds(key_state_mut(slots, key).found.as_ref()));
         let steps = if conditions_held { &self.then } else { &self.otherwise };
         let mut results = Vec::with_capacity(steps.len());
         // Limit the total bytes copied: a few short steps could otherwise copy a large value many times.
@@ -369,8 +370,9 @@ mod tests {
     #[test]
     fn one_condition_that_fails_selects_the_other_branch() {
         let then = || vec![write("a", Edit::Remove, Ttl::Forever)];
-        let conditions =
-            |value: &'static str| vec![("b".into(), KeyCondition::When(When::Absent)), ("a".into(), KeyCondition::Value(value.into()))];
+        let conditions = |value: &'static str| {
+            vec![("b".into(), KeyCondition::When(When::Absent)), ("a".into(), KeyCondition::Value(value.into()))]
+        };
         assert_eq!(evaluate(conditions("1"), then()).unwrap().1, [("a".into(), Change::Remove)].into());
         let otherwise = ProgramResult { conditions_held: false, results: Some(vec![StepResult::Found(None)]) };
         assert_eq!(evaluate(conditions("2"), then()), Ok((otherwise, BTreeMap::new())));

@@ -5,8 +5,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    StoreActivityReport, ClusterKnowledge, ClusterPolicy, Health, HotKey, MemberInfo, ProphetHealthView, RemovalNotice,
-    SplitOrMergeCommand, StoreInfo,
+    ClusterKnowledge, ClusterPolicy, Health, HotKey, MemberInfo, ProphetHealthView, RemovalNotice, SplitOrMergeCommand,
+    StoreActivityReport, StoreInfo,
 };
 use crate::{
     config::ClusterSettings,

@@ -76,10 +76,12 @@ impl RangeOp {
     /// Returns the key by which the operation is routed.
     pub fn key(&self) -> &[u8] {
         match self {
-            RangeOp::List { range, .. } | RangeOp::Delete(range) | RangeOp::CheckUnchanged(RevisionSpan { range, .. }) => {
-                &range.start
-            }
-            RangeOp::Merge(key) | RangeOp::AbsorbRightNeighbour { via: key, .. } | RangeOp::RaiseGeneration { key, .. } => key,
+            RangeOp::List { range, .. }
+            | RangeOp::Delete(range)
+            | RangeOp::CheckUnchanged(RevisionSpan { range, .. }) => &range.start,
+            RangeOp::Merge(key)
+            | RangeOp::AbsorbRightNeighbour { via: key, .. }
+            | RangeOp::RaiseGeneration { key, .. } => key,
         }
     }
 
@@ -102,9 +104,9 @@ impl RangeOp {
     /// Returns the total size of the operation's keys and rows, in bytes.
     pub fn bytes(&self) -> usize {
         match self {
-            RangeOp::List { range, .. } | RangeOp::Delete(range) | RangeOp::CheckUnchanged(RevisionSpan { range, .. }) => {
-                range.start.len() + range.end.len()
-            }
+            RangeOp::List { range, .. }
+            | RangeOp::Delete(range)
+            | RangeOp::CheckUnchanged(RevisionSpan { range, .. }) => range.start.len() + range.end.len(),
             RangeOp::Merge(key) | RangeOp::RaiseGeneration { key, .. } => key.len(),
             RangeOp::AbsorbRightNeighbour { via, right, .. } => via.len() + right.bytes(),
         }

@@ -43,7 +43,7 @@ pub(super) fn deserialize_shared_bytes<'de, D: Deserializer<'de>>(reader: D) -> 
 pub(super) fn keys<'de, D: Deserializer<'de>, T: Deserialize<'de>>(reader: D) -> Result<Vec<(Bytes, T)>, D::Error> {
     #[derive(Deserialize)]
     #[serde(transparent)]
-    struct Key(#[serde(deserialize_with = "bytes")] Bytes);
+    struct Key(#[serde(deserialize_with = "deserialize_shared_bytes")] Bytes);
 
     Ok(Vec::<(Key, T)>::deserialize(reader)?.into_iter().map(|(Key(key), rest)| (key, rest)).collect())
 }
@@ -51,7 +51,7 @@ pub(super) fn keys<'de, D: Deserializer<'de>, T: Deserialize<'de>>(reader: D) ->
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::{Edit, Program, Step, KeyCondition, Ttl, When, decode, encode};
+    use crate::wire::{Edit, KeyCondition, Program, Step, Ttl, When, decode, encode};
 
     #[test]
     fn only_source_bytes_are_shared_while_the_guard_lives() {

@@ -9,8 +9,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Change, ConditionResult, FoundValue, PROGRAM_KEYS_MAX, KeyEvaluationState, KeyUse, Program, ProgramResult, RetryRecord,
-    Step, StoredTxnResults, WriteId, shared,
+    Change, ConditionResult, FoundValue, KeyEvaluationState, KeyUse, PROGRAM_KEYS_MAX, Program, ProgramResult,
+    RetryRecord, Step, StoredTxnResults, WriteId, shared,
 };
 use crate::types::{ClusterVersion, Incarnation, ShardId, StoreId};
 
@@ -42,7 +42,7 @@ pub struct LockOwner {
     pub id: TxnId,
     /// The key of the transaction's primary lock, an internal row that determines whether the transaction has
     /// committed.
-    #[serde(deserialize_with = "shared::bytes")]
+    #[serde(deserialize_with = "shared::deserialize_shared_bytes")]
     pub primary: Bytes,
 }
 
@@ -108,7 +108,8 @@ impl CommittedKeyChange {
 
     /// Returns the total size of the written value and the recorded results, in bytes.
     pub fn bytes(&self) -> usize {
-        self.change.as_ref().map_or(0, Change::bytes) + self.retry_record.stored_results().map_or(0, StoredTxnResults::bytes)
+        self.change.as_ref().map_or(0, Change::bytes)
+            + self.retry_record.stored_results().map_or(0, StoredTxnResults::bytes)
     }
 }
 

@@ -8,10 +8,11 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use super::{
-    StoreActivityReport, Body, ClusterKnowledge, ConsistentSnapshotStep, DataReply, DataRequest, DiskReply, ForwardEnvelope, ForwardedRequest,
-    JoinReply, PROGRAM_KEYS_MAX, LeaderlessReplica, MemberInfo, Op, OperatorCommand, WatchPoll, PollOutcome, ProphetReply,
-    ProphetRequest, REDIS_TXN_KEYS_MAX, RaftMessage, RangeOp, RemovalNotice, Request, Response, RestoreQueryReply,
-    ShardHeartbeat, ShardStep, StoreHeartbeatResponse, StoreInfo, TxnOp,
+    Body, ClusterKnowledge, ConsistentSnapshotStep, DataReply, DataRequest, DiskReply, ForwardEnvelope,
+    ForwardedRequest, JoinReply, LeaderlessReplica, MemberInfo, Op, OperatorCommand, PROGRAM_KEYS_MAX, PollOutcome,
+    ProphetReply, ProphetRequest, REDIS_TXN_KEYS_MAX, RaftMessage, RangeOp, RemovalNotice, Request, Response,
+    RestoreQueryReply, ShardHeartbeat, ShardStep, StoreActivityReport, StoreHeartbeatResponse, StoreInfo, TxnOp,
+    WatchPoll,
 };
 use crate::types::{Epoch, KeyRange, Shard, ShardRoute};
 
@@ -100,7 +101,8 @@ impl Body {
                 | Response::RequesterDeclaredLost
                 | Response::KnowsWatchTokenIssuer(_) => true,
                 Response::HealthReport(health_report) => health_report.store.iter().all(|store| {
-                    store.led_shards.iter().all(is_valid_shard_heartbeat) && store.leaderless_shards.iter().all(is_valid_shard)
+                    store.led_shards.iter().all(is_valid_shard_heartbeat)
+                        && store.leaderless_shards.iter().all(is_valid_shard)
                 }),
                 Response::Pong | Response::NotForwarded | Response::NoResponse | Response::Traffic(_) => true,
                 Response::ScanCursor(_)
@@ -190,9 +192,11 @@ fn is_valid_txn_op(op: &TxnOp) -> bool {
     match op {
         TxnOp::Run(..) => op.keys().next().is_some(),
         TxnOp::RunSteps(program) => !program.then.is_empty() && program.otherwise.is_empty(),
-        TxnOp::Read(_) | TxnOp::ReadWithUnixTime(_) | TxnOp::Lock(_) | TxnOp::Settle(..) | TxnOp::RemovePrimaryLocks(_) => {
-            are_keys_valid(PROGRAM_KEYS_MAX)
-        }
+        TxnOp::Read(_)
+        | TxnOp::ReadWithUnixTime(_)
+        | TxnOp::Lock(_)
+        | TxnOp::Settle(..)
+        | TxnOp::RemovePrimaryLocks(_) => are_keys_valid(PROGRAM_KEYS_MAX),
         TxnOp::SettleMany(keys) => op.keys().is_sorted() && (1..=PROGRAM_KEYS_MAX).contains(&keys.len()),
         TxnOp::Decide(owner, _) => are_keys_valid(REDIS_TXN_KEYS_MAX) && op.keys().all(|key| *key != owner.primary),
         TxnOp::Resolve(owner) | TxnOp::QueryOutcomeOrAbort(owner, _) => is_plausible_number(owner.id.number),
@@ -242,7 +246,15 @@ fn is_valid_operator_command(OperatorCommand { conf_ver, step, .. }: &OperatorCo
 }
 
 fn is_valid_store(store: &StoreInfo) -> bool {
-    let StoreInfo { id, disk_capacity_bytes: capacity, available_disk_bytes: available, shard_count, leader_count, labels, .. } = store;
+    let StoreInfo {
+        id,
+        disk_capacity_bytes: capacity,
+        available_disk_bytes: available,
+        shard_count,
+        leader_count,
+        labels,
+        ..
+    } = store;
     let texts = [&store.name, &store.raft_address, &store.client_address];
     let texts = texts.into_iter().chain(labels.iter().flat_map(|(name, value)| [name, value]));
     let texts = texts.chain(if let super::EtcdPort::ServedAt(url) = &store.etcd_port { Some(url) } else { None });

@@ -84,7 +84,9 @@ impl WriteId {
     /// The hash stays the same, so that [`Self::is_same_write`] still matches an attempt without a user.
     pub fn scoped_to_user(self, user: &str) -> WriteId {
         match self.scope {
-            DeduplicationScope::AnyUser => WriteId { scope: DeduplicationScope::User(xxh3_64(user.as_bytes())), ..self },
+            DeduplicationScope::AnyUser => {
+                WriteId { scope: DeduplicationScope::User(xxh3_64(user.as_bytes())), ..self }
+            }
             DeduplicationScope::User(_) | DeduplicationScope::Session(_) => self,
         }
     }

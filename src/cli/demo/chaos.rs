@@ -66,7 +66,8 @@ impl ChaosStats {
 
 impl fmt::Display for ChaosStats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let ChaosStats { acknowledged_writes: written, write_latency_max: slowest, keys_read: read, lost_writes: lost } = self;
+        let ChaosStats { acknowledged_writes: written, write_latency_max: slowest, keys_read: read, lost_writes: lost } =
+            self;
         write!(
             f,
             "{written} writes acknowledged, the slowest in {slowest:.1?}; {read} reads checked, {lost} writes lost"
@@ -164,8 +165,12 @@ mod tests {
     #[test]
     fn an_old_value_is_a_lost_write_unless_its_outcome_was_unknown() {
         let mut known = ExpectedValues { acknowledged: Some(7), unknown_outcome_values: vec![5] };
-        assert!(known.accept_read_value(Some(7)) && !known.accept_read_value(Some(6)) && !known.accept_read_value(None));
-        assert!(known.accept_read_value(Some(5)) && known.accept_read_value(Some(5)) && !known.accept_read_value(Some(7)));
+        assert!(
+            known.accept_read_value(Some(7)) && !known.accept_read_value(Some(6)) && !known.accept_read_value(None)
+        );
+        assert!(
+            known.accept_read_value(Some(5)) && known.accept_read_value(Some(5)) && !known.accept_read_value(Some(7))
+        );
         assert!(ExpectedValues::default().accept_read_value(None));
     }
 }

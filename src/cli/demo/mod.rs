@@ -83,8 +83,8 @@ async fn run(args: DemoArgs) -> Result<()> {
 /// Fails if any required port is in use, before any node is started.
 fn check_ports() -> Result<()> {
     let http = (0..NODE_COUNT).map(|number| HTTP_PORT + number);
-    let inner =
-        (0..NODE_COUNT).flat_map(|number| (1..=REDIS_PORT_OFFSET).map(move |port| INTERNAL_PORT_BASE + 10 * number + port));
+    let inner = (0..NODE_COUNT)
+        .flat_map(|number| (1..=REDIS_PORT_OFFSET).map(move |port| INTERNAL_PORT_BASE + 10 * number + port));
     for port in http.chain(inner) {
         std::net::TcpListener::bind(("127.0.0.1", port))
             .with_context(|| format!("127.0.0.1:{port} cannot be bound"))?;

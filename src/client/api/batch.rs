@@ -31,10 +31,10 @@ pub struct Part<'a> {
     /// The TTL of `set`, such as `30s`.
     pub ttl: Option<BorrowedJsonString<'a>>,
     /// The version that the key must have for a write to happen, or `*` for any version.
-    #[serde(default, deserialize_with = "not_null")]
+    #[serde(default, deserialize_with = "deserialize_non_null")]
     pub if_match: Option<BorrowedJsonString<'a>>,
     /// `*` if a write may only happen when the key does not exist.
-    #[serde(default, deserialize_with = "not_null")]
+    #[serde(default, deserialize_with = "deserialize_non_null")]
     pub if_none_match: Option<BorrowedJsonString<'a>>,
     /// The client session and sequence number of a write, as in the `Client-Session` header.
     pub client_session: Option<BorrowedJsonString<'a>>,
@@ -44,7 +44,9 @@ pub struct Part<'a> {
 
 /// Deserializes an optional field, but rejects an explicit null. A client that copies the version of a missing key
 /// would send null, which would silently make its write unconditional.
-fn deserialize_non_null<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<BorrowedJsonString<'de>>, D::Error> {
+fn deserialize_non_null<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<BorrowedJsonString<'de>>, D::Error> {
     BorrowedJsonString::deserialize(deserializer).map(Some)
 }
 

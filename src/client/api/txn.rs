@@ -19,16 +19,26 @@ pub const TXN_LIST_LEN_MAX: usize = 2048;
 #[serde(deny_unknown_fields)]
 pub struct Transaction {
     /// The conditions, all of which must hold for `then` to run.
-    #[serde(rename = "if", default, skip_serializing_if = "Vec::is_empty", deserialize_with = "entries")]
-    #[cfg_attr(test, schemars(length(max = ENTRIES_MAX)))]
+    #[serde(
+        rename = "if",
+        default,
+        skip_serializing_if = "Vec::is_empty",
+        deserialize_with = "deserialize_bounded_list"
+    )]
+    #[cfg_attr(test, schemars(length(max = TXN_LIST_LEN_MAX)))]
     pub conditions: Vec<Condition>,
     /// The steps to run if all conditions hold.
-    #[serde(default, skip_serializing_if = "Vec::is_empty", deserialize_with = "entries")]
-    #[cfg_attr(test, schemars(length(max = ENTRIES_MAX)))]
+    #[serde(default, skip_serializing_if = "Vec::is_empty", deserialize_with = "deserialize_bounded_list")]
+    #[cfg_attr(test, schemars(length(max = TXN_LIST_LEN_MAX)))]
     pub then: Vec<Step>,
     /// The steps to run if any condition does not hold.
-    #[serde(rename = "else", default, skip_serializing_if = "Vec::is_empty", deserialize_with = "entries")]
-    #[cfg_attr(test, schemars(length(max = ENTRIES_MAX)))]
+    #[serde(
+        rename = "else",
+        default,
+        skip_serializing_if = "Vec::is_empty",
+        deserialize_with = "deserialize_bounded_list"
+    )]
+    #[cfg_attr(test, schemars(length(max = TXN_LIST_LEN_MAX)))]
     pub otherwise: Vec<Step>,
 }
 

@@ -88,7 +88,12 @@ impl CorruptionMarker {
         // Keep a few repeats of an error, since their number shows that it is persistent, but not so many that they
         // evict the errors of other shards.
         let (same, others): (Vec<_>, Vec<_>) = std::iter::once(&last).chain(&self.0).partition(|fault| **fault == last);
-        same.into_iter().take(PERSISTENT_READ_ERROR_THRESHOLD).chain(others).take(RECORDED_READ_ERRORS_MAX).cloned().collect()
+        same.into_iter()
+            .take(PERSISTENT_READ_ERROR_THRESHOLD)
+            .chain(others)
+            .take(RECORDED_READ_ERRORS_MAX)
+            .cloned()
+            .collect()
     }
 
     /// Returns how many times the node has exited or restarted because of a read error, as far as the marker records.
@@ -150,8 +155,12 @@ mod tests {
     #[test]
     fn witness_radius_grows_with_each_corrupt_shard() {
         let neighbours = |fault, shards: &[u64]| {
-            let line =
-                |id: &u64| FileFault { message: String::new(), kind: fault, is_zeroed: false, shard: Some(ShardId(*id)) };
+            let line = |id: &u64| FileFault {
+                message: String::new(),
+                kind: fault,
+                is_zeroed: false,
+                shard: Some(ShardId(*id)),
+            };
             CorruptionMarker::from_iter(shards.iter().map(line)).neighbour_witness_count()
         };
         assert_eq!(neighbours(ReadFault::WrongBytes, &[4, 4]), 0);

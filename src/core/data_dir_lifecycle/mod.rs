@@ -218,7 +218,11 @@ impl DataDirLifecycle {
         match (self.state, event) {
             (DataDirState::Closed, Event::ActionCompleted) => {
                 self.state = DataDirState::Opening { failures: 0 };
-                if local.is_abandoned { Action::QuarantineFiles(FileChangePermit(QuarantineFilesPermit)) } else { Action::OpenEngines }
+                if local.is_abandoned {
+                    Action::QuarantineFiles(FileChangePermit(QuarantineFilesPermit))
+                } else {
+                    Action::OpenEngines
+                }
             }
             (DataDirState::Opening { .. }, Event::ActionCompleted) => Action::OpenEngines,
             (DataDirState::Opening { failures }, Event::OpenFailed { fault, message }) => {
@@ -245,8 +249,12 @@ impl DataDirLifecycle {
                 Action::Exit(Exit::RestartToQuarantineFiles(self.error_message.clone()))
             }
             (DataDirState::Refilling(phase), event) => self.step_refilling(now, phase, event, local),
-            (DataDirState::Removing, Event::ActionCompleted) => self.keep_quarantined_files(UNKNOWN_CLUSTER_KEEP_REASON, local),
-            (DataDirState::KeepingQuarantinedFiles, Event::ActionCompleted) if local.has_quarantined_files => Action::WaitPollInterval,
+            (DataDirState::Removing, Event::ActionCompleted) => {
+                self.keep_quarantined_files(UNKNOWN_CLUSTER_KEEP_REASON, local)
+            }
+            (DataDirState::KeepingQuarantinedFiles, Event::ActionCompleted) if local.has_quarantined_files => {
+                Action::WaitPollInterval
+            }
             (DataDirState::KeepingQuarantinedFiles, Event::ActionCompleted) => self.mark_files_healthy(local),
             (state, event) => unreachable!("unexpected event {event:?} in state {state:?}"),
         }
@@ -442,7 +450,10 @@ impl DataDirLifecycle {
     }
 
     fn abandon_files_if_corrupt(&mut self, now: Instant, failed_checks: usize, local: &DataDirStatus) -> Action {
-        if failed_checks < PERSISTENT_READ_ERROR_THRESHOLD || now < self.verification_retry.next_attempt_at || !local.has_peers_file {
+        if failed_checks < PERSISTENT_READ_ERROR_THRESHOLD
+            || now < self.verification_retry.next_attempt_at
+            || !local.has_peers_file
+        {
             return Action::WaitPollInterval;
         }
         self.try_to_abandon_files(AbandonCause::CorruptionConfirmedByReread)
@@ -495,7 +506,13 @@ impl DataDirLifecycle {
     }
 
     /// Keeps the files for now, because `reason` stopped the attempt to abandon them in `phase`.
-    fn postpone_abandoning_files(&mut self, now: Instant, cause: AbandonCause, phase: RedundancyCheckPhase, reason: String) -> Action {
+    fn postpone_abandoning_files(
+        &mut self,
+        now: Instant,
+        cause: AbandonCause,
+        phase: RedundancyCheckPhase,
+        reason: String,
+    ) -> Action {
         match cause {
             AbandonCause::Unreadable => {
                 log::error!(reason, "this node keeps the files that it cannot read, since the cluster may need them");

@@ -70,7 +70,9 @@ impl ClusterSurvey {
         // Fail if two other stores have a corrupt file too. Each shard needs at least one replica whose rows can be
         // verified, and a store with a corrupt file cannot verify its rows. Together with this store, those two could
         // hold all three replicas of a shard.
-        if self.peer_disk_reports.iter().filter(|other| other.corrupt_file.is_some()).count() + 1 >= REDUNDANT_VOTERS_MIN {
+        if self.peer_disk_reports.iter().filter(|other| other.corrupt_file.is_some()).count() + 1
+            >= REDUNDANT_VOTERS_MIN
+        {
             return Err("two other stores have corrupt files too".into());
         }
         Ok(())

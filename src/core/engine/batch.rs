@@ -179,8 +179,10 @@ impl Batch {
     /// and that `bytes_to_entry_end` bytes of the entry follow the command. The WAL then stores a reference to a value found
     /// in that command, instead of a second copy.
     pub fn set_source_command(&mut self, entry: [u8; 16], bytes_after: usize) {
-        self.command_end_in_entry =
-            self.view.has_value_log().then_some(EntryPosition { entry_key: entry, bytes_to_entry_end: bytes_after as u32 });
+        self.command_end_in_entry = self
+            .view
+            .has_value_log()
+            .then_some(EntryPosition { entry_key: entry, bytes_to_entry_end: bytes_after as u32 });
         self.command_bytes_after_part = 0;
     }
 
@@ -199,7 +201,10 @@ impl Batch {
         if let Some(command) = self.command_end_in_entry.filter(|_| is_long) {
             self.wal_reference_hints.push((
                 index,
-                EntryPosition { bytes_to_entry_end: command.bytes_to_entry_end + self.command_bytes_after_part, ..command },
+                EntryPosition {
+                    bytes_to_entry_end: command.bytes_to_entry_end + self.command_bytes_after_part,
+                    ..command
+                },
             ));
         }
     }

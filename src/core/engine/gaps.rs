@@ -143,7 +143,9 @@ impl DeletedKeyGaps {
         let reports = std::mem::take(&mut *self.lock_gap_reports());
         // Drop reports from scans that began before the last flush. Keys may have been written since such a scan, and
         // the memtable layers no longer show them all. The next scan will report the range again.
-        for DeletedKeyGapReport(range, _) in reports.into_iter().filter(|report| report.1.as_ptr() == Arc::as_ptr(tables)) {
+        for DeletedKeyGapReport(range, _) in
+            reports.into_iter().filter(|report| report.1.as_ptr() == Arc::as_ptr(tables))
+        {
             let unknown = range.subtract(self.overlapping(&range.start, &range.end).cloned().collect());
             let indices = self.overlapping_indices(&range.start, &range.end);
             let mut merged = range;

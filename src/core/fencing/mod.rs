@@ -211,7 +211,12 @@ impl Fencing {
     /// barred from the cluster then, or `None` if it was not, or if `disown-incarnation` overrides that reason.
     pub fn new(local: LocalDataDir, saved: &SavedVersions, fence_reason: Option<FenceReason>) -> Fencing {
         let incarnation = local.version_history.last().expect("data directory has no version").incarnation;
-        Fencing { local_data_dir: local, incarnation, state: FencingState::new(saved, fence_reason), handshakes: BTreeMap::new() }
+        Fencing {
+            local_data_dir: local,
+            incarnation,
+            state: FencingState::new(saved, fence_reason),
+            handshakes: BTreeMap::new(),
+        }
     }
 
     /// Returns whether a message can take the fast path: it is not a handshake message, and its sender has completed
@@ -352,7 +357,9 @@ impl Fencing {
             _ if status.is_removed_or_lost => IgnoreReason::RemovedOrDeclaredLost,
             _ => IgnoreReason::HandshakeIncomplete,
         };
-        if peer.pending_duration() > IGNORED_PEER_REPORT_DELAY && peer.last_reported_reason.replace(reason) != Some(reason) {
+        if peer.pending_duration() > IGNORED_PEER_REPORT_DELAY
+            && peer.last_reported_reason.replace(reason) != Some(reason)
+        {
             probe!(
                 Fencing,
                 reason == IgnoreReason::RejectsOurDataDir,
@@ -388,8 +395,8 @@ impl Fencing {
         if contains_version(&self.local_data_dir.version_history, remembered) {
             return false;
         }
-        let is_disowned =
-            FenceReason::StaleCopy(remembered.incarnation).disown_incarnation_min() <= self.local_data_dir.disown_incarnation;
+        let is_disowned = FenceReason::StaleCopy(remembered.incarnation).disown_incarnation_min()
+            <= self.local_data_dir.disown_incarnation;
         if is_disowned {
             log::warn!(incarnation = %remembered.incarnation, "a peer takes this data directory for an old copy; continuing because disown-incarnation is set");
         }

@@ -86,7 +86,8 @@ impl FencingState {
     /// is from the caller's current run.
     #[inline]
     pub fn record_durable_batches(&mut self, caller: &Caller) -> bool {
-        let last = self.last_data_dir_versions.get_mut(&caller.node).filter(|last| last.incarnation == caller.incarnation);
+        let last =
+            self.last_data_dir_versions.get_mut(&caller.node).filter(|last| last.incarnation == caller.incarnation);
         let Some(last) = last else { return false };
         last.batch_count = last.batch_count.max(caller.durable_batch_count);
         true
@@ -106,7 +107,10 @@ impl FencingState {
     pub fn to_saved(&self) -> SavedVersions {
         let mut data_dirs = BTreeMap::new();
         data_dirs.extend(self.last_data_dir_versions.iter().map(|(node, version)| (*node, *version)));
-        planted!(RoundSavedVersions, data_dirs.values_mut().for_each(|version| version.batch_count -= version.batch_count % 256));
+        planted!(
+            RoundSavedVersions,
+            data_dirs.values_mut().for_each(|version| version.batch_count -= version.batch_count % 256)
+        );
         SavedVersions { data_dirs, fence_reason: self.fence_reason.map(FenceReason::to_saved_refusal) }
     }
 }

@@ -15,7 +15,8 @@ use crate::{
     planted,
     types::{KeyRange, ShardId, ShardRoute, StoreId, abbreviate_key},
     wire::{
-        DiskReport, Health, HealthNote, HotKey, LeaderlessReplica, LongHeldLock, Problem, ProblemCode, Severity, StoreInfo,
+        DiskReport, Health, HealthNote, HotKey, LeaderlessReplica, LongHeldLock, Problem, ProblemCode, Severity,
+        StoreInfo,
     },
 };
 
@@ -221,7 +222,8 @@ impl Diagnosis {
 
     /// Returns the stores that responded to the health poll but sent no disk report.
     pub fn stores_without_disk_report(&self) -> impl Iterator<Item = StoreId> {
-        let is_unknown = |store: &StoreId| self.poll.has_responded(*store) && !self.poll.disk_reports.contains_key(store);
+        let is_unknown =
+            |store: &StoreId| self.poll.has_responded(*store) && !self.poll.disk_reports.contains_key(store);
         self.poll.stores.keys().copied().filter(is_unknown)
     }
 
@@ -317,8 +319,9 @@ impl Diagnosis {
         let stores = self.poll.stores.iter().map(|(id, (info, _))| {
             let health_report = self.poll.store_report(*id);
             let silence = info.heartbeat_age_ms.map(Duration::from_millis);
-            let available =
-                health_report.and_then(|health_report| health_report.available_disk_bytes).unwrap_or(info.available_disk_bytes.max(1));
+            let available = health_report
+                .and_then(|health_report| health_report.available_disk_bytes)
+                .unwrap_or(info.available_disk_bytes.max(1));
             let store = ObservedStore {
                 info: StoreInfo { available_disk_bytes: available, ..info.clone() },
                 responsiveness: if self.poll.has_responded(*id) {

@@ -27,7 +27,8 @@ impl HealthPoll {
     }
 
     pub(super) fn disk_problems(&self) -> Vec<Problem> {
-        let named = self.disk_reports.values().filter_map(|disk| Some((self.stores.get(&disk.store)?.0.full_name(), disk)));
+        let named =
+            self.disk_reports.values().filter_map(|disk| Some((self.stores.get(&disk.store)?.0.full_name(), disk)));
         let store_problems = named.flat_map(|(name, disk)| {
             [corrupt_values_problem, corrupt_file_problem, dropped_entries_problem, past_corruption_problem]
                 .map(|check| check(&name, disk))
@@ -91,7 +92,13 @@ fn corrupt_values_problem(name: &str, disk: &DiskReport) -> Option<Problem> {
             format!("{name} has {} damaged values, such as those of {}", disk.corrupt_values, format_keys(repairable));
         let remedy = "if it lasts, start the nodes with the other replicas, repair their connections, or look for read \
                       errors of their disks";
-        new_problem(ProblemCode::ValuesDamaged, Severity::Risk, what, "it fetches them from other replicas", remedy.into())
+        new_problem(
+            ProblemCode::ValuesDamaged,
+            Severity::Risk,
+            what,
+            "it fetches them from other replicas",
+            remedy.into(),
+        )
     })
 }
 

@@ -267,11 +267,13 @@ impl ObservedCluster {
         );
         // A store that is missing from `self.stores` was declared lost, provided that the list came from Prophet.
         // Without Prophet, it may just be a new store that this node does not know yet.
-        let is_declared_lost =
-            |store| !matches!(self.prophet_leader, ProphetLeaderStatus::Unresponsive(_)) && !self.stores.contains_key(store);
+        let is_declared_lost = |store| {
+            !matches!(self.prophet_leader, ProphetLeaderStatus::Unresponsive(_)) && !self.stores.contains_key(store)
+        };
         // Check `stores_with_new_data_dir` too: without Prophet, a node with a new data directory cannot register as a store, so
         // `successor` would not find it.
-        let has_new_data_dir = |store: &StoreId| self.replacement_store(*store).is_some() || new_data_dirs.contains(store);
+        let has_new_data_dir =
+            |store: &StoreId| self.replacement_store(*store).is_some() || new_data_dirs.contains(store);
         let procedure = self.recovery_manual_section();
         let recover;
         let (under_way, remedy) = if missing_stores.iter().any(is_declared_lost) {
@@ -814,7 +816,8 @@ mod tests {
     #[test]
     fn nodes_with_an_older_build_are_reported() {
         let mut cluster = observed_cluster([Responsiveness::Responsive; 4], active_leader());
-        cluster.stores.get_mut(&StoreId(2)).unwrap().info.supported_cluster_version = ClusterVersion(ClusterVersion::BUILD.0 + 1);
+        cluster.stores.get_mut(&StoreId(2)).unwrap().info.supported_cluster_version =
+            ClusterVersion(ClusterVersion::BUILD.0 + 1);
         let what = "the upgrade to a newer build waits for node0 (store-1), node2 (store-3) and node3 (store-4)";
         assert_eq!(findings(&cluster.health()), [(Severity::Notice, what)]);
     }

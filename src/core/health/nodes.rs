@@ -37,10 +37,12 @@ impl HealthPoll {
         problems.extend(problems_from_health_notes(&nodes));
         problems.extend(self.placement_problems(shards));
         let causes = self.stores.iter().filter_map(|(id, (info, _))| {
-            let (address, reason) = self.unreachable_addresses.iter().find(|(address, _)| *address == info.client_address)?;
+            let (address, reason) =
+                self.unreachable_addresses.iter().find(|(address, _)| *address == info.client_address)?;
             Some((*id, format!("{address}: {reason}")))
         });
-        let replaced = self.stores.iter().filter(|(_, (info, _))| self.addresses_with_new_data_dir.contains(&info.client_address));
+        let replaced =
+            self.stores.iter().filter(|(_, (info, _))| self.addresses_with_new_data_dir.contains(&info.client_address));
         let new_data_dirs = replaced.map(|(id, _)| *id).collect();
         PollFindings {
             connection_errors: causes.collect(),
@@ -128,20 +130,22 @@ impl HealthPoll {
         if matches!(self.prophet_leader, ProphetLeaderStatus::Unresponsive(_)) {
             return Vec::new();
         }
-        let disconnected = self.prophet_members.iter().filter(|(_, status, _)| *status == MemberPollStatus::Disconnected).map(
-            |(member, ..)| {
-                let what =
-                    format!("{}, a member of Prophet, runs and is not in touch with Prophet's leader", member.name);
-                new_problem(
-                    ProblemCode::MemberApart,
-                    Severity::Risk,
-                    what,
-                    "if it lasts, check its peer URL and the network, and look into its log",
-                )
-            },
-        );
+        let disconnected =
+            self.prophet_members.iter().filter(|(_, status, _)| *status == MemberPollStatus::Disconnected).map(
+                |(member, ..)| {
+                    let what =
+                        format!("{}, a member of Prophet, runs and is not in touch with Prophet's leader", member.name);
+                    new_problem(
+                        ProblemCode::MemberApart,
+                        Severity::Risk,
+                        what,
+                        "if it lasts, check its peer URL and the network, and look into its log",
+                    )
+                },
+            );
         let is_voter = |node: &HealthReport| self.prophet_members.iter().any(|(member, ..)| member.node == node.node);
-        let severity = if self.prophet_members.len() < REDUNDANT_VOTERS_MIN { Severity::Risk } else { Severity::Notice };
+        let severity =
+            if self.prophet_members.len() < REDUNDANT_VOTERS_MIN { Severity::Risk } else { Severity::Notice };
         let joining = nodes.iter().filter(|node| node.runs_prophet && !is_voter(node)).map(|node| {
             new_problem(
                 ProblemCode::MemberJoining,

@@ -19,8 +19,11 @@ impl Diagnosis {
         if !KeyRange::all().subtract(ranges).is_empty() {
             return Some("this node does not know all shards yet".into());
         }
-        let blockers: Vec<_> =
-            self.shards.values().filter_map(|observed| Some((observed, self.shard_rejoin_blocker(observed, own)?))).collect();
+        let blockers: Vec<_> = self
+            .shards
+            .values()
+            .filter_map(|observed| Some((observed, self.shard_rejoin_blocker(observed, own)?)))
+            .collect();
         if let Some((first, reason)) = blockers.first() {
             let count = blockers.len();
             let all = self.shards.len();
@@ -90,8 +93,8 @@ impl Diagnosis {
     /// Returns why this node has not fully rejoined Prophet's group, if it is configured to run Prophet but is not yet
     /// a voter in contact with the leader. `own` is this node's store.
     fn prophet_rejoin_blocker(&self, own: &StoreInfo) -> Option<String> {
-        let is_wanted =
-            self.own_health_report(own)?.runs_prophet && !matches!(self.poll.prophet_leader, ProphetLeaderStatus::Unresponsive(_));
+        let is_wanted = self.own_health_report(own)?.runs_prophet
+            && !matches!(self.poll.prophet_leader, ProphetLeaderStatus::Unresponsive(_));
         let mut members = self.poll.prophet_members.iter();
         let participates =
             members.any(|(member, status, _)| member.node == own.node && *status == MemberPollStatus::Participating);
@@ -111,7 +114,8 @@ impl Diagnosis {
         // A peer whose heartbeats reach Prophet is running, even if this node cannot reach it. A new Prophet leader has
         // no heartbeats yet, so until they arrive, a peer counts as dead if this node cannot connect to it.
         let is_dead = |info: &StoreInfo| {
-            let is_unreachable = self.poll.unreachable_addresses.iter().any(|(address, _)| *address == info.client_address);
+            let is_unreachable =
+                self.poll.unreachable_addresses.iter().any(|(address, _)| *address == info.client_address);
             let has_successor =
                 self.stores().any(|new| new.name_and_address() == info.name_and_address() && new.id > info.id);
             let is_unheard = info.is_silent() || info.heartbeat_age_ms.is_none() && is_unreachable;

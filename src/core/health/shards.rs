@@ -175,7 +175,14 @@ mod tests {
         let peers = (1..4).map(|id| peer(id, PeerRole::Voter)).chain(learners).collect();
         let shard = Shard { id: ShardId(9), range: KeyRange::all(), epoch: Epoch::default(), peers };
         let unhealthy_stores = missing.iter().copied().map(StoreId).collect();
-        ObservedShard { shard, has_leader: true, leader: None, size_bytes: None, unhealthy_stores, failed_stores: Vec::new() }
+        ObservedShard {
+            shard,
+            has_leader: true,
+            leader: None,
+            size_bytes: None,
+            unhealthy_stores,
+            failed_stores: Vec::new(),
+        }
     }
 
     fn empty_poll() -> HealthPoll {

@@ -14,8 +14,9 @@ impl ObservedCluster {
         let is_behind = |store: &&ObservedStore| {
             // A store first reports its data directory's cluster version in a heartbeat, not at registration. Only a
             // heartbeat carries the disk capacity, so a nonzero capacity shows that the version is known.
-            let has_old_data_dir =
-                store.info.data_dir_version < newest && store.info.disk_capacity_bytes > 0 && !is_holding_back_upgrade(store);
+            let has_old_data_dir = store.info.data_dir_version < newest
+                && store.info.disk_capacity_bytes > 0
+                && !is_holding_back_upgrade(store);
             store.info.newest_supported_version() < newest
                 || store.responsiveness != Responsiveness::Responsive && has_old_data_dir
         };

@@ -27,7 +27,7 @@ use crate::{
     config::{ClusterSettings, MERGE_AFTER_IF_MISSING, SPLIT_LOAD_IF_MISSING},
     engine::{
         EngineError, OLD_LAYOUT_FORMAT, Table, View, group_key,
-        old_layout::{self, RowConverter, FileToMigrate, Rows},
+        old_layout::{self, FileToMigrate, RowConverter, Rows},
         staged_row_key,
     },
     env::Disk,
@@ -344,7 +344,10 @@ impl<'a> Converter<'a> {
     /// Converts the record of a partly installed raft snapshot from data format 6 to the current format. The snapshot's
     /// rows are in the staging table. If the replica's old rows have been deleted, some of the snapshot's rows may
     /// already have moved to the data table.
-    fn convert_snapshot_install(&self, (mut head, id, stage, is_cleared): OldInstallation) -> Result<Vec<u8>, EngineError> {
+    fn convert_snapshot_install(
+        &self,
+        (mut head, id, stage, is_cleared): OldInstallation,
+    ) -> Result<Vec<u8>, EngineError> {
         let corrupt_row = |error: protobuf::ProtobufError| EngineError::CorruptRow(error.to_string());
         let mut message = Message::parse_from_bytes(&head.message).map_err(corrupt_row)?;
         let (rolling, old): (u64, Vec<u8>) = decode(&message.get_snapshot().data)?;

@@ -91,14 +91,18 @@ pub fn upgrade_file_format(engine: &Engine, disk: &dyn Disk, path: &Path) -> Res
 /// The check uses each store's build rather than its data directory version, which a new store reports only in its
 /// first heartbeat.
 pub fn must_lock_out_old_builds<'a>(stores: impl IntoIterator<Item = &'a StoreInfo>) -> bool {
-    stores.into_iter().any(|store| !store.state.is_lost_or_removed() && is_pre_migration(store.supported_cluster_version))
+    stores
+        .into_iter()
+        .any(|store| !store.state.is_lost_or_removed() && is_pre_migration(store.supported_cluster_version))
 }
 
 /// Returns the store records that Prophet must update before it can raise the version of a cluster that predates the
 /// data migration. Every store in use is marked as migrated, even one that is down, since it can only rejoin by
 /// migrating. Each record keeps its `build`, which [`must_lock_out_old_builds`] still needs.
 pub fn migrated_stores<'a>(stores: impl IntoIterator<Item = &'a StoreInfo>) -> Vec<StoreInfo> {
-    let old = stores.into_iter().filter(|store| !store.state.is_lost_or_removed() && is_pre_migration(store.data_dir_version));
+    let old = stores
+        .into_iter()
+        .filter(|store| !store.state.is_lost_or_removed() && is_pre_migration(store.data_dir_version));
     old.map(|store| StoreInfo { data_dir_version: ClusterVersion::OLDEST, ..store.clone() }).collect()
 }
 

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::{
     types::{Instant, KeyRange, ShardId, StoreId},
-    wire::{StoreActivityReport, HotKey, SplitOrMergeCommand},
+    wire::{HotKey, SplitOrMergeCommand, StoreActivityReport},
 };
 
 /// Maximum number of hot keys in one response.
@@ -74,7 +74,9 @@ impl ClusterRequestRates {
     pub fn lighter_side_load_fraction(&self, shard: ShardId, candidate: &SplitCandidate) -> Option<f64> {
         let mut left = 0.0_f64;
         let mut right = 0.0;
-        for (report, _) in self.reports.values().filter(|(report, at)| at.since(candidate.chosen_at) >= report.measurement_period) {
+        for (report, _) in
+            self.reports.values().filter(|(report, at)| at.since(candidate.chosen_at) >= report.measurement_period)
+        {
             for (_, key) in report.sampled_keys.iter().filter(|(sampled, _)| *sampled == shard) {
                 let side = if *key < candidate.key { &mut left } else { &mut right };
                 *side += request_rate_per_sample(report);
@@ -85,7 +87,9 @@ impl ClusterRequestRates {
 }
 
 /// Returns the requests per second that one sample of the report represents.
-fn request_rate_per_sample(StoreActivityReport { measurement_period: window, request_count: requests, sampled_keys: samples, .. }: &StoreActivityReport) -> f64 {
+fn request_rate_per_sample(
+    StoreActivityReport { measurement_period: window, request_count: requests, sampled_keys: samples, .. }: &StoreActivityReport,
+) -> f64 {
     *requests as f64 / window.as_secs_f64().max(0.001) / samples.len() as f64
 }
 

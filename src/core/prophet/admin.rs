@@ -54,7 +54,9 @@ impl Prophet {
             AdminRequest::RemoveStore(store) if self.known_store_state(store) == Ok(StoreState::Removed) => Ok(None),
             AdminRequest::RemoveStore(store) => self.check_removal(store).map(|()| Some((store, StoreState::Removed))),
             AdminRequest::DeclareStoreLost(store) if self.is_store_gone(store) => Ok(None),
-            AdminRequest::DeclareStoreLost(store) => self.check_may_declare_lost(store).map(|()| Some((store, StoreState::Lost))),
+            AdminRequest::DeclareStoreLost(store) => {
+                self.check_may_declare_lost(store).map(|()| Some((store, StoreState::Lost)))
+            }
             AdminRequest::RemoveMember(_) => unreachable!("RemoveMember is handled above"),
         };
         match result {

@@ -173,7 +173,9 @@ impl Cluster<'_> {
     /// Returns the space level that the store would have after receiving its in-flight replicas and a new one of
     /// `bytes`.
     pub(super) fn space_level_after_add(&self, store: StoreId, bytes: u64) -> SpaceLevel {
-        self.space_level_with_free(store, |report, available| available.saturating_sub(required_disk_bytes(report, bytes)))
+        self.space_level_with_free(store, |report, available| {
+            available.saturating_sub(required_disk_bytes(report, bytes))
+        })
     }
 
     /// Whether the store will still be full after reclaiming the space of replicas that are being removed or were just
@@ -325,7 +327,10 @@ impl Cluster<'_> {
 
     /// Whether the store accepts writes, based on the free space that it last reported.
     pub fn accepts_writes(&self, store: StoreId) -> bool {
-        self.view.stores.get(&store).is_none_or(|report| report.info.disk_capacity_bytes == 0 || report.info.available_disk_bytes > 0)
+        self.view
+            .stores
+            .get(&store)
+            .is_none_or(|report| report.info.disk_capacity_bytes == 0 || report.info.available_disk_bytes > 0)
     }
 
     /// Returns the strongest reason not to place leaders on `store`.
@@ -367,7 +372,8 @@ impl Cluster<'_> {
             let needed = |report: &ReportedStore| required_disk_bytes(report, self.view.shard_size(shard.id));
             let report = self.view.stores.get(&store);
             report.is_some_and(|report| {
-                report.info.available_disk_bytes.saturating_sub(needed(report)) > report.info.disk_capacity_bytes / RESTORE_HEADROOM_DIVISOR
+                report.info.available_disk_bytes.saturating_sub(needed(report))
+                    > report.info.disk_capacity_bytes / RESTORE_HEADROOM_DIVISOR
             })
         };
         !self.is_full(store) || is_rebuilding && fits()
@@ -377,8 +383,9 @@ impl Cluster<'_> {
     fn count_incoming_snapshots(&self, store: StoreId, bytes: u64) -> u64 {
         let is_sent = |shard: ShardId, peer: &Peer| {
             let heartbeat = self.view.shards.get(&shard);
-            let counts = heartbeat
-                .is_none_or(|heartbeat| heartbeat.size_bytes >= bytes && !heartbeat.caught_up_replicas.contains(&peer.replica));
+            let counts = heartbeat.is_none_or(|heartbeat| {
+                heartbeat.size_bytes >= bytes && !heartbeat.caught_up_replicas.contains(&peer.replica)
+            });
             peer.store == store && counts
         };
         let operators = self.view.operators.involving(store);

@@ -44,7 +44,9 @@ impl Prophet {
             settings,
             stores,
             location_counts_by_depth: location_counts,
-            fewest_voters_during_restore: meta.is_restoring().then(|| self.leader_state.view().fewest_voters_during_restore.max(1)),
+            fewest_voters_during_restore: meta
+                .is_restoring()
+                .then(|| self.leader_state.view().fewest_voters_during_restore.max(1)),
             view: self.leader_state.view(),
             now: self.now,
         })
@@ -107,7 +109,8 @@ impl Prophet {
     /// for admin operators.
     fn removes_live_voter_first(&self, shard: ShardId, operator: &Operator) -> bool {
         let ShardStep::Remove(leaving) = operator.current_command(shard).step else { return false };
-        let (Some(cluster), Some(heartbeat)) = (self.scheduling_view(), self.leader_state.view().shards.get(&shard)) else {
+        let (Some(cluster), Some(heartbeat)) = (self.scheduling_view(), self.leader_state.view().shards.get(&shard))
+        else {
             return false;
         };
         let is_down =
@@ -124,7 +127,8 @@ impl Prophet {
         if self.leader_state.view().operators.get(shard).is_some() {
             return;
         }
-        let (Some(cluster), Some(heartbeat)) = (self.scheduling_view(), self.leader_state.view().shards.get(&shard)) else {
+        let (Some(cluster), Some(heartbeat)) = (self.scheduling_view(), self.leader_state.view().shards.get(&shard))
+        else {
             return;
         };
         if self.leader_state.get().recovery_round().is_some() && !self.has_surviving_quorum(&heartbeat.route.shard) {
@@ -167,7 +171,8 @@ impl Prophet {
     /// shards](Self::patrol).
     pub(super) fn recheck_blocked(&mut self) {
         if self.has_enough_heartbeats() {
-            let blocked: Vec<_> = self.leader_state.view().blocked_repairs.keys().copied().take(BLOCKED_REPAIR_RECHECKS_MAX).collect();
+            let blocked: Vec<_> =
+                self.leader_state.view().blocked_repairs.keys().copied().take(BLOCKED_REPAIR_RECHECKS_MAX).collect();
             blocked.into_iter().for_each(|shard| self.run_checkers(shard));
         }
     }
@@ -192,7 +197,8 @@ impl Prophet {
         let reason = draft.reason.clone();
         let new = match draft.add {
             Some(store) => {
-                let replica = ReplicaId(self.leader_state.get_mut().allocate_ids(1).ok_or("Prophet is allocating ids")?);
+                let replica =
+                    ReplicaId(self.leader_state.get_mut().allocate_ids(1).ok_or("Prophet is allocating ids")?);
                 if let Some(report) = self.leader_state.view_mut().stores.get_mut(&store) {
                     report.incoming_bytes += size;
                 }
@@ -285,7 +291,9 @@ impl Prophet {
             peer if !in_use(peer.store) => Some("the target store is not in use any more"),
             // Match the quarantined replica by its exact id. A report without a readable id may concern an older
             // replica of the shard on the same store, and must not cancel the operator.
-            peer if self.leader_state.view().is_quarantined_by_id(shard, peer) => Some("its new replica is quarantined"),
+            peer if self.leader_state.view().is_quarantined_by_id(shard, peer) => {
+                Some("its new replica is quarantined")
+            }
             // The target store has stopped sending heartbeats. The new replica holds nothing of value yet, so choose
             // another store instead of waiting.
             peer if !is_alive(peer.store) => Some("the target store is silent"),
@@ -320,7 +328,8 @@ impl Prophet {
     /// Whether the shard's leader has had no response from `replica` for at least `max-peer-down-time`.
     fn is_replica_down(&self, shard: ShardId, replica: ReplicaId) -> bool {
         planted!(WaitForSilentReplica, return false);
-        let silent = self.leader_state.view().shards.get(&shard).and_then(|heartbeat| heartbeat.unresponsive_duration(replica));
+        let silent =
+            self.leader_state.view().shards.get(&shard).and_then(|heartbeat| heartbeat.unresponsive_duration(replica));
         let down_time_max = self.meta().map(|meta| meta.settings().max_peer_down_time);
         silent.zip(down_time_max).is_some_and(|(silent, down_time_max)| silent >= down_time_max)
     }

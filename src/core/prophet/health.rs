@@ -35,8 +35,12 @@ impl Prophet {
             store.state == StoreState::Up && self.store_responsiveness(store.id) == Responsiveness::Responsive
         };
         let candidates: Vec<StoreId> = cluster.stores.values().filter(is_usable).map(|store| store.id).collect();
-        self.leader_state.view().blocked_repairs.keys().filter_map(|shard| self.leader_state.view().shards.get(shard)).find_map(
-            |heartbeat| {
+        self.leader_state
+            .view()
+            .blocked_repairs
+            .keys()
+            .filter_map(|shard| self.leader_state.view().shards.get(shard))
+            .find_map(|heartbeat| {
                 let shard = &heartbeat.route.shard;
                 let has_learner = shard.peers.iter().any(|peer| peer.role == PeerRole::Learner);
                 // A shard with a surplus voter needs no target store: the surplus voter is removed once the others have
@@ -50,8 +54,7 @@ impl Prophet {
                 }
                 let CheckResult::Blocked(reason) = replicas::check_replicas(&cluster, heartbeat) else { return None };
                 Some((shard.id, reason))
-            },
-        )
+            })
     }
 
     /// Returns whether the store's heartbeats are arriving. A new leader treats every store as if it had sent one at

@@ -14,7 +14,7 @@ use super::{Prophet, activity::SplitCandidate, checker::OperatorDraft, operator:
 use crate::{
     probe::probe,
     types::{ShardId, StoreId},
-    wire::{StoreActivityReport, HotKey, SplitOrMergeCommand},
+    wire::{HotKey, SplitOrMergeCommand, StoreActivityReport},
 };
 
 /// Number of consecutive heartbeat intervals that a shard must exceed `split-load` before it is split.
@@ -60,8 +60,14 @@ impl Prophet {
         let is_led = |order: &mut SplitOrMergeCommand| leader(order.shard).is_some_and(|leader| leader.store == store);
         for order in view.request_rates.pending_splits.extract_if(.., is_led).collect::<Vec<_>>() {
             probe!(SplitsAndMerges, "Prophet orders a split by load");
-            let rate =
-                self.leader_state.view().request_rates.busy_shard_request_rates.get(&order.shard).copied().unwrap_or_default();
+            let rate = self
+                .leader_state
+                .view()
+                .request_rates
+                .busy_shard_request_rates
+                .get(&order.shard)
+                .copied()
+                .unwrap_or_default();
             self.record_decision(format!("{} is split by load: it receives {rate:.0} requests a second", order.shard));
             self.leader_state.view_mut().request_rates.split_candidates.remove(&order.shard);
             orders.push(order);
@@ -72,7 +78,9 @@ impl Prophet {
     /// Evaluates the activity reports once per shard heartbeat interval, to find hot shards to split and busy leaders
     /// to move.
     pub(super) fn schedule_by_load(&mut self) {
-        let Some(cluster) = self.scheduling_view().filter(|_| self.now >= self.leader_state.view().request_rates.next_load_check_at) else {
+        let Some(cluster) =
+            self.scheduling_view().filter(|_| self.now >= self.leader_state.view().request_rates.next_load_check_at)
+        else {
             return;
         };
         let split_load = cluster.settings.split_load as f64;
@@ -145,20 +153,26 @@ impl Prophet {
     /// Returns the leader transfer that relieves the busiest store most. Only one runs at a time, because samples
     /// reflect a move with a delay.
     fn busy_leader_to_move(&self) -> Option<(ShardId, OperatorDraft)> {
-        let cluster =
-            self.scheduling_view().filter(|cluster| cluster.exhausted_limit_name(OperatorKind::BalanceLeaders).is_none())?;
+        let cluster = self
+            .scheduling_view()
+            .filter(|cluster| cluster.exhausted_limit_name(OperatorKind::BalanceLeaders).is_none())?;
         let mut busy = Vec::new();
         let mut led: BTreeMap<StoreId, f64> = cluster.usable_stores().map(|store| (store, 0.0)).collect();
         for (shard, rate) in &self.leader_state.view().request_rates.busy_shard_request_rates {
-            let heartbeat =
-                self.leader_state.view().shards.get(shard).filter(|_| self.leader_state.view().operators.get(*shard).is_none())?;
+            let heartbeat = self
+                .leader_state
+                .view()
+                .shards
+                .get(shard)
+                .filter(|_| self.leader_state.view().operators.get(*shard).is_none())?;
             let leader = heartbeat.route.leader?.store;
             *led.get_mut(&leader)? += rate;
             busy.push((heartbeat, leader, *rate));
         }
         busy.retain(|(heartbeat, ..)| scheduler::balance_blocker(&cluster, heartbeat).is_none());
         let moves = busy.iter().flat_map(|(heartbeat, source, rate)| {
-            let eligible = heartbeat.route.shard.voters().filter(|peer| heartbeat.caught_up_replicas.contains(&peer.replica));
+            let eligible =
+                heartbeat.route.shard.voters().filter(|peer| heartbeat.caught_up_replicas.contains(&peer.replica));
             let eligible = eligible.filter(|peer| cluster.leader_move_blocker(*source, peer.store).is_none());
             eligible.filter_map(|peer| {
                 Some((led[source], led.get(&peer.store)? + *rate, heartbeat.route.shard.id, *source, peer))

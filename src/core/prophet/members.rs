@@ -34,7 +34,10 @@ impl Prophet {
     }
 
     /// Validates a join request. Returns the response to send, or `None` if the node can be added now.
-    fn check_join(&mut self, JoinRequest { member, supported_cluster_version: build }: &JoinRequest) -> Option<JoinReply> {
+    fn check_join(
+        &mut self,
+        JoinRequest { member, supported_cluster_version: build }: &JoinRequest,
+    ) -> Option<JoinReply> {
         let Some(meta) = self.meta().filter(|_| self.group.is_leader()) else {
             return Some(JoinReply::NotLeader(self.leader_peer_address()));
         };

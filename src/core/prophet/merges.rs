@@ -59,7 +59,11 @@ impl Prophet {
                 .merges
                 .merged_shards_still_reporting
                 .retain(|_, (_, heard_at)| now.since(*heard_at) < retention);
-            self.leader_state.view_mut().merges.merged_shards_still_reporting.insert(shard.id, (shard.range.clone(), now));
+            self.leader_state
+                .view_mut()
+                .merges
+                .merged_shards_still_reporting
+                .insert(shard.id, (shard.range.clone(), now));
             return true;
         }
         let is_new = !meta.shards().contains_key(&shard.id);
@@ -138,8 +142,12 @@ impl Prophet {
         let left = meta.shard_before(&right.range.start).filter(|left| left.range.end == right.range.start);
         let left = left.ok_or_else(|| Rejection(format!("the shard before {} has not reported yet", right.id)))?;
         let [left, right] = [left, right].map(|known| {
-            let heartbeat =
-                self.leader_state.view().shards.get(&known.id).filter(|heartbeat| heartbeat.route.shard.epoch == known.epoch);
+            let heartbeat = self
+                .leader_state
+                .view()
+                .shards
+                .get(&known.id)
+                .filter(|heartbeat| heartbeat.route.shard.epoch == known.epoch);
             let heartbeat = heartbeat.ok_or_else(|| Rejection(format!("{} has not reported yet", known.id)))?;
             merge_blocker(&cluster, heartbeat)
                 .map_or(Ok(heartbeat), |reason| Err(Rejection(format!("{}: {reason}", known.id))))
@@ -159,10 +167,12 @@ impl Prophet {
         }
         let capacity = meta.settings().shard_capacity;
         match self.merge_pair_heartbeats(right) {
-            Ok((left, right)) if right.size_bytes > 0 && left.size_bytes + right.size_bytes > capacity => ProphetReply::Refused(format!(
-                "both shards have {} bytes, so they would be split again: shard-capacity is {capacity}",
-                left.size_bytes + right.size_bytes
-            )),
+            Ok((left, right)) if right.size_bytes > 0 && left.size_bytes + right.size_bytes > capacity => {
+                ProphetReply::Refused(format!(
+                    "both shards have {} bytes, so they would be split again: shard-capacity is {capacity}",
+                    left.size_bytes + right.size_bytes
+                ))
+            }
             Ok(_) => ProphetReply::Accepted,
             Err(Rejection(reason)) => ProphetReply::RetryLater(reason),
         }

@@ -313,7 +313,8 @@ impl Operators {
     pub fn describe(&self, now: Instant) -> (Vec<OperatorInfo>, Vec<OperatorInfo>) {
         let age = |since| now.since(since).as_millis() as u64;
         let running = self.running.iter().map(|(shard, operator)| operator.describe(*shard, age(operator.created_at)));
-        let recent = self.recently_finished.iter().map(|(operator, at)| OperatorInfo { age_ms: age(*at), ..operator.clone() });
+        let recent =
+            self.recently_finished.iter().map(|(operator, at)| OperatorInfo { age_ms: age(*at), ..operator.clone() });
         (running.collect(), recent.collect())
     }
 }

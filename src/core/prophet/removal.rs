@@ -39,8 +39,8 @@ impl Prophet {
         if !self.group.may_remove(id) {
             let reason =
                 format!("without {}, too few members of Prophet are in touch: it would lose its quorum", member.name);
-            let is_warmed_up =
-                self.now.since(self.leader_state.view().leader_since) > self.election_timeout() * LEADER_WARMUP_ELECTION_TIMEOUTS;
+            let is_warmed_up = self.now.since(self.leader_state.view().leader_since)
+                > self.election_timeout() * LEADER_WARMUP_ELECTION_TIMEOUTS;
             return Some(if is_warmed_up { ProphetReply::Refused(reason) } else { ProphetReply::RetryLater(reason) });
         }
         if id == self.group.replica() {

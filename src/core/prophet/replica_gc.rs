@@ -37,7 +37,9 @@ impl Prophet {
     /// Returns the key ranges that `store` may delete from its orphaned ranges (rows kept from former replicas),
     /// because live shards serve those keys.
     pub(super) fn deletable_orphaned_ranges(&self, store: StoreId) -> Vec<OrphanedKeysServedElsewhere> {
-        let Some(ReportedStore { orphaned_ranges, last_heartbeat_at: received_at, .. }) = self.leader_state.view().stores.get(&store) else {
+        let Some(ReportedStore { orphaned_ranges, last_heartbeat_at: received_at, .. }) =
+            self.leader_state.view().stores.get(&store)
+        else {
             return Vec::new();
         };
         let mut served = Vec::new();

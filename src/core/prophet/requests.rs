@@ -64,7 +64,9 @@ impl Prophet {
                     report_all: !self.has_enough_heartbeats() || self.leader_state.get().recovery_round().is_some(),
                 }
             }
-            ProphetRequest::ReportStoreActivity(activity) => ProphetReply::SplitsAndMerges(self.handle_activity(*activity)),
+            ProphetRequest::ReportStoreActivity(activity) => {
+                ProphetReply::SplitsAndMerges(self.handle_activity(*activity))
+            }
             ProphetRequest::CheckMergeAllowed(key) => self.check_merge(&key),
             ProphetRequest::HotKeys => ProphetReply::HotKeys(self.leader_state.view().request_rates.hot_keys()),
             ProphetRequest::SlowStores(condition) => self.handle_latency_report(condition),
@@ -77,8 +79,10 @@ impl Prophet {
             ProphetRequest::Operators => {
                 let (running, recent) = self.leader_state.view().operators.describe(self.now);
                 let decisions = self.leader_state.view().recent_scheduling_decisions.iter();
-                let decisions = decisions
-                    .map(|(at, what)| Decision { description: what.clone(), age_ms: self.now.since(*at).as_millis() as u64 });
+                let decisions = decisions.map(|(at, what)| Decision {
+                    description: what.clone(),
+                    age_ms: self.now.since(*at).as_millis() as u64,
+                });
                 let decisions = decisions.collect();
                 let total = self.leader_state.view().operators.total_started();
                 ProphetReply::Operators { running, recent, decisions, total }
@@ -274,7 +278,8 @@ impl Prophet {
             || known.heartbeat_ms != info.heartbeat_ms
             || known.raft_address != info.raft_address
             || known.client_address != info.client_address
-            || (known.supported_cluster_version, known.data_dir_version) != (info.supported_cluster_version, info.data_dir_version);
+            || (known.supported_cluster_version, known.data_dir_version)
+                != (info.supported_cluster_version, info.data_dir_version);
         let id = info.id;
         let build = info.supported_cluster_version;
         self.detect_leaderless_merges(&heartbeat.leaderless_replicas);

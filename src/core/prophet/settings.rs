@@ -41,13 +41,18 @@ impl Prophet {
     /// After a migration from data format 6, replicates the first leader's settings as the cluster settings.
     pub(super) fn replicate_migrated_settings(&mut self) {
         let Some(meta) = self.meta().filter(|meta| meta.uses_config_file_settings()) else { return };
-        self.propose(PendingRequest::InternalProposal, &Command::InitializeSharedSettings(Box::new(meta.settings().clone())));
+        self.propose(
+            PendingRequest::InternalProposal,
+            &Command::InitializeSharedSettings(Box::new(meta.settings().clone())),
+        );
     }
 
     /// Returns a store that may be alive but has not sent this new leader a heartbeat yet, if any.
     fn store_awaiting_first_heartbeat(&self) -> Option<StoreId> {
-        let meta = self.meta().filter(|_| self.now.since(self.leader_state.view().leader_since) <= self.warmup_timeout())?;
-        let mut used = meta.stores().values().filter(|store| store.state != StoreState::Down && !store.state.is_lost_or_removed());
+        let meta =
+            self.meta().filter(|_| self.now.since(self.leader_state.view().leader_since) <= self.warmup_timeout())?;
+        let mut used =
+            meta.stores().values().filter(|store| store.state != StoreState::Down && !store.state.is_lost_or_removed());
         used.find(|store| !self.leader_state.view().stores.contains_key(&store.id)).map(|store| store.id)
     }
 

@@ -87,11 +87,18 @@ impl SlowStoreDetector {
     }
 
     pub fn slow_store(&self, store: StoreId, now: Instant) -> Option<SlowStore> {
-        let SuspectedSlowStore { slowness: (cause, delays), last_exceeded_at, slow_since, .. } = *self.suspects.get(&store)?;
+        let SuspectedSlowStore { slowness: (cause, delays), last_exceeded_at, slow_since, .. } =
+            *self.suspects.get(&store)?;
         let doublings =
             self.slow_marking_history.get(&store).map_or(0, |(count, _)| PROBATION_DOUBLINGS_MAX.min(*count));
         let probation = (SLOW_STORE_PROBATION * (1 << doublings)).saturating_sub(now.since(last_exceeded_at));
-        Some(SlowStore { store, cause, latency_and_peer_median: delays, slow_for: now.since(slow_since?), remaining_probation: probation })
+        Some(SlowStore {
+            store,
+            cause,
+            latency_and_peer_median: delays,
+            slow_for: now.since(slow_since?),
+            remaining_probation: probation,
+        })
     }
 
     pub fn slow_stores(&self, now: Instant) -> Vec<SlowStore> {

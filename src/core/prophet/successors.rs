@@ -21,7 +21,9 @@ use crate::{
 impl Prophet {
     /// Maps each store whose node has restarted with another data directory to the store that the node now runs.
     pub(super) fn successor_stores(&self) -> BTreeMap<StoreId, StoreId> {
-        let in_use = || self.meta().into_iter().flat_map(|meta| meta.stores().values()).filter(|s| !s.state.is_lost_or_removed());
+        let in_use = || {
+            self.meta().into_iter().flat_map(|meta| meta.stores().values()).filter(|s| !s.state.is_lost_or_removed())
+        };
         let mut latest: BTreeMap<_, &ReportedStore> = BTreeMap::new();
         for report in in_use().filter_map(|store| self.leader_state.view().stores.get(&store.id)) {
             let known = latest.entry(report.info.name_and_address()).or_insert(report);
@@ -31,8 +33,12 @@ impl Prophet {
             let new = latest.get(&old.name_and_address()).filter(|new| new.info.id != old.id)?;
             // Require that the old store's heartbeats stopped before the new store's began. Otherwise these may be two
             // live nodes that were given the same name and address.
-            let has_ended =
-                self.leader_state.view().stores.get(&old.id).is_none_or(|old| old.last_heartbeat_at < new.first_heartbeat_at);
+            let has_ended = self
+                .leader_state
+                .view()
+                .stores
+                .get(&old.id)
+                .is_none_or(|old| old.last_heartbeat_at < new.first_heartbeat_at);
             // The store that replaces `old` normally has a higher id. It has a lower one if the node has returned to an
             // earlier data directory. In that case wait until `old` has timed out, because the heartbeat from the
             // earlier directory may just be an old one that was delayed.
@@ -49,7 +55,8 @@ impl Prophet {
     /// draining could receive a replica.
     pub(super) fn initial_store_state(&self, new: &StoreInfo) -> Option<StoreState> {
         let stores = self.meta()?.stores().values();
-        let earlier = stores.filter(|old| !old.state.is_lost_or_removed() && old.name_and_address() == new.name_and_address());
+        let earlier =
+            stores.filter(|old| !old.state.is_lost_or_removed() && old.name_and_address() == new.name_and_address());
         let successors = self.successor_stores();
         // If the node has had stores before, the new store inherits the draining state of the most recent one, since
         // the administrator's last `drain` or `undrain` applied to that store.

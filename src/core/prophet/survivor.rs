@@ -141,7 +141,11 @@ impl Prophet {
     pub fn add_to_restore_report(&self, own: MemberInfo, report: &mut RestoreReport) {
         let Some(meta) = self.meta() else { return };
         report.prophet_member = Some((MemberInfo { id: self.replica(), ..own }, self.group.last_log_position()));
-        report.cluster_knowledge.merge(ClusterKnowledge { shards: Vec::new(), members: Vec::new(), ..meta.export_cluster_knowledge() });
+        report.cluster_knowledge.merge(ClusterKnowledge {
+            shards: Vec::new(),
+            members: Vec::new(),
+            ..meta.export_cluster_knowledge()
+        });
         report.last_allocated_id = report.last_allocated_id.max(meta.next_id());
     }
 

@@ -6,7 +6,7 @@ use std::{
 };
 
 use super::{
-    activity::{MergeTracker, ClusterRequestRates},
+    activity::{ClusterRequestRates, MergeTracker},
     by_store::ShardsByStore,
     copysets::SharedShardCounts,
     operator::Operators,
@@ -66,7 +66,8 @@ impl ReportedStore {
     /// heartbeat reports as `available` bytes, counts as already freed.
     fn still_reclaimable(&self, available: u64, now: Instant) -> ReclaimableSpace {
         let freed = available.saturating_sub(self.info.available_disk_bytes);
-        let bytes = if now < self.reclaimable.estimate_expires_at { self.reclaimable.bytes.saturating_sub(freed) } else { 0 };
+        let bytes =
+            if now < self.reclaimable.estimate_expires_at { self.reclaimable.bytes.saturating_sub(freed) } else { 0 };
         ReclaimableSpace { bytes, ..self.reclaimable }
     }
 }
@@ -165,8 +166,10 @@ impl ClusterView {
         let is_receiving = !incoming.is_empty() || self.load(id).pending_learners > 0;
         let last_progress_at = last.filter(|_| is_receiving).map_or(now, |last| last.last_progress_at);
         let reclaimable = last.map(|last| last.still_reclaimable(info.available_disk_bytes, now)).unwrap_or_default();
-        let newly_used_bytes = last.map_or(0, |last| last.info.available_disk_bytes.saturating_sub(info.available_disk_bytes));
-        self.capacity_totals.update_store_capacity(last.map_or(0, |last| last.info.disk_capacity_bytes), info.disk_capacity_bytes);
+        let newly_used_bytes =
+            last.map_or(0, |last| last.info.available_disk_bytes.saturating_sub(info.available_disk_bytes));
+        self.capacity_totals
+            .update_store_capacity(last.map_or(0, |last| last.info.disk_capacity_bytes), info.disk_capacity_bytes);
         let report = ReportedStore {
             info,
             quarantined,
@@ -278,7 +281,9 @@ impl ClusterView {
     pub fn capacity_share(&self, store: StoreId) -> f64 {
         match self.stores.get(&store).map_or(0, |report| report.info.disk_capacity_bytes) {
             0 => 1.0,
-            capacity => capacity as f64 / (self.capacity_totals.total_disk_bytes / self.capacity_totals.store_count) as f64,
+            capacity => {
+                capacity as f64 / (self.capacity_totals.total_disk_bytes / self.capacity_totals.store_count) as f64
+            }
         }
     }
 
@@ -351,8 +356,10 @@ fn record_voter_moves(stores: &mut BTreeMap<StoreId, ReportedStore>, before: &Sh
             // Expect the removed replica's disk space to be reclaimed within `SPACE_RECLAIM_TIME`. Add one heartbeat
             // interval, since the replica may have been removed that long after the store's last heartbeat.
             let until = report.last_heartbeat_at + report.info.heartbeat_interval().saturating_add(SPACE_RECLAIM_TIME);
-            report.reclaimable =
-                ReclaimableSpace { bytes: report.reclaimable.bytes.saturating_add(heartbeat.size_bytes), estimate_expires_at: until };
+            report.reclaimable = ReclaimableSpace {
+                bytes: report.reclaimable.bytes.saturating_add(heartbeat.size_bytes),
+                estimate_expires_at: until,
+            };
         }
     }
 }

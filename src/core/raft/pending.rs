@@ -44,7 +44,10 @@ impl Proposals {
 
     /// Returns the tokens of the proposals in the entry with this index and term.
     pub fn tokens_at(&self, index: u64, term: u64) -> &[Token] {
-        self.appended_by_log_index.get(&index).filter(|(proposed, _)| *proposed == term).map_or(&[], |(_, tokens)| tokens)
+        self.appended_by_log_index
+            .get(&index)
+            .filter(|(proposed, _)| *proposed == term)
+            .map_or(&[], |(_, tokens)| tokens)
     }
 
     /// Stops tracking the proposals at `index`, whose entry has been applied. If the applied entry has a different

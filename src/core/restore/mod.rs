@@ -56,7 +56,9 @@ impl NodeRestoreState {
     /// Returns the response of the store `own` to another node's query about a restore.
     pub fn respond(&mut self, own: StoreId, RestoreQuery { name, from }: RestoreQuery) -> RestoreQueryReply {
         match (&mut self.wait, &self.persisted_record.plan) {
-            (Some(wait), _) if wait.restore_name() == name => RestoreQueryReply::Waiting(Box::new(wait.handle_restore_query(from))),
+            (Some(wait), _) if wait.restore_name() == name => {
+                RestoreQueryReply::Waiting(Box::new(wait.handle_restore_query(from)))
+            }
             (_, Some(plan)) if plan.name == name => RestoreQueryReply::PlanDecided(own, Box::new(plan.clone())),
             _ if self.persisted_record.used_restore_names.contains(&name) => RestoreQueryReply::NameAlreadyUsed(own),
             _ => RestoreQueryReply::NotWaiting(own),

@@ -55,7 +55,13 @@ impl RestoreWait {
             incarnations.contains(&own_report.store.incarnation) && !own_report.store.id.is_none(),
             "only a registered store can wait for a restore"
         );
-        RestoreWait { restore_name: name, own_report, incarnations, peer_reports: BTreeMap::new(), stores_not_restoring: None }
+        RestoreWait {
+            restore_name: name,
+            own_report,
+            incarnations,
+            peer_reports: BTreeMap::new(),
+            stores_not_restoring: None,
+        }
     }
 
     /// Returns the name of the restore, which is the value of the setting `restored`.
@@ -136,7 +142,9 @@ impl RestoreWait {
     pub fn missing_stores(&self) -> Vec<StoreInfo> {
         let mut stores = self.merged_cluster_knowledge().stores;
         stores.retain(|store| {
-            !store.state.is_lost_or_removed() && store.id != self.own_report.store.id && !self.peer_reports.contains_key(&store.id)
+            !store.state.is_lost_or_removed()
+                && store.id != self.own_report.store.id
+                && !self.peer_reports.contains_key(&store.id)
         });
         stores
     }
@@ -237,7 +245,11 @@ impl RestoreWait {
             let is_own_run = |store: &StoreInfo| {
                 store.node == self.own_report.store.node && self.incarnations.contains(&store.incarnation)
             };
-            let takes_part = plan.cluster_knowledge.stores.iter().any(|store| is_own_run(store) && !store.state.is_lost_or_removed());
+            let takes_part = plan
+                .cluster_knowledge
+                .stores
+                .iter()
+                .any(|store| is_own_run(store) && !store.state.is_lost_or_removed());
             return Some(if takes_part {
                 RestoreWaitOutcome::Participate(plan)
             } else {
@@ -277,14 +289,22 @@ impl RestoreWait {
         knowledge.shards =
             newest_descriptors(participants.iter().flat_map(|report| &report.replicas)).into_iter().cloned().collect();
         let replicas = knowledge.shards.iter().flat_map(|shard| &shard.peers).map(|peer| peer.replica.0);
-        let first_id =
-            self.reports().map(|report| report.last_allocated_id).chain(replicas).fold(knowledge.policy_version(), u64::max)
-                + IDS_SKIPPED_ON_RESTORE;
+        let first_id = self
+            .reports()
+            .map(|report| report.last_allocated_id)
+            .chain(replicas)
+            .fold(knowledge.policy_version(), u64::max)
+            + IDS_SKIPPED_ON_RESTORE;
         for store in &mut knowledge.stores {
             store.restore_first_id = Some(first_id);
         }
         let survivor = MemberInfo { id: ReplicaId(first_id), voter: true, ..survivor.clone() };
-        RestorePlan { name: self.restore_name.clone(), survivor, cluster_knowledge: knowledge, losses: find_losses(&participants) }
+        RestorePlan {
+            name: self.restore_name.clone(),
+            survivor,
+            cluster_knowledge: knowledge,
+            losses: find_losses(&participants),
+        }
     }
 
     /// Handles an administrator's confirmation. Declares the missing stores whose names or ids are in `without` lost,
@@ -295,8 +315,9 @@ impl RestoreWait {
         }
         // The administrator was authenticated only against the users in this node's volume snapshot. Refuse the command
         // if a newer snapshot has different users, since the administrator's access may have been revoked.
-        let users =
-            |report: &RestoreReport| report.cluster_knowledge.policy.clone().map(|policy| policy.users).unwrap_or_default();
+        let users = |report: &RestoreReport| {
+            report.cluster_knowledge.policy.clone().map(|policy| policy.users).unwrap_or_default()
+        };
         let newest = self.reports().max_by_key(|report| report.cluster_knowledge.policy_version());
         if let Some(newest) = newest.filter(|newest| users(newest) != users(&self.own_report)) {
             return Err(Rejection(format!(

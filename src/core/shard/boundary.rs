@@ -24,7 +24,8 @@ pub(crate) fn valid_split_key(view: &View, range: &KeyRange, wanted: &[u8]) -> R
         // scans return a resume position. Avoiding every position where a bucket could appear might make a shard
         // unsplittable, since clients may store any number of keys there.
         let is_position = wanted[key.len()..].iter().all(|byte| *byte == 0) && RowHeader::read(view, wanted)?.is_none();
-        let needs_buckets = |header: RowHeader| is_position || header.row_without_value.recent_writes.has_overflow_buckets();
+        let needs_buckets =
+            |header: RowHeader| is_position || header.row_without_value.recent_writes.has_overflow_buckets();
         if WriteId::is_overflow_bucket_key(wanted) || RowHeader::read(view, key)?.is_some_and(needs_buckets) {
             probe!(SplitsAndMerges, "a boundary is moved, since it would part a key from its buckets");
             return Ok([key.to_vec(), [key, &[1]].concat()].into_iter().find(is_legal));

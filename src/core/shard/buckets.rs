@@ -71,7 +71,10 @@ impl KvMachine {
         // Write ids that do not fit into the key's own row are stored in overflow rows. Search two of them: the one
         // selected by the idempotency key, and the one selected by the request hash. An attempt from before the upgrade
         // to cluster version 18 is in the latter, since its id did not include the idempotency key.
-        for (selector, form) in [(OverflowBucketSelector::IdempotencyKey, id), (OverflowBucketSelector::RequestHash, id.without_idempotency_key())] {
+        for (selector, form) in [
+            (OverflowBucketSelector::IdempotencyKey, id),
+            (OverflowBucketSelector::RequestHash, id.without_idempotency_key()),
+        ] {
             let spilled_for = writes.overflow_retention_millis_left(selector, time);
             let spills = selector == own_selector && self.should_use_overflow_bucket(id, writes);
             if spilled_for.is_none() && !spills {
@@ -116,13 +119,18 @@ impl KvMachine {
         writes: &RecentWrites,
         batch: &mut Batch,
     ) -> Result<Option<OverflowBucket>, EngineError> {
-        let bucket = if self.should_use_overflow_bucket(id, writes) { self.read_overflow_bucket(key, id, batch)? } else { None };
+        let bucket =
+            if self.should_use_overflow_bucket(id, writes) { self.read_overflow_bucket(key, id, batch)? } else { None };
         Ok(bucket.filter(|bucket| bucket.millis_until_free_slot(self.time_excluding_outages()).is_none()))
     }
 
     /// Writes a bucket (an overflow row of write ids) that [`record_write_id`] has updated. Returns the bucket's key
     /// and its expiry in shard time.
-    pub(super) fn write_overflow_bucket(&mut self, OverflowBucket { key, row, stats }: OverflowBucket, batch: &mut Batch) -> (Bytes, u64) {
+    pub(super) fn write_overflow_bucket(
+        &mut self,
+        OverflowBucket { key, row, stats }: OverflowBucket,
+        batch: &mut Batch,
+    ) -> (Bytes, u64) {
         probe!(Retries, "a busy key spills an id into a bucket");
         let stored = RowSummary::with_stats(stats, row.content.as_ref());
         self.replace_row(key.clone(), stored, &row, ChangeCause::Write { id: None, is_done: false }, batch);
@@ -130,12 +138,18 @@ impl KvMachine {
     }
 
     fn should_use_overflow_bucket(&self, id: WriteId, writes: &RecentWrites) -> bool {
-        id.may_use_overflow_bucket() && writes.count_unexpired(self.time_excluding_outages()) >= INLINE_WRITE_IDS_MAX.get()
+        id.may_use_overflow_bucket()
+            && writes.count_unexpired(self.time_excluding_outages()) >= INLINE_WRITE_IDS_MAX.get()
     }
 
     /// Reads the bucket (overflow row) in which the write `id` of `key` belongs. Returns `None` if the bucket is in
     /// another shard.
-    fn read_overflow_bucket(&mut self, key: &[u8], id: WriteId, batch: &mut Batch) -> Result<Option<OverflowBucket>, EngineError> {
+    fn read_overflow_bucket(
+        &mut self,
+        key: &[u8],
+        id: WriteId,
+        batch: &mut Batch,
+    ) -> Result<Option<OverflowBucket>, EngineError> {
         let key = id.overflow_bucket_key(key);
         if !self.shard.range.contains(&key) {
             return Ok(None);

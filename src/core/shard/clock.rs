@@ -22,8 +22,9 @@ impl KvMachine {
         if ends_outage {
             clock.outage_millis += time.saturating_sub(self.shard_time_millis);
         }
-        clock.wall_clock_offset_lower_bound =
-            clock.wall_clock_offset_lower_bound.max(wall.map(|wall| wall_clock_offset_millis(wall.earliest_unix_millis, time)));
+        clock.wall_clock_offset_lower_bound = clock
+            .wall_clock_offset_lower_bound
+            .max(wall.map(|wall| wall_clock_offset_millis(wall.earliest_unix_millis, time)));
         clock.latest_wall_clock_offset = wall.map(|wall| wall_clock_offset_millis(wall.latest_unix_millis, time));
         if let Some(wall) = wall {
             let lowest = wall_clock_offset_millis(wall.earliest_unix_millis, time);
@@ -107,8 +108,9 @@ impl KvMachine {
     pub(super) fn absorb_clock(&mut self, right: &KvMachine) {
         if let Some(clock) = &mut self.clock {
             let low = right.clock.and_then(|clock| clock.wall_clock_offset_lower_bound);
-            clock.wall_clock_offset_lower_bound =
-                clock.wall_clock_offset_lower_bound.max(low.map(|low| low + wall_clock_offset_millis(right.shard_time_millis, self.shard_time_millis)));
+            clock.wall_clock_offset_lower_bound = clock
+                .wall_clock_offset_lower_bound
+                .max(low.map(|low| low + wall_clock_offset_millis(right.shard_time_millis, self.shard_time_millis)));
         }
     }
 
@@ -133,7 +135,10 @@ mod tests {
     #[test]
     fn wall_time_bounds_contain_true_time_despite_one_wrong_clock_of_three() {
         for wrong in [0, SAMPLE_UNIX_MILLIS - 5, SAMPLE_UNIX_MILLIS + 5, 2 * SAMPLE_UNIX_MILLIS] {
-            assert_eq!(WallClockBounds::from_majority(&mut [wrong, SAMPLE_UNIX_MILLIS, SAMPLE_UNIX_MILLIS], 3), Some(exact_wall_time(SAMPLE_UNIX_MILLIS)));
+            assert_eq!(
+                WallClockBounds::from_majority(&mut [wrong, SAMPLE_UNIX_MILLIS, SAMPLE_UNIX_MILLIS], 3),
+                Some(exact_wall_time(SAMPLE_UNIX_MILLIS))
+            );
             let two = WallClockBounds::from_majority(&mut [wrong, SAMPLE_UNIX_MILLIS], 3).unwrap();
             assert!((two.earliest_unix_millis..=two.latest_unix_millis).contains(&SAMPLE_UNIX_MILLIS), "{two:?}");
             assert_eq!(WallClockBounds::from_majority(&mut [wrong], 3), None);
@@ -150,7 +155,13 @@ mod tests {
 
     #[test]
     fn unix_time_estimate_is_unchanged_while_wall_clocks_disagree() {
-        for wall in [WallClockBounds { earliest_unix_millis: SAMPLE_UNIX_MILLIS, latest_unix_millis: SAMPLE_UNIX_MILLIS + 3_600_000 }, WallClockBounds { earliest_unix_millis: 0, latest_unix_millis: SAMPLE_UNIX_MILLIS }] {
+        for wall in [
+            WallClockBounds {
+                earliest_unix_millis: SAMPLE_UNIX_MILLIS,
+                latest_unix_millis: SAMPLE_UNIX_MILLIS + 3_600_000,
+            },
+            WallClockBounds { earliest_unix_millis: 0, latest_unix_millis: SAMPLE_UNIX_MILLIS },
+        ] {
             let mut machine = KvMachine::blank();
             machine.set_clock(5000, true, Some(exact_wall_time(SAMPLE_UNIX_MILLIS - 4000)));
             machine.set_clock(9000, false, Some(wall));
@@ -163,7 +174,13 @@ mod tests {
         let mut machine = KvMachine::blank();
         machine.set_clock(5000, true, Some(exact_wall_time(SAMPLE_UNIX_MILLIS)));
         machine.set_clock(6000, true, None);
-        assert_eq!((machine.shard_time_at(exact_wall_time(SAMPLE_UNIX_MILLIS + 60_000)), machine.unix_millis_upper_bound(6000)), (0, None));
+        assert_eq!(
+            (
+                machine.shard_time_at(exact_wall_time(SAMPLE_UNIX_MILLIS + 60_000)),
+                machine.unix_millis_upper_bound(6000)
+            ),
+            (0, None)
+        );
         assert!(!machine.wall_clock_offsets_match(6000, exact_wall_time(SAMPLE_UNIX_MILLIS + 1000)));
     }
 }

@@ -74,10 +74,19 @@ impl RecentCommits {
 
     pub fn add(&mut self, id: TxnId, revision: u64, time: u64) {
         let (first, bit) = bitmap_position(id);
-        if let Some(bitmap) =
-            self.bitmaps.iter_mut().rev().take(RECENT_BITMAPS_SEARCHED_MAX.get()).find(|bitmap| bitmap.first_txn_id == first)
+        if let Some(bitmap) = self
+            .bitmaps
+            .iter_mut()
+            .rev()
+            .take(RECENT_BITMAPS_SEARCHED_MAX.get())
+            .find(|bitmap| bitmap.first_txn_id == first)
         {
-            *bitmap = CommittedTxnBitmap { first_txn_id: first, committed_txn_bits: bitmap.committed_txn_bits | bit, last_commit_revision: revision, last_commit_time: time };
+            *bitmap = CommittedTxnBitmap {
+                first_txn_id: first,
+                committed_txn_bits: bitmap.committed_txn_bits | bit,
+                last_commit_revision: revision,
+                last_commit_time: time,
+            };
             return;
         }
         while let Some(oldest) = self.bitmaps.front()
@@ -87,7 +96,12 @@ impl RecentCommits {
             self.mark_untracked_up_to(oldest.last_commit_revision);
             self.bitmaps.pop_front();
         }
-        self.bitmaps.push_back(CommittedTxnBitmap { first_txn_id: first, committed_txn_bits: bit, last_commit_revision: revision, last_commit_time: time });
+        self.bitmaps.push_back(CommittedTxnBitmap {
+            first_txn_id: first,
+            committed_txn_bits: bit,
+            last_commit_revision: revision,
+            last_commit_time: time,
+        });
         self.bitmaps.shrink_to(4 * self.bitmaps.len());
     }
 
@@ -95,7 +109,11 @@ impl RecentCommits {
     /// later. Returns `None` if the record does not reach back that far.
     pub fn has_txn_committed(&self, id: TxnId, revision: u64) -> Option<bool> {
         let (first, bit) = bitmap_position(id);
-        let is_found = self.bitmaps.iter().rev().any(|bitmap| bitmap.first_txn_id == first && bitmap.committed_txn_bits & bit != 0);
+        let is_found = self
+            .bitmaps
+            .iter()
+            .rev()
+            .any(|bitmap| bitmap.first_txn_id == first && bitmap.committed_txn_bits & bit != 0);
         (is_found || revision > self.untracked_up_to_revision).then_some(is_found)
     }
 }

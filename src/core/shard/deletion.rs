@@ -31,7 +31,13 @@ impl KvMachine {
     /// Returns the revision of the latest range tombstone that covers `key`. All versions up to it are deleted.
     #[inline]
     fn tombstone_revision(&self, key: &[u8]) -> Option<u64> {
-        let deleted = self.merge_and_tombstone_state.as_ref()?.tombstones.iter().rev().find(|deleted| deleted.range.contains(key))?;
+        let deleted = self
+            .merge_and_tombstone_state
+            .as_ref()?
+            .tombstones
+            .iter()
+            .rev()
+            .find(|deleted| deleted.range.contains(key))?;
         planted!(RangeDeleteRemovesNewerValues, return Some(u64::MAX));
         Some(deleted.revision)
     }
@@ -61,7 +67,8 @@ impl KvMachine {
     }
 
     fn sweep_row(&mut self, key: Bytes, preview: RowPreview, batch: &mut Batch) -> Result<(), EngineError> {
-        let RowHeader { row_without_value: row, stats, encoded_row_bytes: bytes } = RowHeader::new(&key, preview, || batch.get(Table::Data, &key))?;
+        let RowHeader { row_without_value: row, stats, encoded_row_bytes: bytes } =
+            RowHeader::new(&key, preview, || batch.get(Table::Data, &key))?;
         self.bytes_read += bytes as u64;
         if let Some(revision) = self.deleted_at(&key, &row) {
             self.recent_key_removals.add(&key, revision);
@@ -115,7 +122,8 @@ impl KvMachine {
         (rows_max, bytes_max): (Threshold<usize>, usize),
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
-        let Some(RangeTombstone { range, .. }) = self.merge_and_tombstone_state.as_ref().and_then(|state| state.tombstones.last())
+        let Some(RangeTombstone { range, .. }) =
+            self.merge_and_tombstone_state.as_ref().and_then(|state| state.tombstones.last())
         else {
             return Ok(());
         };

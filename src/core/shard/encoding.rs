@@ -10,7 +10,7 @@ use crate::{
     types::{Epoch, KeyRange, Peer, ReplicaId, ShardId},
     wire::{
         FrozenShard, TxnOp,
-        encoding::{ConditionalWrite, Delete, Idempotent, Set, EncodedGeneralWrite, EncodedWrite},
+        encoding::{ConditionalWrite, Delete, EncodedGeneralWrite, EncodedWrite, Idempotent, Set},
     },
 };
 
@@ -135,9 +135,10 @@ impl LoggedCommand<'_> {
             LoggedCommand::Expire { epoch_version, time, keys } => {
                 Command::RemoveExpired { epoch_version, time, keys: keys.into_owned() }
             }
-            LoggedCommand::Txn { epoch_version, op, value_bytes_max, time } => {
-                Command::Txn(op.into_owned().into(), ProposalContext { epoch_version, value_bytes_max, shard_time_millis: time })
-            }
+            LoggedCommand::Txn { epoch_version, op, value_bytes_max, time } => Command::Txn(
+                op.into_owned().into(),
+                ProposalContext { epoch_version, value_bytes_max, shard_time_millis: time },
+            ),
         }
     }
 }
@@ -159,7 +160,7 @@ mod tests {
     use super::*;
     use crate::{
         types::{PeerRole, StoreId},
-        wire::{Edit, Ttl, ENCODING_VERSION, When, Write, WriteReplyDetail, decode, encode},
+        wire::{ENCODING_VERSION, Edit, Ttl, When, Write, WriteReplyDetail, decode, encode},
     };
 
     /// The expected bytes are what released builds write to their logs, after the version byte.

@@ -240,9 +240,10 @@ impl<'a> ShardView<'a> {
         let flagged = self.view.keys_with_metadata(&range.start, &range.end, rows_max)?;
         let mut keys = Vec::new();
         for key in flagged.keys {
-            if RowHeader::read(self.view, &key)?
-                .is_some_and(|header| header.row_without_value.write_lock().is_some() && !header.row_without_value.is_hidden_from_clients(&key))
-            {
+            if RowHeader::read(self.view, &key)?.is_some_and(|header| {
+                header.row_without_value.write_lock().is_some()
+                    && !header.row_without_value.is_hidden_from_clients(&key)
+            }) {
                 keys.push(key.into());
             }
         }

@@ -59,7 +59,9 @@ impl RowHeader {
     /// row's preview (its first bytes), in which case decoding it reads the whole value. A header that is long only
     /// because it contains large numbers is not detected.
     pub fn may_exceed_preview(&self) -> bool {
-        self.row_without_value.lock.is_some() || !self.row_without_value.recent_writes.is_empty() || self.row_without_value.absolute_expiry.is_some()
+        self.row_without_value.lock.is_some()
+            || !self.row_without_value.recent_writes.is_empty()
+            || self.row_without_value.absolute_expiry.is_some()
     }
 
     /// Reads the header of the row of `key`.

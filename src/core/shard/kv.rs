@@ -313,7 +313,8 @@ impl KvMachine {
         if !needs_value {
             self.remove_if_range_deleted(key, batch)?;
             let Some(preview) = batch.get_preview(Table::Data, key)? else { return Ok(Default::default()) };
-            let RowHeader { row_without_value: row, stats, encoded_row_bytes: bytes } = RowHeader::new(key, preview, || batch.get(Table::Data, key))?;
+            let RowHeader { row_without_value: row, stats, encoded_row_bytes: bytes } =
+                RowHeader::new(key, preview, || batch.get(Table::Data, key))?;
             self.bytes_read += bytes as u64;
             return Ok((row, stats));
         }
@@ -364,7 +365,16 @@ impl KvMachine {
         let time = self.shard_time_millis;
         let before = old.state;
         let after = new.state;
-        self.row_changes.push(RowChange { key, epoch, shard_time_millis: time, cause, before, after, is_locked, value_hash });
+        self.row_changes.push(RowChange {
+            key,
+            epoch,
+            shard_time_millis: time,
+            cause,
+            before,
+            after,
+            is_locked,
+            value_hash,
+        });
         new.stats
     }
 

@@ -36,7 +36,10 @@ impl Machine for KvMachine {
             Command::RemovePeer { conf_ver, replica } => Ok(self.remove_peer(conf_ver, replica)),
             Command::PrepareSplit { epoch_version, key, shard } => Ok(self.prepare_split(epoch_version, key, shard)),
             Command::Split { epoch, shard, replicas, left, is_pinned } => {
-                let tables = (self.session_summary.load_sessions(self.shard.id, batch)?, self.stored_results_summary.load_stored_results(self.shard.id, batch)?);
+                let tables = (
+                    self.session_summary.load_sessions(self.shard.id, batch)?,
+                    self.stored_results_summary.load_stored_results(self.shard.id, batch)?,
+                );
                 self.split(epoch, shard, &replicas, left, is_pinned, tables)
             }
             Command::DeleteRange { epoch_version, range } => self.delete_range(epoch_version, &range, batch),
@@ -75,7 +78,9 @@ impl Machine for KvMachine {
     fn apply_format6(&mut self, command: &[u8], batch: &mut Batch) -> Result<Reply, EngineError> {
         let mut command: Command = format6::decode(command)?;
         match (&mut command, &self.prepared_split) {
-            (Command::Write(Write { edit: Edit::Put(_), .. }, _), _) => self.revision = format6::MIGRATED_KEY_VERSION - 1,
+            (Command::Write(Write { edit: Edit::Put(_), .. }, _), _) => {
+                self.revision = format6::MIGRATED_KEY_VERSION - 1
+            }
             // Recompute the stats of the split's left half. The command carries stats from storage format 6, whose rows
             // had no headers, so they do not match the migrated rows.
             (Command::Split { left, .. }, Some(prepared)) => {

@@ -89,7 +89,11 @@ impl KvMachine {
                 Reply::StaleEpoch(self.shard.clone())
             });
         }
-        probe!(SplitsAndMerges, right.shard_time_millis > 0 && !frozen.rows.is_empty(), "a shard with rows and a time is merged");
+        probe!(
+            SplitsAndMerges,
+            right.shard_time_millis > 0 && !frozen.rows.is_empty(),
+            "a shard with rows and a time is merged"
+        );
         planted!(MergeUsesStaleClock, let time = 0);
         self.advance_time(time);
         let own = self.shard.epoch;
@@ -103,19 +107,32 @@ impl KvMachine {
         self.fenced_txn_number_max = self.fenced_txn_number_max.max(right.fenced_txn_number_max);
         planted!(MergeLosesRevision, self.revision = before.0);
         planted!(MergeForgetsAbortedTxns, self.fenced_txn_number_max = before.1);
-        (self.recent_key_removals, self.prepared_split) = (RecentRemovals::tracking_after_revision(self.revision), None);
+        (self.recent_key_removals, self.prepared_split) =
+            (RecentRemovals::tracking_after_revision(self.revision), None);
         self.recent_commits.mark_untracked_up_to(right.revision);
         let state = self.range_state_mut();
         state.has_unconfirmed_merge = true;
         planted!(MergeKeepsOldNeighbour, keep next = state.right_neighbour);
-        state.right_neighbour = right.merge_and_tombstone_state.as_ref().map(|state| state.right_neighbour).unwrap_or_default();
+        state.right_neighbour =
+            right.merge_and_tombstone_state.as_ref().map(|state| state.right_neighbour).unwrap_or_default();
         planted!(MergeKeepsOldNeighbour, state.right_neighbour = next);
         self.stats = self.stats.plus(right.stats);
         self.absorb_clock(&right);
         let old_service_time = right.time_excluding_outages();
         let service_time = self.time_excluding_outages();
-        self.session_summary.import_merged_shard_sessions(self.shard.id, right.session_summary, right.packed_sessions, service_time, batch)?;
-        self.stored_results_summary.import_merged_shard_results(self.shard.id, right.packed_txn_results, (old_service_time, service_time), batch)?;
+        self.session_summary.import_merged_shard_sessions(
+            self.shard.id,
+            right.session_summary,
+            right.packed_sessions,
+            service_time,
+            batch,
+        )?;
+        self.stored_results_summary.import_merged_shard_results(
+            self.shard.id,
+            right.packed_txn_results,
+            (old_service_time, service_time),
+            batch,
+        )?;
         for (key, bytes) in frozen.rows {
             let mut row = Row::decode(&bytes)?;
             probe!(SplitsAndMerges, row.lock.is_some(), "a merge carries a hold");

@@ -13,7 +13,7 @@ use crate::{
     probe::probe,
     threshold::{Threshold, threshold},
     types::{KeyRange, Order},
-    wire::{FoundValue, LockOwner, ObservedKey, OpResult, RangeReply, ScanDetail, RevisionSpan, ValueWithTtl},
+    wire::{FoundValue, LockOwner, ObservedKey, OpResult, RangeReply, RevisionSpan, ScanDetail, ValueWithTtl},
 };
 
 /// The maximum number of rows searched for further expired keys when a page starts at an expired key, so that one log
@@ -193,7 +193,9 @@ pub(crate) fn is_span_unchanged(
     span: &RevisionSpan,
     has_no_changes: impl FnOnce() -> bool,
 ) -> Result<Result<bool, ReadBlocker>, EngineError> {
-    let Some(machine) = shard.machine_if_serving(&span.range.start)? else { return Ok(Err(ReadBlocker::KeyNotInShard)) };
+    let Some(machine) = shard.machine_if_serving(&span.range.start)? else {
+        return Ok(Err(ReadBlocker::KeyNotInShard));
+    };
     if !machine.shard().range.covers(&span.range) {
         probe!(Reads, "a split divides a part of a scan before its check");
         return Ok(Ok(false));
@@ -209,7 +211,9 @@ pub(crate) fn is_span_unchanged(
     planted!(CheckIgnoresLocks, return Ok(Ok(true)));
     // Search the whole range for locks, without a row limit. The search is still short: the range fit into one page
     // when it was scanned, and the only rows added to it since are those that hold just a lock.
-    let Ok((locked, _)) = shard.locked_keys(&span.range, usize::MAX)? else { return Ok(Err(ReadBlocker::KeyNotInShard)) };
+    let Ok((locked, _)) = shard.locked_keys(&span.range, usize::MAX)? else {
+        return Ok(Err(ReadBlocker::KeyNotInShard));
+    };
     probe!(Reads, !locked.is_empty(), "the check of a scan finds a new lock");
     Ok(Ok(locked.is_empty()))
 }
@@ -236,9 +240,10 @@ fn read_linearizable_page<T>(
             return false;
         }
         let is_first = || order.is_first_key_of(range, key);
-        let content = match row
-            .linearizable_value(LinearizableReadBounds { waited_for_txn: since.waited_for_txn.filter(|_| is_first()), ..since })
-        {
+        let content = match row.linearizable_value(LinearizableReadBounds {
+            waited_for_txn: since.waited_for_txn.filter(|_| is_first()),
+            ..since
+        }) {
             CurrentValue::NotLocked(content) => content,
             CurrentValue::ValueBeforeLock(content) => {
                 key_past_lock = Some(key.clone());

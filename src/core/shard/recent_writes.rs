@@ -36,7 +36,11 @@ pub(super) enum OverflowBucketSelector {
 
 impl OverflowBucketSelector {
     pub fn for_id(id: WriteId) -> OverflowBucketSelector {
-        if id.has_idempotency_key_hash() { OverflowBucketSelector::IdempotencyKey } else { OverflowBucketSelector::RequestHash }
+        if id.has_idempotency_key_hash() {
+            OverflowBucketSelector::IdempotencyKey
+        } else {
+            OverflowBucketSelector::RequestHash
+        }
     }
 }
 
@@ -161,11 +165,17 @@ mod tests {
         assert_eq!(writes.millis_until_free_slot(300), Some(WRITE_ID_RETENTION_MILLIS - 299));
         assert_eq!(writes.find_earlier_attempt(id(7), 0), Some((id(7), result(7))));
         assert_eq!(
-            (writes.find_earlier_attempt(id(6), WRITE_ID_RETENTION_MILLIS + 7), writes.millis_until_free_slot(WRITE_ID_RETENTION_MILLIS + 1)),
+            (
+                writes.find_earlier_attempt(id(6), WRITE_ID_RETENTION_MILLIS + 7),
+                writes.millis_until_free_slot(WRITE_ID_RETENTION_MILLIS + 1)
+            ),
             (None, None)
         );
         writes.remove_expired(WRITE_ID_RETENTION_MILLIS + 7);
-        assert_eq!((writes.find_earlier_attempt(id(6), 0), writes.find_earlier_attempt(id(7), 0)), (None, Some((id(7), result(7)))));
+        assert_eq!(
+            (writes.find_earlier_attempt(id(6), 0), writes.find_earlier_attempt(id(7), 0)),
+            (None, Some((id(7), result(7))))
+        );
         writes.remove_expired(writes.last_expiry().unwrap() + 1);
         assert!(writes.is_empty());
     }

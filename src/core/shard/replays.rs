@@ -88,7 +88,12 @@ impl StoredResultsTable {
         self.0.is_empty()
     }
 
-    fn read(shard: ShardId, first: &StoredResultsKey, last: &StoredResultsKey, batch: &Batch) -> Result<StoredResultsTable, EngineError> {
+    fn read(
+        shard: ShardId,
+        first: &StoredResultsKey,
+        last: &StoredResultsKey,
+        batch: &Batch,
+    ) -> Result<StoredResultsTable, EngineError> {
         let ([start, end], mut table) = (result_row_key_range(shard, first, last), StoredResultsTable::default());
         for row in batch.scan(Table::Meta, &start, &end)? {
             let (key, row) = row?;
@@ -132,14 +137,21 @@ impl StoredResultsSummary {
         if self.stored_result_bytes == 0 {
             return Ok(None);
         }
-        let mut found =
-            StoredResultsTable::read(shard, &stored_results_key(id.bytes(), 0), &stored_results_key(id.bytes(), u64::MAX), batch)?.0;
+        let mut found = StoredResultsTable::read(
+            shard,
+            &stored_results_key(id.bytes(), 0),
+            &stored_results_key(id.bytes(), u64::MAX),
+            batch,
+        )?
+        .0;
         // The first attempt of a write in a client session may have been made without authentication, so also look for
         // results stored under the anonymous user. A write with an `Idempotency-Key` needs no such fallback: its `id`
         // was read from the row of the written key, and already names the user of the first attempt.
         let anonymous = id.session_sequence().map(|sequence| sequence.anonymous().user);
-        let own =
-            [user_of(id)].into_iter().chain(anonymous).find_map(|user| found.remove(&stored_results_key(id.bytes(), user)));
+        let own = [user_of(id)]
+            .into_iter()
+            .chain(anonymous)
+            .find_map(|user| found.remove(&stored_results_key(id.bytes(), user)));
         // An anonymous retry may repeat an authenticated attempt, so it accepts the results stored for any user.
         let entry = own.or_else(|| found.into_values().next().filter(|_| Some(user_of(id)) == anonymous));
         Ok(entry.filter(|entry| !entry.is_expired(time)).map(|entry| entry.results))
@@ -154,7 +166,11 @@ impl StoredResultsSummary {
         next_write: WriteId,
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
-        if self.stored_result_bytes == 0 { Ok(()) } else { self.put(shard, &stored_results_key(hash, user_of(next_write)), None, batch) }
+        if self.stored_result_bytes == 0 {
+            Ok(())
+        } else {
+            self.put(shard, &stored_results_key(hash, user_of(next_write)), None, batch)
+        }
     }
 
     /// Stores the results of transaction `id`, and prunes the table if needed.
@@ -166,8 +182,15 @@ impl StoredResultsSummary {
         time: u64,
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
-        self.put(shard, &stored_results_key(id.bytes(), user_of(id)), Some(TimedTxnResults { committed_at_millis: time, results: replay }), batch)?;
-        if self.stored_result_bytes > STORED_RESULTS_BYTES_MAX.get() || time >= self.pruned_at.saturating_add(PRUNE_INTERVAL_MILLIS) {
+        self.put(
+            shard,
+            &stored_results_key(id.bytes(), user_of(id)),
+            Some(TimedTxnResults { committed_at_millis: time, results: replay }),
+            batch,
+        )?;
+        if self.stored_result_bytes > STORED_RESULTS_BYTES_MAX.get()
+            || time >= self.pruned_at.saturating_add(PRUNE_INTERVAL_MILLIS)
+        {
             self.prune(shard, time, batch)?;
         }
         Ok(())
@@ -188,7 +211,10 @@ impl StoredResultsSummary {
         probe!(Retries, "a merge carries the results of transactions");
         let own = self.load_stored_results(shard, batch)?;
         for (entry_key, entry) in table.0.into_iter().filter(|(_, entry)| !entry.is_expired(from)) {
-            let entry = TimedTxnResults { committed_at_millis: entry.committed_at_millis.saturating_add(time).saturating_sub(from), ..entry };
+            let entry = TimedTxnResults {
+                committed_at_millis: entry.committed_at_millis.saturating_add(time).saturating_sub(from),
+                ..entry
+            };
             // If both merged shards have a result under this write id, keep the newer one. An earlier split copied the
             // results to both halves, and one half may have reused the id since.
             if own.0.get(&entry_key).is_none_or(|own| own.committed_at_millis < entry.committed_at_millis) {
@@ -201,7 +227,8 @@ impl StoredResultsSummary {
     /// Returns whether the size and checksum in this summary match `table`.
     pub fn matches_table(&self, table: &StoredResultsTable) -> bool {
         let hash = table.0.iter().map(|(entry_key, entry)| entry.entry_hash(entry_key)).fold(0, u64::wrapping_add);
-        hash == self.entry_hash_sum && table.0.values().map(TimedTxnResults::bytes).sum::<u64>() == self.stored_result_bytes
+        hash == self.entry_hash_sum
+            && table.0.values().map(TimedTxnResults::bytes).sum::<u64>() == self.stored_result_bytes
     }
 
     /// Reads all transaction results that the shard keeps for retries, and verifies them against the hash and size in
@@ -246,7 +273,8 @@ impl StoredResultsSummary {
         let mut entries = Vec::from_iter(self.load_stored_results(shard, batch)?.0);
         // Evict by size times age, so that a few long results do not displace short ones, such as counters or fencing
         // tokens.
-        let cost = |entry: &TimedTxnResults| entry.bytes().saturating_mul(time.saturating_sub(entry.committed_at_millis) + 1);
+        let cost =
+            |entry: &TimedTxnResults| entry.bytes().saturating_mul(time.saturating_sub(entry.committed_at_millis) + 1);
         entries.sort_by_key(|(_, entry)| Reverse((entry.is_expired(time), cost(entry))));
         for (entry_key, entry) in entries {
             if entry.is_expired(time) || self.stored_result_bytes > bytes_kept {
@@ -298,7 +326,8 @@ pub(super) fn delete_stored_results(shard: ShardId, batch: &mut Batch) -> Result
 /// Returns the shard id of each stored result, with duplicates.
 pub(super) fn shards_with_stored_results(batch: &Batch) -> Result<Vec<ShardId>, EngineError> {
     let [_, end] = result_row_key_range(ShardId(u64::MAX), &[0; 24], &[u8::MAX; 24]);
-    let shard = |key: &[u8]| key[STORED_RESULTS_KEY_PREFIX.len()..].first_chunk().map_or(0, |id| u64::from_be_bytes(*id));
+    let shard =
+        |key: &[u8]| key[STORED_RESULTS_KEY_PREFIX.len()..].first_chunk().map_or(0, |id| u64::from_be_bytes(*id));
     batch.scan(Table::Meta, STORED_RESULTS_KEY_PREFIX, &end)?.map(|row| Ok(ShardId(shard(&row?.0)))).collect()
 }
 
@@ -336,7 +365,10 @@ mod tests {
         }
         let find = |number, time| replays.find(SHARD, id(number), time, batch).unwrap();
         assert_eq!([0, 1, 999].map(|number| find(number, 1000)), [Some(replay(1)), None, Some(replay(16_000))]);
-        assert_eq!([find(0, STORED_RESULTS_RETENTION_MILLIS + 1), find(0, STORED_RESULTS_RETENTION_MILLIS + 2)], [Some(replay(1)), None]);
+        assert_eq!(
+            [find(0, STORED_RESULTS_RETENTION_MILLIS + 1), find(0, STORED_RESULTS_RETENTION_MILLIS + 2)],
+            [Some(replay(1)), None]
+        );
     }
 
     #[test]

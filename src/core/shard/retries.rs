@@ -54,14 +54,21 @@ impl KvMachine {
         let shard = self.shard.id;
         let mut acknowledged = None;
         if let Some(sequence) = id.session_sequence() {
-            acknowledged =
-                self.session_summary.record(shard, sequence, (id.bytes(), result), self.time_excluding_outages(), batch)?;
+            acknowledged = self.session_summary.record(
+                shard,
+                sequence,
+                (id.bytes(), result),
+                self.time_excluding_outages(),
+                batch,
+            )?;
         }
         planted!(ForgetResults, let replay = None);
         if let Some(hash) = acknowledged {
             self.stored_results_summary.remove_acknowledged(shard, hash, id, batch)?;
         }
-        replay.map_or(Ok(()), |replay| self.stored_results_summary.record(shard, id, replay, self.time_excluding_outages(), batch))
+        replay.map_or(Ok(()), |replay| {
+            self.stored_results_summary.record(shard, id, replay, self.time_excluding_outages(), batch)
+        })
     }
 
     /// Returns whether a client session has ever written to this shard, or a transaction has stored its results in it.
@@ -100,5 +107,8 @@ pub(crate) fn erase_sessions(shard: ShardId, batch: &mut Batch) -> Result<(), En
 
 /// Returns the shards that have stored client sessions or transaction results.
 pub(crate) fn shards_with_sessions(view: &View) -> Result<BTreeSet<ShardId>, EngineError> {
-    Ok(sessions::shards_with_session_rows(view)?.into_iter().chain(replays::shards_with_stored_results(&Batch::new(view.clone()))?).collect())
+    Ok(sessions::shards_with_session_rows(view)?
+        .into_iter()
+        .chain(replays::shards_with_stored_results(&Batch::new(view.clone()))?)
+        .collect())
 }

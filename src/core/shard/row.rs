@@ -8,7 +8,7 @@ use super::recent_writes::RecentWrites;
 use crate::{
     engine::EngineError,
     planted,
-    wire::{CodecError, FoundValue, LockOwner, KeysToUnlock, Value, encoded_bytes},
+    wire::{CodecError, FoundValue, KeysToUnlock, LockOwner, Value, encoded_bytes},
 };
 
 /// The header kind that contains only the version.
@@ -91,7 +91,10 @@ impl Row {
     /// further outage.
     pub fn next_expiry(&self, outage_millis: u64) -> Option<u64> {
         let expiry = self.content.as_ref().and_then(|content| content.expiry);
-        expiry.into_iter().chain(self.recent_writes.last_expiry().map(|until| until.saturating_add(outage_millis))).min()
+        expiry
+            .into_iter()
+            .chain(self.recent_writes.last_expiry().map(|until| until.saturating_add(outage_millis)))
+            .min()
     }
 
     /// Encodes the row. Returns `None` if it has nothing to store.
@@ -103,7 +106,8 @@ impl Row {
         if self.content.is_none() && self.recent_writes.is_empty() {
             return None;
         }
-        let Some(VersionedValue { version, expiry, value }) = self.content.as_ref().filter(|_| self.recent_writes.is_empty())
+        let Some(VersionedValue { version, expiry, value }) =
+            self.content.as_ref().filter(|_| self.recent_writes.is_empty())
         else {
             return Some(self.encode_with(HEADER_WITH_WRITE_IDS, &()));
         };

@@ -9,8 +9,8 @@
 use bytes::Bytes;
 
 use super::{
-    Event, KvMachine, PreparedSplit, Reply, ShardStats, range_state::MergeAndTombstoneState, replays::StoredResultsTable,
-    sessions::SessionTable,
+    Event, KvMachine, PreparedSplit, Reply, ShardStats, range_state::MergeAndTombstoneState,
+    replays::StoredResultsTable, sessions::SessionTable,
 };
 use crate::{
     engine::EngineError,
@@ -87,7 +87,8 @@ impl KvMachine {
             planted!(SplitKeepsOldNeighbour, self.range_state_mut().right_neighbour = state.right_neighbour);
             let deleted = state.for_subrange(&right.shard.range);
             planted!(SplitLosesRangeTombstones, let deleted = MergeAndTombstoneState::default());
-            right.merge_and_tombstone_state = Some(Box::new(MergeAndTombstoneState { right_neighbour: state.right_neighbour, ..deleted }));
+            right.merge_and_tombstone_state =
+                Some(Box::new(MergeAndTombstoneState { right_neighbour: state.right_neighbour, ..deleted }));
         }
         let right = if is_pinned { right.with_pinned_boundary() } else { right };
         self.events.push(Event::Split { left: self.shard.clone(), right: Box::new(right) });

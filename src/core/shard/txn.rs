@@ -26,8 +26,9 @@ use crate::{
     threshold::{Threshold, threshold},
     types::ChangeCause,
     wire::{
-        Change, ConditionResult, CommittedKeyChange, FoundValue, KeyEvaluationState, LockOwner, LockRequest, ObservedKey, Program,
-        ProgramResult, RetryRecord, KeysToUnlock, StoredTxnResults, Ttl, TxnId, TxnOp, TxnReply, WriteId, encoded_bytes,
+        Change, CommittedKeyChange, ConditionResult, FoundValue, KeyEvaluationState, KeysToUnlock, LockOwner,
+        LockRequest, ObservedKey, Program, ProgramResult, RetryRecord, StoredTxnResults, Ttl, TxnId, TxnOp, TxnReply,
+        WriteId, encoded_bytes,
     },
 };
 
@@ -394,7 +395,8 @@ impl TxnApplier<'_> {
             return Ok(TxnReply::Decided { settled: 0..0, has_primary: true });
         }
         let first = settlements.partition_point(|(key, _)| **key < *self.machine.shard.range.start);
-        let settled = first..first + self.apply_and_unlock(&settlements[first..], |effect| (owner.id, effect.as_ref()))?;
+        let settled =
+            first..first + self.apply_and_unlock(&settlements[first..], |effect| (owner.id, effect.as_ref()))?;
         let others = settlements.into_iter().enumerate().filter(|(index, _)| !settled.contains(index));
         let effects: KeysToUnlock = others.map(|(_, other)| other).filter(|(_, effect)| effect.is_some()).collect();
         let has_primary = !effects.is_empty();

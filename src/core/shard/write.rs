@@ -10,7 +10,7 @@ use crate::{
     planted,
     probe::probe,
     types::ChangeCause,
-    wire::{ConditionResult, Edit, OpError, Ttl, When, Write, WriteReplyDetail, WriteId, Written},
+    wire::{ConditionResult, Edit, OpError, Ttl, When, Write, WriteId, WriteReplyDetail, Written},
 };
 
 impl KvMachine {
@@ -142,8 +142,11 @@ impl KvMachine {
             row.recent_writes.remove_expired(self.time_excluding_outages());
             // Compare strictly: the shard time is in whole milliseconds, so at equality the TTL may not have elapsed
             // yet.
-            let is_expired =
-                row.content.as_ref().and_then(|content| content.expiry).is_some_and(|expiry| expiry < self.shard_time_millis);
+            let is_expired = row
+                .content
+                .as_ref()
+                .and_then(|content| content.expiry)
+                .is_some_and(|expiry| expiry < self.shard_time_millis);
             planted!(ExpireNewer, let is_expired = true);
             probe!(Writes, is_expired, "a key expires");
             probe!(
@@ -173,7 +176,12 @@ pub(crate) fn needs_old_value(write: &Write) -> bool {
 }
 
 /// Builds the result of a write, with only the fields that `detail` requests.
-fn build_result(detail: WriteReplyDetail, result: ConditionResult, number: i64, old: Option<VersionedValue>) -> Written {
+fn build_result(
+    detail: WriteReplyDetail,
+    result: ConditionResult,
+    number: i64,
+    old: Option<VersionedValue>,
+) -> Written {
     let condition_result =
         ConditionResult { version: result.version.filter(|_| detail >= WriteReplyDetail::Version), ..result };
     let old = old.filter(|_| detail == WriteReplyDetail::OldValue).map(|old| old.value);

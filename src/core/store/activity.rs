@@ -15,7 +15,7 @@ use super::{
 use crate::{
     planted,
     types::{Instant, Rng, ShardId},
-    wire::{StoreActivityReport, FrozenShard, Op, RangeOp, TxnOp},
+    wire::{FrozenShard, Op, RangeOp, StoreActivityReport, TxnOp},
 };
 
 /// Keys longer than this many bytes are not sampled.
@@ -102,7 +102,13 @@ impl LoadMeter {
         }
         let idle_shards = self.idle_shards(replicas, cx);
         if !samples.is_empty() || !idle_shards.is_empty() {
-            let activity = StoreActivityReport { store: cx.store_id, measurement_period: window, request_count: requests, sampled_keys: samples, idle_shards };
+            let activity = StoreActivityReport {
+                store: cx.store_id,
+                measurement_period: window,
+                request_count: requests,
+                sampled_keys: samples,
+                idle_shards,
+            };
             cx.out.send_before_commit.push(Send::LoadReport(Box::new(activity)));
         }
     }

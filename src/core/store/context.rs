@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use super::{StoreConfig, StoreReady, keyspace::KeySpace, requests::waiting::PendingDataRequests, tokens::RequestTokenAllocator};
+use super::{
+    StoreConfig, StoreReady, keyspace::KeySpace, requests::waiting::PendingDataRequests, tokens::RequestTokenAllocator,
+};
 use crate::types::{ClusterVersion, Incarnation, Instant, Rng, ShardId, StoreId};
 
 /// The state that a store shares with its replicas and jobs. The replicas are kept outside this struct, so that a

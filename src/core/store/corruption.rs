@@ -150,8 +150,9 @@ impl Store {
             let repair_state = self.disk_state.corruption.corrupt_values.get(key).map(|corrupt| corrupt.repair_state);
             self.disk_state.corruption.stalled_shards.insert(shard);
             let range = self.replicas.descriptor(shard).map(|shard| &shard.range);
-            let worst =
-                range.and_then(|range| self.disk_state.corruption.lost_in(range).map(|(_, repair_state)| repair_state).max());
+            let worst = range.and_then(|range| {
+                self.disk_state.corruption.lost_in(range).map(|(_, repair_state)| repair_state).max()
+            });
             self.with_group(shard, |group| group.set_awaits_deletion(worst == Some(RepairState::Discarded)));
             self.with_group(shard, |group| match repair_state {
                 None => group.retry_stalled(),
@@ -175,7 +176,8 @@ impl Store {
     /// disk report.
     pub(super) fn handle_disk_request(&mut self, ticket: Ticket, wants_hashes: bool) {
         let reply = if wants_hashes {
-            let hashes = |(shard, group): (ShardId, &Group<_>)| ReplicaHashes { shard, hashes: group.recent_state_hashes() };
+            let hashes =
+                |(shard, group): (ShardId, &Group<_>)| ReplicaHashes { shard, hashes: group.recent_state_hashes() };
             DiskReply::Hashes(self.replicas.groups().map(hashes).collect())
         } else {
             let stall = |shard: &ShardId| Some((*shard, self.replicas.active(*shard)?.stalled_key()?.clone()));

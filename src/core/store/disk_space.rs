@@ -133,7 +133,8 @@ impl Store {
         // Accept an append with a membership change despite the full disk, even if it also carries a small amount of
         // data. Writes that were proposed before the disk filled up precede the change in the log, so they must be
         // appended too.
-        let is_tiny = bytes <= CONF_CHANGE_BYTES_MAX.max(self.disk_state.space.available_bytes / FULL_DISK_ALLOWANCE_DIVISOR);
+        let is_tiny =
+            bytes <= CONF_CHANGE_BYTES_MAX.max(self.disk_state.space.available_bytes / FULL_DISK_ALLOWANCE_DIVISOR);
         !(changes_members && is_tiny)
     }
 
@@ -157,7 +158,11 @@ impl Store {
             Fullness::Full
         };
         if self.disk_fullness() >= refused_from {
-            return Err(Refusal::disk_full(self.cx.store_id, self.disk_state.space.available_bytes, self.cx.config.disk_reserve));
+            return Err(Refusal::disk_full(
+                self.cx.store_id,
+                self.disk_state.space.available_bytes,
+                self.cx.config.disk_reserve,
+            ));
         }
         if let Some(store) =
             self.peers.stores_low_on_disk.store_blocking_quorum(shard, refused_from, &self.peers.liveness.lost)
@@ -224,7 +229,8 @@ impl Store {
             && self.cx.key_space.garbage.is_empty()
             && self.cx.key_space.orphaned_ranges.is_empty();
         let rows = if is_all { counted } else { self.disk_state.space.live_bytes.user_data_bytes.max(counted) };
-        self.disk_state.space.live_bytes = LiveDataSize { user_data_bytes: rows, raft_log_bytes: self.enforce_log_budget() };
+        self.disk_state.space.live_bytes =
+            LiveDataSize { user_data_bytes: rows, raft_log_bytes: self.enforce_log_budget() };
         if self.disk_state.space.should_release_views(self.cx.config.disk_reserve) {
             self.release_pinned_views();
         }
@@ -256,8 +262,8 @@ impl Store {
 
     /// Records that an entry of `shard` was dropped for lack of space, and schedules a snapshot request for that shard.
     pub(super) fn record_dropped_raft_entry(&mut self, shard: ShardId) {
-        let due =
-            self.peers.liveness.ticks_since_start + SNAPSHOT_RETRY_ELECTION_TIMEOUTS * self.cx.config.group.election_ticks as u64;
+        let due = self.peers.liveness.ticks_since_start
+            + SNAPSHOT_RETRY_ELECTION_TIMEOUTS * self.cx.config.group.election_ticks as u64;
         self.disk_state.space.snapshot_request_ticks.entry(shard).or_insert(due);
     }
 
@@ -287,8 +293,11 @@ impl Store {
         let new = Group::<KvMachine>::snapshot_machine_row(header).ok().and_then(|row| KvMachine::decode(&row).ok());
         let Some((own, new)) = own.zip(new.as_ref().map(KvMachine::bytes)) else { return false };
         // A snapshot in progress already has part of its rows on disk, so do not require that space again.
-        let needed =
-            if self.jobs.incoming_snapshots.is_receiving(header.shard) { 0 } else { SNAPSHOT_WRITE_AMPLIFICATION * new };
+        let needed = if self.jobs.incoming_snapshots.is_receiving(header.shard) {
+            0
+        } else {
+            SNAPSHOT_WRITE_AMPLIFICATION * new
+        };
         // Only a tiny snapshot may use the last free space on the disk. If a larger one did, the disk might stay
         // completely full, because a file system that cannot punch holes may never get back the space that the
         // snapshot's rows took. Then not even an empty snapshot could be installed.
@@ -335,6 +344,7 @@ impl Store {
 
     /// Returns whether the disk is so full that followers on this store drop the entries from their leaders.
     pub(super) fn has_no_space_for_entries(&self) -> bool {
-        self.disk_state.space.capacity_bytes > 0 && self.disk_state.space.available_bytes < self.cx.config.disk_reserve / 2
+        self.disk_state.space.capacity_bytes > 0
+            && self.disk_state.space.available_bytes < self.cx.config.disk_reserve / 2
     }
 }

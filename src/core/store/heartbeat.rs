@@ -84,8 +84,11 @@ impl Store {
 
     /// Includes quiesced shards in the next round of shard heartbeats, because a new Prophet leader needs all of them.
     pub(super) fn report_all_shards(&mut self) {
-        self.reporting_state.timers.next_quiesced_shard_heartbeat_at =
-            self.reporting_state.timers.next_quiesced_shard_heartbeat_at.min(self.reporting_state.timers.next_shard_heartbeat_at);
+        self.reporting_state.timers.next_quiesced_shard_heartbeat_at = self
+            .reporting_state
+            .timers
+            .next_quiesced_shard_heartbeat_at
+            .min(self.reporting_state.timers.next_shard_heartbeat_at);
     }
 
     fn send_store_heartbeats(&mut self, now: Instant) {
@@ -242,7 +245,8 @@ impl Store {
         }
         // Send the message even if it contains no shard heartbeats, because Prophet delivers its scheduling orders in
         // the response.
-        let is_due = now >= self.reporting_state.timers.next_order_poll_at || now < self.reporting_state.timers.fast_order_polling_until;
+        let is_due = now >= self.reporting_state.timers.next_order_poll_at
+            || now < self.reporting_state.timers.fast_order_polling_until;
         if !heartbeats.is_empty() || is_due {
             self.reporting_state.timers.next_order_poll_at = now + self.shard_heartbeat_interval() / 4;
             self.cx.out.send_before_commit.push(Send::ShardHeartbeats(heartbeats));

@@ -73,7 +73,11 @@ impl History {
     /// Creates an empty history for a replica whose rows are at `revision`.
     fn new(revision: u64) -> History {
         planted!(TrustEmptyWatchHistory, let revision = 0);
-        History { changes: VecDeque::new(), complete_after_revision: revision, complete_after_revision_by_range: Vec::new() }
+        History {
+            changes: VecDeque::new(),
+            complete_after_revision: revision,
+            complete_after_revision_by_range: Vec::new(),
+        }
     }
 
     /// Returns a copy of the history without the values.
@@ -93,7 +97,9 @@ impl History {
 
     fn complete_after_revision_mut(&mut self, key: &[u8]) -> &mut u64 {
         let before = self.complete_after_revision_by_range.partition_point(|(start, _)| **start <= *key);
-        self.complete_after_revision_by_range[..before].last_mut().map_or(&mut self.complete_after_revision, |(_, floor)| floor)
+        self.complete_after_revision_by_range[..before]
+            .last_mut()
+            .map_or(&mut self.complete_after_revision, |(_, floor)| floor)
     }
 
     /// Divides `range` into consecutive parts, each with a flag that says whether the history has all changes of that
@@ -205,7 +211,8 @@ impl History {
     fn record_shard_merge(&mut self, start: &[u8], revision: u64) {
         planted!(MergeDiscardsWatchHistory, self.complete_after_revision = self.complete_after_revision.max(revision));
         if self.complete_after_revision_by_range.len() == HISTORY_RANGES_MAX.get() {
-            self.complete_after_revision = self.complete_after_revision.max(self.complete_after_revision_by_range.remove(0).1);
+            self.complete_after_revision =
+                self.complete_after_revision.max(self.complete_after_revision_by_range.remove(0).1);
         }
         planted!(TrustWatchHistoryAfterMerge, let revision = 0);
         self.complete_after_revision_by_range.push((start.to_vec(), revision));

@@ -53,7 +53,8 @@ impl EvictionQueue {
         while let Some((owner, old)) = self.items.pop_front_if(|_| self.bytes > old_bytes_max) {
             probe!(Watches, "a store forgets its oldest changes");
             self.bytes -= old.bytes;
-            if let Some(history) = replicas.get_mut(owner).and_then(|replica| history_of(&mut replica.change_histories)) {
+            if let Some(history) = replicas.get_mut(owner).and_then(|replica| history_of(&mut replica.change_histories))
+            {
                 history.evict_up_to(old.last_revision);
             }
         }
@@ -95,7 +96,8 @@ impl HistoryBudget {
     pub fn keep_for_backup(&mut self, replicas: &mut Replicas, now: Instant) {
         if !self.is_backup_active() {
             for replica in replicas.iter_mut() {
-                replica.change_histories.for_backup = replica.change_histories.for_watches.as_ref().map(History::without_values);
+                replica.change_histories.for_backup =
+                    replica.change_histories.for_watches.as_ref().map(History::without_values);
             }
             // The change histories for the backup start as copies of those for watches, so their eviction queue starts
             // as a copy too. The copied changes have no values, but count against the memory budget at their original
@@ -116,7 +118,13 @@ impl HistoryBudget {
     }
 
     /// Charges the changes that `shard` applied in this ready cycle, and evicts the oldest changes if over a limit.
-    pub fn charge_appended_changes(&mut self, shard: ShardId, appended: AppendedChanges, replicas: &mut Replicas, config: &StoreConfig) {
+    pub fn charge_appended_changes(
+        &mut self,
+        shard: ShardId,
+        appended: AppendedChanges,
+        replicas: &mut Replicas,
+        config: &StoreConfig,
+    ) {
         if let Some((queue, new)) = self.backup_eviction_queue.as_mut().zip(appended.backup_history) {
             let bytes_max = config.backup_history_bytes_max.min(BACKUP_BYTES_MAX.get());
             queue.push_and_evict(shard, new, bytes_max, replicas, |histories| histories.for_backup.as_mut());
@@ -144,7 +152,9 @@ impl HistoryBudget {
 
     /// Asserts that the byte counts match the eviction queues, and that each history is consistent.
     pub fn check_invariants(&self, replicas: &Replicas) {
-        std::iter::once(&self.watch_eviction_queue).chain(&self.backup_eviction_queue).for_each(EvictionQueue::check_invariants);
+        std::iter::once(&self.watch_eviction_queue)
+            .chain(&self.backup_eviction_queue)
+            .for_each(EvictionQueue::check_invariants);
         for replica in replicas.iter() {
             let shard = replica.shard;
             for history in replica.change_histories.for_watches.iter().chain(&replica.change_histories.for_backup) {

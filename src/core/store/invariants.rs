@@ -28,7 +28,9 @@ impl Store {
     /// Checks that counters and indexes agree with the collections that they describe. Runs before a tick, and only in
     /// simulations.
     pub(super) fn check_counters(&mut self) {
-        if !invariant::are_invariants_enabled() || !self.peers.liveness.ticks_since_start.is_multiple_of(COUNTER_CHECK_INTERVAL_TICKS) {
+        if !invariant::are_invariants_enabled()
+            || !self.peers.liveness.ticks_since_start.is_multiple_of(COUNTER_CHECK_INTERVAL_TICKS)
+        {
             return;
         }
         self.jobs.ttls.check_invariants(&self.replicas);
@@ -40,8 +42,11 @@ impl Store {
         let queued = self.replicas.iter().flat_map(Replica::queued_requests);
         let parked = queued.chain(self.jobs.consistent_snapshots.paused_writes());
         self.cx.pending_requests.check_invariants(parked.chain(self.disk_state.write_throttle.writes()).collect());
-        for shard in
-            self.cx.proposal_tokens.shards_with_pending_proposals().chain(self.cx.pending_requests.in_raft_groups().map(|request| request.shard))
+        for shard in self
+            .cx
+            .proposal_tokens
+            .shards_with_pending_proposals()
+            .chain(self.cx.pending_requests.in_raft_groups().map(|request| request.shard))
         {
             invariant!(
                 self.replicas.group(shard).is_some(),
@@ -73,7 +78,11 @@ impl Store {
             !self.replicas.is_in_state(shard, StateKind::AwaitingSnapshot),
             "{shard} got data without an installation"
         );
-        assert_eq!(self.cx.key_space.range_of(shard), Some(range), "{shard}: owned key range differs from the descriptor");
+        assert_eq!(
+            self.cx.key_space.range_of(shard),
+            Some(range),
+            "{shard}: owned key range differs from the descriptor"
+        );
     }
 
     /// Asserts that each pending request for `shard` has a pending proposal or read in the raft group.

@@ -11,11 +11,11 @@ use crate::{
     raft::GroupConfig,
     types::{Instant, ReplicaId, ShardId, ShardRoute, StoreId, TraceEvent},
     wire::{
-        StoreActivityReport, Confirmation, ConsistentSnapshotId, ConsistentSnapshotReply, ConsistentSnapshotStep, DataReply,
-        DataRequest, DiskReply, FrozenShard, Fullness, LeaderlessReplica, LockOwner, LongHeldLock, MembershipQuery,
-        OperatorCommand, OrphanedKeysServedElsewhere, WatchPoll, RaftMessage, RangeReply, RemovalNotice, RepairState,
-        ShardHeartbeat, SnapshotAck, SnapshotChunk, SpanUpdate, SplitOrMergeCommand, StoreHealthReport,
-        StoreHeartbeatResponse,
+        Confirmation, ConsistentSnapshotId, ConsistentSnapshotReply, ConsistentSnapshotStep, DataReply, DataRequest,
+        DiskReply, FrozenShard, Fullness, LeaderlessReplica, LockOwner, LongHeldLock, MembershipQuery, OperatorCommand,
+        OrphanedKeysServedElsewhere, RaftMessage, RangeReply, RemovalNotice, RepairState, ShardHeartbeat, SnapshotAck,
+        SnapshotChunk, SpanUpdate, SplitOrMergeCommand, StoreActivityReport, StoreHealthReport, StoreHeartbeatResponse,
+        WatchPoll,
     },
 };
 

@@ -58,8 +58,8 @@ pub use inspect::{
     rescue::{RescuedItem, RescuedTtl, rescue, rescue_past_corrupt_pages},
 };
 pub use io::{
-    CorruptionStatus, DetachedScan, Input, OverdueTxnKeys, Send, StoreStatusDelta, StoreConfig, StoreReady, StoreStats,
-    StoreStatus,
+    CorruptionStatus, DetachedScan, Input, OverdueTxnKeys, Send, StoreConfig, StoreReady, StoreStats, StoreStatus,
+    StoreStatusDelta,
 };
 pub use keyspace::orphaned_ranges::stored_orphaned_ranges;
 pub use readers::job::{ReadJob, ReadQueue, ReadResult};

@@ -94,7 +94,9 @@ impl Store {
                 let sources = WatchPollReplicas::new(&self.replicas, self.cx.proposal_tokens.last());
                 self.jobs.watch_polls.poll(ticket, *poll, &sources, &mut self.cx);
             }
-            Input::SplitAndMergeCommands(orders) => orders.into_iter().for_each(|order| self.start_split_or_merge(order)),
+            Input::SplitAndMergeCommands(orders) => {
+                orders.into_iter().for_each(|order| self.start_split_or_merge(order))
+            }
             Input::AbsorbResponse { shard, response } => {
                 self.on_absorb_response(shard, response.map(|response| *response))
             }
@@ -226,8 +228,11 @@ impl Store {
     pub fn ready(&mut self, batch: &mut Batch) -> Result<StoreReady, EngineError> {
         assert!(self.cycle.shards_in_current_batch.is_empty(), "ready before advance");
         self.take_reader_error()?;
-        let blocking_mode =
-            if self.jobs.background_reads.uses_reader_threads() { BlockingMode::Unspecified } else { BlockingMode::Blocking };
+        let blocking_mode = if self.jobs.background_reads.uses_reader_threads() {
+            BlockingMode::Unspecified
+        } else {
+            BlockingMode::Blocking
+        };
         blocking_mode.run(|| self.run_phases(batch))?;
         self.dispatch_read_jobs();
         Ok(std::mem::take(&mut self.cx.out))
@@ -252,7 +257,12 @@ impl Store {
             self.work_on_splits(&view)?;
         }
         self.work_on_merges(&view)?;
-        for order in self.jobs.last_copy_checks.continue_scans(&view, &mut self.jobs.background_reads, &self.replicas, &self.cx)? {
+        for order in self.jobs.last_copy_checks.continue_scans(
+            &view,
+            &mut self.jobs.background_reads,
+            &self.replicas,
+            &self.cx,
+        )? {
             self.execute_order(order);
         }
         self.advance_key_expiry(&view)?;
@@ -273,8 +283,9 @@ impl Store {
 
         // 4. Run the raft groups, which append and apply entries and respond to requests.
         let read_bytes_max = CYCLE_LOG_BYTES_MAX.get() / self.cx.dirty_shards.len().max(1) as u64;
-        self.cycle.row_read_bytes_left =
-            CYCLE_ROW_BYTES_MAX.get().min(CYCLE_ROW_BYTES_PER_BATCH_BYTE * self.cx.config.group.proposal_batch_bytes_max.max(1));
+        self.cycle.row_read_bytes_left = CYCLE_ROW_BYTES_MAX
+            .get()
+            .min(CYCLE_ROW_BYTES_PER_BATCH_BYTE * self.cx.config.group.proposal_batch_bytes_max.max(1));
         if let Some(last) = self.cycle.budget_exhausted_by.take() {
             for shard in self.cx.dirty_shards.split_off(&ShardId(last.0 + 1)) {
                 self.run_shard(shard, read_bytes_max, batch)?;
@@ -325,10 +336,16 @@ impl Store {
     /// names the shard. This applies to the whole cycle, because serving a read can hit a corrupt page just as applying
     /// an entry can.
     fn run_shard(&mut self, shard: ShardId, read_bytes_max: u64, batch: &mut Batch) -> Result<(), EngineError> {
-        self.process_raft_group(shard, read_bytes_max, batch).map_err(|error| corruption::attribute_to_shard(error, shard))
+        self.process_raft_group(shard, read_bytes_max, batch)
+            .map_err(|error| corruption::attribute_to_shard(error, shard))
     }
 
-    fn process_raft_group(&mut self, shard: ShardId, read_bytes_max: u64, batch: &mut Batch) -> Result<(), EngineError> {
+    fn process_raft_group(
+        &mut self,
+        shard: ShardId,
+        read_bytes_max: u64,
+        batch: &mut Batch,
+    ) -> Result<(), EngineError> {
         let Some(replica) = self.replicas.get_mut(shard) else { return Ok(()) };
         let Some(group) = replica.active_mut() else { return Ok(()) };
         group.start_direct_round(|store, request| {
@@ -372,7 +389,12 @@ impl Store {
                 }
                 if let Some(appended) = replica.record_changes() {
                     self.jobs.copy_pacer.record_client_activity(self.cx.now);
-                    self.jobs.history_budget.charge_appended_changes(shard, appended, &mut self.replicas, &self.cx.config);
+                    self.jobs.history_budget.charge_appended_changes(
+                        shard,
+                        appended,
+                        &mut self.replicas,
+                        &self.cx.config,
+                    );
                 }
                 if awaits_merge_keys {
                     self.jobs.merge_targets.record_waiting_replica(shard);

@@ -191,7 +191,8 @@ impl Scrub {
         let Some(mut reading) = self.current_replica_scan.take() else {
             return self.read_non_replica_rows(&view, bytes_max).map(|()| ScrubStep::default());
         };
-        let (bytes, is_done) = read_rows(&reading.view, &mut reading.unread_range, &mut reading.scanned_row_stats, bytes_max)?;
+        let (bytes, is_done) =
+            read_rows(&reading.view, &mut reading.unread_range, &mut reading.scanned_row_stats, bytes_max)?;
         if !is_done {
             self.current_replica_scan = Some(reading);
             return Ok(ScrubStep { bytes_read: bytes, stats_mismatch: None });
@@ -200,14 +201,18 @@ impl Scrub {
         // The last shard has an empty end key. `next_key` then becomes `None`, so that the scrub moves on to the other
         // tables without looking for another replica.
         self.next_key = Some(shard.range.end).filter(|end| !end.is_empty());
-        Ok(ScrubStep { bytes_read: bytes, stats_mismatch: reading.scanned_row_stats.is_some_and(|found| found != stats).then_some(shard.id) })
+        Ok(ScrubStep {
+            bytes_read: bytes,
+            stats_mismatch: reading.scanned_row_stats.is_some_and(|found| found != stats).then_some(shard.id),
+        })
     }
 
     fn next_replica(&mut self, view: &View) -> Result<Option<ReplicaScan>, EngineError> {
         let Some(from) = self.next_key.clone() else { return Ok(None) };
         // `remaining` lists the shards still to be scrubbed, but may be stale, because shards split, merge and move
         // during a scrub. Use it only if its first shard still contains `next_key`, and rebuild it otherwise.
-        let listed = self.remaining_replicas.pop_front().map(|shard| StoredReplica::read(view, shard.id)).transpose()?.flatten();
+        let listed =
+            self.remaining_replicas.pop_front().map(|shard| StoredReplica::read(view, shard.id)).transpose()?.flatten();
         let mut replica = listed.filter(|replica| replica.shard.range.contains(&from));
         if replica.is_none() {
             let is_ahead = |shard: &Shard| shard.range.end.is_empty() || shard.range.end > from;

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Send, StoreStatusDelta, StoreReady, lifecycle::replica::Replicas, route};
+use super::{Send, StoreReady, StoreStatusDelta, lifecycle::replica::Replicas, route};
 use crate::types::{Epoch, ReplicaId, ShardId};
 
 /// The epoch, leader and term of a shard. A change to any of them is reported as a new route.

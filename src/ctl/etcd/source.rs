@@ -136,8 +136,11 @@ impl Source {
 
     /// Reads up to `limit` keys, starting at `key`, as of `revision`.
     pub async fn page(&self, key: Bytes, limit: i64, revision: i64) -> Result<RangeResponse, Failure> {
-        self.call("KV/Range", &RangeRequest { key, range_end: UNBOUNDED_RANGE_KEY, limit, revision, ..RangeRequest::default() })
-            .await
+        self.call(
+            "KV/Range",
+            &RangeRequest { key, range_end: UNBOUNDED_RANGE_KEY, limit, revision, ..RangeRequest::default() },
+        )
+        .await
     }
 
     /// Returns whether all events in the revisions `(after, last]` satisfy `test`. Returns false if some were

@@ -54,7 +54,8 @@ impl Hello {
     /// Creates a hello from this node's current identity. If the node must lock out older builds, the hello carries a
     /// protocol number that those builds reject.
     pub fn for_node(own: &SharedIdentity, channel: Channel) -> Self {
-        let protocol = if own.locks_out_old_builds() { PROTOCOL_NUMBER_AFTER_MIGRATION } else { DEFAULT_PROTOCOL_NUMBER };
+        let protocol =
+            if own.locks_out_old_builds() { PROTOCOL_NUMBER_AFTER_MIGRATION } else { DEFAULT_PROTOCOL_NUMBER };
         Self { protocol, identity: own.get(), channel }
     }
 
@@ -76,7 +77,9 @@ impl Hello {
 pub enum LinkRefusal {
     #[error("the sender is not a MatrixKV peer")]
     NotAPeer,
-    #[error("protocol versions {theirs:#x} and {DEFAULT_PROTOCOL_NUMBER:#x} do not mix: the nodes run different releases")]
+    #[error(
+        "protocol versions {theirs:#x} and {DEFAULT_PROTOCOL_NUMBER:#x} do not mix: the nodes run different releases"
+    )]
     ProtocolMismatch { theirs: u32 },
     #[error("the handshake lacks a node token or an incarnation")]
     MissingIdentity,

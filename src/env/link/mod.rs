@@ -23,7 +23,7 @@ mod stamp;
 use bytes::BytesMut;
 use frame::Frame;
 pub use frame::{ENVELOPE_OVERHEAD_BYTES_MAX, FIRST_FRAME_BYTES_MAX, body_bytes, put_envelope, put_hello, put_refusal};
-pub use hello::{Hello, LinkRefusal, DEFAULT_PROTOCOL_NUMBER, check_hello};
+pub use hello::{DEFAULT_PROTOCOL_NUMBER, Hello, LinkRefusal, check_hello};
 use matrixkv_base::wire::{Body, Goodbye};
 pub use stamp::{EnvelopeStamper, check_envelope};
 

@@ -38,7 +38,10 @@ fn peer_bytes(values: &[Vec<u8>]) -> Vec<u8> {
     let mut out = Vec::new();
     put_hello(&mut out, &Hello::new(PEER_IDENTITY, Channel::Client));
     for (call, value) in values.iter().enumerate() {
-        put_envelope(&mut out, &stamp.wrap_in_envelope(&PEER_IDENTITY, 0, OWN_IDENTITY.incarnation, body(call as u64, value)));
+        put_envelope(
+            &mut out,
+            &stamp.wrap_in_envelope(&PEER_IDENTITY, 0, OWN_IDENTITY.incarnation, body(call as u64, value)),
+        );
     }
     out
 }
@@ -46,7 +49,10 @@ fn peer_bytes(values: &[Vec<u8>]) -> Vec<u8> {
 /// Returns the events expected from the uncorrupted bytes of [`peer_bytes`].
 fn expected_events(values: &[Vec<u8>]) -> Vec<LinkEvent> {
     let sent = values.iter().zip(1..).map(|(value, seq)| {
-        LinkEvent::Envelope(EnvelopeSender { identity: PEER_IDENTITY, seq, durable_batch_count: 0 }, body(seq - 1, value))
+        LinkEvent::Envelope(
+            EnvelopeSender { identity: PEER_IDENTITY, seq, durable_batch_count: 0 },
+            body(seq - 1, value),
+        )
     });
     [LinkEvent::Hello(PEER_IDENTITY, Channel::Client)].into_iter().chain(sent).collect()
 }
@@ -65,7 +71,11 @@ fn feed<'a>(link: &mut Link, chunks: impl IntoIterator<Item = &'a [u8]>) -> (Vec
                 Ok(Some(event)) => events.push(event),
                 Ok(None) => break,
                 Err(close_reason) => {
-                    assert_eq!(link.next_event(&OWN_IDENTITY), Err(close_reason.clone()), "a closed link must stay closed");
+                    assert_eq!(
+                        link.next_event(&OWN_IDENTITY),
+                        Err(close_reason.clone()),
+                        "a closed link must stay closed"
+                    );
                     return (events, Some(close_reason));
                 }
             }
@@ -146,10 +156,15 @@ let mut rest = bytes.as_slice();
 
 #[test]
 fn largest_envelope_header_fits_the_overhead() {
-    let largest =
-        Identity { node: NodeToken(u64::MAX), store: StoreId(u64::MAX), incarnation: Incarnation(u64::MAX), ..OWN_IDENTITY };
+    let largest = Identity {
+        node: NodeToken(u64::MAX),
+        store: StoreId(u64::MAX),
+        incarnation: Incarnation(u64::MAX),
+        ..OWN_IDENTITY
+    };
     let body = body(1, b"value");
-    let mut envelope = EnvelopeStamper::default().wrap_in_envelope(&largest, u64::MAX, Incarnation(u64::MAX), body.clone());
+    let mut envelope =
+        EnvelopeStamper::default().wrap_in_envelope(&largest, u64::MAX, Incarnation(u64::MAX), body.clone());
     envelope.seq = u64::MAX;
     let mut out = Vec::new();
     put_envelope(&mut out, &envelope);
@@ -187,7 +202,10 @@ fn another_protocol_is_refused() {
 #[test]
 fn nothing_comes_before_the_hello() {
     let mut bytes = Vec::new();
-    put_envelope(&mut bytes, &EnvelopeStamper::default().wrap_in_envelope(&PEER_IDENTITY, 0, OWN_IDENTITY.incarnation, body(1, b"")));
+    put_envelope(
+        &mut bytes,
+        &EnvelopeStamper::default().wrap_in_envelope(&PEER_IDENTITY, 0, OWN_IDENTITY.incarnation, body(1, b"")),
+    );
     assert_eq!(expect_refusal(&bytes), LinkRefusal::NoHello);
 }
 
@@ -246,7 +264,10 @@ fn the_hello_decides_whether_a_peer_is_accepted() {
     assert_eq!(check(OWN_IDENTITY, PEER_IDENTITY), Ok(()));
     assert_eq!(check(OWN_IDENTITY, PEER_IDENTITY), Ok(()));
     let foreign = identity(3, 5, 1);
-    assert_eq!(check(OWN_IDENTITY, foreign), Err(LinkRefusal::ClusterMismatch { ours: ClusterId(9), theirs: ClusterId(5) }));
+    assert_eq!(
+        check(OWN_IDENTITY, foreign),
+        Err(LinkRefusal::ClusterMismatch { ours: ClusterId(9), theirs: ClusterId(5) })
+    );
     assert_eq!(check(identity(1, 0, 4), foreign), Ok(()));
     assert_eq!(check(OWN_IDENTITY, identity(4, 0, 1)), Ok(()));
     assert_eq!(check(OWN_IDENTITY, identity(0, 9, 1)), Err(LinkRefusal::MissingIdentity));

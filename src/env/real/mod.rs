@@ -124,7 +124,8 @@ impl RealEnv {
     #[doc(hidden)]
     pub fn for_node(tls: Option<Tls>, filter: Option<Arc<dyn CallerFilter>>) -> Self {
         let first_panic = Arc::new(FirstPanic { task_name: OnceLock::new(), signal: SignalSender::new() });
-        let network = RealNetwork { dns_cache: DnsCache::default(), tls, filter, simulated: simulated::current_network() };
+        let network =
+            RealNetwork { dns_cache: DnsCache::default(), tls, filter, simulated: simulated::current_network() };
         let platform = Platform::new(PlatformParts {
             clock: Arc::new(RealClock { uptime_at_creation: uptime() }),
             executor: Arc::new(RealExecutor { runtime: Handle::current(), first_panic: first_panic.clone() }),

@@ -111,7 +111,9 @@ impl Disk for ReadOnlyDisk {
     fn lock(&self, path: &Path) -> io::Result<Box<dyn Lock>> {
         let file = match fs::File::open(path) {
             Ok(file) => file,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Box::new(SharedDataDirLock { _file: None })),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                return Ok(Box::new(SharedDataDirLock { _file: None }));
+            }
             Err(error) => return Err(path_error("lock", path, error)),
         };
         match file.try_lock_shared() {

@@ -53,7 +53,14 @@ async fn serve(slot: ConnectionSlot, listen: Arc<ListenAddress>, stream: Box<dyn
     let end = match Connection::handshake_inbound(shared, stream, &listen.channels).await {
         Ok(connection) => {
             shared.report_contact(connection.peer()).await;
-            connection.run(shared, &ReplyPath::Accepted(slot.connection_number), &slot.outbox, &WriteRequestTracker::default()).await
+            connection
+                .run(
+                    shared,
+                    &ReplyPath::Accepted(slot.connection_number),
+                    &slot.outbox,
+                    &WriteRequestTracker::default(),
+                )
+                .await
         }
         Err(end) => end,
     };

@@ -350,7 +350,13 @@ impl FrameWriter {
 
     /// Encodes `bodies` into the write buffer. A new hello precedes them if this node's cluster id, store id or
     /// protocol number has changed.
-    fn encode_envelopes(&mut self, shared: &NetworkState, peer: Identity, bodies: Vec<Body>, writes: &WriteRequestTracker) {
+    fn encode_envelopes(
+        &mut self,
+        shared: &NetworkState,
+        peer: Identity,
+        bodies: Vec<Body>,
+        writes: &WriteRequestTracker,
+    ) {
         let hello = Hello::for_node(&shared.identity, self.hello.channel);
         let ours = hello.identity;
         let durable = shared.identity.announced_batch_count();

@@ -133,7 +133,9 @@ impl Dialer {
 
     /// Closes the queue, and reports the unsent requests and any refusal.
     async fn fail(&self, end: ConnectionEnd) {
-        for event in self.outbox.close().into_iter().filter_map(|body| dropped_request_event(self.channel, &self.address, body)) {
+        for event in
+            self.outbox.close().into_iter().filter_map(|body| dropped_request_event(self.channel, &self.address, body))
+        {
             self.shared.report(event).await;
         }
         match end {

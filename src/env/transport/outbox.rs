@@ -90,7 +90,11 @@ impl Outbox {
             dequeued.push(body);
         }
         state.bytes -= bytes;
-        invariant!(state.bytes == 0 || !state.queued_messages.is_empty(), "an empty outbox counts {} bytes", state.bytes);
+        invariant!(
+            state.bytes == 0 || !state.queued_messages.is_empty(),
+            "an empty outbox counts {} bytes",
+            state.bytes
+        );
         dequeued
     }
 

@@ -7,8 +7,8 @@ use matrixkv_base::{
     config::ClusterSettings,
     types::{Instant, ReplicaId, ShardId, ShardRoute, StoreId},
     wire::{
-        DiskRequest, HotKey, LongHeldLock, MemberInfo, ProphetHealthView, ProphetReply, ProphetRequest, Request, Response,
-        SlowStore, StoreInfo, TopUsageReport, Traffic,
+        DiskRequest, HotKey, LongHeldLock, MemberInfo, ProphetHealthView, ProphetReply, ProphetRequest, Request,
+        Response, SlowStore, StoreInfo, TopUsageReport, Traffic,
     },
 };
 use matrixkv_core::health::{Diagnosis, HealthPoll, MemberPollStatus, PollResponse, ProphetLeaderStatus};
@@ -96,13 +96,21 @@ impl HealthChecker {
                 slow_stores: Vec::new(),
             };
             let mut diagnosis = poll.diagnose();
-            self.recheck_transient_problems(&mut diagnosis, started_at, |diagnosis| !diagnosis.unavailable_shards().is_empty()).await;
+            self.recheck_transient_problems(&mut diagnosis, started_at, |diagnosis| {
+                !diagnosis.unavailable_shards().is_empty()
+            })
+            .await;
             diagnosis
         })
     }
 
     /// Polls the stores again while `diagnosis` shows problems that may be transient and `should_recheck` returns true.
-    async fn recheck_transient_problems(&self, diagnosis: &mut Diagnosis, started_at: Instant, should_recheck: fn(&Diagnosis) -> bool) {
+    async fn recheck_transient_problems(
+        &self,
+        diagnosis: &mut Diagnosis,
+        started_at: Instant,
+        should_recheck: fn(&Diagnosis) -> bool,
+    ) {
         for delay in RECHECK_DELAYS {
             let stores = diagnosis.stores_to_repoll();
             let is_late = self.router.env().now().since(started_at) + delay > PROPHET_TIMEOUT;

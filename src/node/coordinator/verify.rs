@@ -85,8 +85,12 @@ impl ReplicaVerifier {
         let last: BTreeMap<_, _> = stores.into_iter().map(|info| (info.client_address.clone(), info)).collect();
         let responses = last.into_values().map(async |info| {
             let rpc = self.router.rpc();
-            let call =
-                rpc.call(Channel::Client, &info.client_address, request.clone(), rpc.add_round_trip_margin(PEER_TIMEOUT));
+            let call = rpc.call(
+                Channel::Client,
+                &info.client_address,
+                request.clone(),
+                rpc.add_round_trip_margin(PEER_TIMEOUT),
+            );
             let response = call.await.ok();
             (info, response)
         });
@@ -110,7 +114,8 @@ impl ReplicaVerifier {
         // map that is collected below.
         shards.sort_by_key(|shard| (shard.epoch.version, shard.epoch.conf_ver));
         let address_book = self.router.address_book();
-        let is_in_use = |store: &StoreId| !address_book.stores.get(store).is_some_and(|info| info.state.is_lost_or_removed());
+        let is_in_use =
+            |store: &StoreId| !address_book.stores.get(store).is_some_and(|info| info.state.is_lost_or_removed());
         let stores = |shard: &Shard| shard.voters().map(|peer| peer.store).filter(is_in_use).collect();
         shards.iter().map(|shard| (shard.id, stores(shard))).collect()
     }

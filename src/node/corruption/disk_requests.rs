@@ -17,7 +17,7 @@ use matrixkv_core::{
 use matrixkv_env::BlockingPool;
 
 use super::{
-    disk_state::{IntactValueSearchOutcome, DiskState},
+    disk_state::{DiskState, IntactValueSearchOutcome},
     value_search::ValueLookup,
 };
 use crate::{
@@ -98,7 +98,10 @@ impl DiskRequestHandler {
                 .env
                 .offload_to(BlockingPool::Reads, move || store::stored_orphaned_ranges(&engine.view()))
                 .await;
-            self.respond(ticket, orphaned_ranges.map_or_else(|_| inconclusive_search_reply(), DiskReply::OrphanedRanges));
+            self.respond(
+                ticket,
+                orphaned_ranges.map_or_else(|_| inconclusive_search_reply(), DiskReply::OrphanedRanges),
+            );
         });
     }
 

@@ -254,7 +254,9 @@ impl ClusterSurveyor {
                 buggify!(QuarantineRecovery, "survey-answer-late", diagnosis);
                 Event::Surveyed(ClusterSurvey::new(&diagnosis, self.cluster, self.store))
             }
-            Action::VerifyAllStores => Event::StoresVerified(ReplicaVerifier::new(self.router.clone()).verify_all().await),
+            Action::VerifyAllStores => {
+                Event::StoresVerified(ReplicaVerifier::new(self.router.clone()).verify_all().await)
+            }
             action => unreachable!("{action:?} does not query other nodes"),
         }
     }

@@ -62,8 +62,10 @@ async fn are_values_readable(context: &Context, name: &str) -> Result<bool, Node
     let length = file.len().map_err(NodeError::from_disk_error)?;
     for at in (0..length).step_by(READ_CHUNK_BYTES as usize) {
         let file = file.clone();
-        let read =
-            context.env.offload(move || file.read_at(at, &mut vec![0; READ_CHUNK_BYTES.min(length - at) as usize])).await;
+        let read = context
+            .env
+            .offload(move || file.read_at(at, &mut vec![0; READ_CHUNK_BYTES.min(length - at) as usize]))
+            .await;
         // Count only I/O errors. A flush may have truncated the file in the meantime, which causes a different error.
         if read.is_err_and(|error| ReadFault::from_error(&error) == Some(ReadFault::Unreadable)) {
             return Ok(false);

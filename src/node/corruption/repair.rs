@@ -28,7 +28,7 @@ use matrixkv_core::{
 };
 use matrixkv_env::{BlockingPool, Channel, within};
 
-use super::disk_state::{IntactValueSearchOutcome, DiskState};
+use super::disk_state::{DiskState, IntactValueSearchOutcome};
 use crate::{NodeError, context::Context, data::data_dir::put_meta, driver::mailbox::StoreMailbox};
 
 /// The `Table::Meta` key of the row that lists the unrepaired keys, so that a restart finds them without a scrub.
@@ -124,7 +124,9 @@ pub(crate) async fn run(
         }
         context.env.sleep(REPAIR_ROUND_DELAY).await;
         let woken = disk_state.wake_repair.notified();
-        if repairer.pending_repairs_by_offset.is_empty() && repairer.sent_to_store.is_some() && context.engine.corrupt_value_count() == 0
+        if repairer.pending_repairs_by_offset.is_empty()
+            && repairer.sent_to_store.is_some()
+            && context.engine.corrupt_value_count() == 0
         {
             woken.await;
         } else if !is_busy {
@@ -192,7 +194,10 @@ impl Repairer {
                 pending_repair.applied_at_detection = now;
             }
         }
-        let results = join_all(offsets.iter().map(|offset| self.attempt_repair(&self.pending_repairs_by_offset[offset], &owners))).await;
+        let results = join_all(
+            offsets.iter().map(|offset| self.attempt_repair(&self.pending_repairs_by_offset[offset], &owners)),
+        )
+        .await;
         for (offset, repair_state) in offsets.into_iter().zip(results) {
             let Some(repair_state) = repair_state? else {
                 let finished = self.pending_repairs_by_offset.remove(&offset).expect("the repair is pending");
@@ -241,7 +246,8 @@ impl Repairer {
             // Count a peer as having responded even if it cannot tell yet whether it has a copy. Otherwise two replicas
             // that are both stalled at a corrupt value would wait for each other forever.
             let mut search = (!replies.contains(&None)).then_some(IntactValueSearchOutcome::NoReplicaHasCopy);
-            let applied_at_detection = pending_repair.applied_at_detection.map_or(owner.applied_index, |(_, index)| index);
+            let applied_at_detection =
+                pending_repair.applied_at_detection.map_or(owner.applied_index, |(_, index)| index);
             let mut replies = replies;
             for (store, reply) in others.iter().zip(&mut replies) {
                 // Wait for a lagging replica, which may still receive an intact copy of the value, only if it can catch
@@ -269,7 +275,8 @@ impl Repairer {
                 // Look up the shard's epoch in the route cache, because the shard may have moved to stores that this
                 // replica does not know about.
                 let routed = self.context.router.routes().find(&value.key).map(|route| route.shard.epoch);
-                let is_superseded = repair_state_from_replies(&other_replies, owner.applied_index) == RepairState::Superseded
+                let is_superseded = repair_state_from_replies(&other_replies, owner.applied_index)
+                    == RepairState::Superseded
                     || has_newer_shard(routed, owner.shard.epoch, replies.iter().chain(&other_replies).flatten());
                 // The value cannot be declared lost while another node is still searching for it or has not responded,
                 // because that node may have the last intact copy.
@@ -458,7 +465,10 @@ mod tests {
         assert_eq!(repair_state_from_replies(&[], 7), RepairState::Lost);
         assert_eq!(repair_state_from_replies(&[also(), at(6, true)], 7), RepairState::Lost);
         assert_eq!(repair_state_from_replies(&[also(), None], 7), RepairState::Searching);
-        assert_eq!(repair_state_from_replies(&[also(), Some(DiskReply::Report(Box::default()))], 7), RepairState::Searching);
+        assert_eq!(
+            repair_state_from_replies(&[also(), Some(DiskReply::Report(Box::default()))], 7),
+            RepairState::Searching
+        );
         assert_eq!(repair_state_from_replies(&[None, at(8, false)], 7), RepairState::Superseded);
         assert_eq!(repair_state_from_replies(&[also(), at(7, true)], 7), RepairState::Superseded);
     }

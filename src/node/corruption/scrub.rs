@@ -87,7 +87,11 @@ pub(crate) async fn run(
         // Keep the next scrub at most one interval away, even if the wall clock was set back or the configured interval
         // was lowered.
         position.due = position.due.min(context.env.unix_time() + interval);
-        let wait = if interval.is_zero() { SCHEDULE_CHECK_INTERVAL_MAX } else { position.due.saturating_sub(context.env.unix_time()) };
+        let wait = if interval.is_zero() {
+            SCHEDULE_CHECK_INTERVAL_MAX
+        } else {
+            position.due.saturating_sub(context.env.unix_time())
+        };
         within(&context.env, wait.min(SCHEDULE_CHECK_INTERVAL_MAX), disk_state.wake_scrub.notified()).await;
         if disk_state.has_corrupt_file() {
             // Do not scrub while this node is known to have a corrupt file. A scrub would only hit the corrupt page
@@ -148,7 +152,12 @@ impl Scrubber {
     /// verification (a scrub at full speed) is requested.
     async fn pause_after_step(&self, step_duration: Duration) {
         let DiskState { wake_scrub, is_verification_requested: must_verify, .. } = &*self.disk_state;
-        within(&self.context.env, (step_duration * PAUSE_TO_WORK_RATIO).max(SCRUB_STEP_PAUSE_MIN), wake_scrub.notified()).await;
+        within(
+            &self.context.env,
+            (step_duration * PAUSE_TO_WORK_RATIO).max(SCRUB_STEP_PAUSE_MIN),
+            wake_scrub.notified(),
+        )
+        .await;
         // If a verification (a scrub at full speed) has been requested, the wait above may have consumed the
         // notification about it. Notify again, so that the next wait also returns immediately and the request is not
         // missed.
@@ -160,7 +169,8 @@ impl Scrubber {
     /// Reads all data at full speed. A later verification request aborts this pass and starts a new one.
     async fn verify(&self) -> Result<(), EngineError> {
         let store_scrub = self.start_scrub(Vec::new()).await?;
-        let mut progress = VerificationProgress { bytes_total: store_scrub.bytes_total, ..VerificationProgress::default() };
+        let mut progress =
+            VerificationProgress { bytes_total: store_scrub.bytes_total, ..VerificationProgress::default() };
         let prophet_scrub = self.prophet_engine.iter().map(|engine| (engine, Scrub::for_file_without_shards()));
         for (engine, mut scrub) in [(&self.context.engine, store_scrub)].into_iter().chain(prophet_scrub) {
             while !scrub.is_done() {
@@ -195,8 +205,8 @@ impl Scrubber {
                 std::iter::once(&self.context.engine).chain(self.prophet_engine.as_ref().filter(|_| is_member))
             {
                 engine.check_disk_health()?;
-                is_repairing |=
-                    engine.is_scrub_repair_pending() && (engine.needs_repair_rewrite() || self.context.env.now() < until);
+                is_repairing |= engine.is_scrub_repair_pending()
+                    && (engine.needs_repair_rewrite() || self.context.env.now() < until);
             }
             if !is_repairing {
                 return Ok(());

@@ -110,7 +110,10 @@ pub async fn restore_quarantined_files(
         return Err(not_intact(missing_file_error(PROPHET_FILE)));
     }
     verify_all_rows(&engine, Scrub::for_store(&engine.view(), Vec::new())).map_err(not_intact)?;
-    prophet.iter().try_for_each(|prophet| verify_all_rows(prophet, Ok(Scrub::for_file_without_shards()))).map_err(not_intact)?;
+    prophet
+        .iter()
+        .try_for_each(|prophet| verify_all_rows(prophet, Ok(Scrub::for_file_without_shards())))
+        .map_err(not_intact)?;
     record.append_data_dir_version(&engine, prophet.as_ref());
     // Collect the peers' addresses from the quarantined `store.peers` file as well as from the address book. The
     // address book is persisted a few seconds later than that file, so it may lack some peers.

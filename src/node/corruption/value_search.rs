@@ -107,7 +107,8 @@ impl ValueLogSearcher {
         if state.search_results.len() == REMEMBERED_VALUES_MAX {
             state.search_results.retain(|_, result| result.is_none());
         }
-        if state.search_results.len() < REMEMBERED_VALUES_MAX && state.search_results.insert(id.clone(), None).is_none() {
+        if state.search_results.len() < REMEMBERED_VALUES_MAX && state.search_results.insert(id.clone(), None).is_none()
+        {
             state.pending_value_ids.push(id);
         }
         !std::mem::replace(&mut state.is_searching, true)

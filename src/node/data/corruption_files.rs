@@ -23,8 +23,8 @@ use matrixkv_base::{
     types::{ClusterId, StoreId},
 };
 use matrixkv_core::data_dir_lifecycle::{
-    AbandonFilesPermit, ClearMarkerPermit, CorruptionMarker, DataDirStatus, FileFault, FileChangePermit, QuarantineFilesPermit,
-    RemoveQuarantinedPermit, UnquarantineFilesPermit,
+    AbandonFilesPermit, ClearMarkerPermit, CorruptionMarker, DataDirStatus, FileChangePermit, FileFault,
+    QuarantineFilesPermit, RemoveQuarantinedPermit, UnquarantineFilesPermit,
 };
 use matrixkv_env::Platform;
 use serde::{Deserialize, Serialize};
@@ -114,7 +114,10 @@ impl CorruptionFiles {
 
     /// Returns the numbers of the quarantined file sets. Later sets have higher numbers.
     pub fn quarantined_file_set_numbers(&self) -> Result<BTreeSet<u32>, NodeError> {
-        Ok(file_set_numbers(&self.env.disk().list(&self.data_dir).map_err(NodeError::from_disk_error)?, QUARANTINE_PREFIX))
+        Ok(file_set_numbers(
+            &self.env.disk().list(&self.data_dir).map_err(NodeError::from_disk_error)?,
+            QUARANTINE_PREFIX,
+        ))
     }
 
     /// Returns the path of the file `name` in the quarantined set `number`.

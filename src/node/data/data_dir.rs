@@ -16,7 +16,7 @@ use matrixkv_core::{
     fencing::{self, FenceReason, Fencing, LocalDataDir},
     migrate::{
         self,
-        format6::{self, MigrationSourceFile, FileKind},
+        format6::{self, FileKind, MigrationSourceFile},
     },
     restore::RestoreRecord,
 };
@@ -155,8 +155,17 @@ impl DataDir {
         let is_forming = waits && engine.view().get(Table::Meta, CLUSTER_FORMING_KEY)?.is_some();
         let mut record = prepare_node_record(env, config, build, record)?;
         record.append_data_dir_version(&engine, prophet.as_ref());
-        let mut dir =
-            DataDir { engine, prophet, node_record: record, address_book, policy, is_cluster_forming: is_forming, restore_history: restores, fence_reason, users };
+        let mut dir = DataDir {
+            engine,
+            prophet,
+            node_record: record,
+            address_book,
+            policy,
+            is_cluster_forming: is_forming,
+            restore_history: restores,
+            fence_reason,
+            users,
+        };
         // Persist the new cluster version in the same write batch as the new incarnation (start count). Peers detect a
         // stale copy of a data directory by its incarnation and batch count. An extra batch under the old incarnation,
         // followed by a crash, could make a stale copy look up to date.
@@ -216,7 +225,8 @@ impl DataDir {
         let NodeRecord { node, incarnation, cluster, store, .. } = self.node_record;
         let engines = [Some(&self.engine), self.prophet.as_ref()];
         let durable = engines.into_iter().flatten().map(Engine::durable_batch_counter).collect();
-        let identity = SharedIdentity::with_durable_batch_counters(Identity { cluster, node, store, incarnation }, durable);
+        let identity =
+            SharedIdentity::with_durable_batch_counters(Identity { cluster, node, store, incarnation }, durable);
         identity.set_lock_out_old_builds(migrate::must_lock_out_old_builds(self.address_book.stores.values()));
         identity
     }
@@ -254,13 +264,15 @@ fn check_not_fenced(
 }
 
 fn check_migration(config: &Config, version: ClusterVersion, is_restore: bool) -> Result<(), NodeError> {
-    migrate::check_start(config, version, is_restore)
-        .map_err(|reason| NodeError::StartupFailed(format!("dir-data = {:?}: {reason}", config.dir_data.display().to_string())))
+    migrate::check_start(config, version, is_restore).map_err(|reason| {
+        NodeError::StartupFailed(format!("dir-data = {:?}: {reason}", config.dir_data.display().to_string()))
+    })
 }
 
 /// Deletes the ballast file, which reserves disk space, if the node would otherwise lack the space to start.
 pub(crate) fn free_ballast_if_full(env: &Platform, config: &Config) -> Result<(), NodeError> {
-    ballast::remove_if_disk_full(env.disk(), &config.dir_data, config.limits.disk_reserve).map_err(NodeError::from_disk_error)
+    ballast::remove_if_disk_full(env.disk(), &config.dir_data, config.limits.disk_reserve)
+        .map_err(NodeError::from_disk_error)
 }
 
 /// Opens or creates the engine with the data file `name`. If that file has format 6, migrates the data directory first.
@@ -281,7 +293,11 @@ async fn open_engine(
 
 async fn migrate_format6(env: &Platform, config: &Config, lock: SharedLock) -> Result<(), EngineError> {
     let parts = [(PROPHET_FILE, FileKind::for_prophet_member(&config.cluster)), (STORE_FILE, FileKind::Store)];
-    let parts = parts.map(|(name, content)| MigrationSourceFile { name, content, segment_bytes: wal_segment_bytes(config, name) });
+    let parts = parts.map(|(name, content)| MigrationSourceFile {
+        name,
+        content,
+        segment_bytes: wal_segment_bytes(config, name),
+    });
     let disk = env.shared_disk();
     let dir = config.dir_data.clone();
     let began = env.now();

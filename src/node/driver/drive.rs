@@ -327,7 +327,8 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         self.machine.step(now, M::tick());
         if let Some(slack) = self.setup.flusher.poll_reusable_bytes(&self.env, &self.engine, self.machine.live_bytes())
         {
-            self.machine.report_reclaimable_space(slack, self.engine.space_needed_for_flush(self.setup.disk_reserve_bytes));
+            self.machine
+                .report_reclaimable_space(slack, self.engine.space_needed_for_flush(self.setup.disk_reserve_bytes));
         }
         Ok(())
     }

@@ -158,8 +158,9 @@ impl FlushTask {
             // Run the pending check for reclaimable disk space before any flush. A busy engine always has something to
             // flush, so the check would otherwise never run.
             if let Some(live) = slack_check {
-                let slack_check =
-                    move || engine.check_reclaimable_space(&mut reclaimer, &*disk, &path, live).map(|found| (found, reclaimer));
+                let slack_check = move || {
+                    engine.check_reclaimable_space(&mut reclaimer, &*disk, &path, live).map(|found| (found, reclaimer))
+                };
                 let ((slack, new_shrink_job), reclaimer) = self.env.offload(slack_check).await?;
                 let mut state = lock(&self.state);
                 (state.reclaimer, state.reusable_file_bytes, state.shrink_job) =

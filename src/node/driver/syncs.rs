@@ -66,7 +66,10 @@ impl<S> SyncQueue<S> {
     /// written out as well.
     pub fn start_if_needed(&mut self, env: &Platform, engine: &Engine, dir: &Path, writes_all: bool) {
         let must_sync = self.last_batch_needing_sync > self.durable_batch;
-        if self.in_flight.is_some() || self.completed_sync.is_some() || !(must_sync || writes_all && engine.has_unwritten_batches()) {
+        if self.in_flight.is_some()
+            || self.completed_sync.is_some()
+            || !(must_sync || writes_all && engine.has_unwritten_batches())
+        {
             return;
         }
         let engine = engine.clone();
@@ -112,7 +115,11 @@ impl<S> SyncQueue<S> {
     /// durable.
     pub fn hold_until_synced(&mut self, sends: Vec<S>, trace_events: Vec<TraceEvent>) {
         if !sends.is_empty() || !trace_events.is_empty() {
-            self.outputs_awaiting_sync.push_back(HeldOutput { batch: self.last_batch_needing_sync, sends, trace_events });
+            self.outputs_awaiting_sync.push_back(HeldOutput {
+                batch: self.last_batch_needing_sync,
+                sends,
+                trace_events,
+            });
         }
     }
 

@@ -45,7 +45,8 @@ impl AdminGateway {
     /// Merges the shard that begins at `key` into the one before it.
     pub async fn merge(&self, key: Bytes) -> Result<(), Error> {
         let description = format!("merge at {:?}", String::from_utf8_lossy(&key));
-        self.audit_retryable_command(&description, &description, self.run_with_metrics("merge", self.router.merge(key))).await
+        self.audit_retryable_command(&description, &description, self.run_with_metrics("merge", self.router.merge(key)))
+            .await
     }
 
     /// Submits an administrative command to Prophet. Success means that Prophet has accepted the command, not that it

@@ -19,7 +19,7 @@ use matrixkv_base::{
     probe::probe,
     threshold::{Threshold, threshold},
     types::{KeyRange, Order},
-    wire::{ConsistentSnapshotId, ScanDetail, RevisionSpan},
+    wire::{ConsistentSnapshotId, RevisionSpan, ScanDetail},
 };
 
 use super::Gateway;
@@ -203,7 +203,8 @@ impl Gateway {
         let mut rounds = AtomicScanState::default();
         let mut give_up_at = None;
         for round in 0..SCAN_VALIDATION_ROUNDS_MAX.get() {
-            let Some((found, parts)) = self.collect_shard_pages(ranges, selection, &mut rounds, round == 0).await? else {
+            let Some((found, parts)) = self.collect_shard_pages(ranges, selection, &mut rounds, round == 0).await?
+            else {
                 break;
             };
             planted!(ScanSkipsPageValidation, return Ok(Some(found)));

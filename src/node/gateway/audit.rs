@@ -71,6 +71,11 @@ impl Gateway {
     }
 
     fn log_command(&self, command: &dyn Debug) {
-        log::info!(user = self.caller.name(), from = self.client_counters.address, ?command, "received an admin command");
+        log::info!(
+            user = self.caller.name(),
+            from = self.client_counters.address,
+            ?command,
+            "received an admin command"
+        );
     }
 }

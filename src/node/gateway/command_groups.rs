@@ -29,12 +29,17 @@ impl Gateway {
 
     /// Reads the ascending `keys` in a single attempt, without locks. Each key's flag requests its value. Fails if the
     /// values exceed `bytes_max`.
-    pub async fn try_read_without_locks(&self, keys: &[(Bytes, bool)], bytes_max: usize) -> Result<UnlockedRead, Error> {
+    pub async fn try_read_without_locks(
+        &self,
+        keys: &[(Bytes, bool)],
+        bytes_max: usize,
+    ) -> Result<UnlockedRead, Error> {
         self.check_keys(keys.iter().map(|(key, _)| (key, false)), PROGRAM_KEYS_MAX)?;
         reject_reserved(keys.last().map(|(key, _)| key))?;
         let subject = KeyAndSize(keys.first().map(|(key, _)| key.clone()).unwrap_or_default(), 0);
         let bytes = |read: &UnlockedRead| encoded_bytes(&read.key_states);
-        self.run_with_key_metrics("txn", subject, bytes, self.transactions.read_keys_without_locks(keys, bytes_max)).await
+        self.run_with_key_metrics("txn", subject, bytes, self.transactions.read_keys_without_locks(keys, bytes_max))
+            .await
     }
 
     /// Runs `program` in a single attempt, and returns the results of the completed steps. The list is empty after a

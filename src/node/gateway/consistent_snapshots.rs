@@ -107,10 +107,15 @@ impl Gateway {
         let page = self.snapshots.read_page_with_detail(snapshot, detail, range, order, rows_max, bytes_max).await?;
         let row_value = |(value, millis_left)| match detail {
             ScanDetail::Values => value,
-            ScanDetail::ValuesWithTtls => ValueWithTtl { value, millis_left, ttl_base_unix_millis: page.ttl_base_unix_millis }.into_row(),
+            ScanDetail::ValuesWithTtls => {
+                ValueWithTtl { value, millis_left, ttl_base_unix_millis: page.ttl_base_unix_millis }.into_row()
+            }
             _ => Bytes::new(),
         };
-        Ok((page.rows.into_iter().filter_map(|row| Some((row.key, row_value(row.value_and_ttl_millis?)))).collect(), page.next_page_cursor))
+        Ok((
+            page.rows.into_iter().filter_map(|row| Some((row.key, row_value(row.value_and_ttl_millis?)))).collect(),
+            page.next_page_cursor,
+        ))
     }
 
     /// Returns the first page of a scan whose pages all reflect the same moment. Takes a consistent snapshot only if a

@@ -104,7 +104,8 @@ impl Exporter {
         range: KeyRange,
         bytes_max: u32,
     ) -> Result<ExportedPage, Error> {
-        self.export_snapshot_page(self.snapshots.read_page(snapshot, range, Order::Ascending, u32::MAX, bytes_max)).await
+        self.export_snapshot_page(self.snapshots.read_page(snapshot, range, Order::Ascending, u32::MAX, bytes_max))
+            .await
     }
 
     /// Returns the cluster's users and settings. Falls back to this node's cache if Prophet is unavailable, because a

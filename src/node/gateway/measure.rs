@@ -26,7 +26,8 @@ struct RequestTimer<'a> {
 impl RequestTimer<'_> {
     fn finish<T>(mut self, result: &Result<T, Error>, bytes: fn(&T) -> usize) {
         self.key_and_size.1 += result.as_ref().map_or(0, bytes);
-        self.may_indicate_outage = result.as_ref().is_err_and(|error| error.is_transient() || error.is_outcome_unknown());
+        self.may_indicate_outage =
+            result.as_ref().is_err_and(|error| error.is_transient() || error.is_outcome_unknown());
         self.outcome = match result {
             Ok(_) => "done",
             Err(error) if error.is_outcome_unknown() => "unknown",

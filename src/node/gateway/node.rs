@@ -115,7 +115,10 @@ impl Gateway {
         let addresses: Vec<_> = {
             let address_book = self.router.address_book();
             let issuers = address_book.stores.values().filter(|store| may_be_issuer(store.id));
-            issuers.filter(|store| !store.state.is_lost_or_removed()).map(|store| store.client_address.clone()).collect()
+            issuers
+                .filter(|store| !store.state.is_lost_or_removed())
+                .map(|store| store.client_address.clone())
+                .collect()
         };
         let rpc = self.router.rpc();
         let mut calls = Vec::new();

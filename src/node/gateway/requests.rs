@@ -114,7 +114,9 @@ impl ClientServices {
 }
 
 /// Counts a request as in flight, both for the node and for its client address, until dropped.
-pub struct InFlightRequestGuard<'a>(#[expect(dead_code, reason = "they are kept for their drop")] [CounterGuard<'a>; 2]);
+pub struct InFlightRequestGuard<'a>(
+    #[expect(dead_code, reason = "they are kept for their drop")] [CounterGuard<'a>; 2],
+);
 
 /// A guard that decrements a counter on drop.
 struct CounterGuard<'a>(&'a AtomicUsize);
@@ -183,7 +185,9 @@ impl Gateway {
         };
         let shared = Arc::new(shared);
         gauge("requests in flight", &shared, |shared| shared.in_flight.load(Ordering::Relaxed));
-        gauge("requests in flight by address", &shared, |shared| shared.clients.sum_over_clients(|client| &client.in_flight));
+        gauge("requests in flight by address", &shared, |shared| {
+            shared.clients.sum_over_clients(|client| &client.in_flight)
+        });
         gauge("watchers by address", &shared, |shared| shared.clients.sum_over_clients(|client| &client.watchers));
         gauge("watchers in the metrics", &shared.metrics, |metrics| metrics.watchers.get().unsigned_abs() as usize);
         Gateway { shared, client_counters: Arc::default(), caller, token: None, has_etcd_access: false }
@@ -193,7 +197,10 @@ impl Gateway {
     pub fn for_client(&self, address: &str) -> Gateway {
         // Limit the table of client addresses to `4 * connections_max` entries. The HTTP and Redis ports each allow
         // `connections_max` connections, so connected clients fill at most half of the table.
-        Gateway { client_counters: self.clients.get_or_insert(address, 4 * self.limits.connections_max), ..self.clone() }
+        Gateway {
+            client_counters: self.clients.get_or_insert(address, 4 * self.limits.connections_max),
+            ..self.clone()
+        }
     }
 
     /// Records a failed login, and delays the response if the client's address has had too many. Valid tokens are never
@@ -340,8 +347,8 @@ impl Gateway {
         // last slot of each kind and each won one of them, both would be refused.
         let node_slot =
             CounterGuard::try_increment(&self.in_flight, node_max).ok_or(Overloaded::NodeLimitReached(node_max))?;
-        let client_slot =
-            CounterGuard::try_increment(&self.client_counters.in_flight, client_max).ok_or(Overloaded::ClientLimitReached(client_max))?;
+        let client_slot = CounterGuard::try_increment(&self.client_counters.in_flight, client_max)
+            .ok_or(Overloaded::ClientLimitReached(client_max))?;
         Ok(InFlightRequestGuard([node_slot, client_slot]))
     }
 

@@ -62,7 +62,9 @@ impl Gateway {
         let locked = self.lock_etcd_row(key.clone()).await?;
         // Start the scan for existing keys after the row that was just locked. Otherwise the scan would wait for this
         // transaction's own lock.
-        if locked.observed()[&key].found.is_none() && self.has_no_keys_from(KeyRange::of_key(RESERVED_RANGE_START).end).await? {
+        if locked.observed()[&key].found.is_none()
+            && self.has_no_keys_from(KeyRange::of_key(RESERVED_RANGE_START).end).await?
+        {
             locked.commit(BTreeMap::from([(key, Change::Put(value, Ttl::Forever))])).await?;
         }
         Ok(())

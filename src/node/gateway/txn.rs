@@ -9,8 +9,8 @@ use bytes::Bytes;
 use matrixkv_base::{
     types::{ClusterVersion, reserved::is_reserved_key},
     wire::{
-        Change, PROGRAM_KEYS_MAX, KeyUse, ObservedKey, Program, ProgramResult, REDIS_TXN_KEYS_MAX, Step, KeyCondition, When, Write,
-        WriteId, encoded_bytes,
+        Change, KeyCondition, KeyUse, ObservedKey, PROGRAM_KEYS_MAX, Program, ProgramResult, REDIS_TXN_KEYS_MAX, Step,
+        When, Write, WriteId, encoded_bytes,
     },
 };
 
@@ -58,7 +58,8 @@ impl Gateway {
         id: Option<WriteId>,
         keys_max: usize,
     ) -> Result<ProgramResult, Error> {
-        let id = id.map(|id| self.scope_write_id(id, program.key_accesses().map(|(key, _)| key.len()).max().unwrap_or(0)));
+        let id =
+            id.map(|id| self.scope_write_id(id, program.key_accesses().map(|(key, _)| key.len()).max().unwrap_or(0)));
         if self.has_etcd_access && program.key_accesses().any(|(key, _)| is_reserved_key(key)) {
             return Box::pin(self.transact_for_admin_tool(program, id)).await;
         }
@@ -103,8 +104,9 @@ impl Gateway {
                 self.transactions.run(&txn).await
             }
         };
-        let mut result =
-            self.guard_etcd_range(may_write, || self.run_with_key_metrics("txn", subject, encoded_bytes, request)).await?;
+        let mut result = self
+            .guard_etcd_range(may_write, || self.run_with_key_metrics("txn", subject, encoded_bytes, request))
+            .await?;
         // Drop the results of the steps that `fence_writers` appended to the program. The client did not send those
         // steps, and expects no results for them.
         if let Some(results) = result.results.as_mut().filter(|_| result.conditions_held) {
@@ -135,7 +137,12 @@ impl Gateway {
         let keys = Vec::from_iter(keys);
         let subject = KeyAndSize(keys.first().map(|(key, _)| key.clone()).unwrap_or_default(), 0);
         let read = || {
-            self.run_with_key_metrics("txn", subject, encoded_bytes, self.transactions.read_atomically(&keys, wants_time))
+            self.run_with_key_metrics(
+                "txn",
+                subject,
+                encoded_bytes,
+                self.transactions.read_atomically(&keys, wants_time),
+            )
         };
         let observed = if has_reserved_key(&keys) { self.guard_etcd_range(false, read).await? } else { read().await? };
         Ok(keys.into_iter().map(|(key, _)| key).zip(observed).collect())
@@ -177,7 +184,8 @@ impl Gateway {
         self.check_keys([(&key, true)].into_iter(), PROGRAM_KEYS_MAX)?;
         let when = version.map_or(When::Absent, When::Version);
         let then = vec![Step::Write(key.clone(), edit, ttl)];
-        let program = Program { conditions: vec![(key.clone(), KeyCondition::When(when))], then, otherwise: Vec::new() };
+        let program =
+            Program { conditions: vec![(key.clone(), KeyCondition::When(when))], then, otherwise: Vec::new() };
         let kind = if program.only_removes() { "delete" } else { "set" };
         let subject = KeyAndSize(key.clone(), program.bytes());
         let is_guarded = is_reserved_key(&key);

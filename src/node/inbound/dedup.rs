@@ -69,7 +69,8 @@ impl Dedup {
             "an accepted envelope was not recorded as seen"
         );
         invariant!(
-            window.seen.len() <= DEDUP_WINDOW_SIZE.get() && window.seen.first().is_none_or(|first| window.all_seen_through_seq < *first),
+            window.seen.len() <= DEDUP_WINDOW_SIZE.get()
+                && window.seen.first().is_none_or(|first| window.all_seen_through_seq < *first),
             "the window of seen envelopes is too long, or reaches below its floor"
         );
         true

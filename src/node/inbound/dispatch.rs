@@ -279,7 +279,8 @@ impl Dispatcher {
                 addresses::on_peer_addresses(&self.context, sender.identity, *store)
             }
             (Channel::Raft, Body::Confirm(confirmations)) => {
-                self.store_mailbox.send(store::Input::LeadershipConfirmations { store: sender.identity.store, confirmations });
+                self.store_mailbox
+                    .send(store::Input::LeadershipConfirmations { store: sender.identity.store, confirmations });
             }
             (channel, _) => {
                 log::warn!(?channel, "a message of an unexpected type for this channel")
@@ -411,7 +412,9 @@ impl Dispatcher {
                 self.context.network.reply(&via, Body::Response { call, response: self.inventory_response() });
             }
             (Channel::Client, Request::Traffic) => {
-                self.context.network.reply(&via, Body::Response { call, response: self.health_reporter.request_counters_response() });
+                self.context
+                    .network
+                    .reply(&via, Body::Response { call, response: self.health_reporter.request_counters_response() });
             }
             (Channel::Client, Request::WallClock) => {
                 self.context.network.reply(&via, Body::Response { call, response: self.wall_clock_response() });
@@ -443,7 +446,13 @@ impl Dispatcher {
                 // executed again, the store would retake its part of the consistent snapshot at a later point in time
                 // than the other stores.
                 if self.is_new_envelope(&sender) {
-                    transactions::submit_consistent_snapshot_step(&self.context, &self.store_mailbox, reply_to, snapshot, step);
+                    transactions::submit_consistent_snapshot_step(
+                        &self.context,
+                        &self.store_mailbox,
+                        reply_to,
+                        snapshot,
+                        step,
+                    );
                 }
             }
             (Channel::Client, Request::AcquireSharedSnapshot(needed)) => {

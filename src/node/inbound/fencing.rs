@@ -230,7 +230,8 @@ mod tests {
 
     #[test]
     fn self_introduced_store_does_not_count_as_known() {
-        let is_known = |address_book: &AddressBook, from| caller_status(address_book, &identity(1), &from).is_known_to_cluster;
+        let is_known =
+            |address_book: &AddressBook, from| caller_status(address_book, &identity(1), &from).is_known_to_cluster;
         let store = StoreInfo { id: StoreId(2), node: NodeToken(2), ..StoreInfo::default() };
         let mut address_book = AddressBook::default();
         address_book.update_from_peer(vec![store.clone()]);

@@ -47,11 +47,12 @@ impl Forwarder {
         let context = self.context.clone();
         self.context.env.spawn("forward", async move {
             buggify!(Relay, "forwarding-late");
-            let response = match context.router.rpc().call(channel, &address, request, timeout.min(FORWARD_TIMEOUT_MAX)).await {
-                Ok(response) => response,
-                Err(CallError::NotSent) => Response::NotForwarded,
-                Err(CallError::NoResponse) => Response::NoResponse,
-            };
+            let response =
+                match context.router.rpc().call(channel, &address, request, timeout.min(FORWARD_TIMEOUT_MAX)).await {
+                    Ok(response) => response,
+                    Err(CallError::NotSent) => Response::NotForwarded,
+                    Err(CallError::NoResponse) => Response::NoResponse,
+                };
             context.network.reply(&via, Body::Response { call, response });
             drop(permit);
         });

@@ -36,7 +36,10 @@ impl PeerAdmission {
         }
         let address_book = lock(&self.address_book);
         !address_book.members.is_empty()
-            && address_book.stores.values().all(|store| store.node == self.own_node_token || store.state.is_lost_or_removed())
+            && address_book
+                .stores
+                .values()
+                .all(|store| store.node == self.own_node_token || store.state.is_lost_or_removed())
             && address_book
                 .members
                 .iter()

@@ -79,8 +79,12 @@ pub(crate) struct DataDirFingerprint {
 
 impl DataDirFingerprint {
     pub fn new(context: &Context) -> Result<DataDirFingerprint, EngineError> {
-        let saved = context.engine.view().get(Table::Meta, DATA_DIR_FINGERPRINT_ROW)?.map(|row| decode(&row)).transpose()?;
-        Ok(DataDirFingerprint { saved_fingerprint: saved, current: context.env.disk().fingerprint(&context.config.dir_data) })
+        let saved =
+            context.engine.view().get(Table::Meta, DATA_DIR_FINGERPRINT_ROW)?.map(|row| decode(&row)).transpose()?;
+        Ok(DataDirFingerprint {
+            saved_fingerprint: saved,
+            current: context.env.disk().fingerprint(&context.config.dir_data),
+        })
     }
 
     fn is_unchanged(&self) -> bool {

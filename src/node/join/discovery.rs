@@ -6,7 +6,11 @@ use tokio::sync::watch;
 use crate::router::DiscoveredMembers;
 
 /// Publishes Prophet's cluster id, leader and members if they differ from `last`.
-pub(super) fn publish_members_if_changed(prophet: &Prophet, last: &mut ProphetStatus, to: &watch::Sender<DiscoveredMembers>) {
+pub(super) fn publish_members_if_changed(
+    prophet: &Prophet,
+    last: &mut ProphetStatus,
+    to: &watch::Sender<DiscoveredMembers>,
+) {
     let status = prophet.status();
     if status != *last {
         *last = status.clone();

@@ -222,7 +222,10 @@ impl ProphetTask {
 
     /// Sends a join request to each of `members` once, and adds any leader that they refer to.
     async fn try_to_join(&self, engine: &Engine, members: &mut Vec<String>) -> Result<JoinOutcome, NodeError> {
-        let request = JoinRequest { member: own_member_info(&self.context), supported_cluster_version: self.context.newest_supported_version };
+        let request = JoinRequest {
+            member: own_member_info(&self.context),
+            supported_cluster_version: self.context.newest_supported_version,
+        };
         let mut retry_reason = None;
         for address in members.clone() {
             match send_join_request(self.context.router.rpc(), &address, &request).await {
@@ -255,7 +258,11 @@ impl ProphetTask {
 
     /// Waits until the next attempt to join the cluster is due. Each Prophet member that contacts this node in the
     /// meantime has its address added to `members`. Returns whether any member made contact.
-    async fn wait_for_contacting_members(&self, inbox: &mut Inbox<Input>, members: &mut Vec<String>) -> Result<bool, NodeError> {
+    async fn wait_for_contacting_members(
+        &self,
+        inbox: &mut Inbox<Input>,
+        members: &mut Vec<String>,
+    ) -> Result<bool, NodeError> {
         let until = self.context.env.now() + self.context.env.rng().jitter(JOIN_RETRY_DELAY);
         let mut was_contacted = false;
         while let Some(member) = self.wait_for_member_contact(inbox, until.since(self.context.env.now())).await? {

@@ -53,7 +53,12 @@ impl DialledPeers {
 
     /// Periodically checks that the node at the other end of each dialled connection is the one that the address book
     /// expects at that address, and reports the result to the transport.
-    pub async fn verify_peers_periodically(self, env: Platform, network: Transport, address_book: Arc<Mutex<AddressBook>>) {
+    pub async fn verify_peers_periodically(
+        self,
+        env: Platform,
+        network: Transport,
+        address_book: Arc<Mutex<AddressBook>>,
+    ) {
         loop {
             planted!(KeepWrongPeer, return);
             env.sleep(CONNECTION_CHECK_INTERVAL).await;
@@ -92,5 +97,8 @@ fn check_peer(address_book: &AddressBook, channel: Channel, address: &str, node:
     }
     let store = address_book.stores.values().find(|store| store.node == node);
     let name = store.map_or_else(|| "one with a new data folder".to_owned(), |store| store.full_name());
-    PeerVerdict::UnexpectedNode { reason: format!("another node answers there: {name}"), has_new_data_dir: store.is_none() }
+    PeerVerdict::UnexpectedNode {
+        reason: format!("another node answers there: {name}"),
+        has_new_data_dir: store.is_none(),
+    }
 }

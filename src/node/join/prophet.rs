@@ -141,8 +141,13 @@ impl ProphetTask {
     fn open(&self, engine: &Engine) -> Result<Prophet, EngineError> {
         let Context { env, config, identity, .. } = &*self.context;
         let Identity { node, incarnation, .. } = identity.get();
-        let mut prophet =
-            Prophet::open_without_campaign(env.now(), incarnation, ProphetConfig::new(config), env.rng(), &engine.view())?;
+        let mut prophet = Prophet::open_without_campaign(
+            env.now(),
+            incarnation,
+            ProphetConfig::new(config),
+            env.rng(),
+            &engine.view(),
+        )?;
         prophet.resume_idle_member(node, self.context.status().restore_state().persisted_record.plan.as_ref());
         Ok(prophet)
     }

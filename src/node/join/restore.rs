@@ -41,7 +41,11 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 ///
 /// Returns the member list to serve at the client URL during the wait, so that stores at new addresses can find this
 /// node.
-pub(crate) fn begin_pending_restore(context: &Context, data_dir: &DataDir, store: StoreInfo) -> Result<DiscoveredMembers, EngineError> {
+pub(crate) fn begin_pending_restore(
+    context: &Context,
+    data_dir: &DataDir,
+    store: StoreInfo,
+) -> Result<DiscoveredMembers, EngineError> {
     let Context { env, config, engine, .. } = context;
     context.status().restore_state().persisted_record = data_dir.restore_history.clone();
     let Some(name) = pending_restore_name(config, &data_dir.restore_history) else {

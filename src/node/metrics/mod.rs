@@ -217,7 +217,12 @@ impl Metrics {
         let all = self.registry.sub_registry_with_prefix("matrixkv");
         let seconds = || Unit::Seconds;
         let bytes = || Unit::Bytes;
-        all.register_with_unit("request_duration", "Time of a client's request", seconds(), self.request_histograms.clone());
+        all.register_with_unit(
+            "request_duration",
+            "Time of a client's request",
+            seconds(),
+            self.request_histograms.clone(),
+        );
         all.register_with_unit(
             "commit_duration",
             "Time of a commit to disk, sync included",
@@ -237,7 +242,11 @@ impl Metrics {
         all.register("entries_applied", "Raft entries applied", self.entries_applied.clone());
         all.register("elections_won", "Elections that a replica of this node won", self.elections.clone());
         all.register("leaders_resigned", "Leaders that lost touch with a majority", self.leader_step_downs.clone());
-        all.register("snapshots_installed", "Snapshots that replaced a replica's data", self.snapshots_installed.clone());
+        all.register(
+            "snapshots_installed",
+            "Snapshots that replaced a replica's data",
+            self.snapshots_installed.clone(),
+        );
         all.register("replicas_quarantined", "Replicas that were put out of service", self.quarantines.clone());
         all.register("damaged_values", "Damaged values that are not repaired yet", self.corrupt_values.clone());
         all.register("damaged_files", "1 while the node runs with a damaged file", self.corrupt_files.clone());
@@ -248,7 +257,11 @@ impl Metrics {
             bytes(),
             self.scrubbed_bytes.clone(),
         );
-        all.register("slow", "1 while Prophet keeps leaders away from this node, by cause", self.slowness_by_cause.clone());
+        all.register(
+            "slow",
+            "1 while Prophet keeps leaders away from this node, by cause",
+            self.slowness_by_cause.clone(),
+        );
         all.register("splits_applied", "Splits that replicas of this node applied", self.splits.clone());
         all.register("merges_applied", "Merges that replicas of this node applied", self.merges.clone());
         all.register("replicas", "Replicas on this node", self.replicas.clone());

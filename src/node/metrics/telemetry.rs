@@ -20,7 +20,7 @@ use std::{
 
 use matrixkv_base::{
     types::{DecisionKind, Instant, ShardId, StoreId, TraceEvent},
-    wire::{EventKind, LoadSample, TelemetryRecord, RecordContent, RunId, NodeRunInfo, TelemetryCursor, TelemetryPage},
+    wire::{EventKind, LoadSample, NodeRunInfo, RecordContent, RunId, TelemetryCursor, TelemetryPage, TelemetryRecord},
 };
 
 /// Interval between two load samples of a node.
@@ -118,7 +118,9 @@ impl Telemetry {
         let text = format!("{} has started, with version {}", info.node_name, info.version);
         state.unix_time_offset_ms = unix_time.as_millis() as i64 - started;
         state.own_run_id = Some(info.id);
-        state.telemetry_by_run.insert(info.id, ProcessRunTelemetry { info, last_record_number: 0, records: VecDeque::new() });
+        state
+            .telemetry_by_run
+            .insert(info.id, ProcessRunTelemetry { info, last_record_number: 0, records: VecDeque::new() });
         state.record_event(started, EventKind::Node, text);
     }
 
@@ -242,12 +244,20 @@ impl Telemetry {
 
     /// Returns the first page of records after `cursor`, to be sent to a peer.
     pub fn page_after_cursor(&self, now: Instant, store: StoreId, cursor: &TelemetryCursor) -> TelemetryPage {
-        TelemetryPage { store, sender_clock_ms: monotonic_millis(now), runs: self.records_after(cursor, PAGE_RECORDS_MAX) }
+        TelemetryPage {
+            store,
+            sender_clock_ms: monotonic_millis(now),
+            runs: self.records_after(cursor, PAGE_RECORDS_MAX),
+        }
     }
 
     /// Returns at most `limit` records after `cursor`, grouped by the run (process lifetime) of the node that made
     /// them.
-    pub fn records_after(&self, cursor: &TelemetryCursor, mut limit: usize) -> Vec<(NodeRunInfo, Vec<TelemetryRecord>)> {
+    pub fn records_after(
+        &self,
+        cursor: &TelemetryCursor,
+        mut limit: usize,
+    ) -> Vec<(NodeRunInfo, Vec<TelemetryRecord>)> {
         let mut runs = Vec::new();
         for (id, run) in &self.lock().telemetry_by_run {
             let known = cursor.get(id).copied().unwrap_or_default();
@@ -271,13 +281,19 @@ impl Telemetry {
             }
             let store = info.store;
             let info = NodeRunInfo { started_at_ms: info.started_at_ms.saturating_add(shift), ..info };
-            let run =
-                state.telemetry_by_run.entry(info.id).or_insert(ProcessRunTelemetry { info, last_record_number: 0, records: VecDeque::new() });
+            let run = state.telemetry_by_run.entry(info.id).or_insert(ProcessRunTelemetry {
+                info,
+                last_record_number: 0,
+                records: VecDeque::new(),
+            });
             run.info.store = run.info.store.max(store);
             for record in records {
                 if record.sequence_number > run.last_record_number {
                     run.last_record_number = record.sequence_number;
-                    run.records.push_back(TelemetryRecord { timestamp_ms: record.timestamp_ms.saturating_add(shift), ..record });
+                    run.records.push_back(TelemetryRecord {
+                        timestamp_ms: record.timestamp_ms.saturating_add(shift),
+                        ..record
+                    });
                 }
             }
         }
@@ -296,7 +312,12 @@ impl Telemetry {
             for record in &run.records {
                 if let RecordContent::Event(kind, text) = &record.content {
                     let unix_ms = record.timestamp_ms.saturating_add(state.unix_time_offset_ms);
-                    events.push(NodeEvent { unix_ms, kind: *kind, text: text.clone(), node: run.info.node_name.clone() });
+                    events.push(NodeEvent {
+                        unix_ms,
+                        kind: *kind,
+                        text: text.clone(),
+                        node: run.info.node_name.clone(),
+                    });
                 }
             }
         }
@@ -333,7 +354,11 @@ impl TelemetryState {
     fn record(&mut self, at: i64, content: RecordContent) {
         if let Some(run) = self.own_run_telemetry() {
             run.last_record_number += 1;
-            run.records.push_back(TelemetryRecord { sequence_number: run.last_record_number, timestamp_ms: at, content });
+            run.records.push_back(TelemetryRecord {
+                sequence_number: run.last_record_number,
+                timestamp_ms: at,
+                content,
+            });
         }
     }
 

@@ -19,7 +19,7 @@ use std::{
 use bytes::Bytes;
 use matrixkv_base::{
     types::{Instant, ShardId},
-    wire::{ShardLoad, SlowRequest, TopUsageReport, TopEntry},
+    wire::{ShardLoad, SlowRequest, TopEntry, TopUsageReport},
 };
 
 /// Length of one counting period. A request is reported during the period in which it finishes, and during the next
@@ -169,7 +169,8 @@ impl UsageTracker {
         let counts = self.lock_current_counts(now);
         let busiest = std::array::from_fn(|nth| {
             let mut table = counts.current.usage_tables[nth].busiest(BUSIEST_ENTRIES_KEPT);
-            let before = counts.previous.iter().flat_map(|before| before.usage_tables[nth].busiest(BUSIEST_ENTRIES_KEPT).0);
+            let before =
+                counts.previous.iter().flat_map(|before| before.usage_tables[nth].busiest(BUSIEST_ENTRIES_KEPT).0);
             before.for_each(|(name, counts)| table.add(&name, counts));
             let busy = |(name, (requests, bytes))| TopEntry { name, requests, transferred_bytes: bytes };
             table.busiest(TOP_ENTRIES_REPORTED).0.into_iter().map(busy).collect()
@@ -210,7 +211,9 @@ mod tests {
         assert!(users.is_empty() && keys.iter().all(|key| key.name.len() <= TRACKED_NAME_BYTES_MAX));
         assert!(requests(&addresses, b"a").abs_diff(200_000) < 20_000);
         assert!(requests(&keys, b"hot").abs_diff(100_000) < 15_000 && requests(&keys, b"long") == 1);
-        let [(ShardId(1), of_shard)] = usage.shard_load(now + COUNTING_PERIOD).requests_by_shard[..] else { panic!("one shard is used") };
+        let [(ShardId(1), of_shard)] = usage.shard_load(now + COUNTING_PERIOD).requests_by_shard[..] else {
+            panic!("one shard is used")
+        };
         assert!(of_shard.abs_diff(400_000) < 40_000);
         assert!(usage.top(now + 2 * COUNTING_PERIOD).busiest_users_addresses_keys.iter().all(Vec::is_empty));
     }

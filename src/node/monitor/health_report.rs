@@ -44,13 +44,22 @@ impl HealthReporter {
     pub fn respond(&self, ticket: u64, store: Option<StoreHealthReport>) {
         let failures = self.context.network.failures();
         let notes = [
-            self.context.config.volatile_data_reason.map(|reason| HealthNote::DataDirNotPersistent.with_message(reason)),
+            self.context
+                .config
+                .volatile_data_reason
+                .map(|reason| HealthNote::DataDirNotPersistent.with_message(reason)),
             self.context.status().why_writes_refused().map(|reason| HealthNote::NoWritesYet.with_message(&reason)),
             self.context.status().is_stopping().then(|| HealthNote::ShuttingDown.with_message("")),
             self.context.status().rejoin.why_not_rejoined().map(|reason| HealthNote::NotRejoined.with_message(&reason)),
             self.context.status().rejoin.is_out_of_service().then(|| HealthNote::NotReady.with_message("")),
-            self.context.status().peers_in_other_clusters().map(|others| HealthNote::OtherClusters.with_message(&others.description)),
-            self.context.status().why_waiting_for_restore().map(|reason| HealthNote::RestorePending.with_message(&reason)),
+            self.context
+                .status()
+                .peers_in_other_clusters()
+                .map(|others| HealthNote::OtherClusters.with_message(&others.description)),
+            self.context
+                .status()
+                .why_waiting_for_restore()
+                .map(|reason| HealthNote::RestorePending.with_message(&reason)),
             self.describe_ignored_stores().map(|stores| HealthNote::IgnoresOtherStores.with_message(&stores)),
             self.config_warnings().map(|warnings| HealthNote::LikelyMisconfiguration.with_message(&warnings)),
             self.context.config.is_standalone().then(|| HealthNote::Standalone.with_message("")),
@@ -112,8 +121,13 @@ impl HealthReporter {
         let identity = self.context.identity.get();
         let (requests, latency_buckets) = self.context.metrics.request_counts();
         let clock = self.context.env.now().since(Instant::default());
-        let traffic =
-            Traffic { store: identity.store, incarnation: identity.incarnation, monotonic_time: clock, requests, latency_buckets };
+        let traffic = Traffic {
+            store: identity.store,
+            incarnation: identity.incarnation,
+            monotonic_time: clock,
+            requests,
+            latency_buckets,
+        };
         Response::Traffic(Box::new(traffic))
     }
 }

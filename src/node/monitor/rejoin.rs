@@ -48,7 +48,11 @@ async fn find_peer_that_cannot_ping(context: &Context, peers: Vec<&StoreInfo>) -
     let address = context.router.rpc().own_address();
     let timeout = context.router.rpc().add_round_trip_margin(PING_TIMEOUT);
     let pings = peers.into_iter().map(async |peer| {
-        let ping = Request::Forward(Box::new(ForwardEnvelope { address: address.into(), timeout, request: ForwardedRequest::Ping }));
+        let ping = Request::Forward(Box::new(ForwardEnvelope {
+            address: address.into(),
+            timeout,
+            request: ForwardedRequest::Ping,
+        }));
         let response = context.router.rpc().call(Channel::Client, &peer.client_address, ping, timeout * 2).await;
         let is_reached = matches!(response, Ok(Response::Pong | Response::StoreStalled));
         (!is_reached).then(|| format!("{} cannot reach this node at {address}", peer.name))

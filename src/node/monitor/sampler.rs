@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use matrixkv_base::{
     types::{Instant, StoreId},
-    wire::{EventKind, LoadSample, Response, NodeRunInfo, TelemetryCursor},
+    wire::{EventKind, LoadSample, NodeRunInfo, Response, TelemetryCursor},
 };
 
 use super::outages;
@@ -59,8 +59,11 @@ async fn run(context: Arc<Context>) {
     loop {
         env.sleep((before.at + telemetry::SAMPLE_INTERVAL).since(env.now())).await;
         let reading = read();
-        let sample =
-            LoadSample { resident_memory_bytes: env.resident_bytes(), available_disk_bytes: metrics.disk_available(), ..reading.since(&before) };
+        let sample = LoadSample {
+            resident_memory_bytes: env.resident_bytes(),
+            available_disk_bytes: metrics.disk_available(),
+            ..reading.since(&before)
+        };
         metrics.telemetry.record_sample(reading.at, env.unix_time(), context.identity.get().store, sample);
         let responses = checker.copy_telemetry(&metrics.telemetry, TELEMETRY_SOURCE_STORE_COUNT).await;
         unresponsive.0.retain(|store, _| responses.iter().any(|(info, _)| info.id == *store));

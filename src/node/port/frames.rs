@@ -52,7 +52,11 @@ impl FrameTracker {
     pub fn consume(&mut self, mut bytes: &mut [u8]) -> bool {
         let mut has_ended = false;
         while !bytes.is_empty() {
-            let wanted = if self.remaining_payload_bytes > 0 { self.remaining_payload_bytes } else { FRAME_HEADER_BYTES - self.header_received };
+            let wanted = if self.remaining_payload_bytes > 0 {
+                self.remaining_payload_bytes
+            } else {
+                FRAME_HEADER_BYTES - self.header_received
+            };
             let (chunk, rest) = bytes.split_at_mut(wanted.min(bytes.len()));
             bytes = rest;
             if self.remaining_payload_bytes > 0 {
@@ -66,7 +70,8 @@ impl FrameTracker {
                 let [high, middle, low, kind, flags, ..] = self.header;
                 self.header_received = 0;
                 self.remaining_payload_bytes = u32::from_be_bytes([0, high, middle, low]) as usize;
-                self.expects_continuation = matches!(kind, HEADERS_FRAME_TYPE | CONTINUATION_FRAME_TYPE) && flags & END_HEADERS_FLAG == 0;
+                self.expects_continuation =
+                    matches!(kind, HEADERS_FRAME_TYPE | CONTINUATION_FRAME_TYPE) && flags & END_HEADERS_FLAG == 0;
             }
             has_ended |= !self.has_partial_frame();
         }
@@ -84,7 +89,8 @@ impl FrameTracker {
         if offset == 0 {
             self.padding = if has(PADDED_FLAG) { part[0].into() } else { 0 };
         }
-        let block = usize::from(has(PADDED_FLAG)) + 5 * usize::from(has(PRIORITY_FLAG))..length.saturating_sub(self.padding);
+        let block =
+            usize::from(has(PADDED_FLAG)) + 5 * usize::from(has(PRIORITY_FLAG))..length.saturating_sub(self.padding);
         let [start, end] = [block.start, block.end].map(|position| position.saturating_sub(offset).min(part.len()));
         self.authority.overwrite_authority(&mut part[start..end.max(start)]);
     }
@@ -116,9 +122,34 @@ mod tests {
     #[test]
     fn the_authority_is_found_after_padding_and_priority_and_across_frames() {
         let bytes = |text: u8| {
-            let first =
-                [0, 0, 11, HEADERS_FRAME_TYPE, PADDED_FLAG | PRIORITY_FLAG, 0, 0, 0, 1, 2, 0x41, 1, 1, 1, 1, 0x41, 2, text, 0x41, 0x41];
-            [&[b'P'; PREFACE_BYTES][..], &first, &[0, 0, 1, CONTINUATION_FRAME_TYPE, END_HEADERS_FLAG, 0, 0, 0, 1, text]].concat()
+            let first = [
+                0,
+                0,
+                11,
+                HEADERS_FRAME_TYPE,
+                PADDED_FLAG | PRIORITY_FLAG,
+                0,
+                0,
+                0,
+                1,
+                2,
+                0x41,
+                1,
+                1,
+                1,
+                1,
+                0x41,
+                2,
+                text,
+                0x41,
+                0x41,
+            ];
+            [
+                &[b'P'; PREFACE_BYTES][..],
+                &first,
+                &[0, 0, 1, CONTINUATION_FRAME_TYPE, END_HEADERS_FLAG, 0, 0, 0, 1, text],
+            ]
+            .concat()
         };
         for piece in [1, 1000] {
             let mut sent = bytes(b',');

@@ -105,7 +105,10 @@ struct CallExecutor {
 
 impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for CallExecutor {
     fn execute(&self, call: F) {
-        (self.spawn)(Box::pin(GuardedCall { guard: BreakConnectionOnDrop(Some(self.is_connection_broken.clone())), call }));
+        (self.spawn)(Box::pin(GuardedCall {
+            guard: BreakConnectionOnDrop(Some(self.is_connection_broken.clone())),
+            call,
+        }));
     }
 }
 

@@ -106,7 +106,8 @@ impl AdmissionControl {
             let queue = queues.entry(queue_key).or_default();
             let finish_tag = queue.finish_tags.entry(origin).or_default();
             let start = queue.virtual_time.max(*finish_tag);
-            (*finish_tag, queue.arrival_counter, queue.in_flight_bytes_max) = (start + cost, queue.arrival_counter + 1, budget);
+            (*finish_tag, queue.arrival_counter, queue.in_flight_bytes_max) =
+                (start + cost, queue.arrival_counter + 1, budget);
             queue.waiting_requests.insert((start, queue.arrival_counter), (cost, sender));
         }
         self.release(queue_key, 0);
@@ -123,7 +124,10 @@ impl AdmissionControl {
             while let Some(next) = queue.waiting_requests.first_entry() {
                 let cost = next.get().0;
                 let is_cancelled = next.get().1.is_closed();
-                if !is_cancelled && queue.in_flight_bytes > 0 && queue.in_flight_bytes + cost > queue.in_flight_bytes_max {
+                if !is_cancelled
+                    && queue.in_flight_bytes > 0
+                    && queue.in_flight_bytes + cost > queue.in_flight_bytes_max
+                {
                     break;
                 }
                 let ((start, _), (_, sender)) = next.remove_entry();

@@ -13,7 +13,7 @@ use matrixkv_base::{
     probe::probe,
     types::{ClusterId, Instant, KeyRange, Peer, ReplicaId, ShardId, ShardRoute, StoreId},
     wire::{
-        ClusterKnowledge, ClusterPolicy, NodeInventory, MemberInfo, ProphetReply, ProphetRequest, Request, Response,
+        ClusterKnowledge, ClusterPolicy, MemberInfo, NodeInventory, ProphetReply, ProphetRequest, Request, Response,
         StoreInfo,
     },
 };
@@ -55,7 +55,8 @@ pub struct ClusterStatus {
 impl RouterState {
     /// Returns the quarantined replicas that Prophet last reported, plus those of the local store.
     fn known_quarantined(&self) -> BTreeSet<ReplicaId> {
-        let routes = self.route_cache.all().into_iter().filter(|route| self.local_quarantined.contains_key(&route.shard.id));
+        let routes =
+            self.route_cache.all().into_iter().filter(|route| self.local_quarantined.contains_key(&route.shard.id));
         let own = routes.filter_map(|route| route.shard.peer_on(self.store).map(|peer| peer.replica));
         self.cluster_quarantined_replicas.iter().copied().chain(own).collect()
     }
@@ -143,7 +144,16 @@ impl Router {
                 // leaderships.
                 let leads = |leader: &Peer| !stores.iter().any(|store| store.id == leader.store && store.is_silent());
                 routes.iter_mut().for_each(|route| route.leader = route.leader.filter(leads));
-                Some(ClusterStatus { store, cluster, routes, stores, members, leader, quarantined, is_fresh_from_prophet: true })
+                Some(ClusterStatus {
+                    store,
+                    cluster,
+                    routes,
+                    stores,
+                    members,
+                    leader,
+                    quarantined,
+                    is_fresh_from_prophet: true,
+                })
             }
             _ => None,
         }

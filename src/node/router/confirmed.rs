@@ -55,7 +55,13 @@ impl Router {
     /// That replica then has every write committed before that time, which bounds how stale it is. Only reads of the
     /// etcd layer's keys on a local replica are recorded.
     #[inline]
-    pub(super) fn record_read_confirmation(&self, op: &Op, route: &ShardRoute, store: StoreId, read_started_at: Instant) {
+    pub(super) fn record_read_confirmation(
+        &self,
+        op: &Op,
+        route: &ShardRoute,
+        store: StoreId,
+        read_started_at: Instant,
+    ) {
         if !op.allows_follower_read() || !is_reserved_key(op.key()) {
             return;
         }
@@ -84,7 +90,9 @@ impl Router {
             let mut retry_state = RetryState { is_local_read: true, ..RetryState::new(origin, self.env.now()) };
             match self.try_peer(&op, &route, peer, &address, &mut retry_state, self.request_timeout).await {
                 AttemptOutcome::Done(rows) => return Ok(StaleRead { rows, as_of: Some(as_of) }),
-                AttemptOutcome::HedgeFinishedFirst(outcome) => return outcome.map(|rows| StaleRead { rows, as_of: None }),
+                AttemptOutcome::HedgeFinishedFirst(outcome) => {
+                    return outcome.map(|rows| StaleRead { rows, as_of: None });
+                }
                 AttemptOutcome::Failed(error) => return Err(error),
                 _ => probe!(Etcd, "a replica refuses a local read of the etcd layer"),
             }
@@ -98,8 +106,10 @@ impl Router {
         let now = self.env.now();
         let mut state = lock(&self.state);
         let route = state.route_cache.find_shared_route_before(op.key())?.clone();
-        let as_of =
-            state.read_confirmations.confirmed_at(&route).filter(|began| *began > freshness.last_read_required_after)?;
+        let as_of = state
+            .read_confirmations
+            .confirmed_at(&route)
+            .filter(|began| *began > freshness.last_read_required_after)?;
         let peer = self
             .local_voter_for_read(&state, &route, op, now)
             .filter(|own| state.slow_store(now) != Some(own.store))?;
@@ -132,7 +142,8 @@ impl Router {
     pub fn has_led_since(&self, key: &[u8], time: Instant) -> bool {
         let is_leader = self.guess_leader(key, 0) == Some(self.own_store_id());
         let state = lock(&self.state);
-        is_leader && state.route_cache.find(key).and_then(|route| state.read_confirmations.confirmed_at(route)) >= Some(time)
+        is_leader
+            && state.route_cache.find(key).and_then(|route| state.read_confirmations.confirmed_at(route)) >= Some(time)
     }
 
     /// Returns a fingerprint of the etcd layer's shards that this node leads. The value changes with the term of any of

@@ -28,9 +28,13 @@ impl Router {
         buggify!(Writes, "write-refused", !op.is_read(), return Err(refused_error()));
         buggify!(Writes, "write-postponed", !op.is_read(), |pause| return Err(self.send_after_pause(pause, op)));
         buggify!(Transactions, "txn-step-refused", is_txn_write(op), return Err(refused_error()));
-        buggify!(Transactions, "txn-step-postponed", is_txn_write(op), |pause| return Err(self.send_after_pause(pause, op)));
+        buggify!(Transactions, "txn-step-postponed", is_txn_write(op), |pause| return Err(
+            self.send_after_pause(pause, op)
+        ));
         buggify!(Transactions, "txn-commit-refused", is_commit(op), return Err(refused_error()));
-        buggify!(Transactions, "txn-commit-postponed", is_commit(op), |pause| return Err(self.send_after_pause(pause, op)));
+        buggify!(Transactions, "txn-commit-postponed", is_commit(op), |pause| return Err(
+            self.send_after_pause(pause, op)
+        ));
         buggify!(RangeDeletions, "range-step-refused", is_range_mutation(op), return Err(refused_error()));
         Ok(())
     }
@@ -60,7 +64,13 @@ impl Router {
 
 impl RpcClient {
     /// Makes the call in the background after `pause`, and returns [`CallError::NoResponse`] for the caller.
-    pub(super) fn fail_and_call_later(&self, pause: InjectedDelay, channel: Channel, address: &str, request: Request) -> CallError {
+    pub(super) fn fail_and_call_later(
+        &self,
+        pause: InjectedDelay,
+        channel: Channel,
+        address: &str,
+        request: Request,
+    ) -> CallError {
         let rpc = self.clone();
         let address = address.to_owned();
         self.env.spawn("postponed call", async move {

@@ -45,7 +45,10 @@ impl Router {
     pub(crate) fn likely_leader(&self, key: &[u8]) -> Option<StoreId> {
         let state = &mut *lock(&self.state);
         let route = state.route_cache.find_before(key)?;
-        route.leader.or_else(|| state.replica_rotation.next_replica(&route.shard.peers, 0, self.env.now())).map(|peer| peer.store)
+        route
+            .leader
+            .or_else(|| state.replica_rotation.next_replica(&route.shard.peers, 0, self.env.now()))
+            .map(|peer| peer.store)
     }
 
     /// Records that `store` does not lead the shard of `key`, and caches the `route` that it returned. Returns whether

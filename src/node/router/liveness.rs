@@ -87,7 +87,13 @@ impl RouterState {
 impl Router {
     /// Pings `store` at `address` before `op` is sent, and returns how much of `remaining` remains. Returns `None` if
     /// the store is stalled, or if the ping times out or another store becomes leader first.
-    pub(super) async fn ping_before_request(&self, op: &Op, store: StoreId, address: &str, remaining: Duration) -> Option<Duration> {
+    pub(super) async fn ping_before_request(
+        &self,
+        op: &Op,
+        store: StoreId,
+        address: &str,
+        remaining: Duration,
+    ) -> Option<Duration> {
         if self.rpc.is_own_address(address) {
             return (!self.is_local_store_stalled(self.env.now())).then_some(remaining);
         }

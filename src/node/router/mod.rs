@@ -77,7 +77,7 @@ pub(crate) use reserved::{overlaps_reserved, part_before_reserved, part_in_reser
 use rotation::ReplicaRotation;
 pub use routes::RouteCache;
 pub use rpc::{CallError, LocalCall, RpcClient};
-pub use scans::{WATCH_LIST_PAGE_BYTES, ListedPage, PageCollector, ScanPage, collect_pages, total_row_bytes};
+pub use scans::{ListedPage, PageCollector, ScanPage, WATCH_LIST_PAGE_BYTES, collect_pages, total_row_bytes};
 use slow::{RetryState, SlowRequestLog};
 use successor::{LEADER_SEARCH_DELAY, LeaderQueryLimiter};
 
@@ -552,7 +552,8 @@ impl Router {
         let mut now = retry_state.last_attempt_at;
         let mut permit = None;
         (retry_state.store, retry_state.queue_time) = (peer.store, Duration::ZERO);
-        if let Some(cost) = admission::admission_cost_bytes(op).filter(|_| retry_state.origin != RequestOrigin::URGENT) {
+        if let Some(cost) = admission::admission_cost_bytes(op).filter(|_| retry_state.origin != RequestOrigin::URGENT)
+        {
             let started_at = self.env.now();
             let admitted = Box::pin(self.admit((peer.store, op.is_read()), retry_state.origin, cost, remaining)).await;
             now = self.env.now();
@@ -676,9 +677,12 @@ impl Router {
     /// Returns whether Prophet can move leadership away from the full disk of `leader`: another voter had free space in
     /// its last heartbeat.
     fn has_voter_with_free_space(&self, op: &Op, leader: Peer) -> bool {
-        let Some(route) = lock(&self.state).route_cache.find_shared_route_before(op.key()).cloned() else { return false };
+        let Some(route) = lock(&self.state).route_cache.find_shared_route_before(op.key()).cloned() else {
+            return false;
+        };
         let address_book = lock(&self.address_book);
-        let has_space = |peer: &Peer| address_book.stores.get(&peer.store).is_some_and(|store| store.available_disk_bytes > 0);
+        let has_space =
+            |peer: &Peer| address_book.stores.get(&peer.store).is_some_and(|store| store.available_disk_bytes > 0);
         route.shard.voters().any(|peer| peer.store != leader.store && has_space(peer))
     }
 
@@ -736,8 +740,9 @@ impl Router {
         retry_state: &RetryState,
         now: Instant,
     ) -> Option<(Arc<ShardRoute>, Peer, String, ResponseRecency)> {
-        let is_in_use =
-            |store: &StoreId| lock(&self.address_book).stores.get(store).is_some_and(|info| !info.state.is_lost_or_removed());
+        let is_in_use = |store: &StoreId| {
+            lock(&self.address_book).stores.get(store).is_some_and(|info| !info.state.is_lost_or_removed())
+        };
         let holder = op.pinned_view_store().filter(is_in_use);
         let mut state = lock(&self.state);
         let route = state.route_cache.find_shared_route_before(op.key())?.clone();

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use matrixkv_base::{
     probe::probe,
     types::{ClusterVersion, KeyRange, Order},
-    wire::{Op, RangeOp, RangeReply, ScanDetail, RevisionSpan},
+    wire::{Op, RangeOp, RangeReply, RevisionSpan, ScanDetail},
 };
 
 use super::{OpResult, RequestOrigin, Router};

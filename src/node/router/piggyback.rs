@@ -29,8 +29,7 @@ impl NextRequestNotifier {
     /// Signals that a request is starting, and returns whether background writes were waiting for that signal. If so,
     /// the caller should let those writes run first, because the request may need the same keys.
     pub(super) fn on_request_start(&self) -> bool {
-        let is_awaited =
-            self.has_waiter.load(Ordering::Relaxed) && self.has_waiter.swap(false, Ordering::AcqRel);
+        let is_awaited = self.has_waiter.load(Ordering::Relaxed) && self.has_waiter.swap(false, Ordering::AcqRel);
         if is_awaited {
             self.request_started.notify_waiters();
         }

@@ -80,9 +80,10 @@ impl Router {
 pub(super) fn check_reply(reply: ProphetReply) -> Result<ProphetReply, Error> {
     match reply {
         ProphetReply::Refused(reason) | ProphetReply::RefusedWithCause(_, reason) => Err(Error::invalid(reason)),
-        ProphetReply::Unknown(reason) => {
-            Err(Error::unknown_outcome(Cause::ProphetUnavailable, format!("{reason}: the command may have been applied")))
-        }
+        ProphetReply::Unknown(reason) => Err(Error::unknown_outcome(
+            Cause::ProphetUnavailable,
+            format!("{reason}: the command may have been applied"),
+        )),
         ProphetReply::RetryLater(reason) => Err(prophet_unavailable(reason)),
         reply => Ok(reply),
     }

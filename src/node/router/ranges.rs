@@ -63,7 +63,11 @@ impl Router {
     }
 
     /// Sends one delete command for `range`. Returns the key at which to continue, or `None` if the range is done.
-    async fn delete_next_subrange(&self, range: &KeyRange, progress: &DeletionProgress) -> Result<Option<Vec<u8>>, Error> {
+    async fn delete_next_subrange(
+        &self,
+        range: &KeyRange,
+        progress: &DeletionProgress,
+    ) -> Result<Option<Vec<u8>>, Error> {
         let response = self.send(RangeOp::Delete(range.clone()).into()).await?;
         progress.may_have_deleted.store(true, Relaxed);
         match response {
@@ -125,7 +129,8 @@ impl Router {
     /// Requests Prophet's permission to merge at `key`. A refusal is reported as transient if reading the shard shows
     /// that Prophet's information is stale.
     async fn check_merge_allowed(&self, key: &[u8]) -> Result<(), Error> {
-        let (sees_no_boundary, reason) = match self.prophet.call(ProphetRequest::CheckMergeAllowed(key.to_vec())).await {
+        let (sees_no_boundary, reason) = match self.prophet.call(ProphetRequest::CheckMergeAllowed(key.to_vec())).await
+        {
             Ok(ProphetReply::RefusedWithCause(ProphetRefusal::KeyIsNotShardBoundary, reason)) => (true, reason),
             Ok(ProphetReply::Refused(reason)) => (false, reason),
             reply => return expect_accepted(check_reply(reply?)?),

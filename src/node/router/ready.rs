@@ -121,7 +121,9 @@ impl Router {
         let state = lock(&self.state);
         // A response from Prophet does not prove that this node can reach other nodes. Prophet's only voter may run on
         // this node, and then responds even during a network partition.
-        state.any_voter_knows_leader().map_or(is_prophet_silent || state.are_peers_unreachable, |has_leader| !has_leader)
+        state
+            .any_voter_knows_leader()
+            .map_or(is_prophet_silent || state.are_peers_unreachable, |has_leader| !has_leader)
     }
 
     /// Returns whether any voter on this node has no known leader. Sends no message.
@@ -135,7 +137,8 @@ impl Router {
     /// response.
     pub(crate) fn record_peer_liveness(&self, stores: &[StoreInfo]) {
         let mut state = lock(&self.state);
-        let mut others = stores.iter().filter(|store| store.id != state.store && !store.state.is_lost_or_removed()).peekable();
+        let mut others =
+            stores.iter().filter(|store| store.id != state.store && !store.state.is_lost_or_removed()).peekable();
         state.are_peers_unreachable = others.peek().is_some() && others.all(StoreInfo::is_silent);
     }
 

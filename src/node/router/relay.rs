@@ -71,7 +71,12 @@ impl RelayClient {
     }
 
     /// Makes a call like [`Rpc::call`], either directly or through a relay.
-    pub async fn call(&self, address: &str, request: ForwardedRequest, timeout: Duration) -> Result<Response, CallError> {
+    pub async fn call(
+        &self,
+        address: &str,
+        request: ForwardedRequest,
+        timeout: Duration,
+    ) -> Result<Response, CallError> {
         self.call_until(address, request, timeout, async { self.0.env.sleep(timeout).await }).await
     }
 
@@ -111,7 +116,11 @@ impl RelayClient {
             matches!(&request, ForwardedRequest::Data(data) if !data.op.is_read()),
             "a write goes through a third node"
         );
-        probe!(Relay, matches!(request, ForwardedRequest::Prophet(_)), "a request to Prophet goes through a third node");
+        probe!(
+            Relay,
+            matches!(request, ForwardedRequest::Prophet(_)),
+            "a request to Prophet goes through a third node"
+        );
         // The relay times out first, which leaves it time to report that the request was never sent.
         let forward = ForwardEnvelope { address: address.to_owned(), timeout: timeout - timeout / 8, request };
         match self.0.rpc.call_until(Channel::Client, via, Request::Forward(Box::new(forward)), cancel).await? {
@@ -183,8 +192,9 @@ impl RelayClient {
             self.set_relay(address, via);
             env.sleep(PING_ROUND_INTERVAL).await;
         };
-        let is_needed =
-            |search: &RelaySearch| search.relay_address.is_some() || env.now().since(search.last_failure_at) < SEARCH_IDLE_TIMEOUT;
+        let is_needed = |search: &RelaySearch| {
+            search.relay_address.is_some() || env.now().since(search.last_failure_at) < SEARCH_IDLE_TIMEOUT
+        };
         match select(pin!(direct), pin!(indirect)).await {
             Either::Left(_) => false,
             Either::Right(_) => self.lock_relay_searches().get(address).is_some_and(is_needed),
@@ -197,7 +207,9 @@ impl RelayClient {
         let timeout = self.0.rpc.add_round_trip_margin(RELAY_PING_TIMEOUT);
         let pings = stores.iter().map(|via| {
             let cancel = self.0.env.sleep(timeout);
-            Box::pin(async move { self.call_via(via, address, ForwardedRequest::Ping, timeout, cancel).await.map(|_| via) })
+            Box::pin(
+                async move { self.call_via(via, address, ForwardedRequest::Ping, timeout, cancel).await.map(|_| via) },
+            )
         });
         let pings = (!stores.is_empty()).then_some(pings)?;
         select_ok(pings).await.ok().map(|(via, _)| via.clone())
@@ -208,9 +220,11 @@ impl RelayClient {
         let in_use = self.lock_relay_searches().get(address).and_then(|search| search.relay_address.clone());
         let address_book = self.address_book();
         let stores = address_book.stores.values().filter(|store| !store.state.is_lost_or_removed());
-        let is_other = |via: &&String| *via != address && !self.0.rpc.is_own_address(via) && Some(*via) != in_use.as_ref();
+        let is_other =
+            |via: &&String| *via != address && !self.0.rpc.is_own_address(via) && Some(*via) != in_use.as_ref();
         let others: Vec<_> = stores.map(|store| &store.client_address).filter(is_other).collect();
-        let next = (0..others.len().min(RELAY_PINGS_PER_ROUND)).map(|nth| others[(offset + nth) % others.len()].clone());
+        let next =
+            (0..others.len().min(RELAY_PINGS_PER_ROUND)).map(|nth| others[(offset + nth) % others.len()].clone());
         in_use.iter().cloned().chain(next).collect()
     }
 

@@ -86,7 +86,9 @@ impl Router {
             if is_reserved || self.is_etcd_range_known_reserved() {
                 // Restore the row that marks the range as reserved. Ignore a failure, because the next reader repeats
                 // this repair.
-                let _ = self.send(Op::set(Bytes::from_static(RESERVED_RANGE_START), Bytes::from_static(RESERVATION_VALUE))).await;
+                let _ = self
+                    .send(Op::set(Bytes::from_static(RESERVED_RANGE_START), Bytes::from_static(RESERVATION_VALUE)))
+                    .await;
             }
         }
         lock(&self.state).is_etcd_range_reserved |= is_reserved;

@@ -153,7 +153,9 @@ impl RpcClient {
         timeout: Duration,
     ) -> Result<Response, CallError> {
         buggify!(Routing, "call-refused", return Err(CallError::NotSent));
-        buggify!(Routing, "call-postponed", |pause| return Err(self.fail_and_call_later(pause, channel, address, request)));
+        buggify!(Routing, "call-postponed", |pause| return Err(
+            self.fail_and_call_later(pause, channel, address, request)
+        ));
         let response = self.call_until(channel, address, request, async { self.env.sleep(timeout).await }).await;
         buggify!(Routing, "call-answer-lost", return Err(CallError::NoResponse));
         buggify!(Routing, "call-answer-late", response);
@@ -169,7 +171,9 @@ impl RpcClient {
         cancel: impl Future<Output = ()>,
     ) -> Result<Response, CallError> {
         buggify!(Relay, "rpc-refused", return Err(CallError::NotSent));
-        buggify!(Retries, "rpc-postponed", |pause| return Err(self.fail_and_call_later(pause, channel, address, request)));
+        buggify!(Retries, "rpc-postponed", |pause| return Err(
+            self.fail_and_call_later(pause, channel, address, request)
+        ));
         let cancel = pin!(cancel);
         if self.is_local(channel, address) {
             let (reply, receiver) = oneshot::channel();
@@ -328,7 +332,8 @@ mod tests {
         let rpc = rpc().await;
         let channel = Channel::Prophet;
         let dialled = |address: &str| ReplyPath::Dialled { channel, address: address.into() };
-        let response = |batch| Response::DataDirVersion(Some(DataDirVersion { batch_count: batch, ..DataDirVersion::default() }));
+        let response =
+            |batch| Response::DataDirVersion(Some(DataDirVersion { batch_count: batch, ..DataDirVersion::default() }));
         let responses = async {
             for (batch, via) in [(1, ReplyPath::Accepted(1)), (2, dialled("127.0.0.1:2")), (3, dialled("127.0.0.1:1"))]
             {

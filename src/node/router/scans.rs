@@ -7,7 +7,7 @@ use matrixkv_base::{
     probe::probe,
     threshold::{Threshold, threshold},
     types::{KeyRange, Order},
-    wire::{FoundValue, Op, RangeOp, RangeReply, ScanDetail, RevisionSpan},
+    wire::{FoundValue, Op, RangeOp, RangeReply, RevisionSpan, ScanDetail},
 };
 
 use super::{OpResult, PageRequest, RequestOrigin, RevisionRequirement, Router};
@@ -85,7 +85,8 @@ impl Router {
             return self.count(origin, range, rows_max as u64, bytes_max as u32).await;
         }
         let page = |range, rows_max, bytes_max| {
-            self.page(origin, range, rows_max, bytes_max, detail).map(|page| page.map(|page| (page.rows, page.next_page_key)))
+            self.page(origin, range, rows_max, bytes_max, detail)
+                .map(|page| page.map(|page| (page.rows, page.next_page_key)))
         };
         collect_pages(vec![range], Order::Ascending, rows_max, bytes_max, page).await
     }

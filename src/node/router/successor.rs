@@ -90,8 +90,9 @@ impl Router {
             let now = self.env.now();
             // Query the other replicas if the local one cannot be trusted to report a new leader. For example, it may
             // have been removed from the shard without knowing it.
-            let is_needed =
-                !state.has_replica_of(&route) || self.is_local_store_stalled(now) || self.seems_unresponsive(&state, old, now);
+            let is_needed = !state.has_replica_of(&route)
+                || self.is_local_store_stalled(now)
+                || self.seems_unresponsive(&state, old, now);
             (is_needed && state.leader_queries.try_acquire(route.shard.id, now)).then_some(route)?
         };
         let others: Vec<_> = route.shard.peers.iter().filter(|peer| peer.store != old).collect();

@@ -269,7 +269,8 @@ impl NodeStatus {
     /// Returns the `/ready` check that reports peers from other clusters, if there are any. Clients of one service
     /// would get inconsistent responses from them.
     pub fn check_peers(&self) -> Option<ReadinessCheck> {
-        let OtherClusters { description, contain_most_configured_peers: are_majority } = self.peers_in_other_clusters()?;
+        let OtherClusters { description, contain_most_configured_peers: are_majority } =
+            self.peers_in_other_clusters()?;
         Some(ReadinessCheck {
             name: "peers",
             is_required: are_majority,

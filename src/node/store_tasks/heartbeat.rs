@@ -8,7 +8,8 @@ use matrixkv_base::{
     log, planted,
     types::{ClusterId, ClusterVersion, NodeComponent, ShardId, StoreId, TraceEvent},
     wire::{
-        StoreActivityReport, EtcdPort, MembershipQuery, ProphetReply, ProphetRequest, ShardHeartbeat, StoreHeartbeat, StoreInfo,
+        EtcdPort, MembershipQuery, ProphetReply, ProphetRequest, ShardHeartbeat, StoreActivityReport, StoreHeartbeat,
+        StoreInfo,
     },
 };
 use matrixkv_core::store::{self, StoreStats};
@@ -160,7 +161,11 @@ impl HeartbeatClient {
             data_dir_version,
             labels: self.context.config.labels.clone(),
             // The capacity is zero until the disk has been measured.
-            disk_capacity_bytes: if stats.disk_capacity_bytes == 0 { 0 } else { self.context.config.capacity.unwrap_or(stats.disk_capacity_bytes) },
+            disk_capacity_bytes: if stats.disk_capacity_bytes == 0 {
+                0
+            } else {
+                self.context.config.capacity.unwrap_or(stats.disk_capacity_bytes)
+            },
             available_disk_bytes: stats.available_disk_bytes,
             shard_count: stats.shard_count,
             leader_count: stats.leader_count,
@@ -191,9 +196,14 @@ impl HeartbeatClient {
             let data_dir_version = self.data_dir.lock().await.node_record.version;
             let info = self.store_info(self.context.identity.get().store, data_dir_version, &stats);
             let StoreStats {
-                quarantined, leaderless_replicas: leaderless, orphaned_ranges, queried_shards_without_data: without_data, ..
+                quarantined,
+                leaderless_replicas: leaderless,
+                orphaned_ranges,
+                queried_shards_without_data: without_data,
+                ..
             } = stats;
-            let heartbeat = StoreHeartbeat { info, quarantined, leaderless_replicas: leaderless, missing_shards: without_data };
+            let heartbeat =
+                StoreHeartbeat { info, quarantined, leaderless_replicas: leaderless, missing_shards: without_data };
             buggify!(Prophet, "store-heartbeat-late");
             let response =
                 self.context.router.prophet().call(ProphetRequest::store_heartbeat(heartbeat, orphaned_ranges)).await;
@@ -214,7 +224,10 @@ impl HeartbeatClient {
                 self.store_mailbox.send(store::Input::OrphanedKeysServed(served.clone()));
             }
             match response {
-                Ok(ProphetReply::StoreHeartbeat(mut orders) | ProphetReply::StoreHeartbeatWithServedOrphans(mut orders, _)) => {
+                Ok(
+                    ProphetReply::StoreHeartbeat(mut orders)
+                    | ProphetReply::StoreHeartbeatWithServedOrphans(mut orders, _),
+                ) => {
                     self.context.router.record_prophet_contact();
                     self.policy_sync.substitute_confirmed_settings(&mut orders).await?;
                     self.warn_overridden_settings(&orders.settings, &mut warned);
@@ -290,9 +303,7 @@ impl HeartbeatClient {
             ("calls of other nodes", self.store_mailbox.pending_count()),
         ];
         let counts = counts.into_iter().filter(|(_, count)| *count > 0).map(|(what, count)| (what, count as u64));
-        self.context
-            .env
-            .observe(&TraceEvent::PendingWork { component: NodeComponent::Rpcs, counts: counts.collect() });
+        self.context.env.observe(&TraceEvent::PendingWork { component: NodeComponent::Rpcs, counts: counts.collect() });
     }
 
     /// Sends the heartbeats of the shards that this store leads.
@@ -331,7 +342,8 @@ impl HeartbeatClient {
                     }
                 }
                 ProphetQuery::ActivityReport(activity) => {
-                    let response = self.context.router.prophet().call(ProphetRequest::ReportStoreActivity(activity)).await;
+                    let response =
+                        self.context.router.prophet().call(ProphetRequest::ReportStoreActivity(activity)).await;
                     let Ok(ProphetReply::SplitsAndMerges(orders)) = response else { continue };
                     buggify!(SplitsAndMerges, "boundary-orders-late");
                     self.store_mailbox.send(store::Input::SplitAndMergeCommands(orders));
@@ -373,7 +385,12 @@ impl HeartbeatClient {
             self.context.env.observe(&TraceEvent::FencingPersisted {
                 own: self.context.identity.get().incarnation,
                 admitted: written.versions.data_dirs.values().map(|version| version.incarnation).collect(),
-                gone: written.stores.values().filter(|store| store.state.is_lost_or_removed()).map(|store| store.id).collect(),
+                gone: written
+                    .stores
+                    .values()
+                    .filter(|store| store.state.is_lost_or_removed())
+                    .map(|store| store.id)
+                    .collect(),
             });
         }
     }

@@ -107,7 +107,13 @@ impl Outbox {
             // A full queue means that Prophet is slow. Dropping either kind of heartbeat is fine, since it is soon sent
             // again.
             Send::StoreHeartbeat(stats) => {
-                let StoreStats { shard_count, leader_count, disk_capacity_bytes: capacity, available_disk_bytes: available, .. } = stats;
+                let StoreStats {
+                    shard_count,
+                    leader_count,
+                    disk_capacity_bytes: capacity,
+                    available_disk_bytes: available,
+                    ..
+                } = stats;
                 self.context.metrics.set_replica_counts(shard_count, leader_count, stats.quarantined.len() as u64);
                 self.context.metrics.set_disk_usage(capacity, available);
                 self.context.metrics.set_stored_bytes(stats.stored_bytes);

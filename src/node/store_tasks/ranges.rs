@@ -6,7 +6,7 @@ use bytes::Bytes;
 use matrixkv_base::{
     buggify::buggify,
     types::ShardId,
-    wire::{FrozenShard, OpResult, WatchPoll, RangeOp, RangeReply, Response},
+    wire::{FrozenShard, OpResult, RangeOp, RangeReply, Response, WatchPoll},
 };
 use matrixkv_core::{
     shard::deduct_wait,

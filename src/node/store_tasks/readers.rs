@@ -80,7 +80,8 @@ impl ReaderPool {
             let result = pool.offload(queue, move || job.run(began.since(queued))).await;
             pool.store_mailbox.send_reliably(Input::ReadJobFinished(result)).await;
             if queue == ReadQueue::Bulk && pool.foreground_jobs_started.load(Ordering::Relaxed) > client_jobs {
-                let _all_permits = pool.bulk_read_permits.try_acquire_many(pool.bulk_read_permits.available_permits() as u32);
+                let _all_permits =
+                    pool.bulk_read_permits.try_acquire_many(pool.bulk_read_permits.available_permits() as u32);
                 env.sleep(env.now().since(began).min(BULK_PAUSE_MAX)).await;
             }
         });

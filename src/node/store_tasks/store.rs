@@ -50,8 +50,15 @@ pub(crate) struct StoreTask {
 
 /// Registers the store, opens its replicas and drives them.
 pub(crate) async fn run_store(task: StoreTask) -> Result<(), NodeError> {
-    let StoreTask { heartbeat_client: client, disk_requests, health_reporter, transactions, disk_state, corruption_marker, startup_checks_passed: may_start } =
-        task;
+    let StoreTask {
+        heartbeat_client: client,
+        disk_requests,
+        health_reporter,
+        transactions,
+        disk_state,
+        corruption_marker,
+        startup_checks_passed: may_start,
+    } = task;
     let context = client.context.clone();
     let mailbox = client.store_mailbox.clone();
     may_start.raised().await;

@@ -36,7 +36,8 @@ pub(crate) fn submit_consistent_snapshot_step(
     snapshot: ConsistentSnapshotId,
     mut step: ConsistentSnapshotStep,
 ) {
-    if let ConsistentSnapshotStep::PauseWrites(length, _) | ConsistentSnapshotStep::PauseForSharedSnapshot(length) = &mut step
+    if let ConsistentSnapshotStep::PauseWrites(length, _) | ConsistentSnapshotStep::PauseForSharedSnapshot(length) =
+        &mut step
     {
         *length = context.config.limits.longest_write_pause().min(*length);
         let half = *length / 2;

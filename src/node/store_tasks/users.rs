@@ -82,8 +82,11 @@ impl PolicySync {
         loop {
             self.refresh().await?;
             self.report_untrusted_network();
-            let interval =
-                if self.access.missing_admin_reason().is_some() { FIRST_ADMIN_POLL_INTERVAL } else { POLICY_POLL_INTERVAL };
+            let interval = if self.access.missing_admin_reason().is_some() {
+                FIRST_ADMIN_POLL_INTERVAL
+            } else {
+                POLICY_POLL_INTERVAL
+            };
             within(&self.context.env, interval, self.access.user_refresh_needed.notified()).await;
         }
     }
@@ -91,7 +94,8 @@ impl PolicySync {
     /// Sets a warning for `ctl status` if Prophet would reject new nodes because the network is untrusted. An upgrade
     /// or a restore can leave a cluster in that state.
     fn report_untrusted_network(&self) {
-        let stores = self.context.address_book().stores.values().filter(|store| !store.state.is_lost_or_removed()).count();
+        let stores =
+            self.context.address_book().stores.values().filter(|store| !store.state.is_lost_or_removed()).count();
         let is_untrusted = stores > 1 && self.access.has_users() && !self.context.config.security.trusts_peers();
         setup_checks::set_warning(&self.context, "trusted networks", is_untrusted.then_some(UNTRUSTED_NETWORK_WARNING));
     }

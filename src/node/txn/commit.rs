@@ -12,7 +12,7 @@ use matrixkv_base::{
     planted,
     probe::probe,
     types::Instant,
-    wire::{LockOwner, ObservedKey, Program, ProgramResult, KeysToUnlock, TxnOp, TxnReply},
+    wire::{KeysToUnlock, LockOwner, ObservedKey, Program, ProgramResult, TxnOp, TxnReply},
 };
 use matrixkv_env::within;
 use tokio::sync::oneshot;
@@ -43,7 +43,10 @@ pub(super) struct TxnAttempt {
 impl TxnAttempt {
     /// Returns the keys that the attempt may have locked, excluding the primary key.
     fn locked_keys(&self) -> impl Iterator<Item = &Bytes> {
-        self.keys_with_lock_flags.iter().filter(|(key, may_be_locked)| *may_be_locked && *key != self.owner.primary).map(|(key, _)| key)
+        self.keys_with_lock_flags
+            .iter()
+            .filter(|(key, may_be_locked)| *may_be_locked && *key != self.owner.primary)
+            .map(|(key, _)| key)
     }
 
     fn submit_cleanup(&mut self, cleanup: AttemptCleanup) {
@@ -58,7 +61,11 @@ impl Drop for TxnAttempt {
         if self.cleanup_sender.is_none() {
             return;
         }
-        let keys = self.keys_with_lock_flags.drain(..).filter_map(|(key, may_be_locked)| may_be_locked.then_some(key)).collect();
+        let keys = self
+            .keys_with_lock_flags
+            .drain(..)
+            .filter_map(|(key, may_be_locked)| may_be_locked.then_some(key))
+            .collect();
         planted!(UnlockOnUnknownCommit, self.may_have_committed = false);
         self.submit_cleanup(if self.may_have_committed {
             AttemptCleanup::ResolveUnknownOutcome(keys)
@@ -179,7 +186,9 @@ impl Transactions {
         let owner = lock(&self.active_attempts).issue_lock_owner(store, &[(key, ())], 0, primary_bytes_max);
         match self.router.send_txn_op(TxnOp::Commit(owner.clone(), program, Vec::new()), deadline).await {
             Ok((TxnReply::Evaluated(result), _)) if result.conditions_held => Ok(CommitOutcome::Committed),
-            Ok((TxnReply::Evaluated(_) | TxnReply::Conflict | TxnReply::NeedsMultipleCommands, _)) => Ok(CommitOutcome::Aborted),
+            Ok((TxnReply::Evaluated(_) | TxnReply::Conflict | TxnReply::NeedsMultipleCommands, _)) => {
+                Ok(CommitOutcome::Aborted)
+            }
             Ok((TxnReply::TxnNumberTooLow(fence), _)) => {
                 self.skip_attempt_numbers_through(fence);
                 Ok(CommitOutcome::Aborted)
@@ -187,7 +196,9 @@ impl Transactions {
             Ok(_) => Err(unexpected_reply()),
             // The outcome is unknown, so ask the shard. The key was read at `revision`, and a commit raises the shard's
             // revision, so this write can only have committed at `revision + 1` or later.
-            Err(error) if error.is_outcome_unknown() => Ok(Box::pin(self.query_outcome(&owner, revision + 1, deadline)).await),
+            Err(error) if error.is_outcome_unknown() => {
+                Ok(Box::pin(self.query_outcome(&owner, revision + 1, deadline)).await)
+            }
             Err(error) => Err(error),
         }
     }
@@ -208,8 +219,10 @@ impl Transactions {
         );
         attempt.may_have_committed = true;
         let commit = TxnOp::Commit(attempt.owner.clone(), program, locked);
-        let response =
-            self.router.send_txn_op_within(commit, self.router.rpc().add_round_trip_margin(SHARD_DOWN_TIMEOUT), deadline).await;
+        let response = self
+            .router
+            .send_txn_op_within(commit, self.router.rpc().add_round_trip_margin(SHARD_DOWN_TIMEOUT), deadline)
+            .await;
         attempt.may_have_committed = response.as_ref().is_err_and(Error::is_outcome_unknown);
         probe!(Transactions, attempt.may_have_committed, "the answer to a commit in one command is lost");
         if response.as_ref().is_err_and(Error::is_transient) && self.router.env().now() < deadline {

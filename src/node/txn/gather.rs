@@ -21,7 +21,8 @@ use matrixkv_base::{
     probe::probe,
     types::{Attempts, ClusterVersion, Instant},
     wire::{
-        PROGRAM_KEYS_MAX, KeyUse, LockRequest, ObservedKey, Program, StoredTxnResults, KeyCondition, TxnOp, TxnReply, When, WriteId,
+        KeyCondition, KeyUse, LockRequest, ObservedKey, PROGRAM_KEYS_MAX, Program, StoredTxnResults, TxnOp, TxnReply,
+        When, WriteId,
     },
 };
 
@@ -140,8 +141,9 @@ impl Transactions {
         if is_consistent && !is_atomic {
             let again: Vec<_> = keys.iter().map(|(key, _)| (key.clone(), false)).collect();
             let second = self.read_unlocked(&again, false, usize::MAX, deadline).await?.key_states;
-            let is_same =
-                |(second, first): (&ObservedKey, &ObservedKey)| !second.may_be_stale && second.is_unchanged_since(first);
+            let is_same = |(second, first): (&ObservedKey, &ObservedKey)| {
+                !second.may_be_stale && second.is_unchanged_since(first)
+            };
             is_consistent = second.iter().zip(&first).all(is_same);
         }
         Ok(is_consistent.then_some(first))
@@ -191,14 +193,19 @@ impl Transactions {
                         stored_results: None,
                     }));
                 }
-                Err(GatherStopReason::ReplyWithoutKeys(TxnReply::AlreadyExecutedWithResults(conditions_held, replay))) => {
+                Err(GatherStopReason::ReplyWithoutKeys(TxnReply::AlreadyExecutedWithResults(
+                    conditions_held,
+                    replay,
+                ))) => {
                     probe!(Transactions, "the retry of a transaction meets the result of its first try");
                     return Ok(LockOutcome::AlreadyExecuted(EarlierExecutionResult {
                         conditions_held,
                         stored_results: Some(replay),
                     }));
                 }
-                Err(GatherStopReason::ReplyWithoutKeys(TxnReply::TxnNumberTooLow(fence))) => self.skip_attempt_numbers_through(fence),
+                Err(GatherStopReason::ReplyWithoutKeys(TxnReply::TxnNumberTooLow(fence))) => {
+                    self.skip_attempt_numbers_through(fence)
+                }
                 Err(GatherStopReason::ReplyWithoutKeys(TxnReply::Conflict)) => {
                     probe!(Transactions, "a transaction meets another one and takes its keys in order");
                     self.metrics.record_transaction_event("conflict");
@@ -241,7 +248,8 @@ impl Transactions {
     pub(super) async fn wait_for_lock_owners(&self, LockPlan { key_uses: uses, deadline, .. }: LockPlan<'_>) {
         let until = self.lock_wait_deadline(deadline);
         let wait = |part: Range<usize>| {
-            let conditions = uses[part].iter().map(|(key, _)| (key.clone(), KeyCondition::When(When::Present))).collect();
+            let conditions =
+                uses[part].iter().map(|(key, _)| (key.clone(), KeyCondition::When(When::Present))).collect();
             let program = Program { conditions, then: Vec::new(), otherwise: Vec::new() };
             // Ignore errors, because this request only waits for locks to be released. If an error persists, the
             // transaction's next attempt reports it.
@@ -294,7 +302,8 @@ impl Transactions {
         };
         let mark_locked = |part: Range<usize>, is_requested| {
             invariant!(
-                !waits_for_locks || attempt.keys_with_lock_flags[part.end..].iter().all(|(_, may_be_locked)| !may_be_locked),
+                !waits_for_locks
+                    || attempt.keys_with_lock_flags[part.end..].iter().all(|(_, may_be_locked)| !may_be_locked),
                 "an attempt waits for a lock while it may hold one on a later key"
             );
             attempt.keys_with_lock_flags[part].iter_mut().for_each(|(_, may_be_locked)| *may_be_locked = is_requested)
@@ -359,7 +368,8 @@ impl Transactions {
                     .map(|response| (part, response))
             };
             let is_alone = running.is_none() && gathering.unrequested_index_ranges.len() <= 1;
-            let mut parts = std::iter::from_fn(|| gathering.unrequested_index_ranges.pop_front().filter(|_| stop.is_none()));
+            let mut parts =
+                std::iter::from_fn(|| gathering.unrequested_index_ranges.pop_front().filter(|_| stop.is_none()));
             // Await a lone request directly: a `FuturesUnordered` would cost more than the request itself.
             let (part, response) = if is_alone {
                 let Some(part) = parts.next() else { break };

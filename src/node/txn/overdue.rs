@@ -110,7 +110,8 @@ impl OverdueLocks {
 
     /// Returns the long-held locks that the store is still reporting.
     pub fn long_held_locks(&self, now: Instant) -> Vec<LongHeldLock> {
-        let lasting = self.long_held_locks.values().filter(|(_, reported)| now.since(*reported) < OVERDUE_LOCK_REPORT_TTL);
+        let lasting =
+            self.long_held_locks.values().filter(|(_, reported)| now.since(*reported) < OVERDUE_LOCK_REPORT_TTL);
         lasting.map(|(lock, _)| lock.clone()).collect()
     }
 }

@@ -26,7 +26,12 @@ impl Transactions {
 
     /// Handles locks that this node's store has reported as overdue: resolves their transaction, unless its coordinator
     /// is still running it. Returns whether the transaction has committed, or `None` if this call did not resolve it.
-    pub async fn resolve_if_abandoned(&self, long_lock: LongHeldLock, owner: LockOwner, keys: Vec<Bytes>) -> Option<bool> {
+    pub async fn resolve_if_abandoned(
+        &self,
+        long_lock: LongHeldLock,
+        owner: LockOwner,
+        keys: Vec<Bytes>,
+    ) -> Option<bool> {
         let id = owner.id;
         lock(&self.overdue_locks).record_overdue_lock(id, long_lock, self.router.env().now());
         if !lock(&self.overdue_locks).begin_resolving(id, keys) {

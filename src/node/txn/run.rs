@@ -10,8 +10,8 @@ use matrixkv_base::{
     probe::probe,
     types::{Attempts, Instant},
     wire::{
-        Change, CommittedKeyChange, KeyEvaluationState, KeyUse, ObservedKey, Program, ProgramResult, RetryRecord, KeysToUnlock,
-        StoredTxnResults, TxnReply, WriteId, encoded_bytes,
+        Change, CommittedKeyChange, KeyEvaluationState, KeyUse, KeysToUnlock, ObservedKey, Program, ProgramResult,
+        RetryRecord, StoredTxnResults, TxnReply, WriteId, encoded_bytes,
     },
 };
 
@@ -82,7 +82,13 @@ impl Transactions {
         let may_grow =
             !txn.uses_disk_reserve && (txn.id.is_some_and(WriteId::is_stored_in_key_row) || !program.only_removes());
         let id = txn.id.map(|id| (id_index, id));
-        let mut plan = LockPlan { key_uses: &uses, key_index_and_write_id: id, may_use_more_disk: may_grow, waits_for_locks: false, deadline };
+        let mut plan = LockPlan {
+            key_uses: &uses,
+            key_index_and_write_id: id,
+            may_use_more_disk: may_grow,
+            waits_for_locks: false,
+            deadline,
+        };
         let mut attempts = Attempts::default();
         if let Some(first_response) = first_response {
             let (reply @ (TxnReply::Conflict | TxnReply::NeedsMultipleCommands), earlier) = first_response else {
@@ -187,7 +193,9 @@ impl Transactions {
                 // An evaluation error depends on the values that were read, and those are consistent only if the locks
                 // were held throughout. Confirm that with a commit that writes nothing, before returning the error.
                 Err(error) => {
-                    return Box::pin(self.commit_or_fail(locked, unlock_only_settlements(plan.key_uses))).await.and(Err(error));
+                    return Box::pin(self.commit_or_fail(locked, unlock_only_settlements(plan.key_uses)))
+                        .await
+                        .and(Err(error));
                 }
             };
             let waited = self.millis_since_prepared(txn);
@@ -222,7 +230,9 @@ impl Transactions {
             }
             match self.decide(locked, settlements).await? {
                 CommitOutcome::Committed => return Ok(result),
-                CommitOutcome::Unknown if plan.key_index_and_write_id.is_none() => return Err(lost_commit_response_error()),
+                CommitOutcome::Unknown if plan.key_index_and_write_id.is_none() => {
+                    return Err(lost_commit_response_error());
+                }
                 CommitOutcome::Unknown => attempts.record(true),
                 CommitOutcome::Aborted => probe!(Transactions, "a transaction that was aborted begins again"),
             }
@@ -238,7 +248,8 @@ impl Transactions {
         result: &ProgramResult,
     ) -> Option<StoredTxnResults> {
         let replay = StoredTxnResults::new(program, result)?;
-        let bytes = encoded_bytes(settlements) + replay.bytes() + self.limits.key_bytes_max + COMMIT_COMMAND_OVERHEAD_BYTES;
+        let bytes =
+            encoded_bytes(settlements) + replay.bytes() + self.limits.key_bytes_max + COMMIT_COMMAND_OVERHEAD_BYTES;
         (bytes as u64 <= self.router.entry_bytes_max()).then_some(replay)
     }
 
@@ -248,7 +259,8 @@ impl Transactions {
         keys: &[(Bytes, T)],
         observed: &[ObservedKey],
     ) -> Result<(ProgramResult, Vec<KeyEvaluationState>), Error> {
-        let mut slots: Vec<_> = keys.iter().zip(observed).map(|((key, _), observed)| observed.to_evaluation_state(key)).collect();
+        let mut slots: Vec<_> =
+            keys.iter().zip(observed).map(|((key, _), observed)| observed.to_evaluation_state(key)).collect();
         let result = program.evaluate(&mut slots, self.limits.value_bytes_max as u64).map_err(Error::invalid)?;
         Ok((result, slots))
     }
@@ -271,8 +283,13 @@ impl Transactions {
             };
             let uses: Vec<_> = keys.iter().map(read).collect();
             loop {
-                let plan =
-                    LockPlan { key_uses: &uses, key_index_and_write_id: None, may_use_more_disk: false, waits_for_locks: false, deadline };
+                let plan = LockPlan {
+                    key_uses: &uses,
+                    key_index_and_write_id: None,
+                    may_use_more_disk: false,
+                    waits_for_locks: false,
+                    deadline,
+                };
                 let (locked, observed) = Box::pin(self.lock_all_without_id(plan)).await?;
                 if let CommitOutcome::Committed =
                     self.decide(locked, unlock_only_settlements(keys)).await.map_err(Error::mark_not_done)?

@@ -25,7 +25,7 @@ use matrixkv_base::{
     planted,
     probe::probe,
     threshold::{Threshold, threshold},
-    wire::{Change, PROGRAM_KEYS_MAX, LockOwner, KeysToUnlock, TxnId, TxnOp, TxnReply, encoded_bytes},
+    wire::{Change, KeysToUnlock, LockOwner, PROGRAM_KEYS_MAX, TxnId, TxnOp, TxnReply, encoded_bytes},
 };
 use tokio::sync::{mpsc, oneshot};
 
@@ -133,7 +133,9 @@ impl TxnCleanupWorker {
         let _ = match cleanup {
             AttemptCleanup::Release(keys) => self.settle(owner.id, unlock_only_settlements(keys)).await,
             AttemptCleanup::ResolveUnknownOutcome(keys) => self.resolve(&owner, keys).await.map(drop),
-            AttemptCleanup::SettleCommitted(keys, has_primary) => self.settle_committed_txn(&owner, keys, has_primary).await,
+            AttemptCleanup::SettleCommitted(keys, has_primary) => {
+                self.settle_committed_txn(&owner, keys, has_primary).await
+            }
             AttemptCleanup::SettleBatched(keys) => {
                 let has_primary = has_effects(&keys);
                 self.settle_committed_txn(&owner, keys, has_primary).await
@@ -221,7 +223,12 @@ impl TxnCleanupWorker {
     }
 
     /// Writes and unlocks the keys of a committed transaction, and then removes its primary lock if it has one.
-    async fn settle_committed_txn(&self, owner: &LockOwner, settlements: KeysToUnlock, has_primary: bool) -> Result<(), Error> {
+    async fn settle_committed_txn(
+        &self,
+        owner: &LockOwner,
+        settlements: KeysToUnlock,
+        has_primary: bool,
+    ) -> Result<(), Error> {
         let primaries = Vec::from_iter(has_primary.then(|| (owner.primary.clone(), owner.id)));
         self.remove_primary_locks_after(self.settle(owner.id, settlements), primaries).await
     }

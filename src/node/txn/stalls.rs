@@ -80,9 +80,13 @@ impl StallDetector {
             {
                 return self.mark_shard_down(key);
             }
-            if within(env, self.router.rpc().add_round_trip_margin(STUCK_LOCK_TIMEOUT), Box::pin(self.wait_for_key(key, deadline)))
-                .await
-                .is_none()
+            if within(
+                env,
+                self.router.rpc().add_round_trip_margin(STUCK_LOCK_TIMEOUT),
+                Box::pin(self.wait_for_key(key, deadline)),
+            )
+            .await
+            .is_none()
             {
                 return;
             }

@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use matrixkv_base::wire::RevisionSpan;
-use matrixkv_client::api::watch::{BadToken, RangeMap, Token, encode_with_checksum, decode_with_checksum};
+use matrixkv_client::api::watch::{BadToken, RangeMap, Token, decode_with_checksum, encode_with_checksum};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
@@ -131,7 +131,8 @@ impl CompressedResumeToken {
             Err(BadToken::NewerFormat) if text.len() <= EVENT_ID_BYTES_MAX => {}
             whole => return Ok((whole?, None)),
         }
-        let abridged: CompressedResumeToken = postcard::from_bytes(&decode_with_checksum(TOKEN_FORMAT_VERSION, text)?).map_err(|_| BadToken::Corrupt)?;
+        let abridged: CompressedResumeToken =
+            postcard::from_bytes(&decode_with_checksum(TOKEN_FORMAT_VERSION, text)?).map_err(|_| BadToken::Corrupt)?;
         let CompressedResumeToken { cluster, has_initial_list, is_listing, .. } = abridged;
         let start = abridged.start.clone();
         let end =
@@ -189,7 +190,10 @@ impl CompressedResumeToken {
         let is_inside = |key: &&Vec<u8>| **key > token.start && (token.end.is_empty() || **key < token.end);
         let mut by_fingerprint = BTreeMap::new();
         for key in known.filter(is_inside).collect::<BTreeSet<_>>() {
-            by_fingerprint.entry(hash_boundary_key(key)).and_modify(|ambiguous| *ambiguous = None).or_insert(Some(&key[..]));
+            by_fingerprint
+                .entry(hash_boundary_key(key))
+                .and_modify(|ambiguous| *ambiguous = None)
+                .or_insert(Some(&key[..]));
         }
         let mut found = vec![Some(&token.start[..])];
         found.extend(self.boundaries.iter().map(|boundary| by_fingerprint.get(boundary).copied().flatten()));
@@ -262,7 +266,10 @@ mod tests {
     fn shards_with_lost_position(token: &Token, current: &[RevisionSpan], count: u64) -> Vec<u64> {
         let spans = round_trip_token(token, current).spans;
         let differs = |shard: &u64| spans.get(&key(*shard)) != token.spans.get(&key(*shard));
-        (0..count).filter(differs).inspect(|shard| assert_eq!(spans.get(&key(*shard)), Some(UNKNOWN_POSITION_REVISION))).collect()
+        (0..count)
+            .filter(differs)
+            .inspect(|shard| assert_eq!(spans.get(&key(*shard)), Some(UNKNOWN_POSITION_REVISION)))
+            .collect()
     }
 
     #[test]

@@ -102,7 +102,11 @@ impl WatcherPermit {
     pub fn reserve_spans(&mut self, range: &KeyRange, spans: usize) -> Result<(), Error> {
         let bytes = SPAN_COPIES_PER_WATCHER * spans * (TOKEN_SPAN_OVERHEAD_BYTES + range.start.len() + range.end.len());
         let reason = "overloaded: the node has no memory for the resume tokens of more watchers (limits.memory-max)";
-        let counted = self.watches.pools.resume_token_memory.resize(&mut self.resume_token_memory, bytes.saturating_sub(UNCHARGED_SPAN_BYTES));
+        let counted = self
+            .watches
+            .pools
+            .resume_token_memory
+            .resize(&mut self.resume_token_memory, bytes.saturating_sub(UNCHARGED_SPAN_BYTES));
         counted.map_err(|_| Error::new(Cause::NoMemory, reason))
     }
 }

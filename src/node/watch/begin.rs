@@ -98,7 +98,8 @@ impl Watches {
         let cluster = self.cluster_id_with_issuer_hash();
         if token_format == TokenFormat::LengthLimited && cursor.is_shard_boundary.is_none() {
             let router = self.router.clone();
-            cursor.is_shard_boundary = Some(Box::new(move |key| router.routes().enclosing_shard_or_gap(key).start == key));
+            cursor.is_shard_boundary =
+                Some(Box::new(move |key| router.routes().enclosing_shard_or_gap(key).start == key));
         }
         std::mem::replace(&mut cursor.token.cluster, cluster) != cluster
     }

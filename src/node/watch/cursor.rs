@@ -162,7 +162,11 @@ impl WatchCursor {
     pub fn missed_revision_intervals(&self, range: &KeyRange, from: u64) -> impl Iterator<Item = MissedRevisions> {
         let targets = self.catch_up_targets.iter().rev().filter(move |target| target.revision > from);
         targets.filter_map(move |RevisionSpan { range: keys, revision }| {
-            Some(MissedRevisions { range: keys.intersection(range)?, last_delivered_revision: from, to_revision: *revision })
+            Some(MissedRevisions {
+                range: keys.intersection(range)?,
+                last_delivered_revision: from,
+                to_revision: *revision,
+            })
         })
     }
 
@@ -254,7 +258,10 @@ impl WatchCursor {
         }
     }
 
-    fn apply_gap(&mut self, MissedRevisions { range, last_delivered_revision: from, to_revision: to }: &MissedRevisions) {
+    fn apply_gap(
+        &mut self,
+        MissedRevisions { range, last_delivered_revision: from, to_revision: to }: &MissedRevisions,
+    ) {
         if to < from {
             return self.send_read_again_event(range, *to, |position| position != UNWATCHED_REVISION);
         }

@@ -15,7 +15,7 @@ use matrixkv_base::{
 };
 use matrixkv_client::api::watch::{Code, RangeMap};
 
-use super::queue::{EncodedEvent, QueuedEventMemory, MissedRevisions, QueueEntry, WatcherQueue, affected_keys};
+use super::queue::{EncodedEvent, MissedRevisions, QueueEntry, QueuedEventMemory, WatcherQueue, affected_keys};
 
 /// Once a shard has this many separately watched key ranges, the node's change feed polls the whole shard instead, so
 /// that poll requests stay small.
@@ -79,7 +79,9 @@ impl FeedState {
     /// Returns the revision that the change feed has reached for each part of `range` that it follows.
     pub fn spans<'a>(&'a self, range: &'a KeyRange) -> impl Iterator<Item = RevisionSpan> {
         let spans = self.queued_revisions.within(&range.start, &range.end);
-        spans.filter_map(|(start, end, revision)| Some(RevisionSpan { revision: revision?, range: range_of(start, end) }))
+        spans.filter_map(|(start, end, revision)| {
+            Some(RevisionSpan { revision: revision?, range: range_of(start, end) })
+        })
     }
 
     /// Queues the revisions that the change feed has reached in `ranges`, so that a watcher's resume token advances
@@ -161,7 +163,8 @@ impl FeedState {
             let changes: Vec<_> = later.filter_map(|change| change.within(&range)).collect();
             let part = Arc::new(range);
             for (index, change) in changes.iter().enumerate() {
-                let new = || Arc::new(EncodedEvent::from_change(change, changes.get(index + 1), &part, &self.event_memory));
+                let new =
+                    || Arc::new(EncodedEvent::from_change(change, changes.get(index + 1), &part, &self.event_memory));
                 let mut event = None;
                 for queue in self.watchers.watchers(&affected_keys(change)) {
                     queue.push(QueueEntry::Change(event.get_or_insert_with(new).clone()), self.response_seq);
@@ -272,7 +275,10 @@ mod tests {
         let mut feed = TestFeed::new();
         let _queues = ["", "a"].map(|prefix| feed.watch(prefix));
         feed.hub.unsubscribe(&[KeyRange::all()], 1);
-        assert_eq!(feed.hub.spans_to_poll(&KeyRange::all()), [RevisionSpan { range: KeyRange::of_prefix(b"a"), revision: 0 }]);
+        assert_eq!(
+            feed.hub.spans_to_poll(&KeyRange::all()),
+            [RevisionSpan { range: KeyRange::of_prefix(b"a"), revision: 0 }]
+        );
         feed.hub.unsubscribe(&[KeyRange::of_prefix(b"a")], 2);
         assert_eq!(feed.hub.spans_to_poll(&KeyRange::all()), []);
         assert_eq!(feed.hub.queued_revisions.boundaries(), 0);

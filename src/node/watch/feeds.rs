@@ -317,9 +317,10 @@ impl FeedWorker {
                 PollOutcome::Changes(changes, to) => {
                     state.dispatch_changes(&range, spans[span as usize].revision, &changes, to)
                 }
-                PollOutcome::Compacted => {
-                    state.unassign_ranges(&range, poll).iter().for_each(|released| self.start_change_recovery(state, released))
-                }
+                PollOutcome::Compacted => state
+                    .unassign_ranges(&range, poll)
+                    .iter()
+                    .for_each(|released| self.start_change_recovery(state, released)),
                 PollOutcome::NotServedHere(route)
                     if self.change_feed.router.record_redirect(&range.start, store, route.as_deref()) => {}
                 PollOutcome::NotServedHere(_) => state
@@ -345,6 +346,8 @@ impl FeedWorker {
 
     fn start_change_recovery(&mut self, state: &mut FeedState, range: &KeyRange) {
         state.assign_ranges(range, AssignedTask::ReplicaSearch);
-        self.in_flight.extend(state.spans(range).map(|span| self.change_feed.clone().recover_changes_from_replicas(span).boxed()));
+        self.in_flight.extend(
+            state.spans(range).map(|span| self.change_feed.clone().recover_changes_from_replicas(span).boxed()),
+        );
     }
 }

@@ -47,7 +47,9 @@ pub(crate) struct TokenIssuer(pub u64);
 
 impl TokenIssuer {
     pub fn new(node: NodeToken, incarnation: Incarnation) -> TokenIssuer {
-        TokenIssuer((xxh3_64_with_seed(&incarnation.0.to_le_bytes(), node.0) | TOKEN_ISSUER_MARKER_BIT) & !CLUSTER_ID_MASK)
+        TokenIssuer(
+            (xxh3_64_with_seed(&incarnation.0.to_le_bytes(), node.0) | TOKEN_ISSUER_MARKER_BIT) & !CLUSTER_ID_MASK,
+        )
     }
 
     /// Extracts the issuer from a token's `cluster` field, or returns `None` if the field holds only the cluster id.
@@ -99,7 +101,10 @@ impl Watches {
     /// Returns the value of the `cluster` field in the resume tokens that this node issues. It combines the cluster id
     /// with a hash that identifies the node's current run (incarnation).
     pub(super) fn cluster_id_with_issuer_hash(&self) -> u64 {
-        let issuer = *lock(&self.resume_token_issuers.0).own_incarnations.last().expect("the data directory lists the current incarnation");
+        let issuer = *lock(&self.resume_token_issuers.0)
+            .own_incarnations
+            .last()
+            .expect("the data directory lists the current incarnation");
         issuer.0 | (self.router.cluster().0 & CLUSTER_ID_MASK)
     }
 
@@ -132,8 +137,10 @@ impl Watches {
         for round in 1..=ISSUER_LOOKUP_ATTEMPTS_MAX {
             let started_at = self.router.env().now();
             let query = |store: StoreId| async move {
-                let response =
-                    self.router.call_store(store, ForwardedRequest::KnowsWatchTokenIssuer(issuer.0), ISSUER_LOOKUP_TIMEOUT).await;
+                let response = self
+                    .router
+                    .call_store(store, ForwardedRequest::KnowsWatchTokenIssuer(issuer.0), ISSUER_LOOKUP_TIMEOUT)
+                    .await;
                 (store, response)
             };
             let mut responses: FuturesUnordered<_> = std::mem::take(&mut unanswered).into_iter().map(query).collect();
@@ -150,7 +157,10 @@ impl Watches {
             // Wait out the rest of the timeout before retrying: a call over a broken link fails immediately, but
             // finding a relay takes time.
             if round < ISSUER_LOOKUP_ATTEMPTS_MAX && !unanswered.is_empty() {
-                self.router.env().sleep(ISSUER_LOOKUP_TIMEOUT.saturating_sub(self.router.env().now().since(started_at))).await;
+                self.router
+                    .env()
+                    .sleep(ISSUER_LOOKUP_TIMEOUT.saturating_sub(self.router.env().now().since(started_at)))
+                    .await;
             }
         }
         false

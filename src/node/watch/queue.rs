@@ -192,7 +192,8 @@ impl QueueEntry {
     fn bytes(&self) -> usize {
         match self {
             QueueEntry::Change(item) | QueueEntry::Row(item) => {
-                item.bytes() + item.large_value.as_ref().map_or(0, |large_value| large_value.encoded_event_bytes().len())
+                item.bytes()
+                    + item.large_value.as_ref().map_or(0, |large_value| large_value.encoded_event_bytes().len())
             }
             _ => EVENT_OVERHEAD_BYTES,
         }

@@ -8,12 +8,12 @@ use matrixkv_base::{
     probe::probe,
     threshold::{Threshold, threshold},
     types::{KeyRange, StoreId},
-    wire::{ForwardedRequest, WatchPoll, PollOutcome, Response, RevisionSpan, SpanUpdate},
+    wire::{ForwardedRequest, PollOutcome, Response, RevisionSpan, SpanUpdate, WatchPoll},
 };
 
 use crate::{
     error::Error,
-    router::{WATCH_LIST_PAGE_BYTES, ListedPage, Router},
+    router::{ListedPage, Router, WATCH_LIST_PAGE_BYTES},
 };
 
 /// Approximate maximum number of spans (key ranges with a revision) in one poll for changes. Kept small, because all of
@@ -75,8 +75,14 @@ impl WatchStoreClient {
         }
         buggify!(Watches, "watch-poll-refused", return None);
         buggify!(Watches, "watch-poll-late");
-        let poll = WatchPoll { spans: spans.clone(), wait_timeout: wait, response_bytes_max: WATCH_LIST_PAGE_BYTES.get() as u32, allows_followers };
-        let timeout = wait + self.router.tick_interval() + self.router.rpc().add_round_trip_margin(POLL_RESPONSE_TIMEOUT);
+        let poll = WatchPoll {
+            spans: spans.clone(),
+            wait_timeout: wait,
+            response_bytes_max: WATCH_LIST_PAGE_BYTES.get() as u32,
+            allows_followers,
+        };
+        let timeout =
+            wait + self.router.tick_interval() + self.router.rpc().add_round_trip_margin(POLL_RESPONSE_TIMEOUT);
         match self.router.call_store(store, ForwardedRequest::Poll(Box::new(poll)), timeout).await {
             Ok(Response::Polled(Ok(mut parts))) => {
                 let is_part = |part: &SpanUpdate| {
@@ -121,7 +127,10 @@ impl WatchStoreClient {
     /// Fetches the next changes for the first few `spans` without long-polling, for a watcher that is behind the node's
     /// change feed. Each update is returned with the revision that it continues from. [`PollOutcome::Compacted`] means
     /// that those changes are lost. The result is empty while leadership is changing.
-    pub async fn fetch_missed_changes(&self, spans: impl Iterator<Item = RevisionSpan>) -> Result<Vec<(u64, SpanUpdate)>, Error> {
+    pub async fn fetch_missed_changes(
+        &self,
+        spans: impl Iterator<Item = RevisionSpan>,
+    ) -> Result<Vec<(u64, SpanUpdate)>, Error> {
         let pieces = spans.flat_map(|RevisionSpan { range, revision }| {
             let pieces = self.router.routes().split_at_boundaries(&range);
             pieces.into_iter().map(move |range| RevisionSpan { range, revision })

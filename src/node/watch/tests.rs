@@ -13,7 +13,7 @@ use proptest::{collection::vec, prelude::*};
 
 use super::{
     cursor::*,
-    queue::{EncodedEvent, QueuedEventMemory, MissedRevisions, QueueEntry},
+    queue::{EncodedEvent, MissedRevisions, QueueEntry, QueuedEventMemory},
     revisions::*,
     *,
 };
@@ -119,8 +119,15 @@ fn long_resume_token_is_sent_as_deltas_until_it_is_short_again() {
 fn initial_list_resumes_after_its_last_row_and_skips_older_changes() {
     let page = Arc::new(range(0, KEYS));
     let found = FoundValue { version: 3, millis_left: None, value: "v".into() };
-    let row =
-        |key| QueueEntry::Row(Arc::new(EncodedEvent::from_row(vec![key].into(), found.clone(), &page, 7, &new_event_memory())));
+    let row = |key| {
+        QueueEntry::Row(Arc::new(EncodedEvent::from_row(
+            vec![key].into(),
+            found.clone(),
+            &page,
+            7,
+            &new_event_memory(),
+        )))
+    };
     let change = |revision| ChangeEvent { revision, key: vec![5].into(), kind: ChangeKind::Delete };
     let list = [row(5), row(9), QueueEntry::PageEnd(Arc::new(RevisionSpan { range: range(0, KEYS), revision: 7 }))];
     let all = [entries(&[change(6)]), list.into(), entries(&[change(7), change(8)])].concat();
@@ -137,8 +144,13 @@ fn initial_list_resumes_after_its_last_row_and_skips_older_changes() {
 
 #[test]
 fn read_again_is_sent_only_for_keys_that_missed_changes() {
-    let gap =
-        |from, to| [QueueEntry::Gap(Arc::new(MissedRevisions { range: KeyRange::all(), last_delivered_revision: from, to_revision: to }))];
+    let gap = |from, to| {
+        [QueueEntry::Gap(Arc::new(MissedRevisions {
+            range: KeyRange::all(),
+            last_delivered_revision: from,
+            to_revision: to,
+        }))]
+    };
     let read_again = |start, end| Event::ReadAgain { start: vec![start].into(), end: vec![end].into() };
     let revisions = || [3, 5, UNWATCHED_REVISION].into_iter().chain([9; KEYS as usize]).map(Some);
     assert_eq!(events(token(revisions(), false), &gap(5, 9)), [read_again(0, 2)]);
@@ -193,8 +205,13 @@ fn latest_event_id_never_marks_a_delivered_row_as_unlisted() {
     let mut last_id = String::new();
     for key in 0..KEYS {
         let found = FoundValue { version: 1, millis_left: None, value: "v".into() };
-        let row =
-            EncodedEvent::from_row(vec![key].into(), found, &Arc::new(range(key, key + 1)), key.into(), &new_event_memory());
+        let row = EncodedEvent::from_row(
+            vec![key].into(),
+            found,
+            &Arc::new(range(key, key + 1)),
+            key.into(),
+            &new_event_memory(),
+        );
         cursor.apply_entry(&QueueEntry::Row(Arc::new(row)));
         let text = String::from_utf8(std::mem::take(&mut cursor.encoded_events).into_chunks().concat()).unwrap();
         if let Some(id) = text.lines().find_map(|line| line.strip_prefix("id: ")) {

@@ -168,7 +168,8 @@ impl Watcher {
     /// more recent the token, the more likely a store still has the history to resume from it.
     fn advance_to_feed_position(&mut self) {
         self.subscription.request_progress_event();
-        if let Some(entry @ QueueEntry::Progress(_)) = self.subscription.queue.pop().filter(|_| self.fetched_entries.is_empty())
+        if let Some(entry @ QueueEntry::Progress(_)) =
+            self.subscription.queue.pop().filter(|_| self.fetched_entries.is_empty())
         {
             self.cursor.apply_entry(&entry);
         }
@@ -287,7 +288,9 @@ impl Watcher {
         let pools = &self.watches.pools;
         // Reserve the memory for large values before the permit for the page. Otherwise a watcher that is waiting for
         // that memory would hold a permit that other watchers need.
-        let both = async { (pools.large_value_bytes.reserve(self.bytes_to_reserve).await, pools.unsent_page_slots.reserve(1).await) };
+        let both = async {
+            (pools.large_value_bytes.reserve(self.bytes_to_reserve).await, pools.unsent_page_slots.reserve(1).await)
+        };
         let (large_value_memory, page) = within(env, self.next_position_at.since(env.now()), both).await?;
         self.fetched_page_permit = Some(page);
         Some(large_value_memory)
@@ -345,11 +348,12 @@ impl Watcher {
     /// Fetches the next page of the initial list into `fetched`.
     async fn fetch_list_page(&mut self, range: KeyRange) -> Result<(), Error> {
         if let Some(mut reserved) = self.reserve_page().await {
-            let (page, _permit) = self.fetch_with_permit(self.watches.router.list_first_page(&range, INITIAL_LIST_PAGE_ROWS.get())).await;
+            let (page, _permit) =
+                self.fetch_with_permit(self.watches.router.list_first_page(&range, INITIAL_LIST_PAGE_ROWS.get())).await;
             buggify!(Watches, "watch-list-late", page);
             let ListedPage { rows, span } = page?;
-            let has_reached =
-                starts_or_ends_in_reserved_range(&span.range) || rows.last().is_some_and(|(key, _)| is_reserved_key(key));
+            let has_reached = starts_or_ends_in_reserved_range(&span.range)
+                || rows.last().is_some_and(|(key, _)| is_reserved_key(key));
             if self.overlaps_etcd_range && has_reached && self.unwatch_etcd_range_if_reserved().await? {
                 // The page may contain rows from the key range that is reserved for the etcd layer, so discard it. The
                 // call above has removed that range from the watch, so the page will end before that range when it is
@@ -379,8 +383,9 @@ impl Watcher {
         let Some(mut reserved) = self.reserve_page().await else { return Ok(()) };
         let deadline = self.watches.router.env().now() + self.watches.limits.request_deadline;
         loop {
-            let (updates, permit) =
-                self.fetch_with_permit(self.watches.store_client.fetch_missed_changes(self.cursor.catch_up_spans())).await;
+            let (updates, permit) = self
+                .fetch_with_permit(self.watches.store_client.fetch_missed_changes(self.cursor.catch_up_spans()))
+                .await;
             buggify!(Watches, "watch-catch-up-late", updates);
             let updates = updates?;
             if !updates.is_empty() {
@@ -417,7 +422,9 @@ impl Watcher {
     /// more.
     fn enqueue_fetched(&mut self, from: u64, SpanUpdate { range, outcome, .. }: SpanUpdate) {
         let PollOutcome::Changes(changes, revision) = outcome else {
-            return self.fetched_entries.extend(self.cursor.missed_revision_intervals(&range, from).map(|gap| QueueEntry::Gap(Arc::new(gap))));
+            return self
+                .fetched_entries
+                .extend(self.cursor.missed_revision_intervals(&range, from).map(|gap| QueueEntry::Gap(Arc::new(gap))));
         };
         let part = Arc::new(range.clone());
         let memory = &self.watches.change_feed.event_memory;

@@ -51,7 +51,7 @@ pub use format::{
     proto, rows,
 };
 pub use host::{
-    Freshness, Host, Node, Pending, Permit, Pool, WRITE_REQUEST_BYTES_MAX, RowPage, Scan, ScanQueue, DiskSpacePolicy, StaleRead,
-    Storage,
+    DiskSpacePolicy, Freshness, Host, Node, Pending, Permit, Pool, RowPage, Scan, ScanQueue, StaleRead, Storage,
+    WRITE_REQUEST_BYTES_MAX,
 };
 pub use prost::Message;

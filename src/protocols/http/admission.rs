@@ -10,7 +10,9 @@ use matrixkv_node::{
     gateway::Gateway,
 };
 
-use super::{bodies::attach_to_response, error::ApiError, request::head::is_read_only_method, responses::error_response};
+use super::{
+    bodies::attach_to_response, error::ApiError, request::head::is_read_only_method, responses::error_response,
+};
 
 /// Bytes reserved for a cluster status response while it is being collected and its real size is unknown.
 const STATUS_RESERVATION_BYTES: usize = 32 << 10;

@@ -23,7 +23,9 @@ use super::{
     request::ignored_params,
     responses::{add_hint, error_response, failure_response, json, json_body, key_read_error, wants_hint},
     restored,
-    routing::{Endpoint, dispatch, endpoints, finish_response, head_as_get, is_success_or_redirect, unknown_path, wrong_method},
+    routing::{
+        Endpoint, dispatch, endpoints, finish_response, head_as_get, is_success_or_redirect, unknown_path, wrong_method,
+    },
     scan, settings, timeline, top, txn, upgrade, users, verify, views,
 };
 
@@ -191,7 +193,12 @@ impl ApiHandler {
                 batch::batch(gateway, &head, body).await.unwrap_or_else(|error| error_response(&error))
             }
         };
-        probe_each!(is_success_or_redirect(&response), "HTTP serves", format!("{method} {}", head.uri.path()), key_route_names());
+        probe_each!(
+            is_success_or_redirect(&response),
+            "HTTP serves",
+            format!("{method} {}", head.uri.path()),
+            key_route_names()
+        );
         response
     }
 

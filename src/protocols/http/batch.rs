@@ -69,7 +69,8 @@ pub(super) async fn batch(gateway: Gateway, head: &Parts, body: Body) -> Result<
     let parts = BatchParser { body: &body.bytes, limits, caller, unix_time, detail }.parse_parts()?;
     let mut line_memory = Reservation::default();
     let line_bytes = parts.len() * LINE_OVERHEAD_BYTES;
-    let reserved = gateway.budget.response_bytes.resize(&mut line_memory, line_bytes.saturating_sub(UNCHARGED_RESPONSE_BYTES_MAX));
+    let reserved =
+        gateway.budget.response_bytes.resize(&mut line_memory, line_bytes.saturating_sub(UNCHARGED_RESPONSE_BYTES_MAX));
     reserved.map_err(|full| ApiError::for_key("", full))?;
     let wants_hints = wants_hint(&head.headers);
     let lines = BatchResponseWriter {

@@ -9,7 +9,7 @@ use http_body_util::BodyExt;
 use hyper::body::Body as _;
 use matrixkv_env::within;
 use matrixkv_node::{
-    budget::{ClientResourcePools, CHARGED_BYTES_MIN, PoolExhausted, Reservation},
+    budget::{CHARGED_BYTES_MIN, ClientResourcePools, PoolExhausted, Reservation},
     gateway::Gateway,
 };
 use serde::de::DeserializeOwned;
@@ -24,7 +24,10 @@ use super::{
 const ADMIN_COMMAND_BYTES_MAX: usize = 1 << 20;
 
 /// Charges a response body to the budget until the client has read it or disconnected. Small bodies are not charged.
-pub(super) async fn charge_response(budget: &ClientResourcePools, response: Response) -> Result<Response, PoolExhausted> {
+pub(super) async fn charge_response(
+    budget: &ClientResourcePools,
+    response: Response,
+) -> Result<Response, PoolExhausted> {
     let bytes = response.body().size_hint().lower();
     if bytes < CHARGED_BYTES_MIN {
         return Ok(response);
@@ -133,7 +136,11 @@ async fn read_body_limited(
 ///
 /// The buffer grows only as data arrives, so a client that announces a large body and sends nothing takes no memory.
 /// Frames are copied, because each would otherwise keep one of hyper's buffers alive.
-async fn collect_body(mut body: Body, max: usize, budget: &ClientResourcePools) -> Result<Option<RequestBody>, ApiError> {
+async fn collect_body(
+    mut body: Body,
+    max: usize,
+    budget: &ClientResourcePools,
+) -> Result<Option<RequestBody>, ApiError> {
     let mut bytes = Vec::new();
     let mut reservations = Vec::new();
     let len_max = body.size_hint().exact().map_or(max, |announced| usize::try_from(announced).unwrap_or(usize::MAX));
@@ -151,7 +158,8 @@ async fn collect_body(mut body: Body, max: usize, budget: &ClientResourcePools) 
             let capacity = needed.max(2 * bytes.capacity()).min(len_max);
             let more = capacity - bytes.capacity();
             let is_short = len_max as u64 <= CHARGED_BYTES_MIN;
-            let use_fallback_pool = |full| if is_short { budget.short_request_reserve_bytes.try_reserve(more) } else { Err(full) };
+            let use_fallback_pool =
+                |full| if is_short { budget.short_request_reserve_bytes.try_reserve(more) } else { Err(full) };
             let reservation = budget.request_body_bytes.try_reserve(more).or_else(use_fallback_pool);
             reservations.push(reservation.map_err(|full| ApiError::for_key("", full))?);
             bytes.reserve_exact(capacity - bytes.len());

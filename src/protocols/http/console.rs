@@ -139,12 +139,15 @@ struct RequestCountsJson {
 impl NodeTraffic {
     fn new((store, traffic): (StoreId, Option<Traffic>)) -> NodeTraffic {
         let millis = |time: Duration| time.as_micros() as f64 / 1000.0;
-        let counts = traffic.map(|Traffic { incarnation, monotonic_time: clock, requests, latency_buckets, .. }| RequestCountsJson {
-            incarnation: incarnation.0,
-            clock: millis(clock),
-            requests,
-            within: latency_buckets.into_iter().map(|(limit, count)| (millis(limit), count)).collect(),
-        });
+        let counts =
+            traffic.map(|Traffic { incarnation, monotonic_time: clock, requests, latency_buckets, .. }| {
+                RequestCountsJson {
+                    incarnation: incarnation.0,
+                    clock: millis(clock),
+                    requests,
+                    within: latency_buckets.into_iter().map(|(limit, count)| (millis(limit), count)).collect(),
+                }
+            });
         NodeTraffic { store_id: store.0, counts }
     }
 }
@@ -152,7 +155,8 @@ impl NodeTraffic {
 /// Returns server-sent events for the web console: the current request counts, the load samples after `cursor`, and the
 /// event timeline if it has changed.
 async fn traffic_events(gateway: &ViewerGateway, sent: &mut SentEventHashes, cursor: &mut TelemetryCursor) -> String {
-    let (nodes, mut timeline) = join(gateway.health_checker().request_counts_by_store(), timeline::collect_timeline(gateway)).await;
+    let (nodes, mut timeline) =
+        join(gateway.health_checker().request_counts_by_store(), timeline::collect_timeline(gateway)).await;
     let mut text = event("traffic", &nodes.into_iter().map(NodeTraffic::new).collect::<Vec<_>>());
     // The call to `timeline::collect` has also fetched the other nodes' latest load samples into the local telemetry.
     text += &event("samples", &SamplesEvent::collect_after(&gateway.metrics.telemetry, gateway.env.now(), cursor));
@@ -212,7 +216,12 @@ async fn cluster_state_events(gateway: &ViewerGateway, sent: &mut SentEventHashe
 }
 
 /// Appends a server-sent event to `text`, unless it equals the last one sent under `name`.
-fn append_event_if_changed(text: &mut String, sent: &mut SentEventHashes, name: &'static str, content: &impl Serialize) {
+fn append_event_if_changed(
+    text: &mut String,
+    sent: &mut SentEventHashes,
+    name: &'static str,
+    content: &impl Serialize,
+) {
     let event = event(name, content);
     let hash = xxh3_64(event.as_bytes());
     if sent.insert(name, hash) != Some(hash) {

@@ -35,7 +35,14 @@ impl ApiError {
             | StatusCode::NOT_IMPLEMENTED => ErrorCode::Unsupported,
             _ => ErrorCode::Invalid,
         };
-        ApiError { status, code, key: key.to_owned(), error: error.into(), next_sequence_number: None, retry_after: None }
+        ApiError {
+            status,
+            code,
+            key: key.to_owned(),
+            error: error.into(),
+            next_sequence_number: None,
+            retry_after: None,
+        }
     }
 
     /// Creates a 400 Bad Request error.
@@ -82,7 +89,14 @@ impl ApiError {
         };
         let retry_after =
             if let Cause::IdempotencyLimitReached { seconds } = error.cause() { Some(seconds) } else { None };
-        ApiError { status, code, key: key.to_owned(), error: error.to_string(), next_sequence_number: next_number, retry_after }
+        ApiError {
+            status,
+            code,
+            key: key.to_owned(),
+            error: error.to_string(),
+            next_sequence_number: next_number,
+            retry_after,
+        }
     }
 }
 
@@ -103,8 +117,10 @@ mod tests {
 
     #[test]
     fn stale_sequence_number_is_409_unless_the_outcome_is_unknown() {
-        let stale = Error::refused(StoreId(1), &RefusalCause::OutdatedSequenceNumber(StaleSequenceNumber { next: 7 }).into());
-        let parts = |ApiError { status, code, next_sequence_number: next_number, .. }| (status.as_u16(), code, next_number);
+        let stale =
+            Error::refused(StoreId(1), &RefusalCause::OutdatedSequenceNumber(StaleSequenceNumber { next: 7 }).into());
+        let parts =
+            |ApiError { status, code, next_sequence_number: next_number, .. }| (status.as_u16(), code, next_number);
         assert_eq!(parts(stale.clone().into()), (409, ErrorCode::StaleNumber, Some(7)));
         assert_eq!(parts(stale.clone().with_unknown_outcome().into()), (504, ErrorCode::StaleNumber, None));
         assert_eq!(parts(Error::invalid(stale.to_string()).into()), (400, ErrorCode::Invalid, None));

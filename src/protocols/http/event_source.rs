@@ -82,5 +82,6 @@ impl EventSource {
 
 /// Returns whether a request that begins with the bytes `head` may come from an `EventSource`.
 pub(super) fn may_be_event_source(head: &[u8]) -> bool {
-    head.strip_prefix(b"GET ").is_some_and(|target| EVENT_STREAM_PATHS.iter().any(|path| target.starts_with(path.as_bytes())))
+    head.strip_prefix(b"GET ")
+        .is_some_and(|target| EVENT_STREAM_PATHS.iter().any(|path| target.starts_with(path.as_bytes())))
 }

@@ -89,7 +89,11 @@ pub(super) fn write_page(
         json.push_escaped(StringEncoding::ExportRowFormat, &value)?;
         json.push_raw(r"\n");
     }
-    let mut rest = Page { ttls: page.ttl_millis_by_row_index.take().unwrap_or_default(), cluster_id: gateway.cluster().0, ..page.into() };
+    let mut rest = Page {
+        ttls: page.ttl_millis_by_row_index.take().unwrap_or_default(),
+        cluster_id: gateway.cluster().0,
+        ..page.into()
+    };
     if let Some(next) = rest.next.as_mut().filter(|_| is_from_snapshot) {
         next.view.clear();
     }

@@ -120,7 +120,11 @@ impl JsonBuilder<'_> {
             let part_bytes = self.expected_len.saturating_sub(self.length).min(3 * ESCAPE_CHUNK_BYTES.get());
             self.trailing_json.reserve(part_bytes.saturating_sub(self.trailing_json.len()));
             encoding.write(bytes, &mut self.trailing_json);
-            return if self.trailing_json.len() > 2 * ESCAPE_CHUNK_BYTES.get() { self.flush_pending_text() } else { Ok(()) };
+            return if self.trailing_json.len() > 2 * ESCAPE_CHUNK_BYTES.get() {
+                self.flush_pending_text()
+            } else {
+                Ok(())
+            };
         }
         self.flush_pending_text()?;
         self.reserve_memory(bytes.len())?;

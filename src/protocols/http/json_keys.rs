@@ -58,10 +58,11 @@ pub(super) async fn get(gateway: &Gateway, head: &Parts) -> Result<Response, Api
     let conditions = Conditions::for_read(&head.headers)?;
     let name = parse::parse_key_param(&head.uri, &gateway.limits)?;
     let _in_flight = gateway.admit("get").map_err(|full| ApiError::for_key(&name, full))?;
-    let (version, value) = match gateway.read(Read { key: name.clone().into(), requested_fields: ReadDetail::Version }).await {
-        Ok(found) => found.map(|found| (found.version, found.value)).unzip(),
-        failed => return Ok(key_response(&name, failed, true)),
-    };
+    let (version, value) =
+        match gateway.read(Read { key: name.clone().into(), requested_fields: ReadDetail::Version }).await {
+            Ok(found) => found.map(|found| (found.version, found.value)).unzip(),
+            failed => return Ok(key_response(&name, failed, true)),
+        };
     let mut response = match conditions.failure_status(version) {
         Some(status) => conditional_read_response(&name, status, version),
         None => value_response(gateway, &name, value).map_err(|full| ApiError::for_key(&name, full))?,

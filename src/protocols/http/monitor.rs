@@ -17,7 +17,7 @@ use super::{
     error::ApiError,
     parse,
     responses::{error_response, json},
-    routing::{HandlerArgument, Endpoint, dispatch, endpoints, finish_response, unknown_path},
+    routing::{Endpoint, HandlerArgument, dispatch, endpoints, finish_response, unknown_path},
     views,
 };
 

@@ -62,7 +62,10 @@ pub(super) async fn delete_range(Authorized(gateway): Authorized, body: Body) ->
 
 /// Handles `POST /merge {"key": ...}`: merges the shard that starts at the key into its left neighbour.
 pub(super) async fn merge(gateway: AdminGateway, body: Body) -> Response {
-    match read_json_object(&gateway, body).await.and_then(|boundary| keys::parse_shard_boundary(boundary, &gateway.limits)) {
+    match read_json_object(&gateway, body)
+        .await
+        .and_then(|boundary| keys::parse_shard_boundary(boundary, &gateway.limits))
+    {
         Err(error) => error_response(&error),
         Ok(key) => {
             let name = String::from_utf8_lossy(&key).into_owned();
@@ -74,7 +77,10 @@ pub(super) async fn merge(gateway: AdminGateway, body: Body) -> Response {
 /// Handles `POST /presplit {"key": ...}`: splits a shard ahead of a bulk load. Unlike `/split`, this does not pin the
 /// boundary, so a later merge may remove it.
 pub(super) async fn presplit(gateway: AdminGateway, body: Body) -> Response {
-    match read_json_object(&gateway, body).await.and_then(|boundary| keys::parse_shard_boundary(boundary, &gateway.limits)) {
+    match read_json_object(&gateway, body)
+        .await
+        .and_then(|boundary| keys::parse_shard_boundary(boundary, &gateway.limits))
+    {
         Err(error) => error_response(&error),
         Ok(key) => {
             let name = String::from_utf8_lossy(&key).into_owned();

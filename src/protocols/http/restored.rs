@@ -46,7 +46,13 @@ fn describe_restore_state(restore: &NodeRestoreState) -> Restored {
         (None, Some(plan)) => Restored {
             name: plan.name.clone(),
             state: RestoreState::Decided,
-            given_up: plan.cluster_knowledge.stores.iter().filter(|store| store.state == StoreState::Lost).map(named).collect(),
+            given_up: plan
+                .cluster_knowledge
+                .stores
+                .iter()
+                .filter(|store| store.state == StoreState::Lost)
+                .map(named)
+                .collect(),
             losses: plan.losses.iter().map(keys).collect(),
             missing: Vec::new(),
             why: if restore.was_restored_before_startup { NOTHING_RESTORED_MESSAGE.into() } else { String::new() },

@@ -33,14 +33,14 @@ macro_rules! endpoints {
     ($title:literal, $path:literal, $($method:ident $($handler:ident)::+ ($($argument:ty),*)),+) => {
         &[$($crate::routing::Endpoint {
             method: http::Method::$method,
-            start: |_head, _body, _state| {
+            call_handler: |_head, _body, _state| {
                 Ok($crate::routing::boxed($($handler)::+(
-                    $(<$argument as $crate::routing::Argument<_>>::extract(_head, _body, _state)?),*
+                    $(<$argument as $crate::routing::HandlerArgument<_>>::extract(_head, _body, _state)?),*
                 )))
             },
-            probe: |response| {
-                use $crate::routing::is_served;
-                matrixkv_base::probe::probe!(Protocols, is_served(response), concat!($title, " ", stringify!($method), " ", $path))
+            fire_coverage_probe: |response| {
+                use $crate::routing::is_success_or_redirect;
+                matrixkv_base::probe::probe!(Protocols, is_success_or_redirect(response), concat!($title, " ", stringify!($method), " ", $path))
             },
         }),+]
     };
@@ -75,7 +75,7 @@ pub(super) trait HandlerArgument<S>: Sized {
 /// Implements [`HandlerArgument`] for parts of a request, which are available on every port.
 macro_rules! request_arguments {
     ($($kind:ty: |$head:pat_param, $body:pat_param| $value:expr;)+) => {
-        $(impl<S> Argument<S> for $kind {
+        $(impl<S> HandlerArgument<S> for $kind {
             fn extract($head: &Parts, $body: &mut Body, _: &S) -> Result<Self, ApiError> {
                 Ok($value)
             }
@@ -99,7 +99,7 @@ impl HandlerArgument<Gateway> for Authorized {
 /// Implements [`HandlerArgument`] for gateways whose constructor also checks the caller's permissions.
 macro_rules! privileged_arguments {
     ($($kind:ident),+) => {
-        $(impl Argument<Gateway> for $kind {
+        $(impl HandlerArgument<Gateway> for $kind {
             fn extract(head: &Parts, _: &mut Body, gateway: &Gateway) -> Result<Self, ApiError> {
                 Ok($kind::new(authorize(head, gateway)?)?)
             }

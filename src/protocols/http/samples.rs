@@ -79,7 +79,15 @@ impl SamplesEvent {
                         available_disk_bytes: available,
                     } = sample;
                     let at = record.timestamp_ms.saturating_add(epoch);
-                    samples.push(LoadSampleJson { at, window: window_ms, requests, errors, cpu: cpu_ms, memory, available });
+                    samples.push(LoadSampleJson {
+                        at,
+                        window: window_ms,
+                        requests,
+                        errors,
+                        cpu: cpu_ms,
+                        memory,
+                        available,
+                    });
                 }
             }
             let started = info.started_at_ms.saturating_add(epoch);

@@ -33,7 +33,12 @@ pub(super) async fn collect_usage_report(gateway: &AdminGateway) -> Top {
     let mut all = Top::default();
     let mut rates = <[BTreeMap<Bytes, (f64, f64)>; 3]>::default();
     for (info, top) in tops {
-        let Some(wire::TopUsageReport { measurement_period: window, busiest_users_addresses_keys: busiest, slow_requests: slow }) = top else {
+        let Some(wire::TopUsageReport {
+            measurement_period: window,
+            busiest_users_addresses_keys: busiest,
+            slow_requests: slow,
+        }) = top
+        else {
             all.missing_nodes.push(info.name);
             continue;
         };
@@ -77,7 +82,17 @@ fn printable_name(name: &[u8]) -> String {
 }
 
 fn slow_request(node: &str, slow: wire::SlowRequest, names: &BTreeMap<StoreId, String>) -> SlowRequest {
-    let wire::SlowRequest { started_at: began, took, kind, outcome, user, address, key, attempt_breakdown: attempts, .. } = slow;
+    let wire::SlowRequest {
+        started_at: began,
+        took,
+        kind,
+        outcome,
+        user,
+        address,
+        key,
+        attempt_breakdown: attempts,
+        ..
+    } = slow;
     let began_ms = began.as_millis() as u64;
     let took_ms = took.as_millis() as u64;
     let spent = attempts.map_or_else(

@@ -35,7 +35,8 @@ pub(super) async fn txn(gateway: &Gateway, head: &Parts, body: Body) -> Result<R
     // pool, so cap this one at the rest of the pool's capacity. Otherwise a large transaction could not run even when
     // the pool is unused.
     let charged_bytes = uncharged_capacity.min(entries * ENTRY_OVERHEAD_BYTES);
-    let _entries = gateway.budget.request_body_bytes.try_reserve(charged_bytes).map_err(|full| ApiError::for_key("", full))?;
+    let _entries =
+        gateway.budget.request_body_bytes.try_reserve(charged_bytes).map_err(|full| ApiError::for_key("", full))?;
     let _in_flight = gateway.admit("txn").map_err(|full| ApiError::for_key("", full))?;
     let then = BranchSummary::from_steps(then);
     let otherwise = BranchSummary::from_steps(otherwise);

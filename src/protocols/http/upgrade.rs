@@ -47,7 +47,8 @@ fn upgrade_response(upgrade: Result<Upgrade, ApiError>) -> Response {
 /// The error is retryable if Prophet's leader has had no heartbeat from that store yet, and the store is not down. A
 /// new leader then has only the store's persisted record, which may predate the node's upgrade.
 fn require_newest_builds(stores: &[StoreInfo], newest: u16) -> Result<(), ApiError> {
-    let older = stores.iter().filter(|store| !store.state.is_lost_or_removed() && store.newest_supported_version().0 < newest);
+    let older =
+        stores.iter().filter(|store| !store.state.is_lost_or_removed() && store.newest_supported_version().0 < newest);
     let (confirmed, unconfirmed): (Vec<_>, Vec<_>) =
         older.partition(|store| store.heartbeat_age_ms.is_some() || store.state == StoreState::Down);
     let names = |stores: &[&StoreInfo]| Vec::from_iter(stores.iter().map(|store| store.name.as_str())).join(", ");
@@ -93,7 +94,8 @@ mod tests {
     #[test]
     fn an_older_build_is_a_permanent_error_only_if_the_leader_has_confirmed_it() {
         let status = |build, heartbeat_age_ms, state| {
-            let stores = [StoreInfo { supported_cluster_version: build, heartbeat_age_ms, state, ..StoreInfo::default() }];
+            let stores =
+                [StoreInfo { supported_cluster_version: build, heartbeat_age_ms, state, ..StoreInfo::default() }];
             require_newest_builds(&stores, ClusterVersion::BUILD.0)
                 .map_err(|error| error_response(&error).status().as_u16())
         };

@@ -56,7 +56,14 @@ fn store_progress((info, report): (StoreInfo, Option<DiskReport>)) -> VerifiedSt
         Some((Some(progress), None)) if progress.is_done => ScrubState::Done,
         Some(_) => ScrubState::Reading,
     };
-    let DiskReport { corrupt_values, corrupt_keys: keys, repaired_value_count: repaired, corrupt_file, verification, .. } = report.unwrap_or_default();
+    let DiskReport {
+        corrupt_values,
+        corrupt_keys: keys,
+        repaired_value_count: repaired,
+        corrupt_file,
+        verification,
+        ..
+    } = report.unwrap_or_default();
     let progress = verification.unwrap_or_default();
     let lost = keys.into_iter().filter(|(_, fate)| *fate >= RepairState::Lost);
     VerifiedStore {

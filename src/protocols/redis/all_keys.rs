@@ -52,8 +52,15 @@ pub(super) async fn scan_page(
     let Some(range) = wanted.intersection(&KeyRange { start: start.to_vec(), end: Vec::new() }) else {
         return Ok((Vec::new(), None));
     };
-    let page =
-        gateway.scan(ScanDetail::Keys, range, Order::Ascending, rows_max.clamp(1, SCAN_PAGE_ROWS_MAX.get()), SCAN_PAGE_BYTES_MAX).await?;
+    let page = gateway
+        .scan(
+            ScanDetail::Keys,
+            range,
+            Order::Ascending,
+            rows_max.clamp(1, SCAN_PAGE_ROWS_MAX.get()),
+            SCAN_PAGE_BYTES_MAX,
+        )
+        .await?;
     Ok((page.rows.into_iter().map(|(key, _)| key).collect(), page.next_page_key))
 }
 
@@ -64,7 +71,13 @@ pub(super) async fn count_all_keys(gateway: &Gateway) -> Result<Reply, Error> {
     while let Some(start) = next {
         let range = KeyRange { start: start.to_vec(), end: Vec::new() };
         let counted = gateway
-            .scan(ScanDetail::Count, range, Order::Ascending, DBSIZE_PAGES_PER_REQUEST * SCAN_PAGE_ROWS_MAX.get(), SCAN_PAGE_BYTES_MAX)
+            .scan(
+                ScanDetail::Count,
+                range,
+                Order::Ascending,
+                DBSIZE_PAGES_PER_REQUEST * SCAN_PAGE_ROWS_MAX.get(),
+                SCAN_PAGE_BYTES_MAX,
+            )
             .await?;
         count += counted.count as i64;
         next = counted.next_page_key;

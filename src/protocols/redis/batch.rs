@@ -212,7 +212,11 @@ impl CommandBatch {
         let timed_out = || {
             self.has_timed_out.store(true, Ordering::Relaxed);
             let reason = "no answer in time";
-            if is_read { Error::new(Cause::Unavailable, reason) } else { Error::unknown_outcome(Cause::Unavailable, reason) }
+            if is_read {
+                Error::new(Cause::Unavailable, reason)
+            } else {
+                Error::unknown_outcome(Cause::Unavailable, reason)
+            }
         };
         match within(&self.gateway.env, remaining, work).await {
             Some(result) => Ok(result?),
@@ -268,7 +272,12 @@ impl CommandBatch {
     }
 
     /// Resizes `memory` to `bytes` in `pool`, waiting for other commands to free memory if necessary.
-    pub async fn wait_to_reserve_memory(&self, pool: &Pool, memory: &mut Reservation, bytes: usize) -> Result<(), Error> {
+    pub async fn wait_to_reserve_memory(
+        &self,
+        pool: &Pool,
+        memory: &mut Reservation,
+        bytes: usize,
+    ) -> Result<(), Error> {
         while let Err(full) = pool.resize(memory, bytes) {
             // Give up just before the deadline, so that a write fails as not executed rather than with an unknown
             // outcome.
@@ -295,7 +304,8 @@ impl CommandBatch {
                     return Err(Error::from(PoolExhausted));
                 }
                 Err(CommandError::NeedsMemory(bytes)) => {
-                    self.wait_to_reserve_memory(&self.gateway.budget.response_bytes, &mut Reservation::default(), bytes).await?
+                    self.wait_to_reserve_memory(&self.gateway.budget.response_bytes, &mut Reservation::default(), bytes)
+                        .await?
                 }
             }
         }

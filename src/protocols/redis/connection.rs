@@ -24,7 +24,7 @@ use matrixkv_node::{
 };
 
 use super::{
-    batch::{UNCHARGED_BUFFER_BYTES_MAX, COMMAND_TIMEOUT, CommandBatch},
+    batch::{COMMAND_TIMEOUT, CommandBatch, UNCHARGED_BUFFER_BYTES_MAX},
     cursors::ScanCursors,
     draft::KeyCommand,
     group_limits::{PipelineLimits, PipelineOrder},
@@ -71,7 +71,8 @@ pub(crate) async fn serve(
 ) {
     let addresses =
         SentinelAddresses::new(port.address(), &config.addr_advertise_client, config.redis_advertise_addr.as_deref());
-    let stats = PortStats { started_at: gateway.env.now(), port: addresses.listen_address.port, ..PortStats::default() };
+    let stats =
+        PortStats { started_at: gateway.env.now(), port: addresses.listen_address.port, ..PortStats::default() };
     let (scripts, connections) = Default::default();
     let shared = Arc::new(ServerState {
         cursors,
@@ -119,8 +120,13 @@ struct PendingRequests {
 impl PendingRequests {
     /// Resizes the reservation to cover all pending requests, and returns whether enough memory was available.
     fn reserve_memory(&mut self, gateway: &Gateway) -> bool {
-        let bytes = (self.buffered_request_bytes + self.reader.partial_request_bytes()).saturating_sub(UNCHARGED_BUFFER_BYTES_MAX);
-        gateway.budget.request_body_bytes.resize(&mut self.memory, bytes.next_multiple_of(UNCHARGED_BUFFER_BYTES_MAX)).is_ok()
+        let bytes = (self.buffered_request_bytes + self.reader.partial_request_bytes())
+            .saturating_sub(UNCHARGED_BUFFER_BYTES_MAX);
+        gateway
+            .budget
+            .request_body_bytes
+            .resize(&mut self.memory, bytes.next_multiple_of(UNCHARGED_BUFFER_BYTES_MAX))
+            .is_ok()
     }
 
     /// Parses the requests that have already arrived, up to the limits of one batch.
@@ -152,8 +158,10 @@ impl PendingRequests {
                     break;
                 }
                 None => {
-                    let is_short = self.buffered_request_bytes + self.reader.partial_request_bytes() < BATCH_BYTES_MAX.get();
-                    if !(fits && is_short && gateway.budget.request_body_bytes.leaves_half_free(0) && socket.try_read()) {
+                    let is_short =
+                        self.buffered_request_bytes + self.reader.partial_request_bytes() < BATCH_BYTES_MAX.get();
+                    if !(fits && is_short && gateway.budget.request_body_bytes.leaves_half_free(0) && socket.try_read())
+                    {
                         break;
                     }
                 }

@@ -51,7 +51,9 @@ impl ScanCursorFields {
     }
 
     fn to_cursor_number(self) -> u64 {
-        CURSOR_NUMBER_MIN + (self.restart_count * CURSOR_ISSUER_MODULUS + self.issuer) * CURSOR_SERIAL_MODULUS + self.resume_key_serial
+        CURSOR_NUMBER_MIN
+            + (self.restart_count * CURSOR_ISSUER_MODULUS + self.issuer) * CURSOR_SERIAL_MODULUS
+            + self.resume_key_serial
     }
 
     fn may_be_issued_by(self, store: StoreId) -> bool {
@@ -96,7 +98,8 @@ impl CursorTable {
         recent.push_back(serial);
         self.bytes += key.len();
         while (self.by_serial.len() >= CURSORS_MAX || self.bytes > CURSOR_TABLE_BYTES_MAX)
-            && let Some(evicted) = self.stale_cursor_serials.pop_first().or_else(|| self.by_serial.keys().next().copied())
+            && let Some(evicted) =
+                self.stale_cursor_serials.pop_first().or_else(|| self.by_serial.keys().next().copied())
         {
             self.bytes -= self.by_serial.remove(&evicted).map_or(0, |key| key.len());
         }
@@ -119,7 +122,12 @@ impl ScanCursors {
     ) -> u64 {
         // Start at a random serial, so that cursors issued before a restart are not mistaken for new ones.
         let serial = lock(&self.0).add_cursor(key, gateway.random_below(CURSOR_SERIAL_MODULUS), recent);
-        ScanCursorFields { restart_count: restarts, issuer: gateway.store().0 % CURSOR_ISSUER_MODULUS, resume_key_serial: serial }.to_cursor_number()
+        ScanCursorFields {
+            restart_count: restarts,
+            issuer: gateway.store().0 % CURSOR_ISSUER_MODULUS,
+            resume_key_serial: serial,
+        }
+        .to_cursor_number()
     }
 
     /// Returns the key at which the `SCAN` cursor `number` resumes, if this node issued it. `store` is this node's
@@ -176,8 +184,11 @@ mod tests {
 
     #[test]
     fn the_highest_cursor_is_exact_as_a_floating_point_number() {
-        let highest =
-            ScanCursorFields { restart_count: SCAN_RESTARTS_MAX, issuer: CURSOR_ISSUER_MODULUS - 1, resume_key_serial: CURSOR_SERIAL_MODULUS - 1 };
+        let highest = ScanCursorFields {
+            restart_count: SCAN_RESTARTS_MAX,
+            issuer: CURSOR_ISSUER_MODULUS - 1,
+            resume_key_serial: CURSOR_SERIAL_MODULUS - 1,
+        };
         assert_eq!(ScanCursorFields::parse(highest.to_cursor_number() as f64 as u64), Some(highest));
         assert_eq!(ScanCursorFields::parse(highest.to_cursor_number() + 1), None);
     }

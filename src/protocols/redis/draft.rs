@@ -87,12 +87,18 @@ impl KeyCommand {
             KeyCommand::Copy { from, to, .. } => Some([(from, KeyUse::READ), (to, replace)]),
             KeyCommand::PerKey(_) | KeyCommand::SetAllIfAbsent(_) => None,
         };
-        self.single_key_commands().iter().map(|(key, command)| (key, command.key_use())).chain(pair.into_iter().flatten())
+        self.single_key_commands()
+            .iter()
+            .map(|(key, command)| (key, command.key_use()))
+            .chain(pair.into_iter().flatten())
     }
 
     /// Returns the total size of the command's keys and values, in bytes.
     pub fn bytes(&self) -> usize {
-        self.key_uses().map(|(key, _)| key.len()).chain(self.single_key_commands().iter().map(|(_, command)| command.bytes())).sum()
+        self.key_uses()
+            .map(|(key, _)| key.len())
+            .chain(self.single_key_commands().iter().map(|(_, command)| command.bytes()))
+            .sum()
     }
 
     /// Checks the command's keys and values against the size limits.
@@ -182,7 +188,10 @@ impl TxnWorkingSet {
 
     /// Returns the net change to each key that the commands have written.
     pub fn changes(self) -> BTreeMap<Bytes, Change> {
-        self.working_keys.into_iter().filter_map(|(key, working_key)| Some((key, working_key.into_net_change()?))).collect()
+        self.working_keys
+            .into_iter()
+            .filter_map(|(key, working_key)| Some((key, working_key.into_net_change()?)))
+            .collect()
     }
 
     fn run_per_key(&mut self, parts: &[(Bytes, SingleKeyCommand)]) -> Vec<Reply> {

@@ -29,7 +29,10 @@ pub(super) struct GlobPattern {
 impl GlobPattern {
     pub fn new(mut pattern: &[u8]) -> Result<GlobPattern, Error> {
         if pattern.len() > PATTERN_BYTES_MAX {
-            return Err(Error::invalid(format!("pattern: {} bytes; the maximum is {PATTERN_BYTES_MAX}", pattern.len())));
+            return Err(Error::invalid(format!(
+                "pattern: {} bytes; the maximum is {PATTERN_BYTES_MAX}",
+                pattern.len()
+            )));
         }
         let words = pattern.len() / 64 + 1;
         let mut elements = 0;

@@ -103,7 +103,8 @@ impl PipelineLimits {
                 self.single_shard_key_limit.lower_to(1);
                 self.cross_shard_key_limit.lower_to(1);
             } else if completed < group.commands {
-                let limit = if group.is_one_shard { &mut self.single_shard_key_limit } else { &mut self.cross_shard_key_limit };
+                let limit =
+                    if group.is_one_shard { &mut self.single_shard_key_limit } else { &mut self.cross_shard_key_limit };
                 limit.lower_to((group.key_count / 2).min(KEYS_AFTER_FAILURE_MAX).max(completed));
             } else if !group.is_one_shard && waited >= SLOW_GROUP_THRESHOLD {
                 self.cross_shard_key_limit.lower_to(group.key_count / 2);

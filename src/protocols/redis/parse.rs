@@ -208,7 +208,8 @@ impl CommandArgs<'_> {
         };
         let millis = if unit.starts_with('P') { Some(length) } else { length.checked_mul(1000) }.ok_or_else(invalid)?;
         let is_absolute = unit.ends_with("AT");
-        let end = if is_absolute { Some(millis) } else { millis.checked_add(self.now_unix_millis as i64) }.ok_or_else(invalid)?;
+        let end = if is_absolute { Some(millis) } else { millis.checked_add(self.now_unix_millis as i64) }
+            .ok_or_else(invalid)?;
         let may_be_in_past = matches!(
             self.name,
             CommandName::Expire | CommandName::Pexpire | CommandName::ExpireAt | CommandName::PexpireAt

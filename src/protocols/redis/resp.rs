@@ -7,7 +7,7 @@ use matrixkv_base::wire::parse_integer;
 
 use super::{
     inline,
-    name::{CommandName, COMMAND_NAME_BYTES_MAX},
+    name::{COMMAND_NAME_BYTES_MAX, CommandName},
     output::ReplyBuffer,
 };
 
@@ -371,7 +371,11 @@ mod tests {
                 Request::Skipped(CommandName::Del, SkipReason::TooLong),
                 Request::Args(vec!["PING".into()]),
             ] {
-                assert_eq!((read(&mut reader, &mut input), reader.partial_request_bytes()), (Ok(Some(expected)), 0), "{split}");
+                assert_eq!(
+                    (read(&mut reader, &mut input), reader.partial_request_bytes()),
+                    (Ok(Some(expected)), 0),
+                    "{split}"
+                );
             }
         }
     }

@@ -13,7 +13,7 @@ use matrixkv_node::{
 
 use super::{
     all_keys,
-    batch::{UNCHARGED_BUFFER_BYTES_MAX, CommandBatch, CommandError, ReservedReply},
+    batch::{CommandBatch, CommandError, ReservedReply, UNCHARGED_BUFFER_BYTES_MAX},
     cursors::{RecentCursors, ScanCursors, ScanPosition},
     database::DatabaseSelection,
     empty_key,
@@ -276,7 +276,9 @@ impl Session {
         }
         match name {
             CommandName::Exec if self.is_queueing() => self.exec(batch).await,
-            CommandName::Watch if !self.is_queueing() => self.watched_keys.add(args, batch).await.map(|()| Reply::OK.into()),
+            CommandName::Watch if !self.is_queueing() => {
+                self.watched_keys.add(args, batch).await.map(|()| Reply::OK.into())
+            }
             _ if name.covers_all_keys() => self.run_keyspace_command(name, args, batch).await,
             _ => match self.prepare_txn_command(name, args, batch).await? {
                 TxnCommand::Replied(reply) => Ok(reply.into()),
@@ -427,7 +429,9 @@ impl Session {
     ) -> Result<ReservedReply, Error> {
         batch.ensure_port_open()?;
         let mut page = Reservation::default();
-        batch.wait_to_reserve_memory(&batch.gateway.budget.request_body_bytes, &mut page, all_keys::SCAN_PAGE_BYTES_MAX).await?;
+        batch
+            .wait_to_reserve_memory(&batch.gateway.budget.request_body_bytes, &mut page, all_keys::SCAN_PAGE_BYTES_MAX)
+            .await?;
         let is_mode = |mode: &Bytes| mode.eq_ignore_ascii_case(b"SYNC") || mode.eq_ignore_ascii_case(b"ASYNC");
         match (name, args) {
             (CommandName::DbSize, _) => all_keys::count_all_keys(&batch.gateway).await.map(ReservedReply::from),

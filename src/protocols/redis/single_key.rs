@@ -302,7 +302,13 @@ impl TimeUnit {
 }
 
 /// Applies a `SET` if its condition `holds`, and returns the reply.
-fn apply_set_command(working_key: &mut WorkingKey, holds: bool, value: &Bytes, ttl: Option<Ttl>, reply: SetReply) -> Reply {
+fn apply_set_command(
+    working_key: &mut WorkingKey,
+    holds: bool,
+    value: &Bytes,
+    ttl: Option<Ttl>,
+    reply: SetReply,
+) -> Reply {
     let old = working_key.value().cloned();
     if holds {
         working_key.put(value.clone(), ttl);
@@ -431,8 +437,10 @@ mod tests {
         assert!(!expire(ExpireCondition::HasNoTtl, Some(9)) && !expire(ExpireCondition::HasTtl, None));
         assert!(expire(ExpireCondition::NewTtlIsLonger, Some(9)) && !expire(ExpireCondition::NewTtlIsLonger, None));
         assert!(expire(ExpireCondition::NewTtlIsShorter, None) && !expire(ExpireCondition::NewTtlIsShorter, Some(9)));
-        let over =
-            apply_to(SingleKeyCommand::Expire(Expiry::AlreadyExpired, ExpireCondition::Always), working_key("v", None, None));
+        let over = apply_to(
+            SingleKeyCommand::Expire(Expiry::AlreadyExpired, ExpireCondition::Always),
+            working_key("v", None, None),
+        );
         assert_eq!(over, (Reply::Number(1), Some(Change::Remove)));
         let persisted = apply_to(SingleKeyCommand::Persist, working_key("v", Some(1), None));
         assert_eq!(persisted, (Reply::Number(1), Some(Change::KeepValue(Ttl::Forever))));
@@ -450,6 +458,9 @@ mod tests {
             reply(SingleKeyCommand::Expire(Expiry::At(2000), ExpireCondition::NewTtlIsLonger)),
             Reply::Number(0)
         );
-        assert_eq!(reply(SingleKeyCommand::Expire(Expiry::At(1999), ExpireCondition::NewTtlIsShorter)), Reply::Number(1));
+        assert_eq!(
+            reply(SingleKeyCommand::Expire(Expiry::At(1999), ExpireCondition::NewTtlIsShorter)),
+            Reply::Number(1)
+        );
     }
 }

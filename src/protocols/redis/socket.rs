@@ -14,7 +14,7 @@ use matrixkv_node::{budget::Reservation, gateway::Gateway, port::Connection};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 
 use super::{
-    batch::{UNCHARGED_BUFFER_BYTES_MAX, CommandBatch, ReservedReply},
+    batch::{CommandBatch, ReservedReply, UNCHARGED_BUFFER_BYTES_MAX},
     output::ReplyBuffer,
 };
 

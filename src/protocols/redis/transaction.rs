@@ -11,7 +11,8 @@ use matrixkv_base::{
     planted,
     probe::probe,
     wire::{
-        Change, Edit, PROGRAM_KEYS_MAX, KeyUse, ObservedKey, Program, Read, ReadDetail, KeyCondition, Ttl, When, Write, WriteReplyDetail,
+        Change, Edit, KeyCondition, KeyUse, ObservedKey, PROGRAM_KEYS_MAX, Program, Read, ReadDetail, Ttl, When, Write,
+        WriteReplyDetail,
     },
 };
 use matrixkv_node::{
@@ -21,7 +22,7 @@ use matrixkv_node::{
 };
 
 use super::{
-    batch::{UNCHARGED_BUFFER_BYTES_MAX, CommandBatch, CommandError, ReservedReply},
+    batch::{CommandBatch, CommandError, ReservedReply, UNCHARGED_BUFFER_BYTES_MAX},
     draft::{KeyCommand, TxnWorkingSet, is_storable},
     resp::Reply,
     script::{self, ScriptCall},
@@ -82,8 +83,10 @@ impl Transaction {
     /// Returns the transaction's distinct keys, each with the combination of all its kinds of access.
     fn keys(&self) -> BTreeMap<Bytes, KeyUse> {
         let mut keys: BTreeMap<_, _> = self.watched.keys().map(|key| (key.clone(), KeyUse::default())).collect();
-        for (key, key_use) in
-            self.commands().flat_map(KeyCommand::key_uses).chain(self.script_calls().flat_map(ScriptCall::declared_key_uses))
+        for (key, key_use) in self
+            .commands()
+            .flat_map(KeyCommand::key_uses)
+            .chain(self.script_calls().flat_map(ScriptCall::declared_key_uses))
         {
             keys.entry(key.clone()).and_modify(|known| *known = known.and(key_use)).or_insert(key_use);
         }

@@ -181,7 +181,10 @@ impl Host for NodeHost {
             _ => Err(Error::UNKNOWN),
         };
         faults::inject_call_faults::<_>(self, move |host| {
-            host.router.call_store(StoreId(node), ForwardedRequest::Etcd(EtcdMessage(message)), timeout).map(reply).boxed()
+            host.router
+                .call_store(StoreId(node), ForwardedRequest::Etcd(EtcdMessage(message)), timeout)
+                .map(reply)
+                .boxed()
         })
     }
 }

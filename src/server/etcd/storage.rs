@@ -10,7 +10,7 @@ use matrixkv_base::{
     types::{KeyRange, Order},
     wire::{Edit, Op, OpResult, Program, ProgramResult, ScanDetail},
 };
-use matrixkv_etcd::{Freshness, Pending, RowPage, Scan, ScanQueue, DiskSpacePolicy, StaleRead, Storage};
+use matrixkv_etcd::{DiskSpacePolicy, Freshness, Pending, RowPage, Scan, ScanQueue, StaleRead, Storage};
 use matrixkv_node::{
     budget::PAGE_BYTES_MAX,
     error::Error,
@@ -36,9 +36,13 @@ impl Storage for NodeHost {
     }
 
     fn scan(&self, Scan { range, detail, rows_max, bytes_max, queue }: Scan) -> Pending<'_, RowPage> {
-        let rows = |page: Result<ScanPage, Error>| page.map(|page| (page.rows, page.next_page_key)).map_err(to_etcd_error);
+        let rows =
+            |page: Result<ScanPage, Error>| page.map(|page| (page.rows, page.next_page_key)).map_err(to_etcd_error);
         faults::inject_read_faults::<_>(
-            self.router.scan_with_origin(request_origin_for(queue), range, rows_max, bytes_max, detail).map(rows).boxed(),
+            self.router
+                .scan_with_origin(request_origin_for(queue), range, rows_max, bytes_max, detail)
+                .map(rows)
+                .boxed(),
         )
     }
 
@@ -58,7 +62,8 @@ impl Storage for NodeHost {
             let oldest = &Mutex::new(None);
             let page = move |range, rows_max, bytes_max| async move {
                 let op = Op::Scan { range, rows_max, bytes_max, detail, order: Order::Ascending, is_verifiable: false };
-                let StaleRead { rows, as_of } = self.router.send_bounded_stale_read(request_origin_for(queue), op, freshness).await?;
+                let StaleRead { rows, as_of } =
+                    self.router.send_bounded_stale_read(request_origin_for(queue), op, freshness).await?;
                 let OpResult::Rows { rows, next } = rows else { return Err(Error::unexpected_reply("a scan")) };
                 let mut oldest = lock(oldest);
                 *oldest = oldest.take().into_iter().chain(as_of).min();

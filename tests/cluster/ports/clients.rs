@@ -166,7 +166,8 @@ pub fn distant_client(folder: &Folder) {
         });
     }
     each_column(|column| {
-        let longest = if matches!(column, Column::Http | Column::Redis) { 8 * MB } else { WRITE_REQUEST_BYTES_MAX - 100 };
+        let longest =
+            if matches!(column, Column::Http | Column::Redis) { 8 * MB } else { WRITE_REQUEST_BYTES_MAX - 100 };
         assert_eq!(Client::open(column, &relay).put("k", &"v".repeat(longest)), Reply::Done);
     });
 }

@@ -190,7 +190,13 @@ fn outlasts_a_lack_of_space() -> bool {
     flip(&disk, FILE, &key(701), 0);
     engine.scrub_blocks(&disk, path, 0, u64::from(u32::MAX)).unwrap();
     // The disk has a gigabyte.
-    reclaim(&mut Reclaimer::new(u64::MAX, 0), &engine, &disk, LiveDataSize { user_data_bytes: 0, raft_log_bytes: 1 << 30 }, 3);
+    reclaim(
+        &mut Reclaimer::new(u64::MAX, 0),
+        &engine,
+        &disk,
+        LiveDataSize { user_data_bytes: 0, raft_log_bytes: 1 << 30 },
+        3,
+    );
     engine.space_needed_for_rewrite().is_some() && !engine.is_scrub_repair_pending()
 }
 

@@ -77,7 +77,8 @@ fn the_space_of_a_log_returns_though_no_row_was_deleted() {
     let (full, kept) = (length(&disk, FILE), LiveDataSize { user_data_bytes: 0, raft_log_bytes: 2000 * 10_000 });
     assert_eq!(reclaim(&mut reclaimer, &engine, &disk, kept, 6).1, 0, "all of the file is in use");
     change(&engine, Table::Log, 0..1990, None);
-    let (_, shrinkings) = reclaim(&mut reclaimer, &engine, &disk, LiveDataSize { user_data_bytes: 0, raft_log_bytes: 10 * 10_000 }, 20);
+    let (_, shrinkings) =
+        reclaim(&mut reclaimer, &engine, &disk, LiveDataSize { user_data_bytes: 0, raft_log_bytes: 10 * 10_000 }, 20);
     assert!(length(&disk, FILE) < full / 8, "{} of {full} bytes are left", length(&disk, FILE));
     assert_eq!(shrinkings, 1, "a second one would gain nothing");
     assert_eq!(engine.view().scan(Table::Log, &[], &[]).unwrap().count(), 10);
@@ -114,7 +115,8 @@ fn free_extents_count_as_slack() {
     let engine = raised(&disk);
     change(&engine, Table::Data, 0..4000, Some(&[1; 4000]));
     change(&engine, Table::Data, 0..3600, None);
-    let (slack, _) = reclaim(&mut reclaimer, &engine, &disk, LiveDataSize { user_data_bytes: 400 * 4010, raft_log_bytes: 0 }, 10);
+    let (slack, _) =
+        reclaim(&mut reclaimer, &engine, &disk, LiveDataSize { user_data_bytes: 400 * 4010, raft_log_bytes: 0 }, 10);
     assert!(slack > 3000 * 4000 && length(&disk, VALUES) > slack - length(&disk, FILE), "{slack} bytes");
 }
 
@@ -145,7 +147,13 @@ fn no_value_is_copied_into_the_last_space() {
         reclaim(&mut reclaimer, &engine, &disk, LiveDataSize { user_data_bytes: 1000 * 4010, raft_log_bytes: 0 }, 10);
         (0..1000).step_by(5).for_each(|first| change(&engine, Table::Data, first..first + 1, None));
         let before = length(&disk, VALUES);
-        let (_, shrinkings) = reclaim(&mut reclaimer, &engine, &disk, LiveDataSize { user_data_bytes: 800 * 4010, raft_log_bytes: 0 }, 10);
+        let (_, shrinkings) = reclaim(
+            &mut reclaimer,
+            &engine,
+            &disk,
+            LiveDataSize { user_data_bytes: 800 * 4010, raft_log_bytes: 0 },
+            10,
+        );
         assert!(shrinkings > 0);
         assert!(length(&disk, VALUES) <= before, "{} bytes after {before}", length(&disk, VALUES));
     });

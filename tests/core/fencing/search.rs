@@ -145,8 +145,10 @@ impl World {
         if !self.runs.contains_key(&id) || self.folders[&id].version().incarnation != incarnation {
             return Ok(false);
         }
-        let standing =
-            CallerStatus { is_removed_or_lost: self.folders[&id].gone.contains(&from), is_known_to_cluster: from != STRANGER };
+        let standing = CallerStatus {
+            is_removed_or_lost: self.folders[&id].gone.contains(&from),
+            is_known_to_cluster: from != STRANGER,
+        };
         let knows_better = standing.is_removed_or_lost || self.misses(id, from, &self.promises_of(&envelope));
         let is_original = !self.folders[&id].is_copy;
         let is_deceived = is_original && envelope.is_from_copy && standing.is_known_to_cluster && !knows_better;

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use matrixkv::{
     planted::{CAN_PLANT_BUGS, plant},
     types::{Epoch, KeyRange, ShardId},
-    wire::{StoreActivityReport, LeaderlessReplica, ShardRecoveryCommand, SplitOrMergeCommand},
+    wire::{LeaderlessReplica, ShardRecoveryCommand, SplitOrMergeCommand, StoreActivityReport},
 };
 use matrixkv_story::bugs::{Finder, finders};
 
@@ -192,7 +192,10 @@ fn a_busy_shard_is_split_and_not_merged_while_the_load_lasts() {
         splits = cluster.activity(&[], &["u", "v", "w", "x"]);
         cluster.pass(2);
     }
-    assert_eq!(splits, [SplitOrMergeCommand { shard: cluster.shards[3].id, epoch_version: 2, split_key: Some("w".into()) }]);
+    assert_eq!(
+        splits,
+        [SplitOrMergeCommand { shard: cluster.shards[3].id, epoch_version: 2, split_key: Some("w".into()) }]
+    );
     assert_eq!(cluster.merged(&[3]), [""; 0]);
     (0..11).for_each(|_| cluster.pass(2));
     assert_eq!(cluster.merged(&[3]), ["t"]);
@@ -244,7 +247,8 @@ fn a_replica_that_has_missed_a_merge_goes_on_beside_the_shard_that_was_merged() 
     recovered.iter_mut().filter(|target| target.id == before[2].id).for_each(|target| {
         (target.range, target.epoch.version) = (before[2].range.clone(), target.epoch.version + 1);
     });
-    let left_over = [LeaderlessReplica { replica: gone.peers[2].replica, shard: gone.clone(), last_log_term_and_index: (6, 9) }];
+    let left_over =
+        [LeaderlessReplica { replica: gone.peers[2].replica, shard: gone.clone(), last_log_term_and_index: (6, 9) }];
     let mut orders = Vec::new();
     for _ in 0..12 {
         recovered.iter().for_each(|shard| drop(cluster.report(shard)));
@@ -304,7 +308,10 @@ fn a_command_about_a_shard_that_has_not_reported_yet_may_be_repeated() {
 fn a_command_that_follows_an_unfinished_one_may_be_repeated() {
     let mut cluster = Cluster::new();
     let (shard, old) = (cluster.shards[0].id, cluster.stores[0]);
-    let register = ProphetRequest::Register(Box::new(StoreInfo { supported_cluster_version: ClusterVersion::BUILD, ..store(0, 40, 1) }));
+    let register = ProphetRequest::Register(Box::new(StoreInfo {
+        supported_cluster_version: ClusterVersion::BUILD,
+        ..store(0, 40, 1)
+    }));
     let ProphetReply::Registered { store: new, .. } = cluster.prophet.ask(40, register) else { panic!() };
     cluster.prophet.report(new, 40, &[]);
     let mut ask = |command| cluster.prophet.ask(1, ProphetRequest::Admin(command));

@@ -60,7 +60,8 @@ impl Cluster {
         let node = 10 * (n as u64 + 1);
         let info = store(self.stores[n].0, node, 1);
         let missing_shards = vec![self.left.id, self.right.id];
-        let heartbeat = StoreHeartbeat { info, quarantined: vec![], leaderless_replicas: leaderless.to_vec(), missing_shards };
+        let heartbeat =
+            StoreHeartbeat { info, quarantined: vec![], leaderless_replicas: leaderless.to_vec(), missing_shards };
         match self.prophet.ask(node, ProphetRequest::store_heartbeat(heartbeat, remnants.to_vec())) {
             ProphetReply::StoreHeartbeat(orders) => (orders.recoveries_to_run, Vec::new()),
             ProphetReply::StoreHeartbeatWithServedOrphans(orders, served) => (orders.recoveries_to_run, served),

@@ -28,7 +28,12 @@ fn set_setting(key: &str, value: &str) -> Body {
 fn heartbeat_of(shard: &Shard, size: u64) -> ShardHeartbeat {
     let route = ShardRoute { leader: shard.peers.first().copied(), shard: shard.clone(), term: 6 };
     let caught_up = shard.peers.iter().map(|peer| peer.replica).collect();
-    ShardHeartbeat { route, caught_up_replicas: caught_up, down_replicas: vec![(ReplicaId(5), HEARTBEAT)], size_bytes: size }
+    ShardHeartbeat {
+        route,
+        caught_up_replicas: caught_up,
+        down_replicas: vec![(ReplicaId(5), HEARTBEAT)],
+        size_bytes: size,
+    }
 }
 
 /// A member that has heard of two stores and two shards, and a message of each kind for it.
@@ -71,7 +76,10 @@ fn healthy() -> (Member, Vec<Body>) {
         set_setting("max-peer-down-time", "30s"),
         Body::Request {
             call: CallId(1),
-            request: Request::Join(JoinRequest { member: member(5, "second"), supported_cluster_version: ClusterVersion::BUILD }),
+            request: Request::Join(JoinRequest {
+                member: member(5, "second"),
+                supported_cluster_version: ClusterVersion::BUILD,
+            }),
         },
         Body::MemberAnnouncement { from: Box::new(member(5, "second")), is_forwarded: false },
         Body::MemberRemoved(ReplicaId(1)),

@@ -58,7 +58,9 @@ impl Group {
         while let Some(send) = sent.pop_front() {
             let (address, input) = match send {
                 Send::Raft { address, from, message } => (address, Input::Raft { cluster: CLUSTER, from, message }),
-                Send::AnnounceAddresses { address, from, is_forwarded } => (address, Input::Announcement { from, is_forwarded }),
+                Send::AnnounceAddresses { address, from, is_forwarded } => {
+                    (address, Input::Announcement { from, is_forwarded })
+                }
                 Send::MemberRemovedNotice { address, id } => (address, Input::Removed(id)),
                 Send::MemberReplacedNotice { address, id } => (address, Input::MemberReplacedNotice(id)),
                 answer => {
@@ -150,8 +152,11 @@ impl Group {
 fn moved(mut member: Member, address: &str, join: &[&str]) -> (String, Member) {
     member.incarnation += 1;
     let addresses = Some([address, "url", "rpc"].map(String::from));
-    let config =
-        ProphetConfig { own_addresses: addresses, join_addresses: join.iter().map(|join| (*join).to_owned()).collect(), ..config() };
+    let config = ProphetConfig {
+        own_addresses: addresses,
+        join_addresses: join.iter().map(|join| (*join).to_owned()).collect(),
+        ..config()
+    };
     let view = member.engine.view();
     let rng = Rng::new(member.prophet.replica().0 << 8 | member.incarnation);
     member.prophet = Prophet::open(member.now, Incarnation(member.incarnation), config, rng, &view).unwrap();
@@ -293,8 +298,12 @@ pub(super) fn a_deposed_leader_refuses_no_store() {
     let reply = group.request(10, ProphetRequest::Register(Box::new(store(0, 10, 1))));
     let ProphetReply::Registered { store: id, .. } = reply else { panic!("{reply:?}") };
 
-    let heartbeat =
-        StoreHeartbeat { info: store(id.0, 10, 1), quarantined: vec![], leaderless_replicas: vec![], missing_shards: vec![] };
+    let heartbeat = StoreHeartbeat {
+        info: store(id.0, 10, 1),
+        quarantined: vec![],
+        leaderless_replicas: vec![],
+        missing_shards: vec![],
+    };
     let request = ProphetRequest::StoreHeartbeat(Box::new(heartbeat));
     paused.prophet.step(paused.now, Input::Request { ticket: Ticket(0), node: NodeToken(10), request });
     let sent = paused.turn().into();

@@ -173,7 +173,8 @@ impl Member {
 
     fn shard_heartbeat(&mut self, shard: &Shard, caught_up: &[ReplicaId]) -> Vec<OperatorCommand> {
         let route = ShardRoute { leader: shard.peers.first().copied(), shard: shard.clone(), term: 6 };
-        let heartbeat = ShardHeartbeat { route, caught_up_replicas: caught_up.to_vec(), down_replicas: vec![], size_bytes: 0 };
+        let heartbeat =
+            ShardHeartbeat { route, caught_up_replicas: caught_up.to_vec(), down_replicas: vec![], size_bytes: 0 };
         let store = heartbeat.route.leader.unwrap().store;
         match self.ask(1, ProphetRequest::ShardHeartbeats { store, heartbeats: vec![heartbeat] }) {
             ProphetReply::Shards { orders, .. } => orders,
@@ -558,8 +559,12 @@ fn an_operator_ends_when_its_new_replica_is_silent() {
     assert_eq!(put(&prophet.report_learner(&left, &[])).role, PeerRole::Voter, "it is promoted when it has caught up");
     // Its store is in use, and does not answer.
     let route = ShardRoute { leader: left.peers.first().copied(), shard: left.clone(), term: 6 };
-    let silent =
-        |time| ShardHeartbeat { down_replicas: vec![(learner.replica, time)], route: route.clone(), caught_up_replicas: vec![], size_bytes: 0 };
+    let silent = |time| ShardHeartbeat {
+        down_replicas: vec![(learner.replica, time)],
+        route: route.clone(),
+        caught_up_replicas: vec![],
+        size_bytes: 0,
+    };
     let away = settings().max_peer_down_time;
     for (time, ends) in [(away / 2, false), (away, true)] {
         prophet.ask(1, ProphetRequest::ShardHeartbeats { store: first, heartbeats: vec![silent(time)] });

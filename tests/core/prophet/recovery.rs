@@ -12,7 +12,12 @@ use super::*;
 impl Member {
     /// A store's heartbeat with its replicas that know no leader; then a second one, which says that it has no others.
     /// Returns the recoveries that Prophet orders.
-    pub(super) fn report(&mut self, id: StoreId, node: u64, leaderless: &[LeaderlessReplica]) -> Vec<ShardRecoveryCommand> {
+    pub(super) fn report(
+        &mut self,
+        id: StoreId,
+        node: u64,
+        leaderless: &[LeaderlessReplica],
+    ) -> Vec<ShardRecoveryCommand> {
         self.report_receiving(id, node, leaderless, None)
     }
 
@@ -26,7 +31,8 @@ impl Member {
     ) -> Vec<ShardRecoveryCommand> {
         let mut send = |missing_shards| {
             let newest = ClusterVersion::BUILD;
-            let info = StoreInfo { supported_cluster_version: newest, data_dir_version: newest, ..store(id.0, node, 1) };
+            let info =
+                StoreInfo { supported_cluster_version: newest, data_dir_version: newest, ..store(id.0, node, 1) };
             let heartbeat =
                 StoreHeartbeat { info, quarantined: vec![], leaderless_replicas: leaderless.to_vec(), missing_shards };
             match self.ask(node, ProphetRequest::StoreHeartbeat(Box::new(heartbeat))) {
@@ -69,7 +75,11 @@ fn a_shard_goes_on_with_the_longest_log() {
     }
     assert!(prophet.heartbeat(stores[0], 10, 1).unwrap_err().contains("was given up"));
 
-    let replica = |n: usize, log_end| LeaderlessReplica { replica: peer(n).replica, shard: shard.clone(), last_log_term_and_index: log_end };
+    let replica = |n: usize, log_end| LeaderlessReplica {
+        replica: peer(n).replica,
+        shard: shard.clone(),
+        last_log_term_and_index: log_end,
+    };
     for _ in 0..9 {
         prophet.wait(10);
         let ordered = prophet.report(stores[3], 40, &[replica(3, (7, 100))]);
@@ -149,7 +159,11 @@ fn a_shard_goes_on_without_the_keys_that_were_split_off() {
     let peers = vec![Peer { replica: ReplicaId(910), store: stores[3], role: PeerRole::Voter }];
     let middle = Shard { id: middle, range: ranges[1].clone(), epoch: Epoch { conf_ver: 9, version: 4 }, peers };
     prophet.shard_heartbeat(&unsplit, &[]);
-    let last = LeaderlessReplica { replica: unsplit.peers[2].replica, shard: unsplit.clone(), last_log_term_and_index: (7, 100) };
+    let last = LeaderlessReplica {
+        replica: unsplit.peers[2].replica,
+        shard: unsplit.clone(),
+        last_log_term_and_index: (7, 100),
+    };
     let mut ordered = Vec::new();
     for round in 0..20 {
         prophet.wait(10);
@@ -247,7 +261,8 @@ fn order_for_last(prophet: &mut Member, stores: &[StoreId], last: &LeaderlessRep
 fn an_order_with_the_keys_of_a_living_shard_is_planned_again() {
     let mut prophet = Member::found();
     let (stores, unsplit, middle) = four_stores(&mut prophet);
-    let last = LeaderlessReplica { replica: unsplit.peers[2].replica, shard: unsplit, last_log_term_and_index: (7, 100) };
+    let last =
+        LeaderlessReplica { replica: unsplit.peers[2].replica, shard: unsplit, last_log_term_and_index: (7, 100) };
     let first = order_for_last(&mut prophet, &stores, &last).remove(0);
     assert_eq!(first.new_shards[0].range, KeyRange::all());
 
@@ -273,7 +288,8 @@ fn an_order_with_the_keys_of_a_living_shard_is_planned_again() {
 fn an_order_that_is_not_carried_out_is_reported_once() {
     let mut prophet = Member::found();
     let (stores, unsplit, _) = four_stores(&mut prophet);
-    let last = LeaderlessReplica { replica: unsplit.peers[2].replica, shard: unsplit, last_log_term_and_index: (7, 100) };
+    let last =
+        LeaderlessReplica { replica: unsplit.peers[2].replica, shard: unsplit, last_log_term_and_index: (7, 100) };
     let recovered = order_for_last(&mut prophet, &stores, &last).remove(0).new_shards.remove(0);
     let is_named = |line: &String| line.contains("node30") && line.contains("has not carried out the recovery");
     let is_explained = |prophet: &mut Member| match prophet.ask(1, ProphetRequest::Explain(recovered.id)) {
@@ -301,7 +317,13 @@ fn a_store_in_whose_place_another_one_runs_is_given_up_at_once() {
     assert_matches!(prophet.give_up(stores[2]), ProphetReply::Refused(why) if why.contains("drain it if it lives"));
     prophet.wait(1);
     let newest = ClusterVersion::BUILD;
-    let info = StoreInfo { id: new, node: NodeToken(50), supported_cluster_version: newest, data_dir_version: newest, ..store(0, 30, 1) };
+    let info = StoreInfo {
+        id: new,
+        node: NodeToken(50),
+        supported_cluster_version: newest,
+        data_dir_version: newest,
+        ..store(0, 30, 1)
+    };
     let heartbeat = StoreHeartbeat { info, quarantined: vec![], leaderless_replicas: vec![], missing_shards: vec![] };
     prophet.ask(50, ProphetRequest::StoreHeartbeat(Box::new(heartbeat)));
     assert_eq!(prophet.give_up(stores[2]), ProphetReply::Accepted);

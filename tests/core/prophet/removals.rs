@@ -145,7 +145,8 @@ impl Cluster {
 
     fn hear_successor(&mut self, place: usize, folder: u64, id: StoreId) {
         let info = StoreInfo { node: NodeToken(folder), ..store(id.0, node(place), 1) };
-        let heartbeat = StoreHeartbeat { info, quarantined: vec![], leaderless_replicas: vec![], missing_shards: vec![] };
+        let heartbeat =
+            StoreHeartbeat { info, quarantined: vec![], leaderless_replicas: vec![], missing_shards: vec![] };
         let reply = self.prophet.ask(folder, ProphetRequest::StoreHeartbeat(Box::new(heartbeat)));
         assert_matches!(reply, ProphetReply::StoreHeartbeat(_));
     }

@@ -4,7 +4,7 @@ use matrixkv::{
     planted::Bug,
     restore::{RestoreWait, RestoreWaitOutcome},
     types::{Epoch, KeyRange, ShardId},
-    wire::{LeaderlessReplica, ShardRecoveryCommand, RestoreQueryReply, RestoreReport},
+    wire::{LeaderlessReplica, RestoreQueryReply, RestoreReport, ShardRecoveryCommand},
 };
 
 use super::*;
@@ -41,7 +41,8 @@ fn restored(shards: &[(u64, KeyRange, u64)]) -> (Member, Vec<Folder>) {
         panic!("{}", wait.wait_reason())
     };
     prophet.prophet =
-        Prophet::open_without_campaign(prophet.now, Incarnation(2), config(), Rng::new(1), &prophet.engine.view()).unwrap();
+        Prophet::open_without_campaign(prophet.now, Incarnation(2), config(), Rng::new(1), &prophet.engine.view())
+            .unwrap();
     prophet.prophet.resume_idle_member(NodeToken(1), Some(&plan));
     prophet.turn();
     (prophet, folders)
@@ -109,7 +110,13 @@ fn restore_on_full_disks() {
             prophet.wait(10);
             for Folder { store: id, node, .. } in &folders {
                 let (build, capacity, available) = (ClusterVersion::BUILD, 1000, 100);
-                let info = StoreInfo { supported_cluster_version: build, data_dir_version: build, disk_capacity_bytes: capacity, available_disk_bytes: available, ..store(id.0, *node, 1) };
+                let info = StoreInfo {
+                    supported_cluster_version: build,
+                    data_dir_version: build,
+                    disk_capacity_bytes: capacity,
+                    available_disk_bytes: available,
+                    ..store(id.0, *node, 1)
+                };
                 let heartbeat =
                     StoreHeartbeat { info, quarantined: vec![], leaderless_replicas: vec![], missing_shards: vec![] };
                 prophet.ask(*node, ProphetRequest::store_heartbeat(heartbeat, Vec::new()));
@@ -117,7 +124,12 @@ fn restore_on_full_disks() {
             for (shard, size) in shards.iter().zip([size, 500]) {
                 let route = ShardRoute { leader: Some(shard.peers[0]), shard: shard.clone(), term: 6 };
                 let caught_up = shard.peers.iter().map(|peer| peer.replica).collect();
-                let heartbeats = vec![ShardHeartbeat { route, caught_up_replicas: caught_up, down_replicas: vec![], size_bytes: size }];
+                let heartbeats = vec![ShardHeartbeat {
+                    route,
+                    caught_up_replicas: caught_up,
+                    down_replicas: vec![],
+                    size_bytes: size,
+                }];
                 let reply = prophet.ask(1, ProphetRequest::ShardHeartbeats { store: shard.peers[0].store, heartbeats });
                 let ProphetReply::Shards { orders: new, .. } = reply else { panic!("{reply:?}") };
                 orders.extend(new);

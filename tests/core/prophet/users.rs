@@ -111,8 +111,10 @@ fn of_founder(ticket: Ticket, request: ProphetRequest) -> Input {
 
 const PUT_ROOT: fn(Ticket) -> Input = |ticket| of_founder(ticket, ProphetRequest::PutUser(user("root", Role::Admin)));
 const REGISTER: fn(Ticket) -> Input = |ticket| Input::Request { ticket, node: NodeToken(2), request: register(2) };
-const JOIN: fn(Ticket) -> Input =
-    |ticket| Input::Join { ticket, request: JoinRequest { member: member(2, "second"), supported_cluster_version: ClusterVersion::BUILD } };
+const JOIN: fn(Ticket) -> Input = |ticket| Input::Join {
+    ticket,
+    request: JoinRequest { member: member(2, "second"), supported_cluster_version: ClusterVersion::BUILD },
+};
 
 fn names_remedies(why: &str) -> bool {
     why.contains("--secret") && why.contains("security.trusted-networks")

@@ -22,7 +22,8 @@ impl Member {
         data_dir_version: ClusterVersion,
     ) -> Result<(ClusterVersion, ClusterVersion), String> {
         let info = StoreInfo { supported_cluster_version: build, data_dir_version, ..store(store_id.0, node, 1) };
-        let heartbeat = StoreHeartbeat { info, quarantined: vec![], leaderless_replicas: vec![], missing_shards: vec![] };
+        let heartbeat =
+            StoreHeartbeat { info, quarantined: vec![], leaderless_replicas: vec![], missing_shards: vec![] };
         let reply = self.ask(node, ProphetRequest::StoreHeartbeat(Box::new(heartbeat)));
         // The schedulers look at the version.
         self.wait(1);
@@ -34,7 +35,10 @@ impl Member {
     }
 
     fn register_with(&mut self, node: u64, build: ClusterVersion) -> ProphetReply {
-        self.ask(node, ProphetRequest::Register(Box::new(StoreInfo { supported_cluster_version: build, ..store(0, node, 1) })))
+        self.ask(
+            node,
+            ProphetRequest::Register(Box::new(StoreInfo { supported_cluster_version: build, ..store(0, node, 1) })),
+        )
     }
 }
 

@@ -104,7 +104,12 @@ impl Made {
         let shard = Shard { id: ShardId(id), range, epoch, peers };
         let caught_up = shard.peers.iter().map(|peer| peer.replica).collect();
         let leader = shard.peers.first().copied();
-        let heartbeat = ShardHeartbeat { route: ShardRoute { shard, leader, term: 6 }, caught_up_replicas: caught_up, down_replicas: vec![], size_bytes: size };
+        let heartbeat = ShardHeartbeat {
+            route: ShardRoute { shard, leader, term: 6 },
+            caught_up_replicas: caught_up,
+            down_replicas: vec![],
+            size_bytes: size,
+        };
         assert!(self.view.record_shard_heartbeat(heartbeat.clone()));
         heartbeat
     }
@@ -495,7 +500,11 @@ fn a_quarantined_learner_is_removed() {
 fn a_replica_moves_to_where_its_shard_is_more_apart() {
     let mut made = Made::in_racks(&[("a", "1"), ("a", "2"), ("b", "1")]);
     let heartbeat = made.shard(1, &[1, 2, 3]);
-    assert_eq!(location::check_replica_isolation(&made.cluster(), &heartbeat), CheckResult::Healthy, "there is no other store");
+    assert_eq!(
+        location::check_replica_isolation(&made.cluster(), &heartbeat),
+        CheckResult::Healthy,
+        "there is no other store"
+    );
     let labels = vec![("zone".into(), "c".to_string())];
     made.hear(StoreInfo { labels, ..info(4) }, vec![]);
     let draft = draft(location::check_replica_isolation(&made.cluster(), &heartbeat));
@@ -512,19 +521,35 @@ fn nothing_moves_where_it_would_not_be_more_apart_or_the_shard_is_not_calm() {
     let racks = [("a", "1"), ("b", "1"), ("c", "1"), ("a", "2"), ("b", "1"), ("d", "1")];
     let mut made = Made::in_racks(&racks);
     let apart = made.shard(1, &[1, 2, 3]);
-    assert_eq!(location::check_replica_isolation(&made.cluster(), &apart), CheckResult::Healthy, "another zone is no further");
+    assert_eq!(
+        location::check_replica_isolation(&made.cluster(), &apart),
+        CheckResult::Healthy,
+        "another zone is no further"
+    );
     let crowded = made.shard(2, &[1, 4, 3]);
     assert_matches!(location::check_replica_isolation(&made.cluster(), &crowded), CheckResult::NeedsOperator(_));
     let restless = ShardHeartbeat { down_replicas: vec![(replica(2, 3), Duration::from_secs(1))], ..crowded.clone() };
-    assert_eq!(location::check_replica_isolation(&made.cluster(), &restless), CheckResult::Healthy, "a replica is silent");
+    assert_eq!(
+        location::check_replica_isolation(&made.cluster(), &restless),
+        CheckResult::Healthy,
+        "a replica is silent"
+    );
     made.hear(
         StoreInfo { labels: made.stores[&StoreId(3)].labels.clone(), ..info(3) },
         vec![(ShardId(2), replica(2, 3))],
     );
-    assert_eq!(location::check_replica_isolation(&made.cluster(), &crowded), CheckResult::Healthy, "a replica is quarantined");
+    assert_eq!(
+        location::check_replica_isolation(&made.cluster(), &crowded),
+        CheckResult::Healthy,
+        "a replica is quarantined"
+    );
     made.settings.location_labels.clear();
     made.hear(StoreInfo { labels: vec![], ..info(3) }, vec![]);
-    assert_eq!(location::check_replica_isolation(&made.cluster(), &crowded), CheckResult::Healthy, "no location labels are set");
+    assert_eq!(
+        location::check_replica_isolation(&made.cluster(), &crowded),
+        CheckResult::Healthy,
+        "no location labels are set"
+    );
 }
 
 /// With any labels of the stores, moves for the sake of location and of balance come to an end together.

@@ -172,7 +172,10 @@ fn assert_indexes(made: &Made) {
     let places: Vec<_> = (0..=cluster.settings.location_labels.len()).map(count).collect();
     let counted = Cluster { location_counts_by_depth: &places, ..cluster };
     for heartbeat in view.shards.values().filter(|heartbeat| made.check(heartbeat) == CheckResult::Healthy) {
-        assert_eq!(location::check_replica_isolation(&counted, heartbeat), location::check_replica_isolation(&cluster, heartbeat));
+        assert_eq!(
+            location::check_replica_isolation(&counted, heartbeat),
+            location::check_replica_isolation(&cluster, heartbeat)
+        );
     }
 }
 

@@ -4,7 +4,14 @@ use super::*;
 
 impl Made {
     fn set_disk(&mut self, store: u64, capacity: u64, available: u64) {
-        self.hear(StoreInfo { disk_capacity_bytes: capacity, available_disk_bytes: available, ..self.stores[&StoreId(store)].clone() }, vec![]);
+        self.hear(
+            StoreInfo {
+                disk_capacity_bytes: capacity,
+                available_disk_bytes: available,
+                ..self.stores[&StoreId(store)].clone()
+            },
+            vec![],
+        );
     }
 
     fn pass(&mut self, seconds: u64) {

@@ -78,7 +78,8 @@ fn a_new_generation_drops_the_cache_and_cancels_the_watchers() {
         // A tool has emptied the keyspace, and left its revision.
         let head = cluster.head();
         let head = Head { generation: 9, sequencer: 0, node: 0, commits: head.commits + 9, ..head };
-        let changes = [(layout().head_row_key(), Some(head.encode_to_vec().into())), (layout().current_value_key(b"a"), None)];
+        let changes =
+            [(layout().head_row_key(), Some(head.encode_to_vec().into())), (layout().current_value_key(b"a"), None)];
         cluster.tamper(|stored| stored.write(changes));
         assert_eq!(client.get("a").await, Ok(None));
         assert!(stream.next::<WatchResponse>().await.unwrap().canceled);

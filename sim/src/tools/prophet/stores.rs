@@ -90,7 +90,10 @@ impl Stores {
         for (n, shard) in created.into_iter().enumerate() {
             let shard = Shard { peers: peers(&stores, n), epoch: Epoch { conf_ver: 5, ..shard.epoch }, ..shard };
             let (id, route) = (shard.id, ShardRoute { shard, leader: None, term: 5 });
-            all.shards.insert(id, ShardHeartbeat { route, caught_up_replicas: vec![], down_replicas: vec![], size_bytes: SHARD_BYTES });
+            all.shards.insert(
+                id,
+                ShardHeartbeat { route, caught_up_replicas: vec![], down_replicas: vec![], size_bytes: SHARD_BYTES },
+            );
             all.change(id, |_| {});
         }
         all.changed.clear();
@@ -149,7 +152,9 @@ impl Stores {
     /// Whether the first shard of a lost store gets a new replica.
     pub fn is_repair_begun(&self) -> bool {
         let heartbeats = self.unhealthy.iter().map(|shard| &self.shards[shard]);
-        heartbeats.filter(|heartbeat| !heartbeat.down_replicas.is_empty()).any(|heartbeat| heartbeat.route.shard.peers.len() > 3)
+        heartbeats
+            .filter(|heartbeat| !heartbeat.down_replicas.is_empty())
+            .any(|heartbeat| heartbeat.route.shard.peers.len() > 3)
     }
 
     /// A store is gone for good.
@@ -162,7 +167,8 @@ impl Stores {
 
     /// Changes a shard. It elects another leader if it has lost its own.
     fn change(&mut self, id: ShardId, change: impl FnOnce(&mut ShardRoute)) {
-        let ShardHeartbeat { route, caught_up_replicas: caught_up, down_replicas: down, .. } = self.shards.get_mut(&id).expect("Prophet knows no others");
+        let ShardHeartbeat { route, caught_up_replicas: caught_up, down_replicas: down, .. } =
+            self.shards.get_mut(&id).expect("Prophet knows no others");
         let before = route.leader;
         change(route);
         let (here, lost): (Vec<_>, Vec<_>) =

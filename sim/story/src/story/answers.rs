@@ -331,7 +331,9 @@ impl History {
             (Op::Txn(op), OpResult::Txn(answer)) => self.read_in_transaction(call, op, answer),
             (Op::Export { view, .. }, OpResult::Exported(ExportedPage { rows, end, next_page_cursor: next, .. })) => {
                 let holds_view = |other: &&Call| match other.answer {
-                    Some((_, OpResult::Exported(ExportedPage { next_page_cursor: Some((_, held)), .. }))) => Some(*held) == *view,
+                    Some((_, OpResult::Exported(ExportedPage { next_page_cursor: Some((_, held)), .. }))) => {
+                        Some(*held) == *view
+                    }
                     _ => false,
                 };
                 let first_page = calls.iter().find(holds_view).unwrap_or(call);
@@ -376,7 +378,10 @@ impl History {
                 }
             }
             (_, TxnReply::Observed(seen)) => {
-                op.keys().zip(seen).filter(|(_, seen)| !seen.may_be_stale).for_each(|(key, seen)| add(key, &seen.found));
+                op.keys()
+                    .zip(seen)
+                    .filter(|(_, seen)| !seen.may_be_stale)
+                    .for_each(|(key, seen)| add(key, &seen.found));
             }
             _ => {}
         }
@@ -409,7 +414,8 @@ impl History {
 
     /// The TTL that is left fits a write of that value.
     fn judge_ttl(&mut self, call: &Call, calls: &[Call]) {
-        let Some((at, OpResult::Found(Some(FoundValue { millis_left, value, .. }), ReadDetail::VersionAndTtl))) = call.answer
+        let Some((at, OpResult::Found(Some(FoundValue { millis_left, value, .. }), ReadDetail::VersionAndTtl))) =
+            call.answer
         else {
             return;
         };

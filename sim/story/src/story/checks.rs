@@ -72,7 +72,10 @@ impl Cluster {
             let view = node.disk.view();
             match logs.read(*id as usize, &view).and_then(|()| inspect(&view)) {
                 Ok(found) => {
-                    found.inconsistencies.iter().for_each(|why| self.violation(Invariant::Ranges, format!("store {id}: {why}")));
+                    found
+                        .inconsistencies
+                        .iter()
+                        .for_each(|why| self.violation(Invariant::Ranges, format!("store {id}: {why}")));
                 }
                 Err(error) => self.violation(Invariant::Applied, format!("store {id} cannot be read: {error}")),
             }

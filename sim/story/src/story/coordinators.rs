@@ -8,8 +8,8 @@ use matrixkv::{
     store::OverdueTxnKeys,
     types::StoreId,
     wire::{
-        Change, DataReply, CommittedKeyChange, KeyUse, LockOwner, LockRequest, ObservedKey, Op, OpResult, KeysToUnlock, Ttl, TxnId,
-        TxnOp, TxnReply,
+        Change, CommittedKeyChange, DataReply, KeyUse, KeysToUnlock, LockOwner, LockRequest, ObservedKey, Op, OpResult,
+        Ttl, TxnId, TxnOp, TxnReply,
     },
 };
 

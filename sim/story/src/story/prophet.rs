@@ -6,8 +6,8 @@ use matrixkv::{
     store::{Input, Send, stored_orphaned_ranges},
     types::{ClusterVersion, Epoch, KeyRange, Peer, PeerRole, ReplicaId, Shard, ShardId, ShardRoute, StoreId},
     wire::{
-        LeaderlessReplica, MembershipQuery, OperatorCommand, OrphanedKeysServedElsewhere, ShardRecoveryCommand, RemovalNotice,
-        ShardStep, StoreHeartbeatResponse,
+        LeaderlessReplica, MembershipQuery, OperatorCommand, OrphanedKeysServedElsewhere, RemovalNotice,
+        ShardRecoveryCommand, ShardStep, StoreHeartbeatResponse,
     },
 };
 
@@ -128,7 +128,10 @@ impl Cluster {
             let recovery = ShardRecoveryCommand { shard: shard.id, replica, new_shards: vec![into] };
             self.input(
                 id,
-                Input::StoreHeartbeatResponse(StoreHeartbeatResponse { recoveries_to_run: vec![recovery], ..self.orders() }),
+                Input::StoreHeartbeatResponse(StoreHeartbeatResponse {
+                    recoveries_to_run: vec![recovery],
+                    ..self.orders()
+                }),
             );
         }
     }
@@ -235,7 +238,9 @@ impl Cluster {
                 });
             }
             Send::StoreHeartbeat(heartbeat) if self.prophet.is_seeking => {
-                for LeaderlessReplica { replica, last_log_term_and_index: (_, index), .. } in &heartbeat.leaderless_replicas {
+                for LeaderlessReplica { replica, last_log_term_and_index: (_, index), .. } in
+                    &heartbeat.leaderless_replicas
+                {
                     self.write_line(|| format!("  {id} tells Prophet: {replica} has data up to {index}"));
                 }
             }

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use matrixkv::{
     store::{Input, Ticket},
     types::{KeyRange, ShardId},
-    wire::{DataReply, FrozenShard, OpResult, WatchPoll, RangeOp, RangeReply, RevisionSpan, SplitOrMergeCommand},
+    wire::{DataReply, FrozenShard, OpResult, RangeOp, RangeReply, RevisionSpan, SplitOrMergeCommand, WatchPoll},
 };
 
 use super::{Cluster, commands::Words, settings::SELDOM};
@@ -63,14 +63,20 @@ impl Cluster {
             }
             "idle" => {
                 let shard = self.route(words.number(1), &key()).expect("the shard is missing").shard;
-                let order = SplitOrMergeCommand { shard: shard.id, epoch_version: shard.epoch.version, split_key: None };
+                let order =
+                    SplitOrMergeCommand { shard: shard.id, epoch_version: shard.epoch.version, split_key: None };
                 self.input(words.number(1), Input::SplitAndMergeCommands(vec![order]));
                 return true;
             }
             "poll" => {
                 let spans = vec![RevisionSpan { range: range(words, 2), revision: words.number(4) }];
                 let wait = words.after("wait").map(|_| SELDOM).unwrap_or_default();
-                let poll = WatchPoll { spans, wait_timeout: wait, response_bytes_max: u32::MAX, allows_followers: words.after("any").is_some() };
+                let poll = WatchPoll {
+                    spans,
+                    wait_timeout: wait,
+                    response_bytes_max: u32::MAX,
+                    allows_followers: words.after("any").is_some(),
+                };
                 self.requests.polls += 1;
                 self.input(words.number(1), Input::Poll(Ticket(self.requests.polls), Box::new(poll)));
                 return true;

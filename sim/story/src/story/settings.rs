@@ -106,7 +106,9 @@ impl Settings {
             "compact" => config.group.compact_threshold = value,
             "compact-bytes" => config.group.compact_bytes = value,
             "keep" => config.group.replicated_entries_to_keep = value,
-            "pending" => (config.group.pending_proposals_max, config.group.pending_reads_max) = (value as usize, value as usize),
+            "pending" => {
+                (config.group.pending_proposals_max, config.group.pending_reads_max) = (value as usize, value as usize)
+            }
             "requests" => config.requests_max = value as usize,
             "answers" => config.response_bytes_max = value,
             "chunk" => config.snapshot_chunk_bytes = value,

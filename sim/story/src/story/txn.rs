@@ -6,8 +6,8 @@ use bytes::Bytes;
 use matrixkv::{
     types::{Incarnation, StoreId},
     wire::{
-        Change, DataReply, Edit, CommittedKeyChange, KeyUse, LockOwner, LockRequest, Op, OpResult, Program, KeysToUnlock, Step, Ttl,
-        TxnId, TxnOp, TxnReply,
+        Change, CommittedKeyChange, DataReply, Edit, KeyUse, KeysToUnlock, LockOwner, LockRequest, Op, OpResult,
+        Program, Step, Ttl, TxnId, TxnOp, TxnReply,
     },
 };
 

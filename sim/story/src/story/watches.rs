@@ -7,7 +7,10 @@ use bytes::Bytes;
 use matrixkv::{
     store::{Input, Ticket},
     types::KeyRange,
-    wire::{ChangeEvent, ChangeKind, DataReply, OpResult, WatchPoll, PollOutcome, RangeOp, RangeReply, RevisionSpan, SpanUpdate},
+    wire::{
+        ChangeEvent, ChangeKind, DataReply, OpResult, PollOutcome, RangeOp, RangeReply, RevisionSpan, SpanUpdate,
+        WatchPoll,
+    },
 };
 
 use super::{Cluster, commands::Words};
@@ -105,7 +108,12 @@ impl Cluster {
         };
         self.requests.polls += 1;
         watch.tickets.push(self.requests.polls);
-        let poll = WatchPoll { spans: vec![RevisionSpan { range, revision }], wait_timeout: wait, response_bytes_max: u32::MAX, allows_followers };
+        let poll = WatchPoll {
+            spans: vec![RevisionSpan { range, revision }],
+            wait_timeout: wait,
+            response_bytes_max: u32::MAX,
+            allows_followers,
+        };
         self.input(store, Input::Poll(Ticket(self.requests.polls), Box::new(poll)));
     }
 

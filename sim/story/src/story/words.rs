@@ -41,7 +41,9 @@ pub(super) fn write_send(id: u64, send: &Send, out: &mut String) {
         Send::StoreHeartbeat(_) | Send::CheckMembership(_) | Send::Status(_) => {}
         Send::Alive { .. } | Send::DiskFullness { .. } => {}
         Send::OverdueLocks(overdue) => writeln!(out, "  {id} reports holds of {}", overdue.owner.id).unwrap(),
-        Send::ConsistentSnapshotResponse { ticket, reply } => writeln!(out, "  {id}: cut {} {}", ticket.0, cut(reply)).unwrap(),
+        Send::ConsistentSnapshotResponse { ticket, reply } => {
+            writeln!(out, "  {id}: cut {} {}", ticket.0, cut(reply)).unwrap()
+        }
         Send::AbsorbRequest { shard, is_status_check: true, .. } => {
             writeln!(out, "  {id} asks whether {shard} may go").unwrap()
         }
@@ -152,7 +154,13 @@ fn transacted(answer: &TxnReply) -> String {
             show::list(results.iter().flatten().map(result))
         }
         TxnReply::Observed(seen) => {
-            let one = |ObservedKey { found, revision, last_removal_revision: last_removal, may_be_stale: is_in_doubt, .. }: &ObservedKey| {
+            let one = |ObservedKey {
+                           found,
+                           revision,
+                           last_removal_revision: last_removal,
+                           may_be_stale: is_in_doubt,
+                           ..
+                       }: &ObservedKey| {
                 let removed =
                     if found.is_none() { format!(" (not removed after {last_removal})") } else { String::new() };
                 format!(

@@ -9,7 +9,7 @@ use matrixkv::{
     config::Config,
     engine::{Engine, EngineError, Table},
     env::Disk,
-    migrate::format6::{MigrationSourceFile, FileKind, migrate},
+    migrate::format6::{FileKind, MigrationSourceFile, migrate},
 };
 use matrixkv_sim::env::{SimDisk, Trace};
 

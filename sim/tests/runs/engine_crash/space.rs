@@ -133,7 +133,12 @@ fn the_space_of_deleted_rows_returns_while_the_engine_is_open() {
         change(&engine, 0..keys, Some(bytes));
         change(&engine, (0..keys).filter(|number| number % 20 != 0), None);
         let (full, expected) = (keys * bytes as u64, rows(&engine).unwrap());
-        let mut shrinking = ShrinkJob::new(LiveDataSize { user_data_bytes: keys / 20 * (15 + bytes as u64), raft_log_bytes: 0 }, 1, 0, 0.75);
+        let mut shrinking = ShrinkJob::new(
+            LiveDataSize { user_data_bytes: keys / 20 * (15 + bytes as u64), raft_log_bytes: 0 },
+            1,
+            0,
+            0.75,
+        );
         while !shrinking.is_done() {
             while engine.flush().unwrap() {}
             shrinking = engine.shrink(&disk.mount(), &path(), shrinking).unwrap();

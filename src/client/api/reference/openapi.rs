@@ -171,7 +171,14 @@ impl Route<'_> {
     }
 
     /// Adds a required parameter. `location` is `query` or `path`.
-    pub fn required_parameter(self, location: &str, name: &str, schema: Value, example: impl Into<Value>, text: &str) -> Self {
+    pub fn required_parameter(
+        self,
+        location: &str,
+        name: &str,
+        schema: Value,
+        example: impl Into<Value>,
+        text: &str,
+    ) -> Self {
         let example = example.into();
         self.parameter(json!({
             "in": location, "name": name, "schema": schema, "description": text, "required": true, "example": example

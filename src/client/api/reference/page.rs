@@ -30,7 +30,8 @@ struct Page<'a> {
 
 pub(super) fn page(api: &Value) -> String {
     let schemas = &api["components"]["schemas"];
-    let mut page = Page { schemas, text: PAGE_PREAMBLE.into(), linked_schemas: BTreeSet::new(), unrendered_schemas: Vec::new() };
+    let mut page =
+        Page { schemas, text: PAGE_PREAMBLE.into(), linked_schemas: BTreeSet::new(), unrendered_schemas: Vec::new() };
     for tag in array_items(&api["tags"]).iter().filter(|tag| tag["name"] != KEYS_GROUP) {
         page.text += &format!("\n## {}\n\n{}\n", expect_str(&tag["name"]), expect_str(&tag["description"]));
         for (path, methods) in entries(&api["paths"]) {
@@ -105,7 +106,11 @@ impl<'a> Page<'a> {
         let mut fields: Vec<_> = entries(&object["properties"]).filter(|(_, field)| field["const"].is_null()).collect();
         fields.sort_by_key(|(field, _)| position(field).unwrap_or(usize::MAX));
         let row = |(field, schema): (&String, &'a Value)| {
-            [format_field_name(field, position(field).is_some()), self.type_name(schema), expect_str(&schema["description"]).into()]
+            [
+                format_field_name(field, position(field).is_some()),
+                self.type_name(schema),
+                expect_str(&schema["description"]).into(),
+            ]
         };
         let rows = fields.into_iter().map(row).collect();
         self.table(["field", "type", "meaning"], rows);

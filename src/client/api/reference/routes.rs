@@ -77,19 +77,35 @@ fn count_schema(maximum: u64, default: u64) -> Value {
 /// Parameters and responses that the single-key routes share.
 impl Route<'_> {
     fn key_in_path(self) -> Self {
-        self.required_parameter("path", "key", key_schema(), "greeting", "The key, percent-encoded. It may have any bytes.")
-            .optional_parameter(
-                "header",
-                "Want-Route-Hint",
-                string_schema(),
-                "With any value, the answer has `Route-Hint`, which names the node that leads the key.",
-            )
+        self.required_parameter(
+            "path",
+            "key",
+            key_schema(),
+            "greeting",
+            "The key, percent-encoded. It may have any bytes.",
+        )
+        .optional_parameter(
+            "header",
+            "Want-Route-Hint",
+            string_schema(),
+            "With any value, the answer has `Route-Hint`, which names the node that leads the key.",
+        )
     }
 
     fn with_precondition_headers(self) -> Self {
         self.requires_role(Role::Client)
-            .optional_parameter("header", "If-Match", string_schema(), "The key must have one of these `ETag`s; with `*`, be there.")
-            .optional_parameter("header", "If-None-Match", string_schema(), "The key must have none of these; with `*`, be missing.")
+            .optional_parameter(
+                "header",
+                "If-Match",
+                string_schema(),
+                "The key must have one of these `ETag`s; with `*`, be there.",
+            )
+            .optional_parameter(
+                "header",
+                "If-None-Match",
+                string_schema(),
+                "The key must have none of these; with `*`, be missing.",
+            )
     }
 
     fn conditional_read_responses(self) -> Self {
@@ -101,14 +117,19 @@ impl Route<'_> {
     }
 
     fn idempotency_headers(self, text: &str) -> Self {
-        self.optional_parameter("header", "Idempotency-Key", json!({ "type": "string", "minLength": 1, "maxLength": 255 }), text)
-            .optional_parameter(
-                "header",
-                "Client-Session",
-                json!({ "type": "string", "pattern": "^[!-~]{1,255} [1-9][0-9]{0,15}$" }),
-                "A random name, a space, and a number that grows with each write. It replaces `Idempotency-Key`.",
-            )
-            .with_error_statuses(&[409, 422])
+        self.optional_parameter(
+            "header",
+            "Idempotency-Key",
+            json!({ "type": "string", "minLength": 1, "maxLength": 255 }),
+            text,
+        )
+        .optional_parameter(
+            "header",
+            "Client-Session",
+            json!({ "type": "string", "pattern": "^[!-~]{1,255} [1-9][0-9]{0,15}$" }),
+            "A random name, a space, and a number that grows with each write. It replaces `Idempotency-Key`.",
+        )
+        .with_error_statuses(&[409, 422])
     }
 
     fn with_write_semantics(self) -> Self {
@@ -122,8 +143,17 @@ impl Route<'_> {
 
     fn writes_value(self) -> Self {
         self.with_write_semantics()
-            .optional_parameter("query", "ttl", string_schema(), "The key is removed after this time, such as `30s` or `1h30m`.")
-            .response_header(200, "ETag", "The new version. `/set` has it only with a condition, `ttl` or `Idempotency-Key`.")
+            .optional_parameter(
+                "query",
+                "ttl",
+                string_schema(),
+                "The key is removed after this time, such as `30s` or `1h30m`.",
+            )
+            .response_header(
+                200,
+                "ETag",
+                "The new version. `/set` has it only with a condition, `ttl` or `Idempotency-Key`.",
+            )
     }
 
     fn with_value_response_headers(self) -> Self {
@@ -217,7 +247,13 @@ fn add_binary_key_routes(api: &mut OpenApiBuilder) {
         .writes_value();
     api.route("DELETE /kv/{key}", "deleteBytes", "Removes a key of any bytes.").key_in_path().with_write_semantics();
     api.route("POST /import", "import", "Writes a key that is too long for a URL.")
-        .required_parameter("query", "key-bytes", json!({ "type": "integer", "minimum": 1 }), 8, "The length of the key.")
+        .required_parameter(
+            "query",
+            "key-bytes",
+            json!({ "type": "integer", "minimum": 1 }),
+            8,
+            "The length of the key.",
+        )
         .takes_bytes("greetinghello", "The key, and then the value.")
         .writes_value();
 }
@@ -227,7 +263,12 @@ fn add_batch_routes(api: &mut OpenApiBuilder) {
     api.route("POST /batch", "batch", "Runs up to 1,000 independent gets, sets and deletions.")
         .details("The parts are not atomic, and have no order. docs/reference/batches.md describes their fields.")
         .requires_role(Role::Client)
-        .optional_parameter("header", "Want-Route-Hint", string_schema(), "With any value, lines name the nodes that lead their keys.")
+        .optional_parameter(
+            "header",
+            "Want-Route-Hint",
+            string_schema(),
+            "With any value, lines name the nodes that lead their keys.",
+        )
         .takes_json_lines(example, "A part in each line.")
         .responds_raw(200, MEDIA_TYPE, "A line with the status of each part, in the order in which they end.")
         .responses::<Written>(404, "The node runs a build without this route.")
@@ -267,7 +308,12 @@ fn add_range_routes(api: &mut OpenApiBuilder) {
     fn describe_watch_route(route: Route<'_>) -> Route<'_> {
         route
             .requires_role(Role::Client)
-            .optional_parameter("header", "Last-Event-ID", string_schema(), "A token. It wins over the parameter `token`.")
+            .optional_parameter(
+                "header",
+                "Last-Event-ID",
+                string_schema(),
+                "A token. It wins over the parameter `token`.",
+            )
             .responds_raw(
                 200,
                 "text/event-stream",
@@ -285,14 +331,21 @@ fn add_range_routes(api: &mut OpenApiBuilder) {
         ("end", "The first key beyond the range"),
     ] {
         route = route.optional_parameter("query", name, string_schema(), &format!("{meaning}."));
-        route = route.optional_parameter("query", &format!("{name}-base64"), string_schema(), &format!("{meaning}, in base64."));
+        route = route.optional_parameter(
+            "query",
+            &format!("{name}-base64"),
+            string_schema(),
+            &format!("{meaning}, in base64."),
+        );
     }
-    describe_watch_route(route).optional_parameter("query", "list", boolean_schema(), "Sends the present keys first.").optional_parameter(
-        "query",
-        "token",
-        string_schema(),
-        "The `id` of the last event that has arrived. The watch goes on behind it.",
-    );
+    describe_watch_route(route)
+        .optional_parameter("query", "list", boolean_schema(), "Sends the present keys first.")
+        .optional_parameter(
+            "query",
+            "token",
+            string_schema(),
+            "The `id` of the last event that has arrived. The watch goes on behind it.",
+        );
     let route = api.route("POST /watch", "watchFrom", "Sends these changes for a token that is too long for a URL.");
     describe_watch_route(route.takes(Watch { prefix: Some("jobs/".into()), list: Some(true), ..Watch::default() }));
     api.route("POST /delete-range", "deleteRange", "Removes the keys of a prefix or a range, or all keys.")
@@ -314,12 +367,22 @@ fn add_cluster_state_routes(api: &mut OpenApiBuilder) {
     );
     api.route("GET /status", "status", "Says whether the cluster is healthy, and what to do if it is not.")
         .requires_role(Role::Viewer)
-        .optional_parameter("query", "can-stop", string_schema(), "The name of a node. The answer then says whether it may stop now.")
+        .optional_parameter(
+            "query",
+            "can-stop",
+            string_schema(),
+            "The name of a node. The answer then says whether it may stop now.",
+        )
         .responses::<Status>(200, "The diagnosis, also of a cluster that is not healthy.")
         .responses::<Written>(404, "The cluster has no such node.");
     api.route("GET /shards", "shards", "Lists the shards with their replicas and leaders.")
         .requires_role(Role::Viewer)
-        .optional_parameter("query", "local", json!({ "type": "boolean", "default": false }), "Only the shards of this node.")
+        .optional_parameter(
+            "query",
+            "local",
+            json!({ "type": "boolean", "default": false }),
+            "Only the shards of this node.",
+        )
         .responses::<Shards>(200, "The shards.");
     api.route("GET /stores", "stores", "Lists the stores.")
         .requires_role(Role::Viewer)
@@ -347,7 +410,10 @@ fn add_cluster_state_routes(api: &mut OpenApiBuilder) {
 }
 
 fn add_admin_command_routes(api: &mut OpenApiBuilder) {
-    api.begin_route_group("Commands", "`matrixkv ctl` sends these requests, and then waits until the cluster shows their effect.");
+    api.begin_route_group(
+        "Commands",
+        "`matrixkv ctl` sends these requests, and then waits until the cluster shows their effect.",
+    );
     api.route("POST /split", "split", "Splits a shard, so that the key is the first one of a new shard.")
         .requires_role(Role::Admin)
         .takes(Key { key: "m" })
@@ -456,15 +522,35 @@ fn add_backup_routes(api: &mut OpenApiBuilder) {
     fn add_export_route(route: Route<'_>) -> Route<'_> {
         route
             .requires_role(Role::Admin)
-            .optional_parameter("query", "view", string_schema(), "The `view` in `next` of the page before; none for the first page.")
-            .optional_parameter("query", "cut", string_schema(), "A cut of `POST /cuts`. The pages of all shards then show its moment.")
-            .optional_parameter("query", "bytes", count_schema(1 << 20, 1 << 20), "About so many bytes of keys and values in the page.")
+            .optional_parameter(
+                "query",
+                "view",
+                string_schema(),
+                "The `view` in `next` of the page before; none for the first page.",
+            )
+            .optional_parameter(
+                "query",
+                "cut",
+                string_schema(),
+                "A cut of `POST /cuts`. The pages of all shards then show its moment.",
+            )
+            .optional_parameter(
+                "query",
+                "bytes",
+                count_schema(1 << 20, 1 << 20),
+                "About so many bytes of keys and values in the page.",
+            )
             .with_etcd_rows_header()
             .responses::<Page>(200, "A page.")
     }
     api.begin_route_group("Backups", "`matrixkv ctl backup` uses these routes. The right to back up opens them too.");
     let route = api.route("GET /export", "export", "Reads the rows of one shard as of one moment, page by page.");
-    add_export_route(route.optional_parameter("query", "from", string_schema(), "The first key, escaped as in the answers. It chooses the shard."));
+    add_export_route(route.optional_parameter(
+        "query",
+        "from",
+        string_schema(),
+        "The first key, escaped as in the answers. It chooses the shard.",
+    ));
     let route = api.route("POST /export", "exportFrom", "Reads such a page from a key that is too long for a URL.");
     add_export_route(route.takes_bytes("greeting", "The first key, without escapes."));
     api.route("GET /export/metadata", "exportMetadata", "Reads the settings, and the users with their tokens' hashes.")

@@ -10,7 +10,7 @@ mod token;
 pub use event::{Code, Data, Event, Message, Parser};
 pub use range_map::RangeMap;
 use serde::{Deserialize, Serialize};
-pub use token::{BadToken, Position, Token, encode_with_checksum, decode_with_checksum};
+pub use token::{BadToken, Position, Token, decode_with_checksum, encode_with_checksum};
 
 /// The keys to watch, and where to begin. The request specifies a key, a prefix or a range. Without any of these it
 /// watches all keys, or those of its token.

@@ -107,7 +107,10 @@ impl Token {
     pub fn encode(&self) -> String {
         let Token { cluster, has_initial_list, is_listing, .. } = *self;
         let spans = self.spans.within(&self.start, &self.end).map(|(_, end, revision)| (end, revision)).collect();
-        encode_with_checksum(TOKEN_FORMAT_VERSION, &EncodedToken { cluster, lists: has_initial_list, is_listing, start: &self.start, spans })
+        encode_with_checksum(
+            TOKEN_FORMAT_VERSION,
+            &EncodedToken { cluster, lists: has_initial_list, is_listing, start: &self.start, spans },
+        )
     }
 
     /// Returns whether the token is small enough to be sent in full as the `id` of each event.

@@ -75,7 +75,10 @@ impl Engine {
         self.check_disk_health()?;
         let unwritten = self.wal().idle_file().expect("the WAL is idle unless a commit has failed").take_unwritten();
         planted!(SkipSync, let must_sync = false);
-        unwritten.write(must_sync).map_err(EngineError::from_redb).inspect_err(|error| self.record_fatal_error(error))?;
+        unwritten
+            .write(must_sync)
+            .map_err(EngineError::from_redb)
+            .inspect_err(|error| self.record_fatal_error(error))?;
         if must_sync {
             self.set_last_durable_batch(unwritten.last_batch);
         }
@@ -97,7 +100,8 @@ impl Engine {
         let memtable = self.memtable();
         wal.has_space(bytes)
             && memtable.bytes() + bytes <= wal.usable_segment_bytes()
-            && memtable.weighted_row_count() + memtable.weighted_row_count_of(batch.changes()) <= self.0.options.segment_rows
+            && memtable.weighted_row_count() + memtable.weighted_row_count_of(batch.changes())
+                <= self.0.options.segment_rows
     }
 
     /// Closes the active WAL segment before it is full, so that the next flush writes all rows in the memtable. Blocks
@@ -141,7 +145,9 @@ impl Engine {
         if !fits {
             let is_other_free = !self.must_flush();
             let is_too_long = record::encoded_len(&changes) > wal.usable_segment_bytes();
-            if !is_other_free || is_too_long || self.memtable().weighted_row_count_of(&changes) > self.0.options.segment_rows
+            if !is_other_free
+                || is_too_long
+                || self.memtable().weighted_row_count_of(&changes) > self.0.options.segment_rows
             {
                 probe!(Engine, !is_other_free, "a commit overtakes a flush, since both segments are full");
                 probe!(Engine, is_too_long, "a batch is longer than a segment of the journal");

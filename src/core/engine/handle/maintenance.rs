@@ -70,7 +70,9 @@ impl Engine {
 
     /// Performs the next step of the flush in progress, if there is one. Returns whether more steps remain.
     fn flush_step(&self, tree: &mut Tree) -> Result<bool, EngineError> {
-        let Some(FlushProgress { writes_wal_batches: has_batches, fraction_done }) = tree.flush_step()? else { return Ok(false) };
+        let Some(FlushProgress { writes_wal_batches: has_batches, fraction_done }) = tree.flush_step()? else {
+            return Ok(false);
+        };
         let Some(fraction_done) = fraction_done else {
             self.memtable().install_flushed(tree.tables().clone(), has_batches);
             return tree.free_unreferenced_space().map(|()| false);
@@ -180,9 +182,16 @@ impl Engine {
         let backlog = self.memtable().backlog();
         let scrub_repairs = &self.0.scrub_repairs;
         let health = &*self.0.health;
-        let parts = ReclaimerInputs { tree: &mut tree, flush_backlog: backlog, count_unflushed_deletions: count_deletions, scrub_repairs, health };
-        let found =
-            reclaimer.check_reclaimable_space(parts, disk, path, live).inspect_err(|error| self.record_fatal_error(error))?;
+        let parts = ReclaimerInputs {
+            tree: &mut tree,
+            flush_backlog: backlog,
+            count_unflushed_deletions: count_deletions,
+            scrub_repairs,
+            health,
+        };
+        let found = reclaimer
+            .check_reclaimable_space(parts, disk, path, live)
+            .inspect_err(|error| self.record_fatal_error(error))?;
         self.memtable().set_flush_key_limit_factor(reclaimer.flush_key_limit_factor());
         Ok(found)
     }

@@ -291,7 +291,12 @@ fn prepare_files(disk: &dyn Disk, path: &Path, segment_bytes: usize) -> Result<(
 
 /// Returns whether the write batches that were recovered from the WAL at startup may stay there and be flushed later.
 /// If not, they are written to redb immediately, in a checkpoint.
-fn can_keep_recovered_batches(wal: &WalFile, recovered: &[RecoveredSegment], sizes: &EngineOptions, has_value_log: bool) -> bool {
+fn can_keep_recovered_batches(
+    wal: &WalFile,
+    recovered: &[RecoveredSegment],
+    sizes: &EngineOptions,
+    has_value_log: bool,
+) -> bool {
     let keys_per_row = layers::keys_per_weighted_row(has_value_log);
     let row_fill = |recovered: &RecoveredSegment| {
         layers::weighted_row_count(&recovered.rows, keys_per_row) as f64 / sizes.segment_rows as f64

@@ -154,7 +154,11 @@ impl Memtable {
     /// Finds the rows of the next batch whose values are already stored in a raft entry, guided by `hints`. Returns
     /// references to those entries, which the WAL stores instead of a second copy of each value. Only raft entries in
     /// the active WAL segment can be referenced.
-    pub fn resolve_wal_reference_hints(&self, hints: RaftEntryReferences, changes: &BatchChanges) -> RaftEntryReferences {
+    pub fn resolve_wal_reference_hints(
+        &self,
+        hints: RaftEntryReferences,
+        changes: &BatchChanges,
+    ) -> RaftEntryReferences {
         let layers = self.unfrozen_layers();
         planted!(ReferenceOtherWalSegment, let layers = &self.layers);
         references::resolve_reference_hints(hints, changes, |key| layers::find(layers, Table::Log, key))
@@ -223,8 +227,9 @@ mod tests {
         Table::ALL.iter().for_each(|table| drop(tables.open_table(table.definition()).unwrap()));
         tables.commit().unwrap();
         let mut memtable = Memtable::new(FlushedTables::open(&database, Arc::default(), None).unwrap());
-        let put =
-            |value: u8| [(Table::Data, TableChanges::from_iter([(Key::new(b"k"), Some(Bytes::from(vec![value])))]))].into();
+        let put = |value: u8| {
+            [(Table::Data, TableChanges::from_iter([(Key::new(b"k"), Some(Bytes::from(vec![value])))]))].into()
+        };
         let mut views = Vec::new();
         for value in 0..5 {
             memtable.add(put(value));

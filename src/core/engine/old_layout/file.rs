@@ -78,8 +78,10 @@ impl Format6File {
             vec![Arc::new(batches)],
             Default::default(),
         );
-        let next_wal_position =
-            WalPosition { last_batch_number: last.last_batch_number.next(), checksum: record::checksum(last.checksum, b"migrated") };
+        let next_wal_position = WalPosition {
+            last_batch_number: last.last_batch_number.next(),
+            checksum: record::checksum(last.checksum, b"migrated"),
+        };
         Ok(Format6File { path: path.to_owned(), view, next_wal_position, database })
     }
 
@@ -189,7 +191,11 @@ impl ReadOnlyBackend {
         Ok(ReadOnlyBackend {
             file,
             checksum_bytes,
-            write_overlay: Mutex::new(WriteOverlay { block_count, blocks_in_file: block_count, written_blocks: BTreeMap::new() }),
+            write_overlay: Mutex::new(WriteOverlay {
+                block_count,
+                blocks_in_file: block_count,
+                written_blocks: BTreeMap::new(),
+            }),
         })
     }
 

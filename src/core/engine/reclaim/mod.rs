@@ -165,12 +165,15 @@ impl Reclaimer {
         if let Some(earlier) = self.live_bytes_at_last_shrink.take() {
             self.lowest_reclaimable_bytes = DiskUsage::estimate(tree, disk, path, earlier, pages)?.reclaimable_bytes;
         }
-        let DiskUsage { occupied_bytes: occupied, reclaimable_bytes: slack } = DiskUsage::estimate(tree, disk, path, live, pages)?;
+        let DiskUsage { occupied_bytes: occupied, reclaimable_bytes: slack } =
+            DiskUsage::estimate(tree, disk, path, live, pages)?;
         self.lowest_reclaimable_bytes = self.lowest_reclaimable_bytes.min(slack);
-        let is_lightly_loaded =
-            update_unchanged_streak(&mut self.last_flush_and_idle_checks, tree.last_flush().0) >= QUIET_CHECKS_UNTIL_IDLE;
-        let is_idle = update_unchanged_streak(&mut self.last_backlog_rows_and_age, backlog.rows) == QUIET_CHECKS_UNTIL_IDLE;
-        let shrink_job = |live_share| Some(ShrinkJob::new(live, self.reclaimable_bytes_max, self.disk_reserve_bytes, live_share));
+        let is_lightly_loaded = update_unchanged_streak(&mut self.last_flush_and_idle_checks, tree.last_flush().0)
+            >= QUIET_CHECKS_UNTIL_IDLE;
+        let is_idle =
+            update_unchanged_streak(&mut self.last_backlog_rows_and_age, backlog.rows) == QUIET_CHECKS_UNTIL_IDLE;
+        let shrink_job =
+            |live_share| Some(ShrinkJob::new(live, self.reclaimable_bytes_max, self.disk_reserve_bytes, live_share));
         let growth = slack - self.lowest_reclaimable_bytes;
         // When the disk is low on space, run a shrink job whenever it can help. The exception is when less than half of
         // the disk reserve is free. The store then accepts no log entries, so rows are rarely deleted and a job has
@@ -224,8 +227,8 @@ fn update_unchanged_streak((last, count): &mut (u64, u32), value: u64) -> u32 {
 /// resets the count of skipped rows.
 fn take_tombstone_flush_trigger(health: &DiskHealth, backlog: FlushBacklog) -> bool {
     let skipped = &health.deleted_rows_skipped_by_scans;
-    let are_slow =
-        skipped.load(Ordering::Relaxed) > TOMBSTONE_SKIPS_PER_ROW_FLUSH * (backlog.rows + DELETIONS_FOR_FLUSH_MIN.get());
+    let are_slow = skipped.load(Ordering::Relaxed)
+        > TOMBSTONE_SKIPS_PER_ROW_FLUSH * (backlog.rows + DELETIONS_FOR_FLUSH_MIN.get());
     if are_slow {
         skipped.store(0, Ordering::Relaxed);
     }

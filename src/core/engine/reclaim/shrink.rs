@@ -135,9 +135,12 @@ impl ShrinkJob {
             ShrinkStep::CollectGarbage { flush_at_start, awaited_flush } => {
                 self.collect_garbage(tree, (disk, path), flush_at_start, awaited_flush)?
             }
-            ShrinkStep::Rewrite => {
-                self.rewrite(tree, (disk, path), space_needed_for_flush(backlog, self.disk_reserve_bytes), scrub_repairs)?
-            }
+            ShrinkStep::Rewrite => self.rewrite(
+                tree,
+                (disk, path),
+                space_needed_for_flush(backlog, self.disk_reserve_bytes),
+                scrub_repairs,
+            )?,
             ShrinkStep::CloseSegment | ShrinkStep::Postponed | ShrinkStep::Done => self.step,
         };
         Ok(())
@@ -168,7 +171,8 @@ impl ShrinkJob {
         // Collecting garbage copies live values to new extents, and may free no space in return: an old view may still
         // pin the collected extents, and a file system that cannot punch holes never releases them. So collect only if
         // enough space is free to flush later deletions.
-        let needed = self.disk_reserve_bytes / 4 + (tree.engine_options().segment_bytes as u64).min(self.disk_reserve_bytes / 4);
+        let needed =
+            self.disk_reserve_bytes / 4 + (tree.engine_options().segment_bytes as u64).min(self.disk_reserve_bytes / 4);
         let has_space = disk.space(parent_dir(path)).map_err(EngineError::from_redb)?.available_bytes >= needed;
         planted!(GcUsesLastSpace, let has_space = true);
         let awaited_flush = if tree.tables().deferred_rows.oldest_flush.is_some_and(|oldest| oldest <= awaited) {
@@ -199,17 +203,19 @@ impl ShrinkJob {
             // than five eighths of the reserve free, the store rejects writes even if its file has many free pages, and
             // only a rewrite returns those pages to the disk. The rewrite may then use all free space except what a
             // flush needs.
-            let kept = if available < self.disk_reserve_bytes / 8 * 5 { flush_bytes } else { self.disk_reserve_bytes / 2 };
+            let kept =
+                if available < self.disk_reserve_bytes / 8 * 5 { flush_bytes } else { self.disk_reserve_bytes / 2 };
             let rows = live_tree_bytes(tree, self.live_bytes)?;
             let needed = FILE_TO_ROW_BYTES_RATIO * rows;
             // Estimate the size of the rewritten file from the lowest ratio of file bytes to row bytes seen so far. A
             // rewrite fills every leaf page, so its result is at least that dense.
             let copy = (rows as f64 * tree.file_to_row_bytes_ratio()) as u64;
             let slack_max = if available < self.disk_reserve_bytes { self.disk_reserve_bytes / 16 } else { u64::MAX };
-            let is_wasteful =
-                before.saturating_sub(copy) > self.reclaimable_bytes_max.min(slack_max).max(copy / REWRITE_WASTE_THRESHOLD_DIVISOR);
+            let is_wasteful = before.saturating_sub(copy)
+                > self.reclaimable_bytes_max.min(slack_max).max(copy / REWRITE_WASTE_THRESHOLD_DIVISOR);
             let is_repair = self.scrub_repair == ScrubRepair::RewriteFile;
-            let is_postponed = is_wasteful && !is_repair && may_postpone(tree, before, available, self.disk_reserve_bytes);
+            let is_postponed =
+                is_wasteful && !is_repair && may_postpone(tree, before, available, self.disk_reserve_bytes);
             probe!(DiskSpace, is_postponed, "a rewrite waits for the views of the file that the last one replaced");
             if !is_wasteful && !is_repair || is_postponed || available < kept + needed {
                 if is_repair {
@@ -227,7 +233,9 @@ impl ShrinkJob {
             if self.scrub_repair == ScrubRepair::RewriteFile {
                 // The rewrite ran out of disk space, so the estimate was too low. Make the next attempt wait for more
                 // free space than this one had.
-                scrub_repairs.set_required_free_bytes(available + occupied_bytes(disk, &temp_path(path))? + self.disk_reserve_bytes / 2);
+                scrub_repairs.set_required_free_bytes(
+                    available + occupied_bytes(disk, &temp_path(path))? + self.disk_reserve_bytes / 2,
+                );
             }
             return disk.remove(&temp_path(path)).map(|()| ShrinkStep::Done).map_err(EngineError::from_redb);
         }

@@ -77,7 +77,12 @@ pub fn live_tree_bytes(tree: &Tree, live: LiveDataSize) -> Result<u64, EngineErr
 
 /// Updates the tree's estimate of how many bytes of the redb file one byte of row data takes. `pages` is the number of
 /// file bytes that the flushed live rows are known to fit into.
-pub fn calibrate_size_ratio(tree: &mut Tree, backlog: FlushBacklog, live: LiveDataSize, pages: u64) -> Result<(), EngineError> {
+pub fn calibrate_size_ratio(
+    tree: &mut Tree,
+    backlog: FlushBacklog,
+    live: LiveDataSize,
+    pages: u64,
+) -> Result<(), EngineError> {
     let frozen = if backlog.has_frozen_segment { tree.engine_options().segment_bytes } else { 0 };
     let unflushed = tree.tables().deferred_rows.encoded_bytes() + frozen + backlog.bytes;
     let flushed = live_tree_bytes(tree, live)?.saturating_sub(unflushed as u64);

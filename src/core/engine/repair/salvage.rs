@@ -68,9 +68,12 @@ impl Salvage {
             let second = decode_partial_runs(&after);
             outdated = has_gap.then(|| lost_range_between(first.last(), second.first()));
             let rows = [first, second].concat();
-            let run = |rows: &[DeferredRow]| SortedRun::new(rows[0].flush_number, rows.iter().map(|row| (row.key, row.value)));
+            let run = |rows: &[DeferredRow]| {
+                SortedRun::new(rows[0].flush_number, rows.iter().map(|row| (row.key, row.value)))
+            };
             let runs = rows.chunk_by(|a, b| a.flush_number == b.flush_number).map(run).collect();
-            deferred = Arc::new(runs::load_unmerged_rows(&read, runs, &flushes_with_slice).map_err(EngineError::from_redb)?);
+            deferred =
+                Arc::new(runs::load_unmerged_rows(&read, runs, &flushes_with_slice).map_err(EngineError::from_redb)?);
             let path = value_log::value_log_path(path);
             let file = new_disk().open(&path).map_err(EngineError::from_redb)?;
             long_values = Some(Arc::new(ValueLog::new(file, path, health.clone())));
@@ -87,7 +90,11 @@ impl Salvage {
     }
 }
 
-fn read_sorted_run_chunks(database: &Database, is_backwards: bool, chunks: &mut SortedRunChunks) -> Result<(), redb::Error> {
+fn read_sorted_run_chunks(
+    database: &Database,
+    is_backwards: bool,
+    chunks: &mut SortedRunChunks,
+) -> Result<(), redb::Error> {
     let table = database.begin_read()?.open_table(SORTED_RUNS_TABLE)?;
     let mut all = table.iter()?;
     while let Some((key, chunk)) = if is_backwards { all.next_back() } else { all.next() }.transpose()? {

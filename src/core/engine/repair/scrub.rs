@@ -36,7 +36,12 @@ pub struct BlockCheckResult {
 impl BlockCheckResult {
     /// Reads and verifies about `bytes` of the file at `path`, starting at `offset`. Any read error is returned in
     /// `fault`, whether or not it indicates corruption.
-    pub(in crate::engine) fn read(disk: &dyn Disk, path: &Path, offset: u64, bytes: u64) -> io::Result<BlockCheckResult> {
+    pub(in crate::engine) fn read(
+        disk: &dyn Disk,
+        path: &Path,
+        offset: u64,
+        bytes: u64,
+    ) -> io::Result<BlockCheckResult> {
         let file = ChecksummedFileBackend::new(disk.open(path)?, Arc::default());
         let remaining = file.len()?.saturating_sub(offset);
         let mut blocks = vec![0; remaining.min(bytes.next_multiple_of(BLOCK_BYTES as u64)) as usize];
@@ -66,12 +71,17 @@ pub struct ScrubRepairs {
 
 impl ScrubRepairs {
     pub fn pending_repair(&self) -> ScrubRepair {
-        [ScrubRepair::None, ScrubRepair::FlushWal, ScrubRepair::RewriteFile][usize::from(self.pending_repair.load(Ordering::Acquire))]
+        [ScrubRepair::None, ScrubRepair::FlushWal, ScrubRepair::RewriteFile]
+            [usize::from(self.pending_repair.load(Ordering::Acquire))]
     }
 
     /// Handles the result of one scrub step on the file at `path`, and requests a repair if needed. Returns the next
     /// offset if there is more to check.
-    pub fn on_blocks_checked(&self, BlockCheckResult { next_offset, first_read_error: fault }: BlockCheckResult, path: &Path) -> Option<u64> {
+    pub fn on_blocks_checked(
+        &self,
+        BlockCheckResult { next_offset, first_read_error: fault }: BlockCheckResult,
+        path: &Path,
+    ) -> Option<u64> {
         // A bad block does not prove data loss: a power failure during a flush also leaves torn free blocks.
         if let Some(error) = fault {
             probe!(Engine, "a scrub finds a wrong block, and has the file rewritten");

@@ -46,7 +46,11 @@ impl ValueSearch {
         for id in ids {
             wanted.entry(id.key.clone()).or_default().insert(id);
         }
-        ValueSearch { key_lengths: wanted.keys().map(Bytes::len).collect(), wanted_values_by_key: wanted, extract_row_header: header_of }
+        ValueSearch {
+            key_lengths: wanted.keys().map(Bytes::len).collect(),
+            wanted_values_by_key: wanted,
+            extract_row_header: header_of,
+        }
     }
 
     /// Returns the wanted values whose records start within the byte range `range`. Each comes with the file range of
@@ -64,7 +68,8 @@ impl ValueSearch {
                 continue;
             }
             let key_end = at + RECORD_HEADER_BYTES + number(1);
-            let wanted = bytes.get(at + RECORD_HEADER_BYTES..key_end).and_then(|key| self.wanted_values_by_key.get(key));
+            let wanted =
+                bytes.get(at + RECORD_HEADER_BYTES..key_end).and_then(|key| self.wanted_values_by_key.get(key));
             let value = range.start + key_end as u64..range.start + (key_end + number(5)) as u64;
             let Some(ids) = wanted.filter(|_| value.end <= length) else { continue };
             let row = read(file, value.clone())?;

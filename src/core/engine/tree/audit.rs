@@ -38,14 +38,20 @@ impl Tree {
         let saved = runs::load_deferred_rows(&read, usize::MAX)
             .map_err(EngineError::from_redb)?
             .expect("loading runs without a memory limit succeeds");
-        assert!(saved.rows().eq(self.tables.deferred_rows.rows()), "the stored deferred rows differ from those in memory");
+        assert!(
+            saved.rows().eq(self.tables.deferred_rows.rows()),
+            "the stored deferred rows differ from those in memory"
+        );
         for value in saved.rows().filter_map(|row| row.value) {
             if let StoredValue::Pointer(pointer) = StoredValue::parse(value)? {
                 assert!(self.extents.containing(pointer.offset).is_some(), "a deferred row points into a free extent");
             }
         }
         let Some(index) = &self.tables.index else { return Ok(()) };
-        let flagged = collect_matching_keys(self.tables.btree_table(Table::Data).cursor(&[], &[]), index::stored_row_needs_indexing)?;
+        let flagged = collect_matching_keys(
+            self.tables.btree_table(Table::Data).cursor(&[], &[]),
+            index::stored_row_needs_indexing,
+        )?;
         let listed = collect_matching_keys(index.keys().cursor(&[], &[]), |_| true)?;
         assert!(listed.is_subset(&flagged), "the index has a row without a flag");
         assert!(listed == flagged || !index.is_fully_built(), "the index lacks a flagged row");

@@ -113,7 +113,9 @@ struct BlockOffsets {
 }
 
 fn block_offsets(block: usize) -> BlockOffsets {
-    let Some(block) = block.checked_sub(1) else { return BlockOffsets { checksum_offset: 0, data_offset: CHECKSUM_BYTES } };
+    let Some(block) = block.checked_sub(1) else {
+        return BlockOffsets { checksum_offset: 0, data_offset: CHECKSUM_BYTES };
+    };
     let start = HEADER_AREA_BYTES + block / BLOCKS_PER_GROUP * (BLOCKS_PER_GROUP + 1) * BLOCK_BYTES;
     let nth = block % BLOCKS_PER_GROUP;
     BlockOffsets { checksum_offset: start + nth * CHECKSUM_BYTES, data_offset: start + (1 + nth) * BLOCK_BYTES }
@@ -170,7 +172,12 @@ pub fn verify_checksums(first: usize, blocks: &[u8], sums: &[u8], unwritten: Unw
 impl ChecksummedFileBackend {
     pub fn new(file: Box<dyn File>, health: Arc<DiskHealth>) -> ChecksummedFileBackend {
         file.advise_random_access();
-        ChecksummedFileBackend { file, health, buffered_checksums: Mutex::default(), recent_scan_reads: Mutex::default() }
+        ChecksummedFileBackend {
+            file,
+            health,
+            buffered_checksums: Mutex::default(),
+            recent_scan_reads: Mutex::default(),
+        }
     }
 
     fn buffered_checksums(&self) -> MutexGuard<'_, BTreeMap<usize, [u8; CHECKSUM_BYTES]>> {
@@ -251,7 +258,11 @@ impl ChecksummedFileBackend {
         if CacheMissPolicy::current() != CacheMissPolicy::ReadWithNeighbours {
             return (offset, bytes);
         }
-        let read = self.recent_scan_reads.lock().unwrap_or_else(PoisonError::into_inner).read_range_for_miss(offset..offset + bytes as u64);
+        let read = self
+            .recent_scan_reads
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .read_range_for_miss(offset..offset + bytes as u64);
         (read.start, (read.end - read.start) as usize)
     }
 
@@ -272,7 +283,8 @@ impl ChecksummedFileBackend {
     fn write_blocks(&self, first: usize, data: &[u8]) -> io::Result<()> {
         for run in contiguous_ranges(first..first + data.len() / BLOCK_BYTES) {
             let part = &data[(run.start - first) * BLOCK_BYTES..(run.end - first) * BLOCK_BYTES];
-            let (BlockOffsets { checksum_offset: checksum, data_offset: block }, sums) = (block_offsets(run.start), checksums(run.start, part));
+            let (BlockOffsets { checksum_offset: checksum, data_offset: block }, sums) =
+                (block_offsets(run.start), checksums(run.start, part));
             if run.start == 0 || self.buffered_checksums().len() >= BUFFERED_CHECKSUMS_MAX.get() {
                 self.write_checksums()?;
             }
@@ -310,8 +322,10 @@ impl ChecksummedFileBackend {
             // Zero the checksums of the truncated blocks. If the file grows again, those blocks come back as zeros, but
             // the page that holds their checksums may have survived.
             let truncated = contiguous_ranges(blocks..before).next().expect("at least one block is truncated");
-            self.file
-                .write_at(block_offsets(truncated.start).checksum_offset as u64, &vec![0; truncated.len() * CHECKSUM_BYTES])?;
+            self.file.write_at(
+                block_offsets(truncated.start).checksum_offset as u64,
+                &vec![0; truncated.len() * CHECKSUM_BYTES],
+            )?;
         }
         self.file.set_len(file_length(blocks) as u64)?;
         if before == 0 && blocks > 0 {
@@ -460,8 +474,14 @@ mod tests {
         for on_miss in [CacheMissPolicy::AbortRead, CacheMissPolicy::ReadAhead] {
             let backend = backend(2);
             let mut header = [0; 320];
-            assert!(on_miss.run_read_with_policy(|| backend.write(0, &[7; 320]).unwrap()).is_some(), "the write must not unwind");
-            assert!(on_miss.run_read_with_policy(|| backend.read(0, &mut header)).is_none(), "reading an uncached block must unwind");
+            assert!(
+                on_miss.run_read_with_policy(|| backend.write(0, &[7; 320]).unwrap()).is_some(),
+                "the write must not unwind"
+            );
+            assert!(
+                on_miss.run_read_with_policy(|| backend.read(0, &mut header)).is_none(),
+                "reading an uncached block must unwind"
+            );
             backend.read(0, &mut header).unwrap();
             assert_eq!(header, [7; 320]);
         }
@@ -474,7 +494,10 @@ mod tests {
         backend.sync_data().unwrap();
         edit_file(&backend, |file| {
             file.copy_within(block_offsets(1).data_offset..block_offsets(2).data_offset, block_offsets(2).data_offset);
-            file.copy_within(block_offsets(1).checksum_offset..block_offsets(2).checksum_offset, block_offsets(2).checksum_offset);
+            file.copy_within(
+                block_offsets(1).checksum_offset..block_offsets(2).checksum_offset,
+                block_offsets(2).checksum_offset,
+            );
         });
         assert!(backend.read(BLOCK_BYTES as u64, &mut [0; 16]).is_ok());
         assert!(backend.read(2 * BLOCK_BYTES as u64, &mut [0; 16]).is_err());
@@ -487,7 +510,9 @@ mod tests {
             [4, 1, 2].into_iter().for_each(|block| backend.write_blocks(block, &[7; BLOCK_BYTES]).unwrap());
             if is_synced { backend.sync_data() } else { backend.write(0, &[1; BLOCK_BYTES]) }.unwrap();
             let mut read = vec![0; 5 * BLOCK_BYTES];
-            ChecksummedFileBackend::new(backend.file, Arc::default()).read_blocks(1, &mut read, UnwrittenBlockPolicy::Accept).unwrap();
+            ChecksummedFileBackend::new(backend.file, Arc::default())
+                .read_blocks(1, &mut read, UnwrittenBlockPolicy::Accept)
+                .unwrap();
             assert_eq!(Vec::from_iter(read.into_iter().step_by(BLOCK_BYTES)), [7, 7, 0, 7, 0]);
         }
     }

@@ -163,7 +163,12 @@ impl PageLoader {
     }
 
     /// Looks up `key` without blocking, and starts a background read of the first uncached page on its path.
-    fn look_up_and_prefetch(&self, key: &[u8], order: Order, on_miss: CacheMissPolicy) -> Result<CacheLookupResult, EngineError> {
+    fn look_up_and_prefetch(
+        &self,
+        key: &[u8],
+        order: Order,
+        on_miss: CacheMissPolicy,
+    ) -> Result<CacheLookupResult, EngineError> {
         NEAREST_KEY_DIRECTION.set(order);
         let found = on_miss.run_read_with_policy(|| self.0.get(key).map(drop));
         let bound = NEAREST_COMPARED_KEY.take();
@@ -175,14 +180,19 @@ impl PageLoader {
 
     /// Starts background reads of about the first `leaves` leaves that a scan of `range` needs.
     pub fn read_ahead(&self, range: &KeyRange, order: Order, leaves: usize) -> Result<(), EngineError> {
-        let on_miss = if leaves >= WIDE_READ_LEAVES_MIN { CacheMissPolicy::ReadWithNeighbours } else { CacheMissPolicy::ReadAhead };
+        let on_miss = if leaves >= WIDE_READ_LEAVES_MIN {
+            CacheMissPolicy::ReadWithNeighbours
+        } else {
+            CacheMissPolicy::ReadAhead
+        };
         let mut key = order.start_position(range).to_vec();
         let mut lookups_left = leaves * CACHED_LOOKUPS_PER_LEAF_READ;
         let mut cached = 0;
         // A descending scan from an unbounded end has no key to look up. It blocks on its first leaf, and reads ahead
         // from there.
         while lookups_left > 0 && (order == Order::Ascending || !key.is_empty()) {
-            let CacheLookupResult { is_cold, page_boundary_key: Some(bound) } = self.look_up_and_prefetch(&key, order, on_miss)?
+            let CacheLookupResult { is_cold, page_boundary_key: Some(bound) } =
+                self.look_up_and_prefetch(&key, order, on_miss)?
             else {
                 break;
             };
@@ -191,7 +201,9 @@ impl PageLoader {
             cached = if is_cold { 0 } else { cached + 1 };
             // Stop if an earlier multi-page read has already loaded the next leaves, because stepping through cached
             // leaves costs one lookup per row.
-            if on_miss == CacheMissPolicy::ReadWithNeighbours && cached > CACHED_LEAVES_MAX * CACHED_LOOKUPS_PER_LEAF_READ {
+            if on_miss == CacheMissPolicy::ReadWithNeighbours
+                && cached > CACHED_LEAVES_MAX * CACHED_LOOKUPS_PER_LEAF_READ
+            {
                 break;
             }
             key = bound;

@@ -111,7 +111,9 @@ impl SortedRun {
 
     fn rows_at(&self, offset: u32) -> impl Iterator<Item = (u32, DeferredRow<'_>)> {
         let mut rest = &self.encoded_rows[offset as usize..];
-        std::iter::from_fn(move || Some(((self.encoded_rows.len() - rest.len()) as u32, DeferredRow::decode(&mut rest)?)))
+        std::iter::from_fn(move || {
+            Some(((self.encoded_rows.len() - rest.len()) as u32, DeferredRow::decode(&mut rest)?))
+        })
     }
 
     /// Returns the keys of the run that are at least `first`, in ascending order.
@@ -172,7 +174,11 @@ impl DeferredRows {
     /// Rebuilds the set of rows that are not merged into the B-tree yet from the sorted `runs`, which must be ordered
     /// oldest first. Keeps the newest row of each key, unless that row was already merged. `slices` lists the key spans
     /// that were merged, each with the number of the flush that merged it.
-    pub fn from_runs(runs: Vec<SortedRun>, slices: &[(FlushNumber, InclusiveKeyRange)], round_start: FlushNumber) -> DeferredRows {
+    pub fn from_runs(
+        runs: Vec<SortedRun>,
+        slices: &[(FlushNumber, InclusiveKeyRange)],
+        round_start: FlushNumber,
+    ) -> DeferredRows {
         let mut all = DeferredRows {
             runs: runs.into_iter().map(Arc::new).collect(),
             sweep_start_flush: round_start,

@@ -39,8 +39,8 @@ pub fn find_dense_rows(rows: &[Row], before: &FlushedTables) -> Result<Vec<bool>
         // A group of rows that are adjacent in the B-tree (dense) is written to it directly instead of to a sorted run.
         // The final group may be shorter than the others, and qualifies only if the previous group did. Keeping the
         // last few rows of a bulk load in a sorted run would split a full leaf later.
-        follows_dense =
-            (stretch.len() == length || follows_dense) && changes_most_rows(&stretch[..stretch.len().min(ADJACENCY_SAMPLE_ROWS)], before)?;
+        follows_dense = (stretch.len() == length || follows_dense)
+            && changes_most_rows(&stretch[..stretch.len().min(ADJACENCY_SAMPLE_ROWS)], before)?;
         if !follows_dense {
             continue;
         }

@@ -27,7 +27,7 @@ use crate::{
         memtable::layers::{self, Layer},
         numbers::FlushNumber,
         tree::{
-            deferred::{DeferredRows, SortedRun, InclusiveKeyRange},
+            deferred::{DeferredRows, InclusiveKeyRange, SortedRun},
             dense,
             flushed::FlushedTables,
             rows::{ROW_OVERHEAD_BYTES, Row, write_rows_prefetched},
@@ -132,7 +132,8 @@ impl Flush {
         let segment_bytes = tree.options.segment_bytes;
         // Merge more rows from the sorted runs into the B-tree if they keep too much of the value log from being freed.
         // A flush with few keys would otherwise merge only a few rows, however long its values are.
-        let pinned_bytes_max = PINNED_VALUE_LOG_SEGMENTS_MAX * segment_bytes as u64 + tree.extents.total_and_live_bytes().1 / 2;
+        let pinned_bytes_max =
+            PINNED_VALUE_LOG_SEGMENTS_MAX * segment_bytes as u64 + tree.extents.total_and_live_bytes().1 / 2;
         let pins_too_much = tree.bytes_pinned_by_deferred_rows() > pinned_bytes_max;
         planted!(DeferRowsDespitePinnedExtents, let pins_too_much = false);
         let mut flush = Flush {
@@ -199,7 +200,8 @@ impl Flush {
         let before = self.base_tables.deferred_rows.oldest_flush.unwrap_or(self.number).min(before);
         // Limit the total size of the selected extents, so that the live values which must be moved out of them take no
         // more space than one WAL segment.
-        self.gc_extents = tree.extents.gc_candidates(before, share, (self.wal_segment_bytes as f64 / share / 2.0) as u64);
+        self.gc_extents =
+            tree.extents.gc_candidates(before, share, (self.wal_segment_bytes as f64 / share / 2.0) as u64);
         self.steps_done_and_total.1 += 2 * self.gc_extents.len();
         !self.gc_extents.is_empty()
     }
@@ -218,7 +220,9 @@ impl Flush {
             if let FlushPhase::CollectGarbage(done) = self.phase {
                 if let Some(extent) = self.gc_extents.get(done) {
                     self.phase = FlushPhase::CollectGarbage(done + 1);
-                    return self.garbage_collect_extent(*extent, &values, tree.health.take_recent_cache_miss()).map(|()| false);
+                    return self
+                        .garbage_collect_extent(*extent, &values, tree.health.take_recent_cache_miss())
+                        .map(|()| false);
                 }
                 let long = self.rows.iter().filter(|row| self.belongs_in_value_log(row));
                 let bytes =
@@ -242,7 +246,9 @@ impl Flush {
                     .options
                     .sorted_run_bytes_max
                     .saturating_sub(tree.retired_storage.retained_sorted_run_bytes(&self.base_tables.deferred_rows));
-                self.move_user_keys_to_run(bytes_left.max(tree.options.sorted_run_bytes_max.min(self.wal_segment_bytes)))?;
+                self.move_user_keys_to_run(
+                    bytes_left.max(tree.options.sorted_run_bytes_max.min(self.wal_segment_bytes)),
+                )?;
             }
         }
         self.write_tree(tree, if is_divided { self.tree_step_bytes() } else { usize::MAX })
@@ -304,7 +310,9 @@ impl Flush {
                 other => other,
             };
             self.next_row_index += 1;
-            if records.len() >= self.value_log_chunk_bytes() || self.next_row_index == self.rows.len() && !records.is_empty() {
+            if records.len() >= self.value_log_chunk_bytes()
+                || self.next_row_index == self.rows.len() && !records.is_empty()
+            {
                 values.write(end, &records)?;
                 end += records.len() as u64;
                 records.clear();
@@ -346,8 +354,11 @@ impl Flush {
         }
         let share = by_rows.min(1.0 / UNMERGED_FLUSHES_MIN).max(by_bytes);
         let slice_max = self.btree_row_writes_max.saturating_sub(self.rows.len() - keys.len());
-        let (remaining, slice) =
-            self.base_tables.deferred_rows.add_run_and_take_slice(run.clone(), share, (self.merged_rows_min, slice_max));
+        let (remaining, slice) = self.base_tables.deferred_rows.add_run_and_take_slice(
+            run.clone(),
+            share,
+            (self.merged_rows_min, slice_max),
+        );
         probe!(
             Engine,
             remaining.oldest_flush.is_some_and(|oldest| oldest < self.number),
@@ -373,7 +384,8 @@ impl Flush {
             bytes = bytes.saturating_sub(row_cost(row));
             fits
         };
-        let part = self.next_row_index..self.next_row_index + self.rows[self.next_row_index..].iter().take_while(fits).count();
+        let part =
+            self.next_row_index..self.next_row_index + self.rows[self.next_row_index..].iter().take_while(fits).count();
         let is_first = part.start == 0;
         let is_last = part.end == self.rows.len();
         self.next_row_index = part.end;

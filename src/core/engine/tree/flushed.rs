@@ -103,7 +103,14 @@ impl FlushedTables {
         let header_count = rows.get(Table::Headers as usize).map(|headers| headers.len()).transpose()?;
         let index = RowMetadataIndex::open(&transaction)?;
         let has_full_layout = read_format(&transaction)? == FORMAT_VERSION;
-        Ok(Arc::new(FlushedTables { tree_tables: rows, deferred_rows: deferred, value_log, header_count, index, has_latest_format: has_full_layout }))
+        Ok(Arc::new(FlushedTables {
+            tree_tables: rows,
+            deferred_rows: deferred,
+            value_log,
+            header_count,
+            index,
+            has_latest_format: has_full_layout,
+        }))
     }
 
     /// Opens the tables of an older format, whose table names are given by `definition`.
@@ -134,15 +141,18 @@ impl FlushedTables {
 
     /// Adds the keys of flagged rows (those with a lock, a TTL or a write id) to `found`, starting at `start`.
     pub fn find_keys_with_metadata(&self, start: &[u8], found: &mut FlaggedKeys) -> Result<(), EngineError> {
-        let deferred = self.deferred_rows.index_range(start, found.search_end_key()).map(|nth| self.deferred_rows.row(nth));
+        let deferred =
+            self.deferred_rows.index_range(start, found.search_end_key()).map(|nth| self.deferred_rows.row(nth));
         found.add(deferred.map(|row| (row.key, row.value.is_some_and(index::stored_row_needs_indexing))));
         if self.header_count > Some(0) {
             found.add_stored(self.btree_table(Table::Headers).cursor(start, found.search_end_key()), |_| true)?;
         }
         match self.index.as_ref().filter(|index| index.is_fully_built()) {
             Some(index) => found.add_stored(index.keys().cursor(start, found.search_end_key()), |_| true),
-            None => found
-                .add_stored(self.btree_table(Table::Data).cursor(start, found.search_end_key()), index::stored_row_needs_indexing),
+            None => found.add_stored(
+                self.btree_table(Table::Data).cursor(start, found.search_end_key()),
+                index::stored_row_needs_indexing,
+            ),
         }
     }
 

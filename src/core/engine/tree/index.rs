@@ -56,7 +56,10 @@ impl RowMetadataIndex {
             .map_err(EngineError::from_redb)?
             .get_owned(())
             .map_err(EngineError::from_redb)?;
-        Ok(Some(RowMetadataIndex { indexed_keys_table: keys, first_unindexed_key: next.map(|key| key.value().to_vec()) }))
+        Ok(Some(RowMetadataIndex {
+            indexed_keys_table: keys,
+            first_unindexed_key: next.map(|key| key.value().to_vec()),
+        }))
     }
 
     /// Creates an empty index. If the B-tree already `has_rows`, the index is marked as incomplete.

@@ -35,7 +35,7 @@ use self::{
     retired::RetiredExtentsAndFiles,
     rewrite::FileRewrite,
     rows::write_rows_prefetched,
-    runs::{SORTED_RUNS_TABLE, RunMerger},
+    runs::{RunMerger, SORTED_RUNS_TABLE},
 };
 use super::{
     EngineError, EngineOptions, FORMAT_VERSION, Table,
@@ -179,8 +179,9 @@ impl Tree {
         let begin_read = |database: &Database| database.begin_read().map_err(EngineError::from_redb);
         let mut merge = RunMerger::new(&begin_read(&self.database)?).map_err(EngineError::from_redb)?;
         loop {
-            let rows =
-                merge.take_next_rows(&begin_read(&self.database)?, self.options.segment_rows).map_err(EngineError::from_redb)?;
+            let rows = merge
+                .take_next_rows(&begin_read(&self.database)?, self.options.segment_rows)
+                .map_err(EngineError::from_redb)?;
             let mut transaction = self.database.begin_write().map_err(EngineError::from_redb)?;
             transaction.set_quick_repair(true);
             write_rows_prefetched(&transaction, (&rows, &[]), &self.tables, &mut self.extents, &self.health)?;
@@ -212,7 +213,8 @@ impl Tree {
     /// Reopens the flushed tables so that they reflect redb's last commit. The sorted runs stay the same.
     fn reopen_tables(&mut self) -> Result<(), EngineError> {
         assert!(!self.is_flushing(), "cannot reopen the tables during a flush");
-        let tables = FlushedTables::open(&self.database, self.tables.deferred_rows.clone(), self.tables.value_log.clone())?;
+        let tables =
+            FlushedTables::open(&self.database, self.tables.deferred_rows.clone(), self.tables.value_log.clone())?;
         self.install_flushed_tables(tables, Vec::new());
         Ok(())
     }

@@ -81,7 +81,10 @@ impl RetiredExtentsAndFiles {
         let mut slots = 0;
         for tables in self.tables_by_tree_version.values().filter_map(Weak::upgrade) {
             runs.extend(
-                tables.deferred_rows.runs().filter(|(flush, _)| current.oldest_flush.is_none_or(|oldest| *flush < oldest)),
+                tables
+                    .deferred_rows
+                    .runs()
+                    .filter(|(flush, _)| current.oldest_flush.is_none_or(|oldest| *flush < oldest)),
             );
             slots += tables.deferred_rows.index_bytes();
         }

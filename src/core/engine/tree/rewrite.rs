@@ -24,7 +24,7 @@ use crate::{
         tree::{
             files::{create_database, temp_path},
             flushed::FlushedTables,
-            index::{RowMetadataIndex, KEYS_WITH_METADATA_TABLE},
+            index::{KEYS_WITH_METADATA_TABLE, RowMetadataIndex},
             rows::{ROW_OVERHEAD_BYTES, Row, write_rows},
             runs::{MERGED_SPANS_TABLE, SORTED_RUNS_TABLE},
             wal_position::{STARTUP_COUNT_TABLE, WAL_POSITION_TABLE},
@@ -50,7 +50,10 @@ impl FileRewrite {
         health: &Arc<DiskHealth>,
     ) -> Result<FileRewrite, EngineError> {
         let file = disk.create(&temp_path(path)).map_err(EngineError::from_redb)?;
-        Ok(FileRewrite { new_database: create_database(file, cache_bytes, health.clone())?, next_table_and_key: (0, Vec::new()) })
+        Ok(FileRewrite {
+            new_database: create_database(file, cache_bytes, health.clone())?,
+            next_table_and_key: (0, Vec::new()),
+        })
     }
 
     /// Writes `rows` to the new file. Every flush must pass its rows here too, because the copy may already be past
@@ -99,7 +102,8 @@ impl FileRewrite {
 fn copy_internal_tables(from: &ReadTransaction, to: &WriteTransaction) -> Result<(), EngineError> {
     // Copying the data rows has already filled the table of row headers and the index of rows with metadata. But if no
     // row had an entry in one of these tables, it does not exist in the new file yet, so create both here.
-    let names = Vec::from_iter(from.list_tables().map_err(EngineError::from_redb)?.map(|table| table.name().to_owned()));
+    let names =
+        Vec::from_iter(from.list_tables().map_err(EngineError::from_redb)?.map(|table| table.name().to_owned()));
     if names.iter().any(|name| name == Table::Headers.definition().name()) {
         to.open_table(Table::Headers.definition()).map_err(EngineError::from_redb)?;
     }

@@ -121,7 +121,8 @@ fn insert_into_gap(
     let mut gap = tree_table.lower_bound_mut(Bound::Included(&rows[0].1[..])).map_err(EngineError::from_redb)?;
     let end = gap.peek_next().map_err(EngineError::from_redb)?.map(|(key, _)| Key::new(key.value()));
     let fits = |(_, key, new): &&Row| new.is_some() && end.as_ref().is_none_or(|end| key < end);
-    let count = Some(rows.iter().take_while(fits).count()).filter(|count| *count >= BULK_WRITE_ROWS_MIN.get()).unwrap_or(0);
+    let count =
+        Some(rows.iter().take_while(fits).count()).filter(|count| *count >= BULK_WRITE_ROWS_MIN.get()).unwrap_or(0);
     probe!(Engine, count > 0, "a flush fills new leaves with neighbouring rows");
     for (nth, (_, key, new)) in rows[..count].iter().enumerate() {
         let new = new.as_deref().expect("only insertions were counted");

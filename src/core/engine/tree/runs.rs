@@ -24,7 +24,7 @@ use crate::{
         numbers::FlushNumber,
         tree::{
             cold_pages::CacheMissPolicy,
-            deferred::{DeferredRow, DeferredRows, SortedRun, InclusiveKeyRange},
+            deferred::{DeferredRow, DeferredRows, InclusiveKeyRange, SortedRun},
             rows,
         },
     },
@@ -57,7 +57,10 @@ pub fn last_flush_with_run(transaction: &ReadTransaction) -> Result<FlushNumber,
 
 /// Loads the rows that wait in the file's sorted runs to be merged into the B-tree. Returns `None` if the runs exceed
 /// `bytes_max` bytes.
-pub fn load_deferred_rows(transaction: &ReadTransaction, mut bytes_max: usize) -> Result<Option<DeferredRows>, redb::Error> {
+pub fn load_deferred_rows(
+    transaction: &ReadTransaction,
+    mut bytes_max: usize,
+) -> Result<Option<DeferredRows>, redb::Error> {
     let (table, mut encoded, mut flushes_with_slice) =
         (transaction.open_table(SORTED_RUNS_TABLE)?, BTreeMap::<_, Vec<u8>>::new(), Vec::new());
     for chunk in table.iter()? {
@@ -79,7 +82,8 @@ pub fn load_deferred_rows(transaction: &ReadTransaction, mut bytes_max: usize) -
         // Trim the previous run's buffer, whose spare capacity could otherwise double the memory used.
         encoded.range_mut(..FlushNumber(flush)).next_back().into_iter().for_each(|(_, run)| run.shrink_to_fit());
     }
-    let runs = encoded.into_iter().map(|(flush, bytes)| SortedRun::decode(flush, bytes).ok_or_else(truncated_run_error));
+    let runs =
+        encoded.into_iter().map(|(flush, bytes)| SortedRun::decode(flush, bytes).ok_or_else(truncated_run_error));
     load_unmerged_rows(transaction, runs.collect::<Result<_, _>>()?, &flushes_with_slice).map(Some)
 }
 
@@ -139,7 +143,11 @@ impl RunMerger {
 
     /// Returns up to `rows_max` further rows from the merge of the sorted runs. `transaction` may be newer than the one
     /// passed to the previous call, as long as it contains the same sorted runs.
-    pub fn take_next_rows(&mut self, transaction: &ReadTransaction, rows_max: usize) -> Result<Vec<rows::Row>, redb::Error> {
+    pub fn take_next_rows(
+        &mut self,
+        transaction: &ReadTransaction,
+        rows_max: usize,
+    ) -> Result<Vec<rows::Row>, redb::Error> {
         let table = transaction.open_table(SORTED_RUNS_TABLE)?;
         let mut rows = Vec::<rows::Row>::new();
         while let Some(first) = self.next_rows.first_entry() {

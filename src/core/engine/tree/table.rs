@@ -86,7 +86,9 @@ impl TreeTable {
         } else {
             CacheMissPolicy::AbortRead
         };
-        on_miss.run_read_with_policy(|| self.with_rows(|rows| rows.get_owned(key))).unwrap_or_else(|| self.get_after_cache_miss(key))
+        on_miss
+            .run_read_with_policy(|| self.with_rows(|rows| rows.get_owned(key)))
+            .unwrap_or_else(|| self.get_after_cache_miss(key))
     }
 
     #[cold]

@@ -32,8 +32,11 @@ pub fn put_wal_position(transaction: &WriteTransaction, position: WalPosition) -
 
 /// Returns the WAL position of the last batch that the redb file contains.
 pub fn read_wal_position(transaction: &ReadTransaction) -> Result<WalPosition, EngineError> {
-    let row =
-        transaction.open_table(WAL_POSITION_TABLE).map_err(EngineError::from_redb)?.get_owned(()).map_err(EngineError::from_redb)?;
+    let row = transaction
+        .open_table(WAL_POSITION_TABLE)
+        .map_err(EngineError::from_redb)?
+        .get_owned(())
+        .map_err(EngineError::from_redb)?;
     let (number, checksum) = row
         .ok_or_else(|| EngineError::CorruptRow("the data file lacks the WAL position of its last batch".into()))?
         .value();

@@ -32,7 +32,8 @@ impl RecentScanReads {
             Some(index) => {
                 probe!(Engine, "a scan reads neighbouring leaves at once");
                 self.0.remove(index);
-                page.start / SCAN_READ_AHEAD_BYTES * SCAN_READ_AHEAD_BYTES..page.end.next_multiple_of(SCAN_READ_AHEAD_BYTES)
+                page.start / SCAN_READ_AHEAD_BYTES * SCAN_READ_AHEAD_BYTES
+                    ..page.end.next_multiple_of(SCAN_READ_AHEAD_BYTES)
             }
             None => page,
         };

@@ -68,7 +68,12 @@ impl Extents {
             let (offset, (bytes, live_bytes, flush)) = row.map(|(offset, extent)| (offset.value(), extent.value()))?;
             extents.in_use_by_offset.insert(
                 offset,
-                Extent { bytes, live_bytes, last_touched_by_flush: FlushNumber(flush), first_referencing_tree_version: TreeVersion(0) },
+                Extent {
+                    bytes,
+                    live_bytes,
+                    last_touched_by_flush: FlushNumber(flush),
+                    first_referencing_tree_version: TreeVersion(0),
+                },
             );
             if end < offset {
                 extents.freed_lengths_by_offset.insert(end, offset - end);
@@ -94,18 +99,25 @@ impl Extents {
 
     /// Returns the total size of all extents, and the size of their live records, in bytes.
     pub fn total_and_live_bytes(&self) -> (u64, u64) {
-        self.in_use_by_offset.values().fold((0, 0), |(all, live), extent| (all + extent.bytes, live + extent.live_bytes))
+        self.in_use_by_offset
+            .values()
+            .fold((0, 0), |(all, live), extent| (all + extent.bytes, live + extent.live_bytes))
     }
 
     /// Returns the total size in bytes of the extents that belong to `flush` or a later flush.
     pub fn bytes_since_flush(&self, flush: FlushNumber) -> u64 {
-        self.in_use_by_offset.values().filter(|extent| extent.last_touched_by_flush >= flush).map(|extent| extent.bytes).sum()
+        self.in_use_by_offset
+            .values()
+            .filter(|extent| extent.last_touched_by_flush >= flush)
+            .map(|extent| extent.bytes)
+            .sum()
     }
 
     /// Returns the offset of the first unused range with room for `bytes` bytes, which may be at the end of the file.
     pub fn find_gap(&self, bytes: u64) -> u64 {
         let used = self.in_use_by_offset.iter().map(|(offset, extent)| (*offset, extent.bytes));
-        let mut occupied: Vec<_> = used.chain(self.freed_lengths_by_offset.iter().map(|(offset, bytes)| (*offset, *bytes))).collect();
+        let mut occupied: Vec<_> =
+            used.chain(self.freed_lengths_by_offset.iter().map(|(offset, bytes)| (*offset, *bytes))).collect();
         occupied.sort();
         let mut end = 0;
         for (offset, length) in occupied {
@@ -123,8 +135,15 @@ impl Extents {
         let used_end = self.in_use_by_offset.range(..end).next_back().map(|(offset, extent)| offset + extent.bytes);
         let free_end = self.freed_lengths_by_offset.range(..end).next_back().map(|(offset, bytes)| offset + bytes);
         assert!(used_end.max(free_end) <= Some(start), "the extent {start}..{end} overlaps another one");
-        self.in_use_by_offset
-            .insert(start, Extent { bytes: end - start, live_bytes: 0, last_touched_by_flush: flush, first_referencing_tree_version: first_version });
+        self.in_use_by_offset.insert(
+            start,
+            Extent {
+                bytes: end - start,
+                live_bytes: 0,
+                last_touched_by_flush: flush,
+                first_referencing_tree_version: first_version,
+            },
+        );
         self.dirty_offsets.insert(start);
     }
 

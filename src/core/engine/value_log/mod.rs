@@ -28,7 +28,9 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use self::pointer::ValuePointer;
 use crate::{
-    engine::{BlockingMode, CacheMiss, EngineError, Table, health::DiskHealth, value_log::pointer::INLINE_VALUE_PREFIX_BYTES},
+    engine::{
+        BlockingMode, CacheMiss, EngineError, Table, health::DiskHealth, value_log::pointer::INLINE_VALUE_PREFIX_BYTES,
+    },
     env::{File, ReadFault},
     types::abbreviate_key,
 };
@@ -145,7 +147,8 @@ pub fn put_record(records: &mut Vec<u8>, offset: u64, table: Table, key: &[u8], 
     let hash = row_hash(key, value).to_le_bytes();
     records.put_slice(value);
     let prefix = std::array::from_fn(|at| value.get(at).copied().unwrap_or(0));
-    let row = (POINTER_OR_ESCAPE_PREFIX, ValuePointer { offset, bytes: value.len() as u32, hash, value_prefix: prefix });
+    let row =
+        (POINTER_OR_ESCAPE_PREFIX, ValuePointer { offset, bytes: value.len() as u32, hash, value_prefix: prefix });
     Bytes::copy_from_slice(postcard::to_slice(&row, &mut [0; 2 * size_of::<ValuePointer>()]).expect("any pointer fits"))
 }
 

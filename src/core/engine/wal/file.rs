@@ -211,7 +211,8 @@ impl WalFile {
                     rows = layers::clear_new_row_flags(rows);
                 }
                 layers::merge(&mut rows, batch);
-                wal.last_position = WalPosition { last_batch_number: BatchNumber(record.number), checksum: record.checksum };
+                wal.last_position =
+                    WalPosition { last_batch_number: BatchNumber(record.number), checksum: record.checksum };
                 wal.offset += record.bytes();
                 if record.number <= durable {
                     synced = wal.offset;
@@ -234,7 +235,8 @@ impl WalFile {
         // Write the recovered records again if they are not known to have been synced. After a failed sync, Linux still
         // serves such records from the page cache, but never persists them unless they are written again.
         planted!(TrustPageCache, let found = &[]);
-        for (position, records) in found.iter().map(|found| &found.unsynced_records).filter(|(_, records)| !records.is_empty())
+        for (position, records) in
+            found.iter().map(|found| &found.unsynced_records).filter(|(_, records)| !records.is_empty())
         {
             probe!(Engine, "a start writes unsynced records of the journal again");
             self.file.write_at(*position as u64, records)?;
@@ -272,7 +274,8 @@ impl WalFile {
     pub fn append(&mut self, changes: &BatchChanges, references: &[(usize, EntryPosition)]) {
         let number = self.last_position.last_batch_number.next();
         let before = self.unwritten_records.len();
-        let checksum = record::encode(self.last_position.checksum, number.0, changes, references, &mut self.unwritten_records);
+        let checksum =
+            record::encode(self.last_position.checksum, number.0, changes, references, &mut self.unwritten_records);
         self.offset += self.unwritten_records.len() - before;
         assert!(self.has_space(0), "WAL record extends past the end of its segment");
         self.last_position = WalPosition { last_batch_number: number, checksum };
@@ -287,7 +290,12 @@ impl WalFile {
     pub fn take_unwritten(&mut self) -> PendingRecords {
         let records = std::mem::replace(&mut self.unwritten_records, std::mem::take(&mut self.spare_buffer));
         let file_offset = self.file_offset(self.offset - records.len());
-        PendingRecords { file: self.file.clone(), file_offset, records, last_batch: self.last_position.last_batch_number }
+        PendingRecords {
+            file: self.file.clone(),
+            file_offset,
+            records,
+            last_batch: self.last_position.last_batch_number,
+        }
     }
 
     /// Keeps the buffer of WAL records that have just been written, to reuse it for later records. A new buffer would
@@ -325,7 +333,10 @@ impl WalFile {
     /// the next batch.
     pub fn checkpoint_position(&self) -> WalPosition {
         let number = self.last_position.last_batch_number.next();
-        WalPosition { last_batch_number: number, checksum: checksum(self.last_position.checksum, &number.0.to_le_bytes()) }
+        WalPosition {
+            last_batch_number: number,
+            checksum: checksum(self.last_position.checksum, &number.0.to_le_bytes()),
+        }
     }
 
     /// Empties the WAL after a checkpoint has written its batches to redb. All batches up to the WAL position

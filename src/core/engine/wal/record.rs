@@ -64,7 +64,11 @@ impl EntryPosition {
         changes: &'a BatchChanges,
         earlier: impl FnOnce(&[u8]) -> Option<&'a Option<Bytes>>,
     ) -> Option<&'a Bytes> {
-        changes.get(&Table::Log).and_then(|entries| entries.get(&self.entry_key)).or_else(|| earlier(&self.entry_key))?.as_ref()
+        changes
+            .get(&Table::Log)
+            .and_then(|entries| entries.get(&self.entry_key))
+            .or_else(|| earlier(&self.entry_key))?
+            .as_ref()
     }
 }
 
@@ -111,8 +115,8 @@ pub fn encode(
         record.put_u32_le(rows.len() as u32);
         for (index, (key, value)) in rows.iter().enumerate() {
             let reference = references.next_if(|(referring, _)| *table == Table::Data && *referring == index);
-            let flags =
-                if key.is_new_row { NEW_KEY_FLAG } else { 0 } | if reference.is_some() { RAFT_ENTRY_REFERENCE_FLAG } else { 0 };
+            let flags = if key.is_new_row { NEW_KEY_FLAG } else { 0 }
+                | if reference.is_some() { RAFT_ENTRY_REFERENCE_FLAG } else { 0 };
             record.put_u32_le(key.len() as u32 | flags);
             record.put_u32_le(value.as_ref().map_or(DELETION_MARKER_LENGTH, |value| value.len() as u32));
             record.put_slice(key);
@@ -185,7 +189,8 @@ impl Record<'_> {
                 }
                 let is_removed = value == DELETION_MARKER_LENGTH;
                 planted!(ReplayEmptyAsRemoved, let is_removed = is_removed || value == 0);
-                let value = if is_removed { None } else { Some(Bytes::copy_from_slice(take_prefix(&mut bytes, value)?)) };
+                let value =
+                    if is_removed { None } else { Some(Bytes::copy_from_slice(take_prefix(&mut bytes, value)?)) };
                 rows.insert(key, value);
             }
             changes.insert(table, rows);

@@ -44,8 +44,9 @@ pub fn resolve_reference_hints<'a>(
         let value = rows
             .get_index(*index)
             .and_then(|(_, row)| row.as_deref().filter(|row| row.len() >= REFERENCED_ROW_BYTES_MIN));
-        let exact =
-            entry.zip(value).and_then(|(entry, row)| find_value_end_in_entry(&row[INLINE_PREFIX_BYTES..], entry, *source));
+        let exact = entry
+            .zip(value)
+            .and_then(|(entry, row)| find_value_end_in_entry(&row[INLINE_PREFIX_BYTES..], entry, *source));
         exact.map(|exact| *source = exact).is_some()
     });
     hints.sort_by_key(|(index, _)| *index);

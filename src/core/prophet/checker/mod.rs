@@ -38,6 +38,13 @@ impl OperatorDraft {
     /// Creates a proposed operator that has no steps yet: it adds, promotes and removes no replica, and transfers no
     /// leadership.
     pub fn new(kind: OperatorKind, reason: impl Into<String>) -> OperatorDraft {
-        OperatorDraft { kind, add: None, promote: None, transfer_to: None, replica_to_remove: None, reason: reason.into() }
+        OperatorDraft {
+            kind,
+            add: None,
+            promote: None,
+            transfer_to: None,
+            replica_to_remove: None,
+            reason: reason.into(),
+        }
     }
 }

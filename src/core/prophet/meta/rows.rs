@@ -81,7 +81,9 @@ impl MetaMachine {
         rows.extend(self.replaced_members.iter().map(|id| (REPLACED_MEMBER_ROW_PREFIX, id.0, encode(id))));
         rows.extend(self.stores.iter().map(|(id, store)| (STORE_ROW_PREFIX, id.0, encode(store))));
         rows.extend(self.shards.iter().map(|(id, shard)| (SHARD_ROW_PREFIX, id.0, encode(shard))));
-        rows.extend(self.dropped_shards.iter().map(|(id, start)| (DROPPED_SHARD_ROW_PREFIX, id.0, encode(&(id, start)))));
+        rows.extend(
+            self.dropped_shards.iter().map(|(id, start)| (DROPPED_SHARD_ROW_PREFIX, id.0, encode(&(id, start)))),
+        );
         rows.extend(self.recoveries.iter().map(|(id, recovery)| (RECOVERY_ROW_PREFIX, id.0, encode(recovery))));
         rows.extend(self.restore_first_id.map(|id| (RESTORE_ROW_PREFIX, 0, encode(&id))));
         rows.extend(self.last_backup_unix_secs.map(|time| (LAST_BACKUP_ROW_PREFIX, 0, encode(&time))));

@@ -61,15 +61,21 @@ impl Prophet {
             leader.replace_recovery_round(Some(RecoveryRound { started_at, ..RecoveryRound::default() }));
         }
         // Wait long enough for every store to report which shards it leads, and which of its replicas have no leader.
-        let longest_silence = self.leader_state.view().stores.values().map(|report| report.info.heartbeat_timeout()).max();
+        let longest_silence =
+            self.leader_state.view().stores.values().map(|report| report.info.heartbeat_timeout()).max();
         if self.now.since(started_at) < self.warmup_timeout().max(longest_silence.unwrap_or_default()) {
             return;
         }
         let is_confirmed = self.pending_recoveries().next().is_none();
         let last = self.leader_state.get_mut().replace_recovery_round(None).expect("the round was started above");
         self.report_stalled_recoveries(&last);
-        let RecoveryPlan { recoveries, blocked_shards: blocked, shards_without_quorum: without_quorum, gaps, is_every_key_recovered: is_done } =
-            self.plan_recoveries(&last);
+        let RecoveryPlan {
+            recoveries,
+            blocked_shards: blocked,
+            shards_without_quorum: without_quorum,
+            gaps,
+            is_every_key_recovered: is_done,
+        } = self.plan_recoveries(&last);
         // Keep asking the stores whether they have data of the shards that are about to be recreated. A store that is
         // asked about a shard and lacks it ignores vote requests for that shard, so the old replicas cannot elect a
         // leader before the recovery is executed.
@@ -108,7 +114,10 @@ impl Prophet {
         }
         for store in lost.into_iter().filter(|_| is_confirmed && is_done) {
             if self.check_store_removal(store).is_ok() {
-                self.propose(PendingRequest::InternalProposal, &Command::SetStoreState { store, state: StoreState::Removed });
+                self.propose(
+                    PendingRequest::InternalProposal,
+                    &Command::SetStoreState { store, state: StoreState::Removed },
+                );
             }
         }
     }
@@ -188,7 +197,8 @@ impl Prophet {
         };
         let report = self.leader_state.view().stores.get(&order.new_shards[0].peers[0].store);
         self.meta().is_some_and(|meta| meta.predates_restore(order.replica))
-            && report.is_some_and(|report| report.leaderless_replicas.iter().any(|replica| replica.replica == order.replica))
+            && report
+                .is_some_and(|report| report.leaderless_replicas.iter().any(|replica| replica.replica == order.replica))
     }
 
     /// Whether the shard's descriptor may be stale, and the store of `peer` has reported that it does not have that
@@ -204,7 +214,8 @@ impl Prophet {
 
     /// Whether `store` has quarantined the replica from whose data the shard was to be recreated after its quorum loss.
     fn has_recovery_failed(&self, shard: ShardId, store: StoreId) -> bool {
-        let Some(report) = self.leader_state.view().stores.get(&store).filter(|report| !report.quarantined.is_empty()) else {
+        let Some(report) = self.leader_state.view().stores.get(&store).filter(|report| !report.quarantined.is_empty())
+        else {
             return false;
         };
         let mut recoveries = self.meta().into_iter().flat_map(|meta| meta.unfinished_shard_recoveries());

@@ -55,7 +55,11 @@ impl Prophet {
         let (Some(meta), Some(cluster)) = (self.meta(), self.scheduling_view()) else { return RecoveryPlan::default() };
         let emptiest = cluster.usable_stores().min_by(|a, b| cluster.load_score(*a).total_cmp(&cluster.load_score(*b)));
         let has_reported = |store: &StoreId| {
-            self.leader_state.view().stores.get(store).is_some_and(|reported| reported.last_heartbeat_at >= round.started_at)
+            self.leader_state
+                .view()
+                .stores
+                .get(store)
+                .is_some_and(|reported| reported.last_heartbeat_at >= round.started_at)
         };
         let in_use = || meta.stores().values().filter(|store| !store.state.is_lost_or_removed());
         let silent: Vec<_> = in_use().filter(|store| !has_reported(&store.id)).collect();
@@ -147,7 +151,8 @@ impl Prophet {
             return plan;
         }
         let is_report_complete = |reported: &ReportedStore| {
-            reported.leaderless_replicas.len().max(reported.orphaned_ranges.len()) < LeaderlessReplica::PER_HEARTBEAT_MAX
+            reported.leaderless_replicas.len().max(reported.orphaned_ranges.len())
+                < LeaderlessReplica::PER_HEARTBEAT_MAX
         };
         let is_complete = silent.is_empty() && reported.iter().all(|(_, reported)| is_report_complete(reported));
         plan.gaps = if is_complete { gaps.clone() } else { Vec::new() };
@@ -202,8 +207,9 @@ impl Prophet {
         // Start at most one recovery per source shard, which is the shard whose replica provides the data. One source
         // shard may serve several recoveries, but Prophet stores only one pending recovery for it. The recovery of the
         // source shard itself must come last, because it makes that shard's other replicas discard their logs.
-        let is_under_way =
-            |recovery: &&ShardRecoveryCommand| recovery.new_shards.iter().all(|target| !without_quorum.contains(&target.id));
+        let is_under_way = |recovery: &&ShardRecoveryCommand| {
+            recovery.new_shards.iter().all(|target| !without_quorum.contains(&target.id))
+        };
         let mut busy: BTreeSet<_> =
             self.pending_recoveries().filter(is_under_way).map(|recovery| recovery.shard).collect();
         drafts.reverse();
@@ -271,7 +277,8 @@ impl Prophet {
         let epoch = epoch.with_min_quorum_losses(meta.settings().first_generation).after_quorum_loss();
         let is_new = old.peers.is_empty() || meta.start_key_of_dropped_shard(old.id).is_some();
         let id = if is_new { ShardId(self.leader_state.get_mut().allocate_ids(1)?) } else { old.id };
-        let peer = Peer { replica: ReplicaId(self.leader_state.get_mut().allocate_ids(1)?), store, role: PeerRole::Voter };
+        let peer =
+            Peer { replica: ReplicaId(self.leader_state.get_mut().allocate_ids(1)?), store, role: PeerRole::Voter };
         Some(Shard { id, epoch, peers: vec![peer], ..old })
     }
 }
@@ -290,7 +297,9 @@ type RecoverySource<'a> = (StoreId, &'a LeaderlessReplica);
 
 /// Returns the most up-to-date of the given replicas, which must belong to one shard.
 fn most_up_to_date<'a>(reports: impl Iterator<Item = RecoverySource<'a>>) -> Option<RecoverySource<'a>> {
-    reports.max_by_key(|(_, replica)| (replica.shard.epoch.quorum_losses(), replica.last_log_term_and_index, replica.replica))
+    reports.max_by_key(|(_, replica)| {
+        (replica.shard.epoch.quorum_losses(), replica.last_log_term_and_index, replica.replica)
+    })
 }
 
 /// Returns the source with the newest rows for the first key of `range`, if any. If a newer source begins inside

@@ -50,16 +50,16 @@ impl Prophet {
     /// on its way to the store at the start.
     fn is_recovery_unexecuted(&self, order: &ShardRecoveryCommand, round: &RecoveryRound) -> bool {
         let report = self.leader_state.view().stores.get(&order.new_shards[0].peers[0].store);
-        report.filter(|report| self.now.since(report.last_heartbeat_at) < self.now.since(round.started_at) / 2).is_some_and(
-            |report| {
+        report
+            .filter(|report| self.now.since(report.last_heartbeat_at) < self.now.since(round.started_at) / 2)
+            .is_some_and(|report| {
                 let has_source = report
                     .leaderless_replicas
                     .iter()
                     .chain(&report.orphaned_ranges)
                     .any(|replica| replica.replica == order.replica);
                 has_source || order.replica.is_none() && report.shards_without_data.contains(&order.shard)
-            },
-        )
+            })
     }
 
     /// Whether a later recovery was decided for the shard.

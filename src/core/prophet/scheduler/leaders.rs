@@ -90,7 +90,8 @@ fn pick_transfer_from(
         })
     };
     let successors = cluster.view.led_by(source).flat_map(|heartbeat| {
-        let fit = heartbeat.route.shard.peers.iter().filter(move |peer| heartbeat.caught_up_replicas.contains(&peer.replica));
+        let fit =
+            heartbeat.route.shard.peers.iter().filter(move |peer| heartbeat.caught_up_replicas.contains(&peer.replica));
         fit.filter_map(move |peer| Some((eligible_count(peer.store)?, peer, heartbeat)))
     });
     let successors = successors.filter(|(.., heartbeat)| is_movable(cluster, heartbeat));

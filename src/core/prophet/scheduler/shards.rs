@@ -53,7 +53,8 @@ impl ReplicaMove {
 pub fn schedule(cluster: &Cluster, scan: &mut StoreScanProgress) -> Option<(ShardId, OperatorDraft)> {
     let (stores, thresholds) = store_loads(cluster);
     let (_, highest) = *stores.first()?;
-    let light = stores.iter().rev().copied().take_while(|(_, load)| highest - load > thresholds.tolerated_load_difference);
+    let light =
+        stores.iter().rev().copied().take_while(|(_, load)| highest - load > thresholds.tolerated_load_difference);
     let candidates =
         TargetCandidates::new(cluster, light.filter(|(store, _)| cluster.move_target_blocker(*store).is_none()));
     let least = candidates.lowest_load()?;
@@ -116,7 +117,10 @@ fn pick_move_from(
     let reason = format!("{source} has a load of {load:.1} average replicas, {} of {:.1}", target.store, target.load);
     let add = Some(target.store);
     let remove = shard.peer_on(source).map(|old| old.replica);
-    Some((shard.id, OperatorDraft { add, replica_to_remove: remove, ..OperatorDraft::new(OperatorKind::BalanceShards, reason) }))
+    Some((
+        shard.id,
+        OperatorDraft { add, replica_to_remove: remove, ..OperatorDraft::new(OperatorKind::BalanceShards, reason) },
+    ))
 }
 
 /// Chooses the best store to which to move the shard's replica from the store `source`. `others` are the stores of the
@@ -157,7 +161,10 @@ fn store_loads(cluster: &Cluster) -> (Vec<(StoreId, f64)>, LoadThresholds) {
     let shares: f64 = stores.iter().map(|(store, _)| cluster.view.capacity_share(*store)).sum();
     let loads: f64 = stores.iter().map(|(store, score)| score * cluster.view.capacity_share(*store)).sum();
     let average = if stores.is_empty() { 0.0 } else { loads / shares };
-    (stores, LoadThresholds { average_load: average, tolerated_load_difference: (average * BALANCE_TOLERANCE).max(1.0) })
+    (
+        stores,
+        LoadThresholds { average_load: average, tolerated_load_difference: (average * BALANCE_TOLERANCE).max(1.0) },
+    )
 }
 
 /// Explains why balancing does not move any replica of a healthy shard.

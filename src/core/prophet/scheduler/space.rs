@@ -21,9 +21,9 @@ pub fn schedule(cluster: &Cluster, scan: &mut StoreScanProgress) -> Option<(Shar
         return None;
     }
     sources.sort_by_key(|store| cluster.accepts_writes(*store));
-    let targets = cluster
-        .usable_stores()
-        .filter(|store| cluster.space_level(*store) == SpaceLevel::Ample && cluster.move_target_blocker(*store).is_none());
+    let targets = cluster.usable_stores().filter(|store| {
+        cluster.space_level(*store) == SpaceLevel::Ample && cluster.move_target_blocker(*store).is_none()
+    });
     let mut targets: Vec<_> = targets.map(|store| (store, cluster.load_score_after_add(store, 1.0))).collect();
     targets.sort_by(|a, b| a.1.total_cmp(&b.1));
     let candidates = TargetCandidates::new(cluster, targets.into_iter());
@@ -50,6 +50,9 @@ fn pick_largest_move(
         let reason = format!("the disk of {source} is above low-space-ratio, and {target} has space");
         let add = Some(target);
         let remove = shard.peer_on(source).map(|old| old.replica);
-        Some((shard.id, OperatorDraft { add, replica_to_remove: remove, ..OperatorDraft::new(OperatorKind::BalanceShards, reason) }))
+        Some((
+            shard.id,
+            OperatorDraft { add, replica_to_remove: remove, ..OperatorDraft::new(OperatorKind::BalanceShards, reason) },
+        ))
     })
 }

@@ -217,7 +217,10 @@ impl ApplyQueue {
 
     /// Returns the entries whose rows the next prefetch should read.
     pub fn entries_to_prefetch(&self) -> impl Iterator<Item = &Entry> {
-        self.entries.iter().filter(|entry| entry.get_entry_type() == EntryType::EntryNormal).take(self.entries_per_prefetch)
+        self.entries
+            .iter()
+            .filter(|entry| entry.get_entry_type() == EntryType::EntryNormal)
+            .take(self.entries_per_prefetch)
     }
 
     /// Returns the blocking mode for the reads that the next entry makes.
@@ -253,7 +256,9 @@ impl ApplyQueue {
     #[inline]
     pub fn take_cache_miss(&mut self) -> Option<Box<CacheMiss>> {
         let RowPrefetchState::CacheMissed(_) = self.row_prefetch else { return None };
-        let RowPrefetchState::CacheMissed(miss) = std::mem::replace(&mut self.row_prefetch, RowPrefetchState::InProgress) else {
+        let RowPrefetchState::CacheMissed(miss) =
+            std::mem::replace(&mut self.row_prefetch, RowPrefetchState::InProgress)
+        else {
             return None;
         };
         Some(miss)

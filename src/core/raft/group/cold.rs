@@ -83,7 +83,8 @@ impl<M: Machine> Group<M> {
     /// until [`Self::resume_read`] or a role change. Returns false, and does not park the read, on a candidate: it can
     /// serve [stale reads](Self::queue_stale_read), but must have no pending reads during an election.
     pub(crate) fn park_read(&mut self, token: Token) -> bool {
-        matches!(self.raft.state, StateRole::Leader | StateRole::Follower) && self.pending_reads.waiting_for_disk.insert(token)
+        matches!(self.raft.state, StateRole::Leader | StateRole::Follower)
+            && self.pending_reads.waiting_for_disk.insert(token)
     }
 
     /// Removes a read that was waiting for its rows to be read from disk. Returns false if the read was already

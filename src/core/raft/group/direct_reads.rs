@@ -35,7 +35,8 @@ impl<M: Machine> Group<M> {
         let raft = &self.raft;
         let is_steady = raft.commit_to_current_term() && !raft.has_pending_conf();
         planted!(ConfirmTooSoon, let is_steady = true);
-        let is_fenced = self.read_fence.must_raise_read_index || self.read_fence.read_index_min > raft.raft_log.committed;
+        let is_fenced =
+            self.read_fence.must_raise_read_index || self.read_fence.read_index_min > raft.raft_log.committed;
         (self.is_leader() && is_steady && !self.is_transferring() && !is_fenced).then_some(raft.raft_log.committed)
     }
 
@@ -152,7 +153,10 @@ impl<M: Machine> Group<M> {
     /// ReadIndex round of raft-rs.
     pub(super) fn expire_direct_rounds(&mut self) {
         let ticks = self.ticks;
-        if self.pending_reads.fall_back_to_read_index(|round| ticks >= round.start_tick + DIRECT_READ_ROUND_TIMEOUT_TICKS) {
+        if self
+            .pending_reads
+            .fall_back_to_read_index(|round| ticks >= round.start_tick + DIRECT_READ_ROUND_TIMEOUT_TICKS)
+        {
             probe!(Raft, "a read takes raft's way, since its question has no answer");
             self.wake();
         }

@@ -95,9 +95,10 @@ impl<M: Machine> Group<M> {
         }
         let last = append.index + append.entries.len() as u64;
         // Catch-up traffic uses the bulk channel, so that it does not delay the heartbeats of other shards.
-        let is_long =
-            bytes > BULK_MESSAGE_THRESHOLD_BYTES.get() as u64 || bytes > PROBE_BYTES_MAX.get() && last <= self.apply_state.applied;
-        let is_bulk = is_long || self.peers.flow_control(append.to).is_some_and(|flow| flow.last_bulk_sent_index > matched);
+        let is_long = bytes > BULK_MESSAGE_THRESHOLD_BYTES.get() as u64
+            || bytes > PROBE_BYTES_MAX.get() && last <= self.apply_state.applied;
+        let is_bulk =
+            is_long || self.peers.flow_control(append.to).is_some_and(|flow| flow.last_bulk_sent_index > matched);
         if is_bulk {
             let flow = self.peers.flow_control_mut(append.to);
             flow.last_bulk_sent_index = flow.last_bulk_sent_index.max(last);
@@ -127,11 +128,13 @@ impl<M: Machine> Group<M> {
             let Some(peer) = machine.peer(ReplicaId(*id)) else { continue };
             let flow = self.peers.flow_control_mut(*id);
             let offset = log.entry_end_byte_offset(progress.matched);
-            let has_gained = flow.last_match_index_and_offset.0 > 0 && progress.matched > flow.last_match_index_and_offset.0;
+            let has_gained =
+                flow.last_match_index_and_offset.0 > 0 && progress.matched > flow.last_match_index_and_offset.0;
             let acknowledged = if has_gained { offset.saturating_sub(flow.last_match_index_and_offset.1) } else { 0 };
             flow.last_progress_tick = has_gained.then_some(self.ticks).or(flow.last_progress_tick);
             flow.last_match_index_and_offset = (progress.matched, offset);
-            flow.send_window_share_bytes = windows.allot_window_share(peer.store, acknowledged, progress.matched < log.last_entry_index());
+            flow.send_window_share_bytes =
+                windows.allot_window_share(peer.store, acknowledged, progress.matched < log.last_entry_index());
         }
     }
 

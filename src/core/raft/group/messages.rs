@@ -177,7 +177,9 @@ impl<M: Machine> Group<M> {
                     let Some(bulk) = self.throttle_append(&mut message) else { continue };
                     // raft-rs does not use `reject_hint` in appends, so it carries the index that all replicas have.
                     message.reject_hint = self.fully_replicated_index();
-                    to.extend(self.to_outgoing(&message).map(|outgoing| Outgoing { uses_bulk_channel: bulk, ..outgoing }));
+                    to.extend(
+                        self.to_outgoing(&message).map(|outgoing| Outgoing { uses_bulk_channel: bulk, ..outgoing }),
+                    );
                     continue;
                 }
                 MessageType::MsgReadIndexResp => {

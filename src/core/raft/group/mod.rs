@@ -53,7 +53,7 @@ use super::{
     ApplyState, GroupConfig, Machine, MemberChange, Outcome, Refused, RowAccess,
     log::{FetchRequest, Log},
     node::{APPLY_BYTES_MAX, Node},
-    pending::{Proposals, PendingReads, Token},
+    pending::{PendingReads, Proposals, Token},
 };
 use crate::{
     engine::{Batch, BlockingMode, CacheMiss, EngineError, Table, View, group_key, log_key_array},
@@ -318,7 +318,8 @@ impl<M: Machine> Group<M> {
     ) -> Result<Group<M>, EngineError> {
         let apply_state = ApplyState::read(view, shard)?
             .ok_or_else(|| EngineError::CorruptRow(format!("{shard}: the apply state is missing")))?;
-        let machine = if apply_state.is_initialised() { Some(M::open(&apply_state.machine_metadata, view)?) } else { None };
+        let machine =
+            if apply_state.is_initialised() { Some(M::open(&apply_state.machine_metadata, view)?) } else { None };
         planted!(ApplyTwice if apply_state.applied > apply_state.truncated_index, let apply_state = ApplyState { applied: apply_state.applied - 1, ..apply_state });
         let log = Log::open(shard, &apply_state, view)?;
         // A data directory that is opened for the first time cannot have been restored from a disk snapshot.

@@ -73,8 +73,15 @@ impl Peers {
     /// Updates the peers after a membership change at tick `now`. New members count as just heard from.
     pub fn on_membership_change(&mut self, members: &BTreeSet<u64>, now: u64) {
         for (_, removed) in self.0.iter_mut().filter(|(id, _)| !members.contains(id)) {
-            let PeerState { is_unreachable, was_absent_when_quiesced: was_lost_at_quiesce, snapshot_idle_ticks, .. } = *removed;
-            *removed = PeerState { is_unreachable, was_absent_when_quiesced: was_lost_at_quiesce, snapshot_idle_ticks, ..PeerState::default() };
+            let PeerState {
+                is_unreachable, was_absent_when_quiesced: was_lost_at_quiesce, snapshot_idle_ticks, ..
+            } = *removed;
+            *removed = PeerState {
+                is_unreachable,
+                was_absent_when_quiesced: was_lost_at_quiesce,
+                snapshot_idle_ticks,
+                ..PeerState::default()
+            };
         }
         self.0.retain(|(_, peer)| *peer != PeerState::default());
         for id in members {

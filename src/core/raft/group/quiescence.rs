@@ -112,8 +112,8 @@ impl<M: Machine> Group<M> {
         let last = raft.raft_log.last_index();
         let is_done =
             raft.raft_log.committed == last && self.apply_state.applied == last && self.apply_queue.len() == 0;
-        let has_no_reads =
-            self.pending_reads.len() == self.pending_reads.direct_read_count() && self.pending_reads.oldest_round_started_at().is_none();
+        let has_no_reads = self.pending_reads.len() == self.pending_reads.direct_read_count()
+            && self.pending_reads.oldest_round_started_at().is_none();
         let is_idle = self.proposals.len() == 0 && has_no_reads && raft.lead_transferee.is_none();
         let is_member = self.machine.as_ref().is_some_and(|machine| machine.peer(self.apply_state.replica).is_some());
         if !is_done || !is_idle || !is_member || !self.snapshots_without_content.is_empty() {

@@ -170,8 +170,9 @@ impl<M: Machine> Group<M> {
     pub(super) fn record_heartbeat_round_trip(&mut self, message: &Message) {
         let is_response = message.get_msg_type() == MessageType::MsgHeartbeatResponse && self.is_leader();
         let is_current = is_response && message.term == self.raft.term;
-        let started_at = PendingReads::round_started_at(self.apply_state.replica.0, self.incarnation.0, &message.context)
-            .filter(|_| is_current);
+        let started_at =
+            PendingReads::round_started_at(self.apply_state.replica.0, self.incarnation.0, &message.context)
+                .filter(|_| is_current);
         if let Some(started_at) = started_at {
             self.peers.set_heartbeat_round_trip(message.from, self.now().since(started_at));
             if self.is_peer_slow(message.from) {
@@ -213,7 +214,11 @@ impl<M: Machine> Group<M> {
     /// index. The router then sends the reads to the leader.
     fn refuse_timed_out_reads(&mut self) {
         let timeout = self.election_timeout() / FOLLOWER_READ_TIMEOUT_DIVISOR;
-        if self.pending_reads.oldest_pending_started_at().is_some_and(|started_at| self.now().since(started_at) > timeout) {
+        if self
+            .pending_reads
+            .oldest_pending_started_at()
+            .is_some_and(|started_at| self.now().since(started_at) > timeout)
+        {
             probe!(Raft, "a follower refuses reads that have waited too long");
             self.next_ready.refused_reads.extend(self.pending_reads.abort_all());
         }

@@ -18,7 +18,7 @@ mod tests;
 
 use serde::{Deserialize, Serialize};
 
-use self::table::{SESSION_ENTRIES_MAX, SessionWatermark, SessionKey};
+use self::table::{SESSION_ENTRIES_MAX, SessionKey, SessionWatermark};
 pub(super) use self::{
     rows::{delete_session_rows, shards_with_session_rows},
     table::SessionTable,
@@ -76,7 +76,8 @@ impl SessionSummary {
         // Reject a sequence number unless it is above those that this session and the expired sessions have reached.
         // The expired sessions count even if this session is still alive in this shard: another shard may have executed
         // a later write of the same session, expired the session, and then been merged into this shard.
-        let used = entries.iter().map(|entry| entry.last_sequence_number).fold(self.stale_sequence_number_max, u64::max);
+        let used =
+            entries.iter().map(|entry| entry.last_sequence_number).fold(self.stale_sequence_number_max, u64::max);
         if sequence.number <= used {
             probe!(Retries, "a shard refuses an old number of a session");
             return Ok(Err(StaleSequenceNumber { next: used.saturating_add(1) }));
@@ -90,7 +91,12 @@ impl SessionSummary {
     /// Nodes learn of the cluster's first user at different times, so one attempt of a write may be anonymous and the
     /// next authenticated, or the reverse. An anonymous caller has all permissions, so it may share every user's
     /// sessions.
-    fn matching_session_entries(&self, shard: ShardId, sequence: SessionSequence, batch: &Batch) -> Result<Vec<SessionWatermark>, EngineError> {
+    fn matching_session_entries(
+        &self,
+        shard: ShardId,
+        sequence: SessionSequence,
+        batch: &Batch,
+    ) -> Result<Vec<SessionWatermark>, EngineError> {
         let own = SessionKey::from_sequence(sequence);
         let anonymous = SessionKey::from_sequence(sequence.anonymous());
         planted!(RetryAsOtherUser, {
@@ -137,7 +143,11 @@ impl SessionSummary {
             shard,
             owner,
             last,
-            Some(SessionWatermark { last_sequence_number: sequence.number, last_change_millis: time, result: Some(result) }),
+            Some(SessionWatermark {
+                last_sequence_number: sequence.number,
+                last_change_millis: time,
+                result: Some(result),
+            }),
             batch,
         );
         if self.entry_count >= SESSION_ENTRIES_MAX || time >= self.pruned_at.saturating_add(PRUNE_INTERVAL_MILLIS) {
@@ -177,7 +187,8 @@ impl SessionSummary {
 
     /// Returns whether the entry count and checksum in this summary match `table`.
     pub fn matches_table(&self, table: &SessionTable) -> bool {
-        let hash = table.0.iter().map(|(owner, entry)| rows::session_entry_hash(*owner, *entry)).fold(0, u64::wrapping_add);
+        let hash =
+            table.0.iter().map(|(owner, entry)| rows::session_entry_hash(*owner, *entry)).fold(0, u64::wrapping_add);
         hash == self.entry_hash_sum && table.0.len() == self.entry_count as usize
     }
 

@@ -3,7 +3,7 @@
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::table::{SessionWatermark, SessionKey, SessionTable};
+use super::table::{SessionKey, SessionTable, SessionWatermark};
 use crate::{
     engine::{Batch, EngineError, Table, View},
     types::ShardId,
@@ -39,18 +39,31 @@ pub(super) fn session_entry_hash(owner: SessionKey, entry: SessionWatermark) -> 
     xxh3_64(&encode(&(owner, entry)))
 }
 
-pub(super) fn read_session_entry(shard: ShardId, owner: SessionKey, batch: &Batch) -> Result<Option<SessionWatermark>, EngineError> {
+pub(super) fn read_session_entry(
+    shard: ShardId,
+    owner: SessionKey,
+    batch: &Batch,
+) -> Result<Option<SessionWatermark>, EngineError> {
     Ok(batch.get(Table::Meta, &session_row_key(shard, owner))?.map(|row| decode(&row)).transpose()?)
 }
 
 /// Returns the entries of all users that have the same session id as `owner`.
-pub(super) fn read_entries_for_all_users(shard: ShardId, owner: SessionKey, batch: &Batch) -> Result<Vec<SessionWatermark>, EngineError> {
+pub(super) fn read_entries_for_all_users(
+    shard: ShardId,
+    owner: SessionKey,
+    batch: &Batch,
+) -> Result<Vec<SessionWatermark>, EngineError> {
     let [start, mut end] = [0, u64::MAX].map(|user| session_row_key(shard, SessionKey { user, ..owner }));
     end.push(0);
     batch.scan(Table::Meta, &start, &end)?.map(|row| Ok(decode(&row?.1)?)).collect()
 }
 
-pub(super) fn write_session_entry(shard: ShardId, owner: SessionKey, entry: Option<SessionWatermark>, batch: &mut Batch) {
+pub(super) fn write_session_entry(
+    shard: ShardId,
+    owner: SessionKey,
+    entry: Option<SessionWatermark>,
+    batch: &mut Batch,
+) {
     batch.write(Table::Meta, &session_row_key(shard, owner), entry.map(|entry| encode(&entry).into()));
 }
 

@@ -87,7 +87,10 @@ impl SessionTable {
         for (index, (is_idle, _, owner, number)) in sessions.into_iter().enumerate() {
             if is_idle || index >= SESSIONS_KEPT {
                 self.0.remove(&owner);
-                self.insert_if_higher(owner.expired_sessions_key(), SessionWatermark { last_sequence_number: number, last_change_millis: time, result: None });
+                self.insert_if_higher(
+                    owner.expired_sessions_key(),
+                    SessionWatermark { last_sequence_number: number, last_change_millis: time, result: None },
+                );
             }
         }
         let mut shared_floor = 0;

@@ -64,7 +64,10 @@ fn no_number_is_executed_twice_across_expiry_splits_and_merges() {
                 0 => time += rng.below(2 * IDLE_TIMEOUT_MILLIS),
                 1 if first < key => {
                     let right = Shard { id: ShardId(step), ..*shard };
-                    right.sessions.install(right.id, shard.sessions.load_sessions(shard.id, batch).unwrap(), batch).unwrap();
+                    right
+                        .sessions
+                        .install(right.id, shard.sessions.load_sessions(shard.id, batch).unwrap(), batch)
+                        .unwrap();
                     by_first_key.insert(key, right);
                 }
                 1 if first > 0 => {
@@ -84,7 +87,10 @@ fn no_number_is_executed_twice_across_expiry_splits_and_merges() {
                         retries += 1;
                     }
                     Err(StaleSequenceNumber { next }) => {
-                        assert_eq!(shard.find_earlier_result(SessionSequence { number: next, ..sequence }, batch), Ok(None));
+                        assert_eq!(
+                            shard.find_earlier_result(SessionSequence { number: next, ..sequence }, batch),
+                            Ok(None)
+                        );
                         refusals += 1;
                     }
                 },

@@ -147,7 +147,8 @@ impl MergeRangeClaimChecker<'_> {
 
     pub fn is_merged_range_free(&self, shard: ShardId, right: &Shard) -> bool {
         planted!(MergeOverLiveReplica, return true);
-        self.key_space.is_range_free(shard, &right.range) && self.key_space.orphaned_ranges.are_superseded_by(&right.range, right.epoch)
+        self.key_space.is_range_free(shard, &right.range)
+            && self.key_space.orphaned_ranges.are_superseded_by(&right.range, right.epoch)
     }
 }
 

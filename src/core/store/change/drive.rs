@@ -37,9 +37,9 @@ impl Store {
             // being repaired also block the split, because their repair may fail, or may already have failed on another
             // node.
             let range = self.replicas.descriptor(shard).map(|shard| &shard.range);
-            if let Some((key, _)) = range
-                .and_then(|range| self.disk_state.corruption.values_in(range).max_by_key(|(_, repair_state)| *repair_state))
-            {
+            if let Some((key, _)) = range.and_then(|range| {
+                self.disk_state.corruption.values_in(range).max_by_key(|(_, repair_state)| *repair_state)
+            }) {
                 let refusal = self.disk_state.corruption.refusal(key);
                 self.jobs.splits.abort(shard, refusal, &mut self.cx);
                 continue;
@@ -48,7 +48,12 @@ impl Store {
             let end = range.map(|range| range.end.clone()).unwrap_or_default();
             let rows = (&scanned, &end[..], split::SCAN_BYTES_PER_CYCLE.get());
             let advance = || self.jobs.splits.advance(&mut self.replicas[shard], view, &mut budget, &mut self.cx);
-            match self.jobs.background_reads.try_background_work(BackgroundWork::Splits, rows, advance).map(Option::flatten) {
+            match self
+                .jobs
+                .background_reads
+                .try_background_work(BackgroundWork::Splits, rows, advance)
+                .map(Option::flatten)
+            {
                 Ok(Some(command)) => {
                     let token = self.propose(shard, &command, Proposer::Split);
                     self.jobs.splits.on_proposed(shard, token, &mut self.cx);
@@ -261,7 +266,9 @@ impl Store {
     fn confirm_merge(&mut self, shard: ShardId) {
         let replica = &mut self.replicas[shard];
         let Some(merged) = replica.machine_if_leader().map(KvMachine::shard).cloned() else { return };
-        if replica.have_all_members_applied_merge(&merged, self.cx.store_id) && !self.jobs.consistent_snapshots.is_paused() {
+        if replica.have_all_members_applied_merge(&merged, self.cx.store_id)
+            && !self.jobs.consistent_snapshots.is_paused()
+        {
             replica.member_epoch_versions = None;
             self.propose(shard, &Command::ConfirmMerge { epoch_version: merged.epoch.version }, Proposer::ConfirmMerge);
         } else {

@@ -51,7 +51,8 @@ impl LastCopyChecks {
         let progress = match self.0.remove(&shard).filter(|check| check.conf_ver == conf_ver) {
             Some(LastCopyCheck { progress: LastCopyCheckProgress::Done, .. }) => return true,
             Some(LastCopyCheck {
-                progress: LastCopyCheckProgress::ResumeAt(key) | LastCopyCheckProgress::PausedAtKey(key), ..
+                progress: LastCopyCheckProgress::ResumeAt(key) | LastCopyCheckProgress::PausedAtKey(key),
+                ..
             }) => LastCopyCheckProgress::ResumeAt(key),
             None => LastCopyCheckProgress::ResumeAt(Vec::new()),
         };
@@ -100,7 +101,8 @@ impl LastCopyChecks {
                     Err(error) => return Err(error),
                 };
             let (order, received_at) = check.removal_command;
-            if matches!(check.progress, LastCopyCheckProgress::Done) && cx.now.since(received_at) < cx.config.group.tick {
+            if matches!(check.progress, LastCopyCheckProgress::Done) && cx.now.since(received_at) < cx.config.group.tick
+            {
                 ready_orders.push(order);
             }
         }

@@ -37,7 +37,8 @@ use crate::{
 impl Store {
     /// Schedules the creation of the first replica of a new shard, as ordered by Prophet. The order is idempotent.
     pub(in crate::store) fn create_first_replica(&mut self, shard: Shard) {
-        let free = self.cx.key_space.range_of(shard.id).is_none() && self.cx.key_space.is_range_free(shard.id, &shard.range);
+        let free =
+            self.cx.key_space.range_of(shard.id).is_none() && self.cx.key_space.is_range_free(shard.id, &shard.range);
         let is_new = shard.peer_on(self.cx.store_id).is_some_and(|peer| !self.was_destroyed(shard.id, peer.replica));
         if free && is_new {
             self.replica_lifecycle.pending_creations.push(PendingCreation::FirstReplicaOfShard(shard));

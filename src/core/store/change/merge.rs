@@ -125,7 +125,9 @@ impl Merges {
 
     /// Starts the merge of a shard that this store leads, or resumes a merge that an earlier leader began.
     pub fn begin(&mut self, shard: ShardId, ticket: Option<Ticket>, replicas: &Replicas, cx: &Context) {
-        let Some(machine) = replicas.machine_if_leader(shard).filter(|_| !self.is_merging(shard)).cloned() else { return };
+        let Some(machine) = replicas.machine_if_leader(shard).filter(|_| !self.is_merging(shard)).cloned() else {
+            return;
+        };
         probe!(SplitsAndMerges, machine.is_frozen(), "a leader goes on with a merge that another one has begun");
         let stage = if machine.is_frozen() { MergeStage::SendingFrozenShard } else { MergeStage::CheckingSize };
         self.jobs.insert(shard, MergeJob { stage, stage_started_at: cx.now, machine, absorbed_at: None, ticket });
@@ -198,8 +200,9 @@ impl Merges {
             self.abort(shard, "has changed its leader or key range", &mut cx.out);
             return Ok(MergeAction::Done);
         };
-        let is_pinned =
-            || machine.is_start_key_pinned() || cx.pending_requests.ops_of(shard).any(|op| matches!(op, Op::Split { .. }));
+        let is_pinned = || {
+            machine.is_start_key_pinned() || cx.pending_requests.ops_of(shard).any(|op| matches!(op, Op::Split { .. }))
+        };
         let must_keep_boundary = !machine.is_frozen() && job.ticket.is_none() && is_pinned();
         planted!(MergePinned, let must_keep_boundary = false);
         if must_keep_boundary {
@@ -296,7 +299,9 @@ impl Merges {
                 _ if is_orphan && replicas.group(*shard).is_none_or(|group| !group.is_leader()) => {
                     timed_out.push(*shard)
                 }
-                (MergeStage::BackingOff, age) if age >= ABSORB_RETRY_DELAY => job.stage = MergeStage::SendingFrozenShard,
+                (MergeStage::BackingOff, age) if age >= ABSORB_RETRY_DELAY => {
+                    job.stage = MergeStage::SendingFrozenShard
+                }
                 (MergeStage::CheckingSize, age) if age > WRITE_DRAIN_TIMEOUT => timed_out.push(*shard),
                 (MergeStage::Freezing(_), _) if replicas.group(*shard).is_none() => timed_out.push(*shard),
                 (MergeStage::AwaitingResponse, age) if age > RESPONSE_TIMEOUT => timed_out.push(*shard),

@@ -58,8 +58,15 @@ impl Store {
         let (replica, first_conf_ver) = row.map_or((ReplicaId::NONE, 0), |row| (row.replica, row.conf_ver_at_creation));
         let version = descriptor.as_ref().map_or(0, |shard| shard.epoch.version);
         let peers = descriptor.map(|shard| shard.peers).unwrap_or_default();
-        let quarantined =
-            QuarantinedReplica { reason, replica, first_conf_ver, epoch_version: version, peers, snapshot_staging_id: None, is_removed: false };
+        let quarantined = QuarantinedReplica {
+            reason,
+            replica,
+            first_conf_ver,
+            epoch_version: version,
+            peers,
+            snapshot_staging_id: None,
+            is_removed: false,
+        };
         self.enter_quarantine(shard, quarantined);
     }
 

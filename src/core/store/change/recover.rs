@@ -115,7 +115,9 @@ impl Store {
     pub(in crate::store) fn recovery_candidates(&self) -> Vec<LeaderlessReplica> {
         let is_recovery_planned = !self.jobs.recoveries.shards_without_quorum().is_empty();
         planted!(RecoveryIgnoresLaggingFollower, let is_recovery_planned = false);
-        self.leaderless_or_matching_replicas(|shard| is_recovery_planned && has_missed_range_change(&self.replicas[shard]))
+        self.leaderless_or_matching_replicas(|shard| {
+            is_recovery_planned && has_missed_range_change(&self.replicas[shard])
+        })
     }
 
     fn leaderless_or_matching_replicas(&self, is_wanted: impl Fn(ShardId) -> bool) -> Vec<LeaderlessReplica> {
@@ -126,7 +128,11 @@ impl Store {
         let is_reported = |shard, group| self.is_leaderless(group) || is_sought(shard, group) || is_wanted(shard);
         let found = serving.filter(|(shard, group)| is_reported(*shard, group)).filter_map(|(_, group)| {
             let shard = group.machine()?.shard().clone();
-            Some(LeaderlessReplica { replica: group.replica(), shard, last_log_term_and_index: group.last_log_position() })
+            Some(LeaderlessReplica {
+                replica: group.replica(),
+                shard,
+                last_log_term_and_index: group.last_log_position(),
+            })
         });
         found.take(LeaderlessReplica::PER_HEARTBEAT_MAX).collect()
     }
@@ -162,8 +168,9 @@ impl Store {
             }
             return recovery.new_shards.into_iter().for_each(|shard| self.create_first_replica(shard));
         }
-        let has_orphan =
-            |target: &&Shard| self.cx.key_space.orphaned_ranges.find_containing_start_of(&target.range, recovery.replica).is_some();
+        let has_orphan = |target: &&Shard| {
+            self.cx.key_space.orphaned_ranges.find_containing_start_of(&target.range, recovery.replica).is_some()
+        };
         let targets: Vec<_> = recovery.new_shards.iter().filter(has_orphan).cloned().collect();
         if !targets.is_empty() {
             return self
@@ -216,7 +223,9 @@ impl Store {
                 continue;
             }
             let is_unfinished = |shard: ShardId| match self.replicas.active(shard) {
-                Some(group) => !group.has_applied_all() && !self.merge_range_claim_checker().is_at_unplanned_merge(shard),
+                Some(group) => {
+                    !group.has_applied_all() && !self.merge_range_claim_checker().is_at_unplanned_merge(shard)
+                }
                 None => self.replicas.get(shard).is_some(),
             };
             // Postpone the recovery while this store is creating any replica. That replica may come from a split that
@@ -287,11 +296,16 @@ impl Store {
         target: Shard,
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
-        let Some(orphan) = self.cx.key_space.orphaned_ranges.find_containing_start_of(&target.range, replica) else { return Ok(()) };
+        let Some(orphan) = self.cx.key_space.orphaned_ranges.find_containing_start_of(&target.range, replica) else {
+            return Ok(());
+        };
         let shared = orphan.range().intersection(&target.range).expect("orphaned range contains the start key");
         let is_id_free =
             self.replicas.get(target.id).is_none() || self.replicas.is_in_state(target.id, StateKind::AwaitingSnapshot);
-        if !is_id_free || !self.cx.key_space.is_unused(&shared) || self.was_destroyed(target.id, target.peers[0].replica) {
+        if !is_id_free
+            || !self.cx.key_space.is_unused(&shared)
+            || self.was_destroyed(target.id, target.peers[0].replica)
+        {
             return Ok(());
         }
         probe!(Recovery, "a shard goes on with the rows that a store has kept of a former replica");
@@ -346,7 +360,10 @@ impl Store {
         });
         Group::write_recovered_group(end, id, peer, &successor, batch);
         self.create_with_data(shard, None);
-        invariant!(successor.shard_time_millis() >= machine.shard_time_millis(), "{id}: recovery moved the shard time backwards");
+        invariant!(
+            successor.shard_time_millis() >= machine.shard_time_millis(),
+            "{id}: recovery moved the shard time backwards"
+        );
         log::warn!(shard = %id, "recovered a shard that lost its majority from the data on this store");
         probe!(Recovery, "a shard that lost its majority goes on with the data of one replica");
         Ok(())

@@ -89,7 +89,10 @@ impl SplitJob {
     fn is_runnable(&self) -> bool {
         matches!(
             self.stage,
-            SplitStage::FindingSplitKey(_) | SplitStage::KeyChosen | SplitStage::IdsAllocated(_) | SplitStage::Counting(..)
+            SplitStage::FindingSplitKey(_)
+                | SplitStage::KeyChosen
+                | SplitStage::IdsAllocated(_)
+                | SplitStage::Counting(..)
         )
     }
 }
@@ -222,7 +225,15 @@ impl Splits {
             let stage = SplitStage::FindingSplitKey(None);
             self.jobs.insert(
                 shard,
-                SplitJob { epoch, key: None, stage, stage_timer_started_at: now, ticket: None, is_boundary_pinned: false, pending_proposal_token: None },
+                SplitJob {
+                    epoch,
+                    key: None,
+                    stage,
+                    stage_timer_started_at: now,
+                    ticket: None,
+                    is_boundary_pinned: false,
+                    pending_proposal_token: None,
+                },
             );
         }
     }
@@ -264,7 +275,15 @@ impl Splits {
         let epoch = *epoch;
         let since = cx.now;
         let stage = if is_pinned { SplitStage::AwaitingIds } else { SplitStage::KeyChosen };
-        let job = SplitJob { epoch, key: Some(key), stage, stage_timer_started_at: since, ticket, is_boundary_pinned: is_pinned, pending_proposal_token: None };
+        let job = SplitJob {
+            epoch,
+            key: Some(key),
+            stage,
+            stage_timer_started_at: since,
+            ticket,
+            is_boundary_pinned: is_pinned,
+            pending_proposal_token: None,
+        };
         self.jobs.insert(shard, job);
         Ok(())
     }
@@ -303,7 +322,9 @@ impl Splits {
     /// Handles the outcome of a `PrepareSplit` or `Split` proposal.
     pub fn on_proposal_outcome(&mut self, shard: ShardId, token: u64, outcome: &Outcome<Reply>, cx: &mut Context) {
         // A late outcome of a dropped job must not advance the shard's next job.
-        let Some(job) = self.jobs.get_mut(&shard).filter(|job| job.pending_proposal_token == Some(token)) else { return };
+        let Some(job) = self.jobs.get_mut(&shard).filter(|job| job.pending_proposal_token == Some(token)) else {
+            return;
+        };
         job.pending_proposal_token = None;
         let stage = std::mem::replace(&mut job.stage, SplitStage::AwaitingIds);
         match (stage, outcome) {

@@ -81,7 +81,8 @@ pub(super) enum RangeOwner {
 
 /// Checks all rows of `view` for consistency with the replicas' metadata.
 pub fn inspect(view: &View) -> Result<Inspection, EngineError> {
-    let mut inspection = Inspection { shard_tombstone_count: count_rows(view, Table::Tombstone)?, ..Inspection::default() };
+    let mut inspection =
+        Inspection { shard_tombstone_count: count_rows(view, Table::Tombstone)?, ..Inspection::default() };
     let owners = collect_range_owners(view, &mut inspection)?;
     inspect_rows(view, &owners, &mut inspection)?;
     inspect_logs(view, &mut inspection)?;
@@ -119,7 +120,10 @@ fn count_rows(view: &View, table: Table) -> Result<u64, EngineError> {
 
 /// Returns all key ranges that have an owner, in key order. Counts the owners and records inconsistencies in
 /// `inspection`.
-pub(super) fn collect_range_owners(view: &View, inspection: &mut Inspection) -> Result<Vec<(KeyRange, RangeOwner)>, EngineError> {
+pub(super) fn collect_range_owners(
+    view: &View,
+    inspection: &mut Inspection,
+) -> Result<Vec<(KeyRange, RangeOwner)>, EngineError> {
     let mut held = ReplicaRangeIndex::default();
     let mut owners = BTreeMap::new();
     for row in view.scan(Table::Group, &[], &[])? {
@@ -182,7 +186,8 @@ pub(super) fn collect_range_owners(view: &View, inspection: &mut Inspection) -> 
         let replica =
             owners.values().find(|(held, owner)| matches!(owner, RangeOwner::Replica(..)) && held.overlaps(range));
         if let Some((held, _)) = replica {
-            inspection.record_inconsistency(format!("orphaned range {range:?} overlaps the replica with range {held:?}"));
+            inspection
+                .record_inconsistency(format!("orphaned range {range:?} overlaps the replica with range {held:?}"));
         }
         let parts = range.subtract(owned.clone()).into_iter();
         owners.extend(parts.map(|part| (part.start.clone(), (part, RangeOwner::Orphaned))));
@@ -242,8 +247,9 @@ fn inspect_rows(
                 inspection.replica_row_count += count;
                 inspection.key_value_bytes += stats.bytes;
                 if is_readable && stats != *counted {
-                    inspection
-                        .record_inconsistency(format!("{shard} {range:?} has counted {counted:?}, and its rows are {stats:?}"));
+                    inspection.record_inconsistency(format!(
+                        "{shard} {range:?} has counted {counted:?}, and its rows are {stats:?}"
+                    ));
                 }
             }
         }

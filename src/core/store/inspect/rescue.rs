@@ -5,9 +5,8 @@ use std::{collections::BTreeMap, sync::Arc};
 use bytes::Bytes;
 
 use super::{
-    Inspection, RangeOwner,
+    Inspection, RangeOwner, collect_range_owners,
     gaps::{ScanItem, scan_skipping_corruption},
-    collect_range_owners,
 };
 use crate::{
     engine::{EngineError, Table, View, shard_of},
@@ -65,7 +64,10 @@ pub fn rescue_past_corrupt_pages(
     for row in view.scan(Table::Group, &[], &[])? {
         let machine = decode::<ApplyState>(&row?.1).and_then(|group| KvMachine::decode(&group.machine_metadata));
         let Ok(machine) = machine else { continue };
-        times.insert(machine.shard().id, (machine.shard_time_millis(), machine.unix_millis_upper_bound(machine.shard_time_millis())));
+        times.insert(
+            machine.shard().id,
+            (machine.shard_time_millis(), machine.unix_millis_upper_bound(machine.shard_time_millis())),
+        );
         if machine.has_deleted_ranges() {
             deleting.push(machine);
         }

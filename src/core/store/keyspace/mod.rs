@@ -182,7 +182,8 @@ impl Store {
 
     /// Drops the rows kept from former replicas, wherever Prophet has reported that another replica serves their keys.
     pub(super) fn drop_orphans_served_elsewhere(&mut self, batch: &mut Batch) {
-        for OrphanedKeysServedElsewhere { replica, range } in std::mem::take(&mut self.cx.key_space.orphans_served_elsewhere)
+        for OrphanedKeysServedElsewhere { replica, range } in
+            std::mem::take(&mut self.cx.key_space.orphans_served_elsewhere)
         {
             read_trace::report_read_trace(|| ReadTrace::OrphanedRangeDropped(range.clone()));
             self.cx.key_space.drop_orphaned_ranges(&range, Some(replica), batch);
@@ -196,13 +197,17 @@ impl Store {
     /// while a snapshot has keys reserved: the sweep would skip those keys, and old rows would remain if the snapshot
     /// were aborted.
     pub(super) fn can_sweep_garbage(&self) -> bool {
-        let is_due = || self.cx.key_space.shards_with_reserved_ranges().len() == 0 && !self.cx.key_space.garbage.is_in_grace_period();
+        let is_due = || {
+            self.cx.key_space.shards_with_reserved_ranges().len() == 0
+                && !self.cx.key_space.garbage.is_in_grace_period()
+        };
         self.cx.key_space.garbage.ranges().next().is_some() || self.has_unowned_rows() && is_due()
     }
 
     /// Returns whether unowned keys may still have rows that a sweep will delete.
     pub(super) fn has_unowned_rows(&self) -> bool {
-        let are_known = || self.replicas.all_quarantined().all(|(shard, _)| self.cx.key_space.range_of(shard).is_some());
+        let are_known =
+            || self.replicas.all_quarantined().all(|(shard, _)| self.cx.key_space.range_of(shard).is_some());
         self.cx.key_space.garbage.unknown_bounds_range_count() > 0 && are_known()
     }
 
@@ -219,7 +224,11 @@ impl Store {
             return Ok(());
         }
         let mut budget = Budget::with_bytes(self.cx.config.snapshot_chunk_bytes);
-        let unowned = if self.cx.key_space.garbage.has_only_unknown_ranges() { self.cx.key_space.unowned_ranges() } else { Vec::new() };
+        let unowned = if self.cx.key_space.garbage.has_only_unknown_ranges() {
+            self.cx.key_space.unowned_ranges()
+        } else {
+            Vec::new()
+        };
         let rows = (&batch.view().clone(), &[][..], self.cx.config.snapshot_chunk_bytes);
         self.jobs
             .background_reads

@@ -98,7 +98,11 @@ impl OrphanedRanges {
     /// Returns descriptions of the first [`LeaderlessReplica::PER_HEARTBEAT_MAX`] orphaned ranges, for Prophet and for
     /// administrators.
     pub fn range_reports(&self) -> Vec<LeaderlessReplica> {
-        self.by_start.values().take(LeaderlessReplica::PER_HEARTBEAT_MAX).map(|orphan| orphan.former_replica.clone()).collect()
+        self.by_start
+            .values()
+            .take(LeaderlessReplica::PER_HEARTBEAT_MAX)
+            .map(|orphan| orphan.former_replica.clone())
+            .collect()
     }
 
     /// Returns the orphaned ranges that overlap `range`, in key order.
@@ -111,7 +115,11 @@ impl OrphanedRanges {
     }
 
     /// Returns the orphaned range that contains the start of `range`, if `replica` left it behind.
-    pub fn find_containing_start_of<'a>(&'a self, range: &'a KeyRange, replica: ReplicaId) -> Option<&'a OrphanedRange> {
+    pub fn find_containing_start_of<'a>(
+        &'a self,
+        range: &'a KeyRange,
+        replica: ReplicaId,
+    ) -> Option<&'a OrphanedRange> {
         let first = self.overlapping(range).next()?;
         (first.former_replica.replica == replica && first.range().contains(&range.start)).then_some(first)
     }
@@ -131,8 +139,14 @@ impl OrphanedRanges {
     /// Removes the keys of `range` from the orphaned ranges, and returns the removed parts. If `replica` is given, only
     /// its ranges are affected. The caller must give the rows a new owner in the same batch.
     #[must_use]
-    pub fn take_range(&mut self, range: &KeyRange, replica: Option<ReplicaId>, batch: &mut Batch) -> Vec<OrphanedRange> {
-        let is_selected = |orphan: &&OrphanedRange| replica.is_none_or(|replica| orphan.former_replica.replica == replica);
+    pub fn take_range(
+        &mut self,
+        range: &KeyRange,
+        replica: Option<ReplicaId>,
+        batch: &mut Batch,
+    ) -> Vec<OrphanedRange> {
+        let is_selected =
+            |orphan: &&OrphanedRange| replica.is_none_or(|replica| orphan.former_replica.replica == replica);
         let mut removed = Vec::new();
         for whole in self.overlapping(range).filter(is_selected).cloned().collect::<Vec<_>>() {
             self.by_start.remove(&whole.range().start);

@@ -33,7 +33,8 @@ pub mod replica;
 use std::collections::{BTreeMap, BTreeSet};
 
 use self::replica::{
-    CreatingReplica, FirstLeader, OpenReplica, QuarantinedReplica, Replica, ReplicaState, SnapshotInstallRecord, StateKind,
+    CreatingReplica, FirstLeader, OpenReplica, QuarantinedReplica, Replica, ReplicaState, SnapshotInstallRecord,
+    StateKind,
 };
 use super::{
     Store,
@@ -104,7 +105,8 @@ impl Store {
                 | PendingCreation::AwaitingSnapshot { shard: id, .. }
                     if self.replicas.get(id).is_some() => {}
                 // Another replica or a snapshot has taken the key range since the creation was ordered.
-                PendingCreation::FirstReplicaOfShard(shard) if !self.cx.key_space.is_range_free(shard.id, &shard.range) => {}
+                PendingCreation::FirstReplicaOfShard(shard)
+                    if !self.cx.key_space.is_range_free(shard.id, &shard.range) => {}
                 PendingCreation::FirstReplicaOfShard(shard) => {
                     let replica = shard.peer_on(self.cx.store_id).expect("shard has a peer on this store").replica;
                     // The boundaries of a cluster's initial shards come from `initial-split-keys`. Pin them, so that
@@ -178,7 +180,8 @@ impl Store {
         let config = self.cx.config.group.clone();
         let rng = self.cx.rng.fork();
         let opened = catch_replica_fault(|| {
-            let mut group = Group::<KvMachine>::open(shard, incarnation, config, rng, self.peers.liveness.ticks_since_start, view)?;
+            let mut group =
+                Group::<KvMachine>::open(shard, incarnation, config, rng, self.peers.liveness.ticks_since_start, view)?;
             invariant!(!self.was_destroyed(shard, group.replica()), "{shard}: reopened a destroyed replica");
             if self.predates_last_restore(group.replica()) {
                 group.leave_group();

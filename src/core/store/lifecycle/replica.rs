@@ -301,7 +301,11 @@ impl Replicas {
     }
 
     /// Moves the raft group of an active replica into the state that `next` builds.
-    pub(super) fn transition_active_replica(&mut self, shard: ShardId, next: impl FnOnce(Box<OpenReplica>) -> ReplicaState) {
+    pub(super) fn transition_active_replica(
+        &mut self,
+        shard: ShardId,
+        next: impl FnOnce(Box<OpenReplica>) -> ReplicaState,
+    ) {
         let open = match self.take_state(shard) {
             ReplicaState::AwaitingSnapshot(open) | ReplicaState::Serving(open) | ReplicaState::Removing(open, _) => {
                 open

@@ -64,11 +64,13 @@ impl Store {
         self.jobs.background_reads.entry_prefetch_age_ticks.insert(shard, 0);
         // Limit the pages to prefetch to `response_bytes_max`, divided among all shards that are prefetching. A larger
         // prefetch could evict pages from the cache before they are used, and they would be read repeatedly.
-        let keys_max =
-            self.cx.config.response_bytes_max as usize / PAGE_BYTES / self.jobs.background_reads.entry_prefetch_age_ticks.len();
+        let keys_max = self.cx.config.response_bytes_max as usize
+            / PAGE_BYTES
+            / self.jobs.background_reads.entry_prefetch_age_ticks.len();
         let rows = view.prefetcher();
-        let read =
-            move || (ReadOutput::EntryRowsPrefetched(shard), prefetch::prefetch_for_entries(&rows, &miss, &entries, keys_max));
+        let read = move || {
+            (ReadOutput::EntryRowsPrefetched(shard), prefetch::prefetch_for_entries(&rows, &miss, &entries, keys_max))
+        };
         self.jobs.background_reads.submit(ReadQueue::CommittedEntries, Some(shard), read);
     }
 
@@ -124,7 +126,11 @@ impl Store {
                 self.jobs.background_reads.cache_misses.entry(kind).or_default().is_prefetching = false
             }
             ReadOutput::ConsistentSnapshotPage(read) => {
-                let page = self.jobs.consistent_snapshots.finish_page_read(read, &self.disk_state.corruption, &mut self.cx.out)?;
+                let page = self.jobs.consistent_snapshots.finish_page_read(
+                    read,
+                    &self.disk_state.corruption,
+                    &mut self.cx.out,
+                )?;
                 self.send_page(page);
             }
             ReadOutput::ExportPage(read) => {

@@ -63,7 +63,8 @@ struct CacheMissState {
 impl ReadJobScheduler {
     fn enable(&mut self, config: &StoreConfig, page_bytes: u64) {
         self.uses_reader_threads = true;
-        self.pages_in_flight_max = ((config.response_bytes_max / page_bytes) as usize).clamp(1, CONCURRENT_PAGE_READS_MAX);
+        self.pages_in_flight_max =
+            ((config.response_bytes_max / page_bytes) as usize).clamp(1, CONCURRENT_PAGE_READS_MAX);
     }
 
     #[inline]

@@ -54,7 +54,12 @@ pub fn prefetch_for_read(rows: &Prefetcher, op: &Op, page_bytes: usize) -> Resul
 
 /// Prefetches more rows for a read that still hit an uncached row after [`request`]. That happens when a scan skips
 /// deleted rows and locks, which count towards its byte limit but not its row limit.
-pub fn prefetch_after_cache_miss(rows: &Prefetcher, op: &Op, miss: &CacheMiss, page_bytes: usize) -> Result<(), EngineError> {
+pub fn prefetch_after_cache_miss(
+    rows: &Prefetcher,
+    op: &Op,
+    miss: &CacheMiss,
+    page_bytes: usize,
+) -> Result<(), EngineError> {
     let depth = match op {
         Op::Read(_) | Op::Txn(_) => return prefetch_for_read(rows, op, page_bytes),
         Op::Scan { detail, .. } if !detail.has_values() && !miss.is_in_value_log => PrefetchDepth::Header,
@@ -66,7 +71,13 @@ pub fn prefetch_after_cache_miss(rows: &Prefetcher, op: &Op, miss: &CacheMiss, p
         (_, end) => (&miss.key[..], end.as_deref().unwrap_or_default()),
     };
     ignore_non_fatal(|| {
-        rows.prefetch_range_in(scan_order_of(op), miss.table, range, (page_bytes / ASSUMED_ROW_BYTES, page_bytes), depth)
+        rows.prefetch_range_in(
+            scan_order_of(op),
+            miss.table,
+            range,
+            (page_bytes / ASSUMED_ROW_BYTES, page_bytes),
+            depth,
+        )
     })
 }
 
@@ -76,7 +87,12 @@ fn scan_order_of(op: &Op) -> Order {
 
 /// Prefetches the uncached row in `miss`, and the rows that the commands in `entries` refer to, up to about `keys_max`
 /// keys.
-pub fn prefetch_for_entries(rows: &Prefetcher, miss: &CacheMiss, entries: &[Bytes], keys_max: usize) -> Result<(), EngineError> {
+pub fn prefetch_for_entries(
+    rows: &Prefetcher,
+    miss: &CacheMiss,
+    entries: &[Bytes],
+    keys_max: usize,
+) -> Result<(), EngineError> {
     ignore_non_fatal(|| {
         let mut wanted = Vec::new();
         for entry in entries {
@@ -153,6 +169,10 @@ pub fn prefetch_for_background_work(
         // If the cache miss was in the value log, also prefetch the value of the row that missed. The prefetch above
         // loads only row headers, and judges from a header's first byte whether it needs the value log. It may
         // therefore have skipped a header that is longer than that byte suggests.
-        if miss.is_in_value_log { rows.prefetch_keys(miss.table, &[(&miss.key, PrefetchDepth::WholeRow)]) } else { Ok(()) }
+        if miss.is_in_value_log {
+            rows.prefetch_keys(miss.table, &[(&miss.key, PrefetchDepth::WholeRow)])
+        } else {
+            Ok(())
+        }
     })
 }

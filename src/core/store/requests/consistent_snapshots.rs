@@ -370,7 +370,9 @@ impl ConsistentSnapshots {
         now: Instant,
         out: &mut StoreReady,
     ) -> Vec<PendingDataRequest> {
-        let Some(WritePause { ticket, started_at: since, writes, .. }) = self.write_pause.take_if(|pause| pause.snapshot_id == id) else {
+        let Some(WritePause { ticket, started_at: since, writes, .. }) =
+            self.write_pause.take_if(|pause| pause.snapshot_id == id)
+        else {
             return Vec::new();
         };
         let duration = now.since(since);
@@ -389,7 +391,8 @@ impl ConsistentSnapshots {
     /// response to its `Resume` request, responds that the snapshot was not found.
     pub fn release(&mut self, id: ConsistentSnapshotId, out: &mut StoreReady) {
         if let Some(ticket) = self.pinned.remove(&id).and_then(|snapshot| snapshot.resume_request_ticket) {
-            out.send_before_commit.push(Send::ConsistentSnapshotResponse { ticket, reply: ConsistentSnapshotReply::NotFound });
+            out.send_before_commit
+                .push(Send::ConsistentSnapshotResponse { ticket, reply: ConsistentSnapshotReply::NotFound });
         }
     }
 
@@ -442,7 +445,9 @@ impl ConsistentSnapshots {
     pub fn should_pin_view(&self, replicas: &Replicas) -> bool {
         let is_applied =
             || replicas.groups().all(|(_, group)| !group.is_leader() || group.fully_applied_position().is_some());
-        self.write_pause.as_ref().is_some_and(|pause| pause.ticket.is_some() && (pause.must_pin_view_now || is_applied()))
+        self.write_pause
+            .as_ref()
+            .is_some_and(|pause| pause.ticket.is_some() && (pause.must_pin_view_now || is_applied()))
     }
 
     /// Pins `view` for the current write pause. The view must contain everything that the raft groups have applied.
@@ -494,7 +499,9 @@ impl ConsistentSnapshots {
         let ticket = pause.ticket.take().expect("write pause is waiting for its view");
         let id = pause.snapshot_id;
         self.insert_pinned(id, snapshot, cx);
-        cx.out.send_before_commit.push(Send::ConsistentSnapshotResponse { ticket, reply: ConsistentSnapshotReply::Paused });
+        cx.out
+            .send_before_commit
+            .push(Send::ConsistentSnapshotResponse { ticket, reply: ConsistentSnapshotReply::Paused });
     }
 
     /// Queues a request for rows until the next ready cycle. Returns a rejection if the queue is full.
@@ -539,7 +546,8 @@ impl ConsistentSnapshots {
         };
         let Some((shard_view, view)) = self.pinned.get(&id).and_then(|snapshot| snapshot.shard_view(key)).zip(view)
         else {
-            out.send_before_commit.push(Send::ConsistentSnapshotResponse { ticket, reply: ConsistentSnapshotReply::NotFound });
+            out.send_before_commit
+                .push(Send::ConsistentSnapshotResponse { ticket, reply: ConsistentSnapshotReply::NotFound });
             return None;
         };
         Some(SnapshotPageJob {
@@ -599,7 +607,8 @@ impl ConsistentSnapshots {
     pub fn tick(&mut self, now: Instant, is_disk_full: bool, out: &mut StoreReady) {
         let expired = self.pinned.iter_mut().filter_map(|(id, snapshot)| {
             snapshot.view.tick();
-            let timeout = if snapshot.candidate_shards.is_some() { PAUSED_SNAPSHOT_IDLE_TIMEOUT } else { SNAPSHOT_IDLE_TIMEOUT };
+            let timeout =
+                if snapshot.candidate_shards.is_some() { PAUSED_SNAPSHOT_IDLE_TIMEOUT } else { SNAPSHOT_IDLE_TIMEOUT };
             // Release a snapshot for its age only if the disk is full. Its pinned view keeps disk space from being
             // reused, but a large backup legitimately needs its snapshot for a long time.
             (snapshot.view.is_expired() && is_disk_full || now.since(snapshot.last_request_at) > timeout).then_some(*id)

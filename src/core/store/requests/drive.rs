@@ -29,7 +29,9 @@ impl Store {
             .run(|| self.jobs.lock_scheduler.take_overdue(&mut self.replicas, view, self.cx.now, &mut failed))?;
         self.quarantine_all(failed);
         self.cx.out.send_before_commit.extend(reports);
-        while let Some((shard, key, reads)) = self.jobs.lock_scheduler.next_ready_queue(&mut self.replicas, &mut self.cx) {
+        while let Some((shard, key, reads)) =
+            self.jobs.lock_scheduler.next_ready_queue(&mut self.replicas, &mut self.cx)
+        {
             for read in reads {
                 self.restart_request(read);
             }
@@ -151,7 +153,11 @@ impl Store {
 
     /// Handles the `Resume` step of a consistent snapshot, and ends its write pause. For each shard whose raft log has
     /// not changed during the pause, asks a quorum to confirm that this store is still the leader.
-    fn resume_writes_after_snapshot(&mut self, ticket: Ticket, id: ConsistentSnapshotId) -> Option<ConsistentSnapshotReply> {
+    fn resume_writes_after_snapshot(
+        &mut self,
+        ticket: Ticket,
+        id: ConsistentSnapshotId,
+    ) -> Option<ConsistentSnapshotReply> {
         let Some(candidates) = self.jobs.consistent_snapshots.take_candidate_shard_views(id) else {
             return Some(ConsistentSnapshotReply::NotFound);
         };

@@ -96,8 +96,13 @@ impl Exports {
             return DataReply::Refused(Refusal::overloaded("too many exports are in progress on this store".into()));
         }
         self.started_count += 1;
-        let export =
-            ActiveExport { shard, view: PinnedView::new(view), ttl_clock_millis: time, ttl_base_unix_millis: unix_millis, pending_request: None };
+        let export = ActiveExport {
+            shard,
+            view: PinnedView::new(view),
+            ttl_clock_millis: time,
+            ttl_base_unix_millis: unix_millis,
+            pending_request: None,
+        };
         let before = self.in_progress.insert(self.started_count, export);
         assert!(before.is_none(), "duplicate export number");
         reply
@@ -221,7 +226,8 @@ impl Exports {
     pub fn tick(&mut self) {
         self.in_progress.retain(|_, export| {
             export.view.tick();
-            export.pending_request.is_some() || !export.view.is_expired() && export.view.idle_ticks() < EXPORT_IDLE_TICKS_MAX
+            export.pending_request.is_some()
+                || !export.view.is_expired() && export.view.idle_ticks() < EXPORT_IDLE_TICKS_MAX
         });
     }
 

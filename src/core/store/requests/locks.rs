@@ -19,7 +19,7 @@ use std::{
 use bytes::Bytes;
 
 use super::{
-    lock_queues::{KnownLock, LockQueueLeadership, LockQueue, ShardLockQueues},
+    lock_queues::{KnownLock, LockQueue, LockQueueLeadership, ShardLockQueues},
     waiting::{PendingDataRequest, WaitState},
 };
 use crate::{
@@ -138,7 +138,10 @@ impl Replica {
         let Some(queues) = &self.locks else { return LockDecision::Propose };
         let is_blocked = |key: &Bytes, id| {
             let was_dequeued = matches!(&request.wait_state, WaitState::DequeuedFromLockQueue(own) if own == key);
-            queues.by_key.get(key).is_some_and(|queue| !queue.is_locked_by(id) && !was_dequeued && !queue.can_write_skip_queue())
+            queues
+                .by_key
+                .get(key)
+                .is_some_and(|queue| !queue.is_locked_by(id) && !was_dequeued && !queue.can_write_skip_queue())
         };
         let blocked_key = match &mut request.op {
             Op::Write(write) => Some(&write.key).filter(|key| is_blocked(key, None)).cloned(),
@@ -190,7 +193,8 @@ impl Replica {
     /// key for just as long. If the node is alive, it resends the requests, which regain their positions because the
     /// queue is ordered by deadline.
     fn refuse_coordinator_requests(&mut self, key: &[u8], id: TxnId, cx: &mut Context) {
-        let is_overdue = |lock: &KnownLock| lock.owner.id == id && cx.now.since(lock.first_seen_at) >= REPORT_LOCK_OLDER_THAN;
+        let is_overdue =
+            |lock: &KnownLock| lock.owner.id == id && cx.now.since(lock.first_seen_at) >= REPORT_LOCK_OLDER_THAN;
         let Some(queue) = self.queue_mut(key).filter(|queue| queue.lock.as_ref().is_some_and(is_overdue)) else {
             return;
         };

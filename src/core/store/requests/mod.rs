@@ -233,7 +233,11 @@ impl Store {
             self.propose_removal(shard, vec![(write.key.clone(), expiry)]);
         }
         let time = self.timestamp_for(shard, &op)?;
-        let proposal = ProposalContext { epoch_version, value_bytes_max: self.cx.config.value_bytes_max as u64, shard_time_millis: time };
+        let proposal = ProposalContext {
+            epoch_version,
+            value_bytes_max: self.cx.config.value_bytes_max as u64,
+            shard_time_millis: time,
+        };
         let command = match op {
             Op::Write(write) => Command::Write(write, proposal),
             Op::Txn(op) => Command::Txn(op, proposal),
@@ -258,7 +262,9 @@ impl Store {
             _ => unreachable!("command is a write or a transaction"),
         };
         self.jobs.load_meter.record_request(shard, &op);
-        self.cx.pending_requests.insert(token, PendingDataRequest { ticket, shard, op, accepted_at, deadline, wait_state });
+        self.cx
+            .pending_requests
+            .insert(token, PendingDataRequest { ticket, shard, op, accepted_at, deadline, wait_state });
         Ok(())
     }
 
@@ -327,7 +333,13 @@ impl Store {
         self.jobs.lock_scheduler.wake_queue_of(&mut self.replicas[shard], &request);
         let reply = match outcome {
             Outcome::Applied(Reply::Locked(key, owner)) => {
-                return self.jobs.lock_scheduler.on_lock_conflict(&mut self.replicas[shard], request, key, &owner, &mut self.cx);
+                return self.jobs.lock_scheduler.on_lock_conflict(
+                    &mut self.replicas[shard],
+                    request,
+                    key,
+                    &owner,
+                    &mut self.cx,
+                );
             }
             Outcome::Applied(Reply::Transacted(transacted)) => {
                 let TxnCommandResult { mut response, released_keys, expiries } = *transacted;
@@ -408,7 +420,8 @@ impl Store {
     ) -> Result<Option<Send>, EngineError> {
         // Leave the request in `waiting` during the read. If the read returns an error, the replica is quarantined,
         // which fails its pending requests.
-        let Some(request @ PendingDataRequest { ticket, shard, op, wait_state, .. }) = self.cx.pending_requests.get(token)
+        let Some(request @ PendingDataRequest { ticket, shard, op, wait_state, .. }) =
+            self.cx.pending_requests.get(token)
         else {
             return Ok(self.jobs.consistent_snapshots.confirm_shard_view(token, true));
         };
@@ -423,7 +436,8 @@ impl Store {
         // rejected permanently, since it would panic on another store too.
         let leader_time = || self.cx.pending_requests.leader_clock_time(token);
         let is_disk_full = self.has_no_space_for_entries();
-        let times = self.jobs.ttls.ttl_times_for_read(&self.replicas[shard], request, leader_time, is_disk_full, self.cx.now);
+        let times =
+            self.jobs.ttls.ttl_times_for_read(&self.replicas[shard], request, leader_time, is_disk_full, self.cx.now);
         let waited_for = if let WaitState::WaitedFor(id) = wait_state { Some(*id) } else { None };
         planted!(ReadLocallyDuringInstall, keep unguarded = ShardView::new(rows.view, shard));
         planted!(ReadLocallyDuringInstall if *wait_state == WaitState::LocalRead, let rows = {
@@ -443,7 +457,8 @@ impl Store {
         let known = own.map(|(applied, machine)| rows.with_machine(applied, machine)).transpose()?;
         // If the rows of this read were already prefetched twice, block on the disk instead of prefetching again: the
         // caches may be too small to hold all rows of a long result page.
-        let may_block = !self.jobs.background_reads.uses_reader_threads() || self.cx.pending_requests.prefetch_count(token) >= 2;
+        let may_block =
+            !self.jobs.background_reads.uses_reader_threads() || self.cx.pending_requests.prefetch_count(token) >= 2;
         let blocking_mode = if may_block { BlockingMode::Blocking } else { BlockingMode::NonBlocking };
         let read = catch_panic(|| blocking_mode.run(|| read(known.as_ref().unwrap_or(rows), op, &reader)))
             .unwrap_or_else(|fault| Ok(Ok(DataReply::Refused(Refusal::new(RefusalCause::Panicked, fault.0)))));
@@ -461,7 +476,13 @@ impl Store {
         if let Err(ReadBlocker::Locked(blocked)) = read {
             let (request, BlockingLock(key, owner)) =
                 (self.cx.pending_requests.remove(token).expect("read is pending"), *blocked);
-            return Ok(self.jobs.lock_scheduler.on_lock_conflict(&mut self.replicas[shard], request, key, &owner, &mut self.cx));
+            return Ok(self.jobs.lock_scheduler.on_lock_conflict(
+                &mut self.replicas[shard],
+                request,
+                key,
+                &owner,
+                &mut self.cx,
+            ));
         }
         if let Err(ReadBlocker::Expired(keys)) = read {
             let is_waiting = self.remove_expired_and_retry_read(shard, token, keys);

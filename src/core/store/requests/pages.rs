@@ -80,9 +80,10 @@ fn read_snapshot_step(
                 ConsistentSnapshotStep::ReadKeysPage { is_reverse, .. } => {
                     (ScanDetail::Keys, Order::reversed_if(*is_reverse))
                 }
-                _ => {
-                    (ScanDetail::Values, Order::reversed_if(matches!(step, ConsistentSnapshotStep::ReadReversePage { .. })))
-                }
+                _ => (
+                    ScanDetail::Values,
+                    Order::reversed_if(matches!(step, ConsistentSnapshotStep::ReadReversePage { .. })),
+                ),
             };
             let bytes_max = SCAN_BYTES_MAX.get().min(*bytes_max as usize);
             let mut rows = Vec::new();
@@ -94,12 +95,21 @@ fn read_snapshot_step(
                 has_room
             })?;
             scanned.map(|(next, end)| {
-                ConsistentSnapshotReply::Page(ConsistentSnapshotPage { rows, next_page_cursor: next, end, ttl_base_unix_millis: None })
+                ConsistentSnapshotReply::Page(ConsistentSnapshotPage {
+                    rows,
+                    next_page_cursor: next,
+                    end,
+                    ttl_base_unix_millis: None,
+                })
             })
         }
         ConsistentSnapshotStep::Rows { keys, bytes_max } => {
-            let mut page =
-                ConsistentSnapshotPage { rows: Vec::new(), next_page_cursor: None, end: Bytes::new(), ttl_base_unix_millis: None };
+            let mut page = ConsistentSnapshotPage {
+                rows: Vec::new(),
+                next_page_cursor: None,
+                end: Bytes::new(),
+                ttl_base_unix_millis: None,
+            };
             for key in keys {
                 let row = if *bytes < *bytes_max as usize { shard.row(key)?.ok() } else { None };
                 let Some(row) = row else {
@@ -108,13 +118,19 @@ fn read_snapshot_step(
                 };
                 page.rows.extend(snapshot_row(key, row, time, bytes));
             }
-            if page.next_page_cursor.as_ref() == keys.first() { Err(NotOwned) } else { Ok(ConsistentSnapshotReply::Page(page)) }
+            if page.next_page_cursor.as_ref() == keys.first() {
+                Err(NotOwned)
+            } else {
+                Ok(ConsistentSnapshotReply::Page(page))
+            }
         }
         ConsistentSnapshotStep::LockedKeys(range) => {
             shard.locked_keys(range, LOCK_SEARCH_ROWS_MAX.get())?.map(|(keys, next)| {
                 *bytes = keys.iter().map(Bytes::len).sum();
-                let rows =
-                    keys.into_iter().map(|key| ConsistentSnapshotRow { key, value_and_ttl_millis: None, write_lock: None }).collect();
+                let rows = keys
+                    .into_iter()
+                    .map(|key| ConsistentSnapshotRow { key, value_and_ttl_millis: None, write_lock: None })
+                    .collect();
                 ConsistentSnapshotReply::Page(ConsistentSnapshotPage {
                     rows,
                     next_page_cursor: next,

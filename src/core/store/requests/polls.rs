@@ -22,7 +22,7 @@ use crate::{
     shard::KvMachine,
     store::{Send, StoreReady, Ticket, context::Context, history::History, lifecycle::replica::Replicas},
     types::{Instant, KeyRange, ShardId},
-    wire::{ChangeEvent, WatchPoll, PollOutcome, SpanUpdate},
+    wire::{ChangeEvent, PollOutcome, SpanUpdate, WatchPoll},
 };
 
 /// The maximum number of long-poll watch requests that may wait in a store.
@@ -129,7 +129,9 @@ impl PendingWatchPolls {
             }
             let elsewhere = |range| SpanUpdate { span_index: span, range, outcome: PollOutcome::NotServedHere(None) };
             unknown.extend(requested.range.subtract(known).into_iter().map(elsewhere));
-            if parts.len() + unknown.len() > SPAN_PARTS_MAX.max(sources.replicas.persisted_replica_count() + WatchPoll::SPANS_MAX) {
+            if parts.len() + unknown.len()
+                > SPAN_PARTS_MAX.max(sources.replicas.persisted_replica_count() + WatchPoll::SPANS_MAX)
+            {
                 return reply(Err("the watched key ranges cover too many shards".into()));
             }
         }
@@ -185,7 +187,8 @@ impl PendingWatchPolls {
             "a poll waits for changes of a frozen shard"
         );
         invariant!(
-            self.span_parts_by_request().all(|(_, part)| self.dirty_shards.contains(&part.shard) || !sources.has_changes(part)),
+            self.span_parts_by_request()
+                .all(|(_, part)| self.dirty_shards.contains(&part.shard) || !sources.has_changes(part)),
             "poll is still waiting although its keys have changed"
         );
     }
@@ -236,7 +239,8 @@ impl<'a> WatchPollReplicas<'a> {
 
     fn has_changes(&self, part: &SpanPart) -> bool {
         let history = self.replicas.get(part.shard).and_then(|replica| replica.change_histories.for_watches.as_ref());
-        history.is_some_and(|history| history.changes_after(&part.range, part.unchanged_until_revision).next().is_some())
+        history
+            .is_some_and(|history| history.changes_after(&part.range, part.unchanged_until_revision).next().is_some())
     }
 
     /// Records that `part`, a watched key range within one shard, has no changes up to the shard's current revision.

@@ -42,7 +42,11 @@ impl Store {
 
     /// Proposes a command that affects a whole key range: `DeleteRange`, `Absorb` (a merge), `RaiseGeneration` or
     /// `PinBoundary`.
-    pub(super) fn propose_range_command(&mut self, request: PendingDataRequest, epoch_version: u64) -> Result<(), Refused> {
+    pub(super) fn propose_range_command(
+        &mut self,
+        request: PendingDataRequest,
+        epoch_version: u64,
+    ) -> Result<(), Refused> {
         let ticket = request.ticket;
         let shard = request.shard;
         self.replicas.machine_if_leader(shard).ok_or(Refused::NotLeader)?;

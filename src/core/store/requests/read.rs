@@ -64,10 +64,17 @@ pub fn read(shard: &ShardView, op: &Op, reader: &ReadContext) -> Result<Result<D
             *is_verifiable,
         )?
         .map(DataReply::Done),
-        Op::Export { .. } if shard.shard_time_millis()? < times.export_shard_time_min => Err(ReadBlocker::Expired(Vec::new())),
+        Op::Export { .. } if shard.shard_time_millis()? < times.export_shard_time_min => {
+            Err(ReadBlocker::Expired(Vec::new()))
+        }
         Op::Export { from, bytes_max, wants_ttls, .. } => {
-            let page =
-                read_export_page(shard, from, *bytes_max, export_view, wants_ttls.then_some(times.ttl_clock_millis.unwrap_or(0)))?;
+            let page = read_export_page(
+                shard,
+                from,
+                *bytes_max,
+                export_view,
+                wants_ttls.then_some(times.ttl_clock_millis.unwrap_or(0)),
+            )?;
             page.map_err(|NotOwned| ReadBlocker::KeyNotInShard)
         }
         Op::Txn(op) => {
@@ -96,8 +103,14 @@ pub fn read(shard: &ShardView, op: &Op, reader: &ReadContext) -> Result<Result<D
                 unreachable!("range operation is not a read")
             };
             let limits = page_limits(*rows_max, *bytes_max);
-            shard::list_for_watch(shard, range, limits, since, times.ttl_clock_millis.unwrap_or(0).max(shard.shard_time_millis()?))?
-                .map(Into::into)
+            shard::list_for_watch(
+                shard,
+                range,
+                limits,
+                since,
+                times.ttl_clock_millis.unwrap_or(0).max(shard.shard_time_millis()?),
+            )?
+            .map(Into::into)
         }
         Op::Write(_) | Op::Split { .. } => unreachable!("only reads wait for a read index"),
     })
@@ -132,7 +145,8 @@ fn read_key(
             return Ok(Err(ReadBlocker::Expired(vec![(Bytes::copy_from_slice(&read.key), expiry)])));
         }
     };
-    let expiry = found.as_ref().and_then(|found| found.expiry).filter(|_| read.requested_fields == ReadDetail::VersionAndTtl);
+    let expiry =
+        found.as_ref().and_then(|found| found.expiry).filter(|_| read.requested_fields == ReadDetail::VersionAndTtl);
     let millis_left = match (expiry, times.ttl_clock_millis) {
         (None, _) => None,
         (Some(_), None) => return Ok(Err(ReadBlocker::LeaderClockUnknown)),

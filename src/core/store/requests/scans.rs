@@ -5,7 +5,7 @@
 //! key or corruption goes back to the store as a new request, and is then read in a ready cycle (check L).
 
 use super::{
-    read::{TtlReadTimes, SCAN_BYTES_MAX, page_limits},
+    read::{SCAN_BYTES_MAX, TtlReadTimes, page_limits},
     waiting::{PendingDataRequest, WaitState},
 };
 use crate::{
@@ -83,7 +83,9 @@ impl Store {
         let request = self.cx.pending_requests.get(token).filter(|request| {
             is_long(&request.op) && matches!(request.wait_state, WaitState::New | WaitState::LocalRead)
         });
-        let Some(shard) = request.map(|request| request.shard).filter(|_| self.jobs.background_reads.uses_reader_threads()) else {
+        let Some(shard) =
+            request.map(|request| request.shard).filter(|_| self.jobs.background_reads.uses_reader_threads())
+        else {
             return Ok(None);
         };
         let Some(group) = self.replicas.group(shard).filter(|_| rows.view.layer_count() <= MEMTABLE_LAYERS_MAX) else {
@@ -96,7 +98,8 @@ impl Store {
             self.cx.out.trace_events.push(TraceEvent::ReadServed { shard, replica, token, applied });
         }
         probe!(Reads, "a scan is read beside the turns of its store");
-        let PendingDataRequest { ticket, op, deadline, .. } = self.cx.pending_requests.remove(token).expect("scan is pending");
+        let PendingDataRequest { ticket, op, deadline, .. } =
+            self.cx.pending_requests.remove(token).expect("scan is pending");
         let request = DataRequest::new(shard, epoch, deadline.since(self.cx.now), op);
         let scan = DetachedScan {
             ticket,

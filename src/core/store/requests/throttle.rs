@@ -61,7 +61,8 @@ impl Store {
         request: PendingDataRequest,
         epoch_version: u64,
     ) -> Option<PendingDataRequest> {
-        let must_wait = (self.disk_state.write_throttle.lag >= FlushLag::Late || !self.disk_state.write_throttle.writes.is_empty())
+        let must_wait = (self.disk_state.write_throttle.lag >= FlushLag::Late
+            || !self.disk_state.write_throttle.writes.is_empty())
             && is_throttleable_write(&request.op)
             && self.replicas.group(request.shard).is_some_and(Group::is_leader)
             && check_load(&request.op, &self.cx.pending_requests, &self.cx.config).is_ok();
@@ -79,7 +80,8 @@ impl Store {
     /// Otherwise raft would reject them as out of order, and the leader would resend everything.
     #[inline]
     pub(in crate::store) fn must_throttle_append(&self, has_commands: impl FnOnce() -> bool) -> bool {
-        !self.disk_state.write_throttle.appends.is_empty() || self.disk_state.write_throttle.lag == FlushLag::Overdue && has_commands()
+        !self.disk_state.write_throttle.appends.is_empty()
+            || self.disk_state.write_throttle.lag == FlushLag::Overdue && has_commands()
     }
 
     /// Queues an append, or drops it if the queue is full, in which case the leader resends it.
@@ -96,8 +98,8 @@ impl Store {
     /// did. A follower may have megabytes of committed entries that wait for uncached rows. They are already in its
     /// log, so throttling appends would not stop them from filling the memtable.
     pub(in crate::store) fn throttle_entry_prefetch(&mut self, shard: ShardId) -> bool {
-        let must_wait =
-            self.disk_state.write_throttle.lag == FlushLag::Overdue && !self.replicas.group(shard).is_some_and(Group::is_leader);
+        let must_wait = self.disk_state.write_throttle.lag == FlushLag::Overdue
+            && !self.replicas.group(shard).is_some_and(Group::is_leader);
         if must_wait {
             self.disk_state.write_throttle.delayed_prefetches.insert(shard);
         }
@@ -150,7 +152,8 @@ impl Store {
         let released: Vec<_> = self.disk_state.write_throttle.writes.extract_if(.., should_release).collect();
         probe!(Overload, is_throttling && !released.is_empty(), "a write goes on although the flush is still late");
         invariant!(
-            !released.is_empty() || self.disk_state.write_throttle.writes().all(|write| is_throttling && now < write.deadline),
+            !released.is_empty()
+                || self.disk_state.write_throttle.writes().all(|write| is_throttling && now < write.deadline),
             "a write is throttled without need, or until its deadline"
         );
         let count = released.len();

@@ -28,7 +28,11 @@ use crate::{
 
 impl Store {
     /// Ends an outgoing snapshot, and reports its result to raft.
-    pub(in crate::store) fn finish_outgoing_snapshot(&mut self, (shard, replica): (ShardId, ReplicaId), has_arrived: bool) {
+    pub(in crate::store) fn finish_outgoing_snapshot(
+        &mut self,
+        (shard, replica): (ShardId, ReplicaId),
+        has_arrived: bool,
+    ) {
         self.jobs.outgoing_snapshots.end(shard, replica);
         self.with_group(shard, |group| group.on_snapshot_finished(replica, has_arrived));
         self.mark_dirty(shard);
@@ -166,8 +170,14 @@ impl Store {
         } else {
             ranges_to_clear(&header, &self.replicas, &self.cx.key_space.garbage)
         };
-        let installing =
-            SnapshotInstallRecord { header, id, snapshot_staging_id: stage_id, has_deleted_old_rows: is_in_place, ranges_to_clear: to_clear, next_key: None };
+        let installing = SnapshotInstallRecord {
+            header,
+            id,
+            snapshot_staging_id: stage_id,
+            has_deleted_old_rows: is_in_place,
+            ranges_to_clear: to_clear,
+            next_key: None,
+        };
         installing.write(batch);
         let replica = installing.header.to.replica;
         let index = Group::<KvMachine>::snapshot_index(&installing.header);

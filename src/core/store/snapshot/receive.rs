@@ -205,7 +205,11 @@ impl IncomingSnapshots {
         keys: &mut KeySpace,
         out: &mut StoreReady,
     ) -> Result<(), SnapshotRejected> {
-        probe!(Snapshots, self.is_receiving(chunk.raft_message.shard), "a later snapshot replaces one that is arriving");
+        probe!(
+            Snapshots,
+            self.is_receiving(chunk.raft_message.shard),
+            "a later snapshot replaces one that is arriving"
+        );
         let shard = chunk.raft_message.shard;
         self.abort(shard, keys);
         let Some(range) = chunk.raft_message.range.clone() else { return Ok(()) };
@@ -315,7 +319,11 @@ impl IncomingSnapshots {
                 replica: chunk.raft_message.to.replica,
                 chunk: chunk.number,
             });
-            cx.out.send_after_commit.push(ack(&chunk.raft_message, chunk.id, SnapshotState::ChunksStaged(chunk.number + 1)));
+            cx.out.send_after_commit.push(ack(
+                &chunk.raft_message,
+                chunk.id,
+                SnapshotState::ChunksStaged(chunk.number + 1),
+            ));
             if chunk.is_last {
                 return Ok(self.by_shard.remove(&shard));
             }
@@ -326,7 +334,8 @@ impl IncomingSnapshots {
     /// Deletes the staged rows of aborted snapshots, as many as `budget` allows.
     pub fn delete_stale_staged_rows(&mut self, batch: &mut Batch, budget: &mut Budget) -> Result<(), EngineError> {
         while let Some(mut stage) = self.stale_stage_cursors.first_entry().filter(|_| !budget.is_exhausted()) {
-            match delete_within_budget(Table::Stage, stage.get(), &staged_row_key(stage.key() + 1, &[]), batch, budget)? {
+            match delete_within_budget(Table::Stage, stage.get(), &staged_row_key(stage.key() + 1, &[]), batch, budget)?
+            {
                 Some(next) => drop(stage.insert(next)),
                 None => drop(stage.remove()),
             }

@@ -157,7 +157,10 @@ impl OutgoingSnapshot {
             id: self.id,
             number: self.next_chunk_number,
             header: self.header.clone(),
-            range: KeyRange { start: self.chunk_start_keys[&self.next_chunk_number].clone(), end: self.end_key.clone() },
+            range: KeyRange {
+                start: self.chunk_start_keys[&self.next_chunk_number].clone(),
+                end: self.end_key.clone(),
+            },
             bytes_max: self.chunk_bytes(bytes_max),
             view: self.view.get().clone(),
         }

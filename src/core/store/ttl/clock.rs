@@ -41,7 +41,11 @@ impl Replica {
     /// inherited.
     pub fn init_ttl_clock(&mut self, now: Instant) {
         if let Some(time) = self.applied_time() {
-            self.ttl.clock.get_or_insert(ShardClock { last_set_at: now, shard_time_millis: time, may_have_missed_downtime: true });
+            self.ttl.clock.get_or_insert(ShardClock {
+                last_set_at: now,
+                shard_time_millis: time,
+                may_have_missed_downtime: true,
+            });
         }
     }
 
@@ -69,9 +73,14 @@ impl TtlScheduler {
         // The arrival time is unknown if the entry was read from the replica's own log, or was sent by a later leader
         // than the one that proposed it. In both cases the entry's timestamp may be old.
         let arrival = group.arrival_time(entry.index, entry.term).filter(|_| !entry.is_from_snapshot);
-        let is_fresh = |at: Instant| self.last_stall.is_none_or(|stall| at >= stall.ended_at + POST_STALL_BACKLOG_WINDOW);
+        let is_fresh =
+            |at: Instant| self.last_stall.is_none_or(|stall| at >= stall.ended_at + POST_STALL_BACKLOG_WINDOW);
         let has_gap = !arrival.is_some_and(is_fresh);
-        replica.ttl.clock = Some(ShardClock { last_set_at: arrival.unwrap_or(now), shard_time_millis: time, may_have_missed_downtime: has_gap });
+        replica.ttl.clock = Some(ShardClock {
+            last_set_at: arrival.unwrap_or(now),
+            shard_time_millis: time,
+            may_have_missed_downtime: has_gap,
+        });
     }
 
     /// Advances all shard clocks by a process stall of `length` that ended at `now`, and that the store's time does not

@@ -29,7 +29,12 @@ pub(super) struct ExpiryQueue {
 
 impl Default for ExpiryQueue {
     fn default() -> ExpiryQueue {
-        ExpiryQueue { by_key: BTreeMap::new(), by_time: BTreeSet::new(), total_key_weight: 0, complete_until_millis: u64::MAX }
+        ExpiryQueue {
+            by_key: BTreeMap::new(),
+            by_time: BTreeSet::new(),
+            total_key_weight: 0,
+            complete_until_millis: u64::MAX,
+        }
     }
 }
 
@@ -141,7 +146,10 @@ mod tests {
         let count = 2 * KEYS_MAX as u64;
         let key = |number: u64| Bytes::from(number.to_be_bytes().to_vec());
         (0..count).rev().for_each(|number| queue.insert(key(number), number, KEYS_MAX));
-        assert!(queue.may_have_evicted_expired_key(KEYS_MAX as u64 + 1) && !queue.may_have_evicted_expired_key(KEYS_MAX as u64));
+        assert!(
+            queue.may_have_evicted_expired_key(KEYS_MAX as u64 + 1)
+                && !queue.may_have_evicted_expired_key(KEYS_MAX as u64)
+        );
         assert!(queue.is_full_of_expired(count, KEYS_MAX) && !queue.is_full_of_expired(7, KEYS_MAX));
         assert_eq!(queue.take_expired(2, 1000), [(key(0), 0), (key(1), 1)]);
         assert_eq!(queue.take_expired(count, usize::MAX).len(), KEYS_MAX - 2);

@@ -95,7 +95,11 @@ impl TtlScheduler {
     /// Returns the state with which a leader expires its shard's keys, updated to the current time, together with the
     /// shard's state machine. Returns `None` if `replica` is not the leader. The expiry state is rebuilt in each raft
     /// term.
-    fn leader_expiry_state<'a>(&mut self, replica: &'a mut Replica, cx: &Context) -> Option<(&'a mut ExpiryState, &'a KvMachine)> {
+    fn leader_expiry_state<'a>(
+        &mut self,
+        replica: &'a mut Replica,
+        cx: &Context,
+    ) -> Option<(&'a mut ExpiryState, &'a KvMachine)> {
         let shard = replica.shard;
         let (ttl, group) = replica.ttl_and_group();
         let group = group.filter(|group| group.is_leader());
@@ -110,8 +114,15 @@ impl TtlScheduler {
             self.led_shards.insert(shard);
             Box::new(ExpiryState::new(group, machine, cx.now))
         });
-        let clock = ttl.clock.get_or_insert(ShardClock { last_set_at: cx.now, shard_time_millis: 1, may_have_missed_downtime: false });
-        planted!(UseNodeClockForTtls, *clock = ShardClock { last_set_at: Instant(1), shard_time_millis: 1, may_have_missed_downtime: false });
+        let clock = ttl.clock.get_or_insert(ShardClock {
+            last_set_at: cx.now,
+            shard_time_millis: 1,
+            may_have_missed_downtime: false,
+        });
+        planted!(
+            UseNodeClockForTtls,
+            *clock = ShardClock { last_set_at: Instant(1), shard_time_millis: 1, may_have_missed_downtime: false }
+        );
         expiries.ttl_clock_millis = clock.millis_at(cx.now).max(machine.shard_time_millis());
         expiries.queue_capacity = keys.max(EXPIRY_QUEUE_CAPACITY_MIN).min(EXPIRY_QUEUE_CAPACITY_MAX.get());
         Some((expiries, machine))
@@ -137,7 +148,9 @@ impl TtlScheduler {
     /// Starts scanning the rows that a merge has added to the shard, from the key `start` on, for keys with a TTL. Does
     /// nothing if such a scan is already in progress, because it will reach those rows anyway.
     pub fn scan_from(&mut self, replica: &mut Replica, start: &[u8], cx: &Context) {
-        if replica.ttl.has_clock() && self.leader_expiry_state(replica, cx).is_some_and(|(expiries, _)| !expiries.needs_initial_scan) {
+        if replica.ttl.has_clock()
+            && self.leader_expiry_state(replica, cx).is_some_and(|(expiries, _)| !expiries.needs_initial_scan)
+        {
             self.scan_cursors.entry(replica.shard).or_insert_with(|| start.to_vec());
         }
     }
@@ -147,7 +160,8 @@ impl TtlScheduler {
     pub fn first_unscanned_key(&self, replica: &Replica) -> Option<&[u8]> {
         let group = replica.group()?;
         let expiries = replica.ttl.expiry_state.as_ref().filter(|own| own.term == group.leadership().1);
-        let has_begun = replica.applied_time().is_none() || expiries.is_some_and(|expiries| !expiries.needs_initial_scan);
+        let has_begun =
+            replica.applied_time().is_none() || expiries.is_some_and(|expiries| !expiries.needs_initial_scan);
         if !group.has_applied_own_term() || !has_begun {
             return Some(&[]);
         }
@@ -278,7 +292,8 @@ impl TtlScheduler {
             replicas[shard].ttl.expiry_state.as_ref().is_some_and(|expiries| !expiries.is_queue_full_of_expired_keys())
         };
         let has_scan = self.scan_cursors.keys().any(|shard| may_scan(*shard) && !self.paused_scans.contains(shard));
-        !self.shards_to_check.is_empty() || has_scan && !readers.is_waiting_for_prefetch(BackgroundWork::LockAndTtlScans)
+        !self.shards_to_check.is_empty()
+            || has_scan && !readers.is_waiting_for_prefetch(BackgroundWork::LockAndTtlScans)
     }
 
     /// Forgets `shard`, whose replica was destroyed or quarantined.
@@ -340,7 +355,12 @@ fn scan_rows(
         // Otherwise one step of this scan could read more bytes than were prefetched for it, and would keep hitting
         // uncached rows.
         budget.charge_row(
-            key.len() + if header.may_exceed_preview() { header.encoded_row_bytes } else { header.encoded_row_bytes.min(BYTES_PER_QUEUED_KEY) },
+            key.len()
+                + if header.may_exceed_preview() {
+                    header.encoded_row_bytes
+                } else {
+                    header.encoded_row_bytes.min(BYTES_PER_QUEUED_KEY)
+                },
         );
         let row = header.row_without_value;
         if let Some(lock) = row.lock {

@@ -45,7 +45,11 @@ impl TtlScheduler {
         let by_wall = wall.map_or(0, |wall| machine.shard_time_at(wall));
         planted!(TtlsIgnoreDowntime, let by_wall = 0);
         probe!(Ttls, by_wall > counted, "a restarted leader counts its downtime by the wall clocks");
-        replica.ttl.clock = Some(ShardClock { last_set_at: cx.now, shard_time_millis: counted.max(by_wall), may_have_missed_downtime: false });
+        replica.ttl.clock = Some(ShardClock {
+            last_set_at: cx.now,
+            shard_time_millis: counted.max(by_wall),
+            may_have_missed_downtime: false,
+        });
     }
 
     /// Returns the `SetClock` command that `replica` must propose now, if any. The command logs the offsets between the

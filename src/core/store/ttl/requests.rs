@@ -64,7 +64,8 @@ impl TtlScheduler {
         let is_scanning = self.scan_cursors.contains_key(&shard);
         let Some((expiries, _)) = self.leader_expiry_state(replica, cx) else { return Ok(None) };
         let time = expiries.ttl_clock_millis;
-        let may_be_unknown = is_scanning || expiries.needs_initial_scan || expiries.queue.may_have_evicted_expired_key(time);
+        let may_be_unknown =
+            is_scanning || expiries.needs_initial_scan || expiries.queue.may_have_evicted_expired_key(time);
         let expiry = expiries.queue.take_if_expired(&write.key, time).or(may_be_unknown.then_some(time));
         invariant!(
             expiry.is_some() || self.first_unscanned_key(replica).is_none_or(|next| *write.key < *next),
@@ -79,12 +80,11 @@ impl TtlScheduler {
     fn required_shard_time(&self, replica: &Replica, arrived: Instant) -> u64 {
         let time = replica.ttl.time_at(arrived);
         let overdue = time.saturating_sub(EXPIRY_GRACE_MILLIS);
-        let has_none = self.first_unscanned_key(replica).is_none()
-            && replica
-                .ttl
-                .expiry_state
-                .as_ref()
-                .is_none_or(|own| !own.has_expiry_before(overdue) && !own.queue.may_have_evicted_expired_key(overdue));
+        let has_none =
+            self.first_unscanned_key(replica).is_none()
+                && replica.ttl.expiry_state.as_ref().is_none_or(|own| {
+                    !own.has_expiry_before(overdue) && !own.queue.may_have_evicted_expired_key(overdue)
+                });
         if has_none { 0 } else { time }
     }
 
@@ -116,7 +116,11 @@ impl TtlScheduler {
             // The shard's TTL clock may have missed a period of downtime, during which any key with a TTL may have
             // expired. A read that finds such a key must therefore be retried.
             let logged_time_min = if matches!(read.op, Op::Export { .. }) { u64::MAX } else { 0 };
-            return TtlReadTimes { ttl_clock_millis: None, expiry_cutoff: u64::MAX, export_shard_time_min: logged_time_min };
+            return TtlReadTimes {
+                ttl_clock_millis: None,
+                expiry_cutoff: u64::MAX,
+                export_shard_time_min: logged_time_min,
+            };
         }
         let now = if leads { Some(clock.millis_at(now)) } else { leader_time };
         let expiry_cutoff = clock.millis_at(arrived).max(leader_time.unwrap_or(0)).saturating_sub(EXPIRY_GRACE_MILLIS);

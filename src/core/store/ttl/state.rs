@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::{CLOCK_PROPOSAL_INTERVAL_MILLIS, EXPIRY_QUEUE_CAPACITY_MIN, REMOVALS_IN_FLIGHT_MAX, expiry_queue::ExpiryQueue};
+use super::{
+    CLOCK_PROPOSAL_INTERVAL_MILLIS, EXPIRY_QUEUE_CAPACITY_MIN, REMOVALS_IN_FLIGHT_MAX, expiry_queue::ExpiryQueue,
+};
 use crate::{
     invariant::invariant,
     probe::probe,

@@ -67,6 +67,9 @@ mod tests {
         clocks.record(voter.store, 60_000, Instant(1));
         assert_eq!(clocks.voters_time(&shard, Instant(1)), None);
         clocks.record(voter.store, VALID_CLOCK_MIN_MILLIS, Instant(1));
-        assert_eq!(clocks.voters_time(&shard, Instant(1)).map(|wall| wall.earliest_unix_millis), Some(VALID_CLOCK_MIN_MILLIS));
+        assert_eq!(
+            clocks.voters_time(&shard, Instant(1)).map(|wall| wall.earliest_unix_millis),
+            Some(VALID_CLOCK_MIN_MILLIS)
+        );
     }
 }

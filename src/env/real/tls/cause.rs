@@ -36,7 +36,9 @@ pub(super) fn describe_certificate_error(error: &CertificateError) -> String {
             "{UNKNOWN_AUTHORITY_MESSAGE}: the secret, security.ca-path or --ca has another one, or an intermediate certificate is missing"
         ),
         CertificateError::NotValidForNameContext { .. } => format!("has the wrong name: {error}"),
-        CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => WRONG_KEY_USAGE_MESSAGE.into(),
+        CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
+            WRONG_KEY_USAGE_MESSAGE.into()
+        }
         CertificateError::Other(other) => match other.0.downcast_ref() {
             Some(webpki::Error::CaUsedAsEndEntity) => "is that of an authority, and not of a node or client".into(),
             Some(webpki::Error::UnsupportedCertVersion) => "has no extensions: X.509 version 3 is needed".into(),
@@ -49,7 +51,9 @@ pub(super) fn describe_certificate_error(error: &CertificateError) -> String {
 /// Explains why the peer rejected our certificate. Returns `None` if `alert` is not about a certificate.
 fn describe_alert(alert: AlertDescription) -> Option<String> {
     let reason = match alert {
-        AlertDescription::CertificateRequired | AlertDescription::NoCertificate => return Some(NO_CERTIFICATE_MESSAGE.into()),
+        AlertDescription::CertificateRequired | AlertDescription::NoCertificate => {
+            return Some(NO_CERTIFICATE_MESSAGE.into());
+        }
         AlertDescription::CertificateExpired => "has expired or is not valid yet",
         AlertDescription::UnknownCA | AlertDescription::DecryptError => UNKNOWN_AUTHORITY_MESSAGE,
         AlertDescription::UnsupportedCertificate => WRONG_KEY_USAGE_MESSAGE,

@@ -39,7 +39,7 @@ pub use self::{
 };
 use self::{
     optional::OptionalCertVerifier,
-    pem_file::{certificates, private_key, file_error},
+    pem_file::{certificates, file_error, private_key},
     self_signed::SelfSignedVerifier,
 };
 
@@ -161,8 +161,11 @@ impl Tls {
         let mut hosts: Vec<_> = addresses.iter().map(|address| host_of(address).to_owned()).collect();
         hosts.sort();
         hosts.dedup();
-        let tls =
-            Tls::from_certificate_source(CertificateSource { files, issuer: None }, clients_need_certificate, Some(hosts.into()))?;
+        let tls = Tls::from_certificate_source(
+            CertificateSource { files, issuer: None },
+            clients_need_certificate,
+            Some(hosts.into()),
+        )?;
         tls.state().uncovered_hosts.iter().for_each(|host| log::warn!("{}", tls.uncovered_host_error(host)));
         Ok(tls)
     }
@@ -181,7 +184,11 @@ impl Tls {
         issuer: Box<dyn IssueCertificate>,
         clients_need_certificate: bool,
     ) -> Result<Tls, TlsError> {
-        Tls::from_certificate_source(CertificateSource::secret(secret, issuer), clients_need_certificate, Some(Arc::default()))
+        Tls::from_certificate_source(
+            CertificateSource::secret(secret, issuer),
+            clients_need_certificate,
+            Some(Arc::default()),
+        )
     }
 
     fn from_certificate_source(
@@ -191,7 +198,13 @@ impl Tls {
     ) -> Result<Tls, TlsError> {
         let current = TlsState::read(&source, clients_need_certificate, hosts.as_deref())?;
         let state = Arc::new(RwLock::new(current));
-        Ok(Tls { source: Arc::new(source), clients_need_certificate, accepts_self_signed: false, own_host_names: hosts, state })
+        Ok(Tls {
+            source: Arc::new(source),
+            clients_need_certificate,
+            accepts_self_signed: false,
+            own_host_names: hosts,
+            state,
+        })
     }
 
     /// Also accepts a server that presents one of the trusted CA certificates as its own, as S3 clients do.
@@ -404,7 +417,15 @@ impl TlsState {
             for_clients,
             for_http2_clients: with_http2.into(),
         });
-        Ok(TlsState { file_stamps, loaded_at: read_at, authorities, client_config, server_configs, expires_at, uncovered_hosts })
+        Ok(TlsState {
+            file_stamps,
+            loaded_at: read_at,
+            authorities,
+            client_config,
+            server_configs,
+            expires_at,
+            uncovered_hosts,
+        })
     }
 
     fn accept_self_signed(&mut self) {

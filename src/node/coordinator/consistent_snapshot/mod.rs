@@ -28,8 +28,8 @@ use matrixkv_base::{
     probe::probe,
     types::{ClusterVersion, Instant, KeyRange, Order},
     wire::{
-        Change, ConsistentSnapshotId, ConsistentSnapshotPage, ConsistentSnapshotReply, ConsistentSnapshotRow,
-        ConsistentSnapshotStep, CommittedKeyChange, Request, Response, ScanDetail, Ttl,
+        Change, CommittedKeyChange, ConsistentSnapshotId, ConsistentSnapshotPage, ConsistentSnapshotReply,
+        ConsistentSnapshotRow, ConsistentSnapshotStep, Request, Response, ScanDetail, Ttl,
     },
 };
 use matrixkv_env::Backoff;
@@ -104,7 +104,8 @@ impl ConsistentSnapshotCoordinator {
     /// Sends `step` to the stores at `addresses` in the background, and ignores the responses.
     fn send_in_background(&self, addresses: Vec<String>, snapshot: ConsistentSnapshotId, step: ConsistentSnapshotStep) {
         let coordinator = self.clone();
-        let send = async move { drop(coordinator.call_stores(&addresses, snapshot, step, STORE_RESPONSE_TIMEOUT).await) };
+        let send =
+            async move { drop(coordinator.call_stores(&addresses, snapshot, step, STORE_RESPONSE_TIMEOUT).await) };
         self.router.env().spawn("step of a cut", send);
     }
 
@@ -117,7 +118,12 @@ impl ConsistentSnapshotCoordinator {
         step: ConsistentSnapshotStep,
     ) -> (ShardViewLocations, bool) {
         let replies = self
-            .call_stores(addresses, snapshot, step, self.router.rpc().add_round_trip_margin(STORE_RESPONSE_TIMEOUT + self.base_write_pause))
+            .call_stores(
+                addresses,
+                snapshot,
+                step,
+                self.router.rpc().add_round_trip_margin(STORE_RESPONSE_TIMEOUT + self.base_write_pause),
+            )
             .await;
         let have_all_responded = replies.iter().all(Option::is_some);
         (ShardViewLocations::new(addresses, replies), have_all_responded)
@@ -168,7 +174,8 @@ impl ConsistentSnapshotCoordinator {
     ) -> Result<ConsistentSnapshotId, Error> {
         let snapshot = ConsistentSnapshotId::new(self.router.rng().nonzero_id(), user);
         let attempt =
-            match self.pause_and_resume(snapshot, |length| ConsistentSnapshotStep::PauseWrites(length, is_admin)).await {
+            match self.pause_and_resume(snapshot, |length| ConsistentSnapshotStep::PauseWrites(length, is_admin)).await
+            {
                 Ok(attempt) => attempt,
                 Err(PauseRefusal::RetryLater(reason)) => return Err(unavailable(reason)),
                 Err(PauseRefusal::MustUseSharedSnapshot) => {
@@ -283,7 +290,11 @@ impl ConsistentSnapshotCoordinator {
                 continue;
             }
             if range.start < part.start {
-                probe!(ConsistentSnapshots, page.next_page_cursor.is_none(), "a reverse scan in a cut reaches the shard before");
+                probe!(
+                    ConsistentSnapshots,
+                    page.next_page_cursor.is_none(),
+                    "a reverse scan in a cut reaches the shard before"
+                );
                 page.next_page_cursor.get_or_insert(part.start.into());
             }
             return Ok(page);
@@ -331,7 +342,9 @@ impl ConsistentSnapshotCoordinator {
     ) -> Result<ConsistentSnapshotPage, Error> {
         let mut committed = BTreeMap::new();
         let mut bytes = 0;
-        for ConsistentSnapshotRow { key, value_and_ttl_millis: mut content, write_lock: writer } in std::mem::take(&mut page.rows) {
+        for ConsistentSnapshotRow { key, value_and_ttl_millis: mut content, write_lock: writer } in
+            std::mem::take(&mut page.rows)
+        {
             planted!(ConsistentSnapshotIgnoresPrimaryLock, let writer = None);
             if let Some((owner, version)) = writer {
                 let effects: &BTreeMap<Bytes, Option<CommittedKeyChange>> = match committed.entry(owner.id) {
@@ -377,7 +390,8 @@ impl ConsistentSnapshotCoordinator {
 
 /// Applies `change` to an `old` value and its remaining TTL. Returns `None` if the key does not exist afterwards.
 fn apply_change(old: Option<(Bytes, Option<u64>)>, change: &Change) -> Option<(Bytes, Option<u64>)> {
-    let remaining_ttl = |ttl: &Ttl| ttl.expiry_after_write(old.as_ref().and_then(|(_, remaining_ttl)| *remaining_ttl), 0);
+    let remaining_ttl =
+        |ttl: &Ttl| ttl.expiry_after_write(old.as_ref().and_then(|(_, remaining_ttl)| *remaining_ttl), 0);
     match change {
         Change::Put(value, ttl) => Some((value.clone(), remaining_ttl(ttl))),
         Change::KeepValue(ttl) => old.as_ref().map(|(value, _)| (value.clone(), remaining_ttl(ttl))),

@@ -138,14 +138,21 @@ impl ConsistentSnapshotCoordinator {
         self.send_in_background(late, snapshot, ConsistentSnapshotStep::Release);
         let (shard_views, _) = self.gather_shard_views(&stores, snapshot, ConsistentSnapshotStep::ResumeWrites).await;
         buggify!(ConsistentSnapshots, "cut-pieces-late", shard_views);
-        Ok(SnapshotAttemptResult { shard_views, paused_store_addresses: stores, unresponsive_stores, write_pause_duration: pause, slowest_response })
+        Ok(SnapshotAttemptResult {
+            shard_views,
+            paused_store_addresses: stores,
+            unresponsive_stores,
+            write_pause_duration: pause,
+            slowest_response,
+        })
     }
 
     /// Sets the length of the next snapshot's write pause from this attempt's outcome, and returns whether it grew. The
     /// pause shrinks only slowly, because a store that had no write in flight this time may have one next time.
     pub(super) fn adapt_pause(&self, attempt: &SnapshotAttemptResult, is_complete: bool) -> bool {
         let next = if is_complete {
-            (attempt.slowest_response * PAUSE_GROWTH_FACTOR).clamp(attempt.write_pause_duration * 7 / 8, attempt.write_pause_duration)
+            (attempt.slowest_response * PAUSE_GROWTH_FACTOR)
+                .clamp(attempt.write_pause_duration * 7 / 8, attempt.write_pause_duration)
         } else if attempt.was_pause_too_short() {
             (attempt.write_pause_duration * PAUSE_GROWTH_FACTOR).min(self.write_pause_max)
         } else {

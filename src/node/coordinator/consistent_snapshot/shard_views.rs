@@ -144,7 +144,12 @@ impl ConsistentSnapshotCache {
 
     /// Records a read of `key` in a snapshot. Returns the address of the key's store, and whether the caller must send
     /// a keep-alive to all stores.
-    pub fn record_key_read(&mut self, snapshot: ConsistentSnapshotId, key: &[u8], now: Instant) -> Option<(String, bool)> {
+    pub fn record_key_read(
+        &mut self,
+        snapshot: ConsistentSnapshotId,
+        key: &[u8],
+        now: Instant,
+    ) -> Option<(String, bool)> {
         let CachedSnapshot { shard_views, last_keep_alive, .. } = self.0.get_mut(&snapshot)?;
         let needs_keep_alive = now.since(*last_keep_alive) >= KEEP_ALIVE_INTERVAL;
         if needs_keep_alive {

@@ -21,7 +21,8 @@ use matrixkv_env::{Backoff, within};
 use tokio::sync::oneshot;
 
 use super::{
-    ConsistentSnapshotCoordinator, PauseRefusal, RETRY_DELAY_MAX, RETRY_DELAY_MIN, STORE_RESPONSE_TIMEOUT, ShardViewLocations,
+    ConsistentSnapshotCoordinator, PauseRefusal, RETRY_DELAY_MAX, RETRY_DELAY_MIN, STORE_RESPONSE_TIMEOUT,
+    ShardViewLocations,
 };
 use crate::error::{Error, unavailable};
 
@@ -91,10 +92,11 @@ impl ConsistentSnapshotCoordinator {
         let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
         let mut host = self.choose_snapshot_host();
         loop {
-            let reason = match self.request_from_host(host.clone(), needed, deadline + self.longest_snapshot_interval()).await {
-                Ok(handle) => return Ok(handle),
-                Err(reason) => reason,
-            };
+            let reason =
+                match self.request_from_host(host.clone(), needed, deadline + self.longest_snapshot_interval()).await {
+                    Ok(handle) => return Ok(handle),
+                    Err(reason) => reason,
+                };
             self.back_off(&mut backoff, deadline, &reason).await?;
             // Alternate between asking the node that takes the cluster's shared snapshots and taking one on this node.
             // The other node may be down, or cut off from a store that this node can reach.
@@ -165,7 +167,9 @@ impl ConsistentSnapshotCoordinator {
         let snapshot = ConsistentSnapshotId::new(self.router.rng().nonzero_id(), user);
         let (stores, _) = self.stores_to_pause_and_skip();
         let step = ConsistentSnapshotStep::CopySharedSnapshot { shared: handle.id, is_admin };
-        let replies = self.call_stores(&stores, snapshot, step, self.router.rpc().add_round_trip_margin(STORE_RESPONSE_TIMEOUT)).await;
+        let replies = self
+            .call_stores(&stores, snapshot, step, self.router.rpc().add_round_trip_margin(STORE_RESPONSE_TIMEOUT))
+            .await;
         let refusal = replies.iter().flatten().find_map(|reply| match reply {
             ConsistentSnapshotReply::RetryLater(reason) => Some(reason.clone()),
             _ => None,
@@ -195,7 +199,8 @@ impl ConsistentSnapshotCoordinator {
             self.router.env().spawn("take shared cuts", self.clone().serve_waiting_scans());
         }
         let shared =
-            within(self.router.env(), self.router.request_deadline() + self.longest_snapshot_interval(), receiver).await;
+            within(self.router.env(), self.router.request_deadline() + self.longest_snapshot_interval(), receiver)
+                .await;
         shared.and_then(Result::ok).unwrap_or_else(|| Err(cooldown_error()))
     }
 
@@ -278,7 +283,11 @@ impl ConsistentSnapshotCoordinator {
         }
         // The snapshot is released when its count of readers reaches zero. Count this task as one more reader, so that
         // this cannot happen before all waiting scans have received the snapshot.
-        self.track_readers(TrackedSnapshot { id, readers: served.len() + 1, store_addresses: attempt.paused_store_addresses });
+        self.track_readers(TrackedSnapshot {
+            id,
+            readers: served.len() + 1,
+            store_addresses: attempt.paused_store_addresses,
+        });
         for WaitingScan { needed_range: needed, reply } in served {
             if reply.send(Ok(SharedSnapshot { id, shard_views: attempt.shard_views.overlapping(&needed) })).is_err() {
                 self.release_shared_snapshot(id);

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use matrixkv_base::{
     types::{KeyRange, NodeToken, Shard, ShardId, StoreId},
-    wire::{ClusterKnowledge, NodeInventory, MemberInfo, ProphetReply, Response, StoreInfo, StoreState},
+    wire::{ClusterKnowledge, MemberInfo, NodeInventory, ProphetReply, Response, StoreInfo, StoreState},
 };
 
 use crate::{
@@ -31,12 +31,16 @@ pub(super) struct ClusterInventory {
 impl ClusterInventory {
     /// Returns the stores that did not respond, except removed and lost ones.
     pub fn unresponsive_stores(&self) -> impl Iterator<Item = &StoreInfo> {
-        self.knowledge.stores.iter().filter(|store| !store.state.is_lost_or_removed() && !self.replicas.contains_key(&store.id))
+        self.knowledge
+            .stores
+            .iter()
+            .filter(|store| !store.state.is_lost_or_removed() && !self.replicas.contains_key(&store.id))
     }
 
     /// Returns Prophet's members, except those whose store is removed or lost.
     pub fn members(&self) -> impl Iterator<Item = &MemberInfo> {
-        let is_gone = |node| self.knowledge.stores.iter().any(|store| store.node == node && store.state.is_lost_or_removed());
+        let is_gone =
+            |node| self.knowledge.stores.iter().any(|store| store.node == node && store.state.is_lost_or_removed());
         self.knowledge.members.iter().filter(move |member| !is_gone(member.node))
     }
 
@@ -64,7 +68,8 @@ impl ClusterInventory {
                 continue;
             };
             led_shards.extend(report.led_shards.iter().map(|heartbeat| heartbeat.route.shard.id));
-            let own = report.led_shards.into_iter().map(|heartbeat| heartbeat.route.shard).chain(report.leaderless_shards);
+            let own =
+                report.led_shards.into_iter().map(|heartbeat| heartbeat.route.shard).chain(report.leaderless_shards);
             let replicas = self.replicas.entry(store).or_default();
             replicas.extend(own);
             self.knowledge.shards.extend(replicas.iter().cloned());

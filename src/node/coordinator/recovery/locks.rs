@@ -41,7 +41,8 @@ pub(super) async fn find_at_risk_keys(
     let deadline = router.env().now() + LOCK_SEARCH_TIMEOUT;
     let found = join_all(preview.survivors.iter().map(|store| search_store(router, store, preview, deadline))).await;
     AtRiskKeys {
-        is_search_complete: preview.unresponsive_stores.is_empty() && found.iter().all(|found| found.is_search_complete),
+        is_search_complete: preview.unresponsive_stores.is_empty()
+            && found.iter().all(|found| found.is_search_complete),
         keys: found.into_iter().flat_map(|found| found.keys).collect(),
     }
 }

@@ -49,7 +49,8 @@ impl RecoveryCoordinator {
             let mut inventory = poll::collect_inventory(&self.router).await?;
             let led = poll::collect_health_reports(&self.router, &mut inventory).await;
             let mut preview = RecoveryPreview::new(&inventory, led, lost);
-            preview.at_risk_locked_keys = locks::find_at_risk_keys(&self.router, inventory.knowledge.version, &preview).await;
+            preview.at_risk_locked_keys =
+                locks::find_at_risk_keys(&self.router, inventory.knowledge.version, &preview).await;
             Ok(preview)
         })
     }

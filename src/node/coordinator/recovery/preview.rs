@@ -154,7 +154,8 @@ impl SurvivingReplicas<'_> {
                 Some(replicas) => replicas.contains_key(&shard.id),
                 None => self.unresponsive_stores.contains(&peer.store),
             };
-            let is_forced = is_left_lost && !self.shards_with_leader.contains(&shard.id) && !has_majority(shard, has_data);
+            let is_forced =
+                is_left_lost && !self.shards_with_leader.contains(&shard.id) && !has_majority(shard, has_data);
             if is_forced {
                 forced.insert(shard.id);
             }
@@ -207,7 +208,8 @@ impl SurvivingReplicas<'_> {
     fn partition_by_surviving_data(&self, shard: &Shard) -> (KeyRange, Vec<KeyRange>) {
         let own = self.replicas.values().filter_map(|replicas| replicas.get(&shard.id));
         let own: Vec<_> = own.map(|replica| replica.range.clone()).collect();
-        let is_unknown = own.is_empty() || shard.peers.iter().any(|peer| self.unresponsive_stores.contains(&peer.store));
+        let is_unknown =
+            own.is_empty() || shard.peers.iter().any(|peer| self.unresponsive_stores.contains(&peer.store));
         let Some(rest) = shard.range.subtract(own).pop().filter(|_| !is_unknown) else {
             return (shard.range.clone(), Vec::new());
         };
@@ -221,7 +223,9 @@ impl SurvivingReplicas<'_> {
     /// Returns whether the voter `peer` survives and counts toward the quorum of `shard`. A voter that missed the
     /// shard's split will catch up if the parent shard is in `kept`, the set of shards that keep their quorum.
     fn counts_toward_quorum(&self, shard: &Shard, peer: &Peer, kept: &ShardsWithQuorum) -> bool {
-        let Some(replicas) = self.replicas.get(&peer.store) else { return self.unresponsive_stores.contains(&peer.store) };
+        let Some(replicas) = self.replicas.get(&peer.store) else {
+            return self.unresponsive_stores.contains(&peer.store);
+        };
         let catches_up = |other: &&Shard| kept.contains_key(&other.id) && other.range.covers(&shard.range);
         let is_current = self.are_descriptors_current || self.shards_with_leader.contains(&shard.id);
         is_current || replicas.contains_key(&shard.id) || replicas.values().any(catches_up)
@@ -259,12 +263,22 @@ impl SurvivingReplicas<'_> {
             // stores. Such a store may have no data for its voter because the voter was removed long ago. But the voter
             // may also be about to receive its data, which would restore the quorum.
             let may_improve = shard.is_some_and(|shard| has_majority(shard, survives));
-            predictions.push(RangePrediction { range, shard_id: id, predicted_outcome: Fate::OneReplica, is_final: !may_improve });
+            predictions.push(RangePrediction {
+                range,
+                shard_id: id,
+                predicted_outcome: Fate::OneReplica,
+                is_final: !may_improve,
+            });
         }
         for range in empty {
             let may_improve = lagging.iter().any(|rows| rows.overlaps(&range))
                 || shard.is_some_and(|shard| shard.peers.iter().any(survives));
-            predictions.push(RangePrediction { range, shard_id: id, predicted_outcome: Fate::Empty, is_final: !may_improve });
+            predictions.push(RangePrediction {
+                range,
+                shard_id: id,
+                predicted_outcome: Fate::Empty,
+                is_final: !may_improve,
+            });
         }
         predictions
     }
@@ -356,7 +370,11 @@ mod tests {
                 shards_with_leader: BTreeSet::new(),
             };
             Vec::from_iter(
-                surviving.predict(KeySpaceLayout::new([&left, &right])).into_iter().skip(1).map(|part| (part.range, part.predicted_outcome)),
+                surviving
+                    .predict(KeySpaceLayout::new([&left, &right]))
+                    .into_iter()
+                    .skip(1)
+                    .map(|part| (part.range, part.predicted_outcome)),
             )
         };
         assert_eq!(fates(Some(&shard(1, ["", ""], 1, [1, 2, 3])), vec![]), [(right.range.clone(), Fate::OneReplica)]);

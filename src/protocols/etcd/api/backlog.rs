@@ -50,9 +50,15 @@ impl Drop for UnreadGuard {
 
 impl ResponseBacklog {
     pub fn new(limits: &Limits) -> ResponseBacklog {
-        let share_bytes = u32::try_from(limits.read_response_bytes_max / CONNECTION_MEMORY_SHARE_DIVISOR).unwrap_or(u32::MAX);
+        let share_bytes =
+            u32::try_from(limits.read_response_bytes_max / CONNECTION_MEMORY_SHARE_DIVISOR).unwrap_or(u32::MAX);
         let share = Arc::new(Semaphore::new(share_bytes as usize));
-        ResponseBacklog { unread_response_times: Mutex::default(), unread_response_notifier: Notify::new(), response_memory_permits: share, response_memory_bytes_max: share_bytes }
+        ResponseBacklog {
+            unread_response_times: Mutex::default(),
+            unread_response_notifier: Notify::new(),
+            response_memory_permits: share,
+            response_memory_bytes_max: share_bytes,
+        }
     }
 
     /// Reserves `bytes` for a read response from this connection's share of the node's response memory. Returns `None`
@@ -96,7 +102,11 @@ impl ResponseBacklog {
             }
             let shortages = shared.memory_shortages();
             shared.host.sleep(UNREAD_RESPONSE_CHECK_INTERVAL).await;
-            let timeout = if shared.memory_shortages() == shortages { UNREAD_RESPONSE_TIMEOUT } else { LOW_MEMORY_UNREAD_TIMEOUT };
+            let timeout = if shared.memory_shortages() == shortages {
+                UNREAD_RESPONSE_TIMEOUT
+            } else {
+                LOW_MEMORY_UNREAD_TIMEOUT
+            };
             if self
                 .lock()
                 .first_key_value()

@@ -226,8 +226,10 @@ impl Session {
         }
         let digits = format!("/{}{:x}", if lease < 0 { "-" } else { "" }, lease.unsigned_abs());
         let mut leader_key = LeaderKey { key: [&name[..], digits.as_bytes()].concat().into(), name, rev: 0, lease };
-        let write =
-            TxnRequest { success: vec![read_key_op(&leader_key.key), put_op(&leader_key, value)], ..TxnRequest::default() };
+        let write = TxnRequest {
+            success: vec![read_key_op(&leader_key.key), put_op(&leader_key, value)],
+            ..TxnRequest::default()
+        };
         let response = self.run(write).await?;
         probe!(Etcd, response.first_kv().is_some(), "a candidate for an etcd lock keeps its place after a failed call");
         leader_key.rev = response.first_kv().map_or(response.revision(), |kv| kv.create_revision);

@@ -45,7 +45,12 @@ impl Layer {
     /// Creates the layer. `url` is the URL of this node's etcd port, if it has one.
     pub fn new(host: Box<dyn Host>, storage: Box<dyn Storage>, config: &Config, url: Option<String>) -> Layer {
         let shared = Arc::new(SharedResources::new(host, storage, Limits::new(config)));
-        Layer { shared_resources: shared, keyspaces: Mutex::default(), size_meters: Mutex::default(), members: Members::new(url) }
+        Layer {
+            shared_resources: shared,
+            keyspaces: Mutex::default(),
+            size_meters: Mutex::default(),
+            members: Members::new(url),
+        }
     }
 
     fn keyspace(&self, name: &str) -> Arc<Keyspace> {
@@ -65,13 +70,18 @@ impl Layer {
     pub(crate) fn local_watchers(&self) -> BTreeMap<String, u64> {
         self.all_keyspaces()
             .iter()
-            .map(|keyspace| (keyspace.cache().keyspace_name.clone(), keyspace.cache().subscriptions().subscription_count() as u64))
+            .map(|keyspace| {
+                (keyspace.cache().keyspace_name.clone(), keyspace.cache().subscriptions().subscription_count() as u64)
+            })
             .collect()
     }
 
     pub(crate) fn keyspace_size_meter(&self, name: &str) -> Arc<KeyspaceSizeMeter> {
         let mut meters = self.size_meters.lock().expect("lock poisoned");
-        meters.entry(name.to_owned()).or_insert_with(|| Arc::new(KeyspaceSizeMeter::new(self.shared_resources.clone(), name))).clone()
+        meters
+            .entry(name.to_owned())
+            .or_insert_with(|| Arc::new(KeyspaceSizeMeter::new(self.shared_resources.clone(), name)))
+            .clone()
     }
 
     /// Handles a message that another node has sent with [`Host::call`], and returns the encoded reply.
@@ -82,7 +92,9 @@ impl Layer {
             let Call { keyspace, timeout, command } = decode(message)?;
             match command.filter(|_| !keyspace.contains('\0')) {
                 None => Err(Error::unavailable("the node that handles this keyspace does not support this command")),
-                Some(Command::GetClientUrl(_)) => Ok(Reply { text: self.members.own_client_url.clone(), ..Reply::default() }),
+                Some(Command::GetClientUrl(_)) => {
+                    Ok(Reply { text: self.members.own_client_url.clone(), ..Reply::default() })
+                }
                 Some(Command::CountWatchers(_)) => Ok(Reply { watchers: self.local_watchers(), ..Reply::default() }),
                 Some(Command::Repair(_)) => {
                     restore::start_repair(&self.shared_resources);
@@ -176,7 +188,8 @@ impl Layer {
     async fn own_or_default_keyspace(&self, own: Arc<Keyspace>) -> Result<Arc<Keyspace>, Status> {
         match self.shared_resources.read_default_keyspace_owner().await? {
             Some(owner) if *owner == own.cache().keyspace_name => {
-                let is_unused = own.cache().cached_head().is_some() || own.cache().read_linearizable_head().await?.is_open_and_never_written();
+                let is_unused = own.cache().cached_head().is_some()
+                    || own.cache().read_linearizable_head().await?.is_open_and_never_written();
                 Ok(if is_unused { self.keyspace("") } else { own })
             }
             Some(_) => Ok(own),

@@ -54,7 +54,8 @@ pub(crate) async fn evaluate_range_request(
     request.check_revision(&draft.view).await?;
     let mut cursor = RangeCursor::new(draft, request, request.keys_to_read());
     let mut response = RangeResponse::default();
-    let mut budget = Some(Budget::new(cache.host(), Pool::RangeReads, BUFFERED_PAGES_MAX * cache.limits().row_and_page_bytes_max));
+    let mut budget =
+        Some(Budget::new(cache.host(), Pool::RangeReads, BUFFERED_PAGES_MAX * cache.limits().row_and_page_bytes_max));
     let mut keys = 0;
     let mut bytes = 0;
     loop {

@@ -71,8 +71,12 @@ pub(crate) async fn handle_cluster_call(
 }
 
 fn alarms(layer: &Layer, AlarmRequest { action, alarm, .. }: AlarmRequest) -> Result<Vec<AlarmMember>, Status> {
-    let full =
-        layer.shared_resources.host.nodes_with_full_disk().into_iter().map(|member_id| AlarmMember { member_id, alarm: ALARM_NO_SPACE });
+    let full = layer
+        .shared_resources
+        .host
+        .nodes_with_full_disk()
+        .into_iter()
+        .map(|member_id| AlarmMember { member_id, alarm: ALARM_NO_SPACE });
     match action {
         // The type `NONE` matches all alarms.
         ALARM_GET => Ok(full.filter(|_| alarm <= ALARM_NO_SPACE).collect()),

@@ -41,8 +41,10 @@ impl Members {
             Some(url) => Ok(url.clone()),
             // The node has not announced its URL, because it has just joined or the cluster is being upgraded. Ask it
             // directly.
-            None => Reply::decode_outcome(host.call(node.id, call.clone(), host.scale_timeout(CLIENT_URL_FETCH_TIMEOUT)).await?)
-                .map(|reply| reply.text),
+            None => Reply::decode_outcome(
+                host.call(node.id, call.clone(), host.scale_timeout(CLIENT_URL_FETCH_TIMEOUT)).await?,
+            )
+            .map(|reply| reply.text),
         };
         let responses = join_all(nodes.iter().map(request_url)).await;
         let (mut urls, mut members) = (self.client_urls_by_node.lock().expect("lock poisoned"), Vec::new());

@@ -48,7 +48,12 @@ pub(crate) struct KeyspaceSizeMeter {
 
 impl KeyspaceSizeMeter {
     pub fn new(shared: Arc<SharedResources>, name: &str) -> KeyspaceSizeMeter {
-        KeyspaceSizeMeter { shared_resources: shared, row_keys: RowKeys::for_keyspace(name), state: Mutex::default(), measurement_finished: Notify::new() }
+        KeyspaceSizeMeter {
+            shared_resources: shared,
+            row_keys: RowKeys::for_keyspace(name),
+            state: Mutex::default(),
+            measurement_finished: Notify::new(),
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, MeterState> {
@@ -80,10 +85,14 @@ impl KeyspaceSizeMeter {
         let now = self.shared_resources.host.now();
         // Cache a result for a multiple of the time that it took. Retry a failed measurement soon instead: it spent
         // most of its time waiting, so its duration says nothing about its cost.
-        let cache_duration = if sizes.is_some() { now.since(began) * SIZE_CACHE_TTL_FACTOR } else { MEASUREMENT_WAIT_TIMEOUT };
+        let cache_duration =
+            if sizes.is_some() { now.since(began) * SIZE_CACHE_TTL_FACTOR } else { MEASUREMENT_WAIT_TIMEOUT };
         let mut state = self.lock();
-        *state =
-            MeterState { last_measured_sizes: sizes.or(state.last_measured_sizes), next_measurement_at: now + cache_duration, is_measuring: false };
+        *state = MeterState {
+            last_measured_sizes: sizes.or(state.last_measured_sizes),
+            next_measurement_at: now + cache_duration,
+            is_measuring: false,
+        };
         self.measurement_finished.notify_waiters();
     }
 

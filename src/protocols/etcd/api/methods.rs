@@ -25,9 +25,9 @@ macro_rules! methods {
             method: Method::$method,
             grpc_path: $grpc,
             json_paths: &$json,
-            kind: $kind,
-            request: $request::fields,
-            response: $response::fields,
+            metric_label: $kind,
+            request_fields: $request::fields,
+            response_fields: $response::fields,
         }),*];
     };
 }

@@ -33,7 +33,10 @@ impl MessagePadder {
 
     /// Polls for the next chunk of the response. If the stream fails in the middle of a message, first yields padding
     /// up to the message's announced length, and only then returns the error.
-    pub fn poll_padded_chunk(&mut self, poll_list: impl FnOnce() -> Poll<ResponseStreamItem>) -> Poll<ResponseStreamItem> {
+    pub fn poll_padded_chunk(
+        &mut self,
+        poll_list: impl FnOnce() -> Poll<ResponseStreamItem>,
+    ) -> Poll<ResponseStreamItem> {
         if self.failure.is_none() {
             self.failure = match ready!(poll_list()) {
                 Some(Ok(chunk)) => return Poll::Ready(self.emit_chunk(chunk)),
@@ -47,7 +50,11 @@ impl MessagePadder {
         if self.unsent_bytes == 0 || self.unsent_bytes == self.sent_bytes {
             return Poll::Ready(self.failure.clone().map(Err));
         }
-        let fields = if self.unsent_bytes.is_multiple_of(2) { RANGE_RESPONSE_PADDING.as_flattened() } else { ODD_LENGTH_PADDING };
+        let fields = if self.unsent_bytes.is_multiple_of(2) {
+            RANGE_RESPONSE_PADDING.as_flattened()
+        } else {
+            ODD_LENGTH_PADDING
+        };
         Poll::Ready(self.emit_chunk(Bytes::from_static(&fields[..fields.len().min(self.unsent_bytes)])))
     }
 

@@ -116,7 +116,8 @@ impl Connection {
         let timeout = grpc::parse_timeout(headers)?;
         let deadline = timeout.map(|timeout| host.now() + timeout);
         let options = CallOptions { needs_leader, deadline, json_fields: (!is_grpc).then(route.response_fields) };
-        let requests = RequestReader::new(self.layer.shared_resources.clone(), body, (!is_grpc).then(route.request_fields));
+        let requests =
+            RequestReader::new(self.layer.shared_resources.clone(), body, (!is_grpc).then(route.request_fields));
         let response = pin!(self.dispatch(headers, route, requests, options));
         let Some(timeout) = timeout else { return response.await };
         // Never fail a write with `DEADLINE_EXCEEDED`: etcd's Go client retries on that code if its own timer has not
@@ -138,9 +139,10 @@ impl Connection {
         if matches!(route.method, Method::Watch | Method::KeepAlive) {
             let session = pin!(layer.session(login::caller(&*self.peer, headers).await?));
             let session = match options.needs_leader {
-                true => {
-                    host.with_timeout(host.scale_timeout(REQUIRE_LEADER_TIMEOUT), session).await.ok_or(Status::NO_LEADER)??
-                }
+                true => host
+                    .with_timeout(host.scale_timeout(REQUIRE_LEADER_TIMEOUT), session)
+                    .await
+                    .ok_or(Status::NO_LEADER)??,
                 false => session.await?,
             };
             if options.needs_leader {
@@ -156,14 +158,17 @@ impl Connection {
             } else {
                 StreamKind::KeepAlive(requests)
             };
-            return Ok(response_with_content_type(content_type, streams::spawn_stream(session, work, options, self.backlog.clone())?));
+            return Ok(response_with_content_type(
+                content_type,
+                streams::spawn_stream(session, work, options, self.backlog.clone())?,
+            ));
         }
         let response = match self.handle_unary(headers, route, requests, options).await? {
             // If there is no memory for the response, report a timeout (an unknown outcome) rather than a rejection,
             // because the request may be a write that has already been applied.
-            UnaryResponse::Framed(response) => {
-                self.reserve_response_memory(to_client_format(response, options), Pool::Responses).ok_or(Status::TIMED_OUT)?
-            }
+            UnaryResponse::Framed(response) => self
+                .reserve_response_memory(to_client_format(response, options), Pool::Responses)
+                .ok_or(Status::TIMED_OUT)?,
             UnaryResponse::Ready(response) => response,
             UnaryResponse::Streamed(session, work) => {
                 return Ok(response_with_content_type(
@@ -258,7 +263,10 @@ impl Connection {
             let RangeResult { response, memory_pool: pool, streamed } = session.range(route, request.clone()).await?;
             if let Some(list) = streamed {
                 drop(in_flight);
-                return Ok(UnaryResponse::Streamed(session, Box::new(StreamKind::LargeRangeRead(response, Box::new(list)))));
+                return Ok(UnaryResponse::Streamed(
+                    session,
+                    Box::new(StreamKind::LargeRangeRead(response, Box::new(list))),
+                ));
             }
             let response = to_client_format(response, options);
             let bytes = response.len();
@@ -268,11 +276,12 @@ impl Connection {
             // If there is no memory, drop the response and repeat the read later. Holding it while waiting would use
             // unaccounted memory.
             match share_permit.take().or_else(|| self.backlog.try_reserve(bytes)) {
-                Some(share_permit) => match self.reserve_response_memory(attach_permit(response, Box::new(share_permit)), pool)
-                {
-                    Some(response) => return Ok(UnaryResponse::Ready(response)),
-                    None => host.sleep(MEMORY_RETRY_DELAY).await,
-                },
+                Some(share_permit) => {
+                    match self.reserve_response_memory(attach_permit(response, Box::new(share_permit)), pool) {
+                        Some(response) => return Ok(UnaryResponse::Ready(response)),
+                        None => host.sleep(MEMORY_RETRY_DELAY).await,
+                    }
+                }
                 None => drop(response),
             }
             let remaining = deadline.get_or_insert(host.now() + session.memory_timeout).since(host.now());

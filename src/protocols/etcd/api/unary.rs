@@ -100,11 +100,17 @@ impl Session {
             let range = txn.success[0].request_range.as_ref().expect("the transaction was built from a range request");
             let response;
             (response, streamed) = self
-                .read_with_retries(&txn, || async { list::evaluate_range_request(&self.draft_for(&txn).await?, range).await })
+                .read_with_retries(&txn, || async {
+                    list::evaluate_range_request(&self.draft_for(&txn).await?, range).await
+                })
                 .await?;
             Ok(frame(&response))
         });
-        Ok(RangeResult { response: self.caller.run_with_metrics(route.metric_label, key, bytes, handling).await?, memory_pool: pool, streamed })
+        Ok(RangeResult {
+            response: self.caller.run_with_metrics(route.metric_label, key, bytes, handling).await?,
+            memory_pool: pool,
+            streamed,
+        })
     }
 
     /// Handles a unary call on the keyspace other than `Range`, and returns the framed response.
@@ -126,17 +132,30 @@ impl Session {
             method => {
                 return self
                     .caller
-                    .run_with_metrics(route.metric_label, Bytes::new(), bytes, Box::pin(self.handle_non_kv(method, request)))
+                    .run_with_metrics(
+                        route.metric_label,
+                        Bytes::new(),
+                        bytes,
+                        Box::pin(self.handle_non_kv(method, request)),
+                    )
                     .await;
             }
         };
         self.caller
-            .run_with_metrics(route.metric_label, txn.first_key(), bytes, Box::pin(self.handle_kv(route.method, txn, bytes)))
+            .run_with_metrics(
+                route.metric_label,
+                txn.first_key(),
+                bytes,
+                Box::pin(self.handle_kv(route.method, txn, bytes)),
+            )
             .await
     }
 
     fn validate_and_authorize(&self, txn: &TxnRequest) -> Result<(), Status> {
-        validate::validate_txn(txn, self.cache().limits().key_bytes_max.saturating_sub(self.cache().row_keys.key_overhead()))?;
+        validate::validate_txn(
+            txn,
+            self.cache().limits().key_bytes_max.saturating_sub(self.cache().row_keys.key_overhead()),
+        )?;
         self.require_key_permissions(txn)
     }
 
@@ -189,7 +208,8 @@ impl Session {
                 frame(&HeaderResponse { header: self.header(reply.revision) })
             }
             Method::Grant => {
-                let Reply { revision, leases, ttl, .. } = self.send_write(Command::GrantLease(decode(request)?)).await?;
+                let Reply { revision, leases, ttl, .. } =
+                    self.send_write(Command::GrantLease(decode(request)?)).await?;
                 frame(&LeaseResponse {
                     header: self.header(revision),
                     id: *leases.first().ok_or(Status::TIMED_OUT)?,

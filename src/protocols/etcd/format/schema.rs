@@ -34,7 +34,7 @@ pub(crate) trait FieldType {
 }
 
 macro_rules! scalars {
-    ($($type:ty => $kind:ident),*) => { $(impl FieldType for $type { const KIND: Kind = Kind::$kind; })* };
+    ($($type:ty => $kind:ident),*) => { $(impl FieldType for $type { const KIND: ProtobufType = ProtobufType::$kind; })* };
 }
 scalars!(i64 => Signed, u64 => Unsigned, i32 => Enum, bool => Bool, Bytes => Bytes, String => Text);
 
@@ -72,7 +72,7 @@ macro_rules! messages {
         }
 
         impl $crate::format::schema::FieldType for $message {
-            const KIND: $crate::format::schema::Kind = $crate::format::schema::Kind::Message($message::fields);
+            const KIND: $crate::format::schema::ProtobufType = $crate::format::schema::ProtobufType::Message($message::fields);
         }
     )*};
 }

@@ -17,7 +17,7 @@ pub(crate) use self::{
 };
 pub use self::{
     limits::WRITE_REQUEST_BYTES_MAX,
-    storage::{Freshness, RowPage, Scan, ScanQueue, DiskSpacePolicy, StaleRead, Storage},
+    storage::{DiskSpacePolicy, Freshness, RowPage, Scan, ScanQueue, StaleRead, Storage},
 };
 use crate::format::Error;
 

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use matrixkv_base::{
     probe::probe,
     types::{Instant, KeyRange},
-    wire::{Edit, Program, Step, KeyCondition, Ttl},
+    wire::{Edit, KeyCondition, Program, Step, Ttl},
 };
 use prost::Message;
 use tokio::sync::{Mutex as AsyncMutex, Notify};
@@ -36,7 +36,7 @@ use crate::{
         proto::{Event, KeyValue},
         rows::{Head, RowKeys, encode_number_row_value},
     },
-    host::{Host, Limits, SCAN_PAGE_ROWS_MAX, Scan, ScanQueue, DiskSpacePolicy, Storage},
+    host::{DiskSpacePolicy, Host, Limits, SCAN_PAGE_ROWS_MAX, Scan, ScanQueue, Storage},
 };
 
 /// The maximum number of log pages that one [`KeyspaceCache::read_linearizable_head`] reads. Readers fetch the remaining rows on
@@ -113,7 +113,8 @@ impl KeyspaceCache {
 
     /// Sends `command` to another node, without retrying.
     pub async fn send_command_to_node(&self, node: u64, command: Command, timeout: Duration) -> Result<Reply, Error> {
-        let call = Call { keyspace: self.keyspace_name.clone(), timeout: timeout.as_millis() as u64, command: Some(command) };
+        let call =
+            Call { keyspace: self.keyspace_name.clone(), timeout: timeout.as_millis() as u64, command: Some(command) };
         Reply::decode_outcome(self.host().call(node, call.encode_to_vec().into(), timeout).await?)
     }
 
@@ -127,7 +128,8 @@ impl KeyspaceCache {
     /// Returns whether this node knows that `ctl etcd give` has assigned the default keyspace to this keyspace's user,
     /// so that this keyspace is no longer served.
     pub fn is_replaced_by_default(&self) -> bool {
-        self.shared_resources.default_keyspace_owner().is_some_and(|owner| *owner == self.keyspace_name) && self.may_be_replaced_by_default()
+        self.shared_resources.default_keyspace_owner().is_some_and(|owner| *owner == self.keyspace_name)
+            && self.may_be_replaced_by_default()
     }
 
     /// Returns the error for a request to a keyspace that [was replaced](Self::is_replaced_by_default) by the default keyspace.
@@ -225,9 +227,10 @@ impl KeyspaceCache {
             let mut rows = Vec::new();
             let mut has_all = false;
             if before.is_some() {
-                let range = KeyRange { start: self.row_keys.log_row_key(end + 1).into(), end: KeyRange::of_key(&head_key).end };
-                let scan =
-                    Scan::with_values(range, SCAN_PAGE_ROWS_MAX.get() + 1, self.limits().row_and_page_bytes_max).in_queue(ScanQueue::Unqueued);
+                let range =
+                    KeyRange { start: self.row_keys.log_row_key(end + 1).into(), end: KeyRange::of_key(&head_key).end };
+                let scan = Scan::with_values(range, SCAN_PAGE_ROWS_MAX.get() + 1, self.limits().row_and_page_bytes_max)
+                    .in_queue(ScanQueue::Unqueued);
                 let (found, next) = self.storage().scan(scan).await?;
                 (rows, has_all) = (found, next.is_none());
             }
@@ -323,9 +326,12 @@ impl KeyspaceCache {
             Err(epoch) => epoch,
         };
         probe!(Etcd, "an etcd reader gets rows of the log that its node does not keep");
-        let range =
-            KeyRange { start: self.row_keys.log_row_key(revision + 1).into(), end: self.row_keys.log_row_key(head.revision + 1).into() };
-        let scan = Scan::with_values(range, SCAN_PAGE_ROWS_MAX.get(), self.limits().row_and_page_bytes_max).in_queue(self.read_queues.client_scan_queue());
+        let range = KeyRange {
+            start: self.row_keys.log_row_key(revision + 1).into(),
+            end: self.row_keys.log_row_key(head.revision + 1).into(),
+        };
+        let scan = Scan::with_values(range, SCAN_PAGE_ROWS_MAX.get(), self.limits().row_and_page_bytes_max)
+            .in_queue(self.read_queues.client_scan_queue());
         let (rows, _) = self.storage().scan(scan).await?;
         let mut batches: Vec<Arc<LogBatch>> = Vec::new();
         for (_, row) in rows {
@@ -406,7 +412,8 @@ impl KeyspaceCache {
     /// Builds a transaction that applies `writes` only if `sequencer` is still the id of the task that may write the
     /// keyspace's rows, as recorded in [`RowKeys::applier_id_key`].
     pub fn fenced_write_txn(&self, sequencer: u64, writes: impl IntoIterator<Item = (Bytes, Edit)>) -> Program {
-        let conditions = vec![(self.row_keys.applier_id_key(), KeyCondition::Value(encode_number_row_value(sequencer)))];
+        let conditions =
+            vec![(self.row_keys.applier_id_key(), KeyCondition::Value(encode_number_row_value(sequencer)))];
         let then = writes.into_iter().map(|(key, edit)| Step::Write(key, edit, Ttl::Forever)).collect();
         Program { conditions, then, otherwise: Vec::new() }
     }
@@ -415,7 +422,8 @@ impl KeyspaceCache {
     /// an admin tool. If this returns an error, the writes may still take effect later, at any time until such a
     /// takeover. The caller must make sure that this would be harmless.
     pub async fn write_fenced(&self, sequencer: u64, writes: Vec<(Bytes, Edit)>) -> Result<(), Error> {
-        match self.storage().transact(self.fenced_write_txn(sequencer, writes), DiskSpacePolicy::MayNotUseReserve).await {
+        match self.storage().transact(self.fenced_write_txn(sequencer, writes), DiskSpacePolicy::MayNotUseReserve).await
+        {
             Ok(result) if result.conditions_held => Ok(()),
             Ok(_) => Err(Cause::SequencerReplaced.into()),
             Err(error) if error.may_have_happened() => Err(Error::unavailable("a shard did not respond in time")),

@@ -65,7 +65,8 @@ impl LeasedKeys {
         let cache = draft.view.cache;
         let mut lists = LeasedKeys::for_leases(draft, leases).await?;
         try_join_all(lists.iter_mut().map(|list| list.read_attachments(cache, PREFETCHED_KEYS_PER_LEASE))).await?;
-        let first_keys = lists.iter().flat_map(|list| list.candidate_keys.iter().take(PREFETCHED_KEYS_PER_LEASE).cloned());
+        let first_keys =
+            lists.iter().flat_map(|list| list.candidate_keys.iter().take(PREFETCHED_KEYS_PER_LEASE).cloned());
         draft.prefetch(first_keys.collect()).await?;
         Ok(lists)
     }
@@ -93,7 +94,8 @@ impl LeasedKeys {
     async fn read_attachments(&mut self, cache: &KeyspaceCache, rows_max: usize) -> Result<(), Error> {
         let Some(start) = self.next_index_key.take() else { return Ok(()) };
         let range = KeyRange { start: start.into(), end: KeyRange::of_prefix(&self.prefix).end };
-        let (rows, next) = cache.storage().scan(Scan::keys(range, rows_max, cache.limits().row_and_page_bytes_max)).await?;
+        let (rows, next) =
+            cache.storage().scan(Scan::keys(range, rows_max, cache.limits().row_and_page_bytes_max)).await?;
         self.candidate_keys.extend(rows.into_iter().map(|(row, _)| row.slice(self.prefix.len()..)));
         self.next_index_key = next;
         Ok(())

@@ -125,7 +125,13 @@ pub(crate) struct OverlayCache(VecDeque<RevisionOverlay>);
 impl OverlayCache {
     /// Removes and returns a cached overlay (the corrections that bring stored rows to their state at `revision`). The
     /// overlay must contain the first key of `window`, and cover the log events after the revision `after`.
-    pub fn take_matching_overlay(&mut self, head: &Head, revision: i64, window: &KeyRange, after: i64) -> Option<RevisionOverlay> {
+    pub fn take_matching_overlay(
+        &mut self,
+        head: &Head,
+        revision: i64,
+        window: &KeyRange,
+        after: i64,
+    ) -> Option<RevisionOverlay> {
         let fits = |overlay: &RevisionOverlay| {
             (overlay.keyspace_generation, overlay.revision) == (head.generation, revision)
                 && overlay.replayed_after_revision <= after

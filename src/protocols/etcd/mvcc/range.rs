@@ -171,7 +171,9 @@ pub(super) async fn prefetch(view: &View<'_>, request: &RangeRequest) -> Result<
         let spec = request.next_page_spec(request.keys_to_read());
         let Some((page_bytes, next)) = view.prefetch(&range, spec).await? else { return Ok(0) };
         bytes = page_bytes;
-        let Some(next) = next.filter(|_| spec == PageSpec::KeysWithValues(request.keys_to_read())) else { return Ok(bytes) };
+        let Some(next) = next.filter(|_| spec == PageSpec::KeysWithValues(request.keys_to_read())) else {
+            return Ok(bytes);
+        };
         range.start = next;
     }
     let head = view.cache.cached_head().unwrap_or_else(Head::empty);

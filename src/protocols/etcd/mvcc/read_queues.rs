@@ -46,14 +46,19 @@ impl ReadQueues {
     /// Waits for the permits to read one page of the log from the cluster.
     pub async fn acquire_log_read(&self) -> [SemaphorePermit<'_>; 2] {
         let own = self.log_readers.acquire().await;
-        [own, self.shared.log_read_permits().acquire().await].map(|permit| permit.expect("the semaphores are never closed"))
+        [own, self.shared.log_read_permits().acquire().await]
+            .map(|permit| permit.expect("the semaphores are never closed"))
     }
 
     /// Acquires the memory for one page without waiting. Returns `None` if there is none, or if another range read is
     /// already waiting.
     pub fn try_acquire_page(&self) -> Option<PageMemoryPermit> {
         let _next = self.page_memory_wait_slot.try_acquire().ok()?;
-        self.shared.page_memory_permits().try_acquire_many_owned(self.shared.limits.row_and_page_bytes_max as u32).ok().map(PageMemoryPermit)
+        self.shared
+            .page_memory_permits()
+            .try_acquire_many_owned(self.shared.limits.row_and_page_bytes_max as u32)
+            .ok()
+            .map(PageMemoryPermit)
     }
 
     /// Waits up to `timeout` for the memory for one page. The caller must not hold another page, or range reads could
@@ -65,7 +70,11 @@ impl ReadQueues {
         probe!(Etcd, "an etcd list waits for the memory of a page");
         let wait = async {
             let _next = self.page_memory_wait_slot.acquire().await;
-            self.shared.page_memory_permits().acquire_many_owned(self.shared.limits.row_and_page_bytes_max as u32).await.ok()
+            self.shared
+                .page_memory_permits()
+                .acquire_many_owned(self.shared.limits.row_and_page_bytes_max as u32)
+                .await
+                .ok()
         };
         Ok(PageMemoryPermit(self.shared.host.with_timeout(timeout, wait).await.flatten().ok_or(Cause::NoMemory)?))
     }

@@ -64,7 +64,10 @@ impl SharedResources {
             stream_permits: Arc::new(Semaphore::new(limits.watchers_max)),
             log_read_permits: Semaphore::new(CONCURRENT_LOG_READS_MAX),
             page_memory_permits: Arc::new(Semaphore::new(
-                (limits.read_response_bytes_max / 4).clamp(2 * limits.row_and_page_bytes_max, CONCURRENT_PAGE_READS_MAX * limits.row_and_page_bytes_max),
+                (limits.read_response_bytes_max / 4).clamp(
+                    2 * limits.row_and_page_bytes_max,
+                    CONCURRENT_PAGE_READS_MAX * limits.row_and_page_bytes_max,
+                ),
             )),
             default_keyspace_owner: OnceLock::new(),
             restore_repair_permit: Arc::new(Semaphore::new(1)),

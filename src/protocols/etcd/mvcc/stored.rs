@@ -44,7 +44,11 @@ impl StoredPage {
         // that is not applied yet. That event determines the key's contents anyway, and the stored row may be locked by
         // the transaction that applies the event.
         if spec == PageSpec::SingleKey && cache.has_unapplied_event_in(range, before) {
-            return Ok(StoredPage { page: KeyValuePage::default(), keyspace_generation: generation, applied_revision: before.applied });
+            return Ok(StoredPage {
+                page: KeyValuePage::default(),
+                keyspace_generation: generation,
+                applied_revision: before.applied,
+            });
         }
         let span = cache
             .with_applied_history(AppliedHistory::stale_read_bounds)
@@ -60,7 +64,9 @@ impl StoredPage {
                 scan(cache, Scan::keys(rows(), rows_max, bytes_max).in_queue(queue), span.freshness).await?
             }
         };
-        let Some(as_of) = as_of else { return Ok(StoredPage { page, keyspace_generation: generation, applied_revision: before.applied }) };
+        let Some(as_of) = as_of else {
+            return Ok(StoredPage { page, keyspace_generation: generation, applied_revision: before.applied });
+        };
         invariant!(
             as_of > span.freshness.last_read_required_after,
             "the local replica served rows older than every recorded applied revision"
@@ -78,7 +84,11 @@ impl StoredPage {
     }
 }
 
-async fn get_current_value(cache: &KeyspaceCache, key: &[u8], freshness: Freshness) -> Result<StaleRead<KeyValuePage>, Error> {
+async fn get_current_value(
+    cache: &KeyspaceCache,
+    key: &[u8],
+    freshness: Freshness,
+) -> Result<StaleRead<KeyValuePage>, Error> {
     let StaleRead { rows, as_of } = cache.storage().get_stale(cache.row_keys.current_value_key(key), freshness).await?;
     let kv = rows.map(|row| decode_kv(Bytes::copy_from_slice(key), row)).transpose()?;
     Ok(StaleRead { rows: KeyValuePage { kvs: Vec::from_iter(kv), next_page_start: None }, as_of })

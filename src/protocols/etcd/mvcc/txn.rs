@@ -97,7 +97,8 @@ pub(crate) async fn run(
         }
     }
     let limits = cache.limits();
-    let bytes_max = if draft.view.is_for_sequencer() { limits.write_response_bytes_max } else { limits.read_response_bytes_max };
+    let bytes_max =
+        if draft.view.is_for_sequencer() { limits.write_response_bytes_max } else { limits.read_response_bytes_max };
     let mut budget = Budget::new(cache.host(), Pool::Responses, bytes_max);
     outcomes.reverse();
     let response = execute(draft, txn, &mut outcomes, &mut budget).await?;

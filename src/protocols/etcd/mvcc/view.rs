@@ -72,7 +72,11 @@ impl<'a> View<'a> {
 
     /// Returns a view for the keyspace's write sequencer, as of `head` (the keyspace's metadata row). What is read
     /// through it is valid only once the sequencer has confirmed that the stored head still equals `head`.
-    pub fn for_sequencer(cache: &'a KeyspaceCache, head: Head, observer: &'a dyn SequencerProgressObserver) -> View<'a> {
+    pub fn for_sequencer(
+        cache: &'a KeyspaceCache,
+        head: Head,
+        observer: &'a dyn SequencerProgressObserver,
+    ) -> View<'a> {
         View {
             cache,
             head: head.into(),
@@ -154,7 +158,11 @@ impl<'a> View<'a> {
         let index = entries.iter().position(|entry| entry.spec == spec && entry.range == *range)?;
         // Keep the prefetched row of a single key for reuse, because a transaction often both compares and reads the
         // same key. A page of a range is used only once.
-        Some(if spec == PageSpec::SingleKey { entries[index].stored_page.clone() } else { entries.remove(index).stored_page })
+        Some(if spec == PageSpec::SingleKey {
+            entries[index].stored_page.clone()
+        } else {
+            entries.remove(index).stored_page
+        })
     }
 
     /// Reads the stored rows of a page, and charges them to the memory for responses. The charge is needed because the
@@ -170,13 +178,20 @@ impl<'a> View<'a> {
             Some(head) => head,
             None => self.cache.read_linearizable_head().await?,
         };
-        let stored = StoredPage::read(self.cache, range, spec, &before, self.cache.read_queues().client_scan_queue()).await?;
+        let stored =
+            StoredPage::read(self.cache, range, spec, &before, self.cache.read_queues().client_scan_queue()).await?;
         let bytes = stored.page.bytes();
         page_permit.iter_mut().for_each(|page_permit| page_permit.shrink(bytes));
         let pool = if spec == PageSpec::SingleKey { Pool::Responses } else { Pool::RangeReads };
         let mut budget = Budget::new(self.cache.host(), pool, usize::MAX);
         budget.charge(bytes)?;
-        Ok(PrefetchedPage { range: range.clone(), spec, stored_page: stored, _page_permit: page_permit, _memory_permits: budget.into_permits() })
+        Ok(PrefetchedPage {
+            range: range.clone(),
+            spec,
+            stored_page: stored,
+            _page_permit: page_permit,
+            _memory_permits: budget.into_permits(),
+        })
     }
 
     /// Returns the stored rows of a page, and a head (the keyspace's metadata row) that was read after them.
@@ -206,7 +221,8 @@ impl<'a> View<'a> {
     /// Returns the first page of `range` at `revision`, or at the view's revision if that is `None`.
     pub async fn page(&self, range: &KeyRange, spec: PageSpec, revision: Option<i64>) -> Result<KeyValuePage, Error> {
         for _ in 0..READ_ATTEMPTS {
-            let (StoredPage { mut page, keyspace_generation: generation, applied_revision: applied }, after) = self.rows_and_head(range, spec).await?;
+            let (StoredPage { mut page, keyspace_generation: generation, applied_revision: applied }, after) =
+                self.rows_and_head(range, spec).await?;
             let view_head = self.head.get_or_init(|| after.clone());
             if view_head.generation != after.generation {
                 return Err(Cause::Compacted.into());
@@ -215,8 +231,9 @@ impl<'a> View<'a> {
                 planted!(EtcdReadWithoutLog, return Ok(page));
                 let revision = revision.unwrap_or(view_head.revision);
                 match self.correct_from_log(&mut page, range, spec, revision, applied, &after).await {
-                    Err(error) if error.is(Cause::Compacted) && revision >= self.cache.read_linearizable_head().await?.compacted => {
-                    }
+                    Err(error)
+                        if error.is(Cause::Compacted)
+                            && revision >= self.cache.read_linearizable_head().await?.compacted => {}
                     result => return result.map(|()| page),
                 }
             }
@@ -238,7 +255,8 @@ impl<'a> View<'a> {
     ) -> Result<(), Error> {
         let cache = self.cache;
         let after = applied.min(revision);
-        let window = KeyRange { start: range.start.clone(), end: page.next_page_start.clone().unwrap_or(range.end.clone()) };
+        let window =
+            KeyRange { start: range.start.clone(), end: page.next_page_start.clone().unwrap_or(range.end.clone()) };
         if after >= head.revision || !window.contains(&window.start) {
             return Ok(());
         }
@@ -278,7 +296,13 @@ impl<'a> View<'a> {
 
     /// Returns the overlay (the result of replaying the log) that an earlier page of the same range read has cached, or
     /// a new one for all of `range`. Returns `None` if there is no memory for a new one.
-    fn cached_or_new_overlay(&self, range: &KeyRange, revision: i64, after: i64, head: &Head) -> Option<RevisionOverlay> {
+    fn cached_or_new_overlay(
+        &self,
+        range: &KeyRange,
+        revision: i64,
+        after: i64,
+        head: &Head,
+    ) -> Option<RevisionOverlay> {
         let cache = self.cache;
         if let Some(kept) = cache.with_overlays(|kept| kept.take_matching_overlay(head, revision, range, after)) {
             probe!(Etcd, "a page of an etcd list uses the pass over the log of an earlier page");

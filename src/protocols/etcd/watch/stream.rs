@@ -22,7 +22,7 @@ use crate::{
         rows::Head,
     },
     host::{Pool, attach_permit},
-    mvcc::{KeyspaceCache, EventListener},
+    mvcc::{EventListener, KeyspaceCache},
 };
 
 /// The watch id of a response that does not belong to a particular watcher.
@@ -118,8 +118,11 @@ impl<'a> WatchStream<'a> {
 
     /// Queues the responses for the next events that the watchers need, and any progress notifications that are due.
     pub async fn run_round(&mut self) -> Result<NextRoundTiming, Error> {
-        let head =
-            self.cache.cached_head().expect("the keyspace's head was read when the stream opened").ensure_keyspace_open()?;
+        let head = self
+            .cache
+            .cached_head()
+            .expect("the keyspace's head was read when the stream opened")
+            .ensure_keyspace_open()?;
         // Collect the woken watchers only after reading the latest revision above, so that they include every watcher
         // with an event up to that revision.
         for (id, next) in self.listener.take_woken_subscriptions() {
@@ -148,7 +151,11 @@ impl<'a> WatchStream<'a> {
     }
 
     fn respond(&mut self, watch_id: i64, revision: i64, response: WatchResponse) {
-        self.outbox.push(frame(&WatchResponse { header: self.cache.shared_resources.header(revision), watch_id, ..response }));
+        self.outbox.push(frame(&WatchResponse {
+            header: self.cache.shared_resources.header(revision),
+            watch_id,
+            ..response
+        }));
     }
 
     /// Creates a watcher, or queues a response with the reason for rejecting it. A watcher without a start revision
@@ -250,7 +257,11 @@ impl<'a> WatchStream<'a> {
     /// Returns false if the stream must pause, because a read has failed or there is no memory.
     async fn deliver_events(&mut self, head: &Head) -> bool {
         self.cancel_if_keyspace_replaced(head);
-        let behind = self.awake_watcher_ids.iter().map(|id| self.watchers[id].next_revision).filter(|next| *next <= head.revision);
+        let behind = self
+            .awake_watcher_ids
+            .iter()
+            .map(|id| self.watchers[id].next_revision)
+            .filter(|next| *next <= head.revision);
         let Some(first) = (if self.last_round_served_laggards { behind.min() } else { behind.max() }) else {
             return true;
         };
@@ -324,8 +335,11 @@ impl<'a> WatchStream<'a> {
             }
             Err(error) => {
                 probe!(Etcd, error.is(Cause::Compacted), "a slow etcd watcher meets a log that is trimmed");
-                let waiting =
-                    self.awake_watcher_ids.iter().map(|id| &self.watchers[id]).filter(|watcher| watcher.next_revision == first);
+                let waiting = self
+                    .awake_watcher_ids
+                    .iter()
+                    .map(|id| &self.watchers[id])
+                    .filter(|watcher| watcher.next_revision == first);
                 failed.extend(waiting.map(|watcher| (watcher.id, first + 1, error.clone())));
             }
         }

@@ -67,7 +67,8 @@ impl Watcher {
         let limits = cache.limits();
         unseen
             .map(|batch| {
-                (batch.staged_parts_overlapping(&self.subscription.range).len() * limits.row_and_page_bytes_max).min(limits.read_response_bytes_max)
+                (batch.staged_parts_overlapping(&self.subscription.range).len() * limits.row_and_page_bytes_max)
+                    .min(limits.read_response_bytes_max)
             })
             .sum()
     }
@@ -111,19 +112,22 @@ impl Watcher {
             event.key_value().mod_revision >= self.next_revision && !self.request.filters.contains(&event.kind)
         };
         for event in batch.events_in(&self.subscription.range).filter(is_wanted) {
-            let prev_kv =
-                match responses.prev_kvs_in_staged_parts.get(&(event.key_value().mod_revision, event.key_value().key.clone()))
-                {
-                    Some(before) => before.clone(),
-                    None => batch.prev_contents(event).filter(|_| self.request.prev_kv).cloned(),
-                };
+            let prev_kv = match responses
+                .prev_kvs_in_staged_parts
+                .get(&(event.key_value().mod_revision, event.key_value().key.clone()))
+            {
+                Some(before) => before.clone(),
+                None => batch.prev_contents(event).filter(|_| self.request.prev_kv).cloned(),
+            };
             let event = &Event { kind: event.kind, kv: event.kv.clone(), prev_kv };
             let revision = event.key_value().mod_revision;
             let bytes = message::encoded_len(EVENTS_FIELD, event);
             let is_same = revision == responses.last_event_revision;
             if !is_same && responses.current_response.len() + bytes > RESPONSE_TARGET_BYTES {
                 self.finish_response(responses, header, false);
-            } else if self.request.fragment && responses.current_response.len() + bytes > cache.limits().request_bytes_max {
+            } else if self.request.fragment
+                && responses.current_response.len() + bytes > cache.limits().request_bytes_max
+            {
                 probe!(Etcd, "the events of an etcd revision come in fragments");
                 self.finish_response(responses, header, true);
             }

@@ -51,7 +51,14 @@ impl<'a> Applier<'a> {
     pub fn new(writer: &'a Writer, head: &Head, progress: &'a ApplyProgress) -> Applier<'a> {
         let cache = &*writer.cache;
         let fence = FencedWriter::new(cache, head.sequencer);
-        Applier { writer, cache, progress, fenced_writer: fence, space_policy: DiskSpacePolicy::MayNotUseReserve, lacks_space: false }
+        Applier {
+            writer,
+            cache,
+            progress,
+            fenced_writer: fence,
+            space_policy: DiskSpacePolicy::MayNotUseReserve,
+            lacks_space: false,
+        }
     }
 
     /// Applies the log until the sequencer (the task that orders a keyspace's writes) exits and drops this future.
@@ -89,7 +96,8 @@ impl<'a> Applier<'a> {
             // are applied.
             let applied = self.progress.applied_revision();
             let frees_space = head.compacted > applied && self.progress.trimmed_revision() >= applied;
-            self.space_policy = if frees_space { DiskSpacePolicy::MayUseReserve } else { DiskSpacePolicy::MayNotUseReserve };
+            self.space_policy =
+                if frees_space { DiskSpacePolicy::MayUseReserve } else { DiskSpacePolicy::MayNotUseReserve };
             let applied = self.apply_pass(&head).await;
             self.lacks_space = applied.as_ref().is_err_and(|error| error.is(Cause::NoSpace));
             self.writer.state().set_applier_lacks_space(self.lacks_space);

@@ -13,7 +13,7 @@ use matrixkv_base::{
     planted,
     probe::probe,
     types::{Attempts, Instant},
-    wire::{Edit, Program, Step, StepResult, KeyCondition, Ttl, When},
+    wire::{Edit, KeyCondition, Program, Step, StepResult, Ttl, When},
 };
 use prost::Message;
 
@@ -67,7 +67,15 @@ impl<'a> Committer<'a> {
         let sequencer_id = host.random();
         let progress = Arc::new(ApplyProgress::from_head(cache, &head).await);
         let retention = cache.shared_resources.retention();
-        let mut committer = Committer { writer, cache, head, encoded_head_row: head_row, committed_at: host.now(), history_retention: retention, apply_progress: progress };
+        let mut committer = Committer {
+            writer,
+            cache,
+            head,
+            encoded_head_row: head_row,
+            committed_at: host.now(),
+            history_retention: retention,
+            apply_progress: progress,
+        };
         let (lease_clock, lease_time) = lessor::initial_lease_clock(cache, &committer.head);
         let next = Head {
             sequencer: sequencer_id,
@@ -93,7 +101,11 @@ impl<'a> Committer<'a> {
     /// Reads the head (the keyspace's metadata row), and fails with [`Cause::SequencerReplaced`] if another writer has changed
     /// it.
     pub async fn confirm_head(&self) -> Result<(), Error> {
-        if self.cache.read_linearizable_head().await? == self.head { Ok(()) } else { Err(Cause::SequencerReplaced.into()) }
+        if self.cache.read_linearizable_head().await? == self.head {
+            Ok(())
+        } else {
+            Err(Cause::SequencerReplaced.into())
+        }
     }
 
     /// Does the periodic work of an idle sequencer (the task that orders a keyspace's writes): publishes the applied
@@ -134,7 +146,12 @@ impl<'a> Committer<'a> {
         let elapsed = self.cache.host().now().since(self.committed_at).as_millis() as u64;
         let commits = self.head.commits + 1;
         let next_compaction_age_ms = self.head.next_compaction_age_ms + elapsed;
-        let mut next = Head { applied: self.apply_progress.applied_revision(), commits, next_compaction_age_ms, ..self.head.clone() };
+        let mut next = Head {
+            applied: self.apply_progress.applied_revision(),
+            commits,
+            next_compaction_age_ms,
+            ..self.head.clone()
+        };
         let now = self.cache.host().now();
         next.lease_time = self.writer.state().lease_clock_millis(self.head.sequencer, now).unwrap_or(next.lease_time);
         let is_due =

@@ -113,8 +113,10 @@ impl<'a> FencedWriter<'a> {
         }
         let token = self.cache.host().random();
         let rows = &self.cache.row_keys;
-        let writes =
-            rows.fence_rows().chain([rows.legacy_fencing_token_key()]).map(|fence| (fence, Edit::Put(encode_number_row_value(token))));
+        let writes = rows
+            .fence_rows()
+            .chain([rows.legacy_fencing_token_key()])
+            .map(|fence| (fence, Edit::Put(encode_number_row_value(token))));
         // Write the new fencing token. It is safe even if this write reports a failure but takes effect later. In that
         // case no transaction has ever used the new token, so the late write authorizes none. It only invalidates the
         // token that is in use at that time, and the log applier then sets another one.
@@ -123,7 +125,11 @@ impl<'a> FencedWriter<'a> {
             .storage()
             .transact(self.cache.fenced_write_txn(self.sequencer_id, writes), DiskSpacePolicy::MayUseReserve)
             .await?;
-        if result.conditions_held { Ok(*self.fencing_token.insert(token)) } else { Err(Cause::SequencerReplaced.into()) }
+        if result.conditions_held {
+            Ok(*self.fencing_token.insert(token))
+        } else {
+            Err(Cause::SequencerReplaced.into())
+        }
     }
 
     /// Groups `writes` by shard, and splits each shard's writes into transactions. Returns one list of transactions per
@@ -136,12 +142,16 @@ impl<'a> FencedWriter<'a> {
         groups.into_iter().map(|groups| self.split_into_transactions(rows.by_ref().take(groups.len()))).collect()
     }
 
-    fn split_into_transactions(&self, rows: impl IntoIterator<Item = ((Bytes, Edit), usize)>) -> Vec<Vec<(Bytes, Edit)>> {
+    fn split_into_transactions(
+        &self,
+        rows: impl IntoIterator<Item = ((Bytes, Edit), usize)>,
+    ) -> Vec<Vec<(Bytes, Edit)>> {
         let mut all: Vec<Vec<_>> = Vec::new();
         let mut bytes = 0;
         for ((key, edit), old_bytes) in rows {
-            if all.last().is_none_or(|last| last.len() >= TXN_KEYS_MAX.get() || bytes >= self.cache.limits().row_and_page_bytes_max)
-            {
+            if all.last().is_none_or(|last| {
+                last.len() >= TXN_KEYS_MAX.get() || bytes >= self.cache.limits().row_and_page_bytes_max
+            }) {
                 all.push(Vec::new());
                 bytes = 0;
             }

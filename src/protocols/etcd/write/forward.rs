@@ -55,8 +55,9 @@ fn is_batchable_branch(branch: &[RequestOp]) -> bool {
 /// Encodes `command` for a forwarded batch, or returns `None` if it must be sent alone.
 fn encode_if_batchable(command: &Command) -> Option<Bytes> {
     let (Command::Put(txn) | Command::Txn(txn)) = command else { return None };
-    let may_share =
-        is_batchable_branch(&txn.success) && is_batchable_branch(&txn.failure) && txn.encoded_len() <= BATCHED_WRITE_BYTES_MAX;
+    let may_share = is_batchable_branch(&txn.success)
+        && is_batchable_branch(&txn.failure)
+        && txn.encoded_len() <= BATCHED_WRITE_BYTES_MAX;
     may_share
         .then(|| ForwardedWrite { txn: txn.clone(), is_put: matches!(command, Command::Put(_)) }.encode_to_vec().into())
 }
@@ -84,7 +85,12 @@ pub(crate) async fn send(
 /// Sends `command` to `node`, and gives up soon after another node has taken over the sequencer (the task that orders a
 /// keyspace's writes). A frozen node neither responds nor closes its connections, so the call would otherwise hang
 /// until its timeout.
-async fn call_remote_sequencer(cache: &KeyspaceCache, node: u64, command: Command, timeout: Duration) -> Result<Reply, Error> {
+async fn call_remote_sequencer(
+    cache: &KeyspaceCache,
+    node: u64,
+    command: Command,
+    timeout: Duration,
+) -> Result<Reply, Error> {
     let host = cache.host();
     let sequencer = cache.cached_head().map(|head| head.sequencer);
     let replaced = async {

@@ -59,7 +59,14 @@ pub(super) async fn ask_sequencer_to_resign(
         return Err(Cause::NoLeader.into());
     }
     buggify!(Etcd, "etcd-resignation-lost", return Ok(BTreeMap::new()));
-    match cache.send_command_to_node(head.node, Command::Resign(head.sequencer), host.scale_timeout(PREVIOUS_SEQUENCER_TIMEOUT)).await {
+    match cache
+        .send_command_to_node(
+            head.node,
+            Command::Resign(head.sequencer),
+            host.scale_timeout(PREVIOUS_SEQUENCER_TIMEOUT),
+        )
+        .await
+    {
         Ok(Reply { leases, remaining_millis, .. }) => {
             probe!(Etcd, !leases.is_empty(), "an etcd sequencer hands the timers of its leases over");
             Ok(leases.into_iter().zip(remaining_millis.into_iter().map(Duration::from_millis)).collect())
@@ -109,7 +116,13 @@ fn next_sequencer_node(cache: &KeyspaceCache) -> Option<u64> {
 async fn request_takeover(cache: &KeyspaceCache, node: u64) {
     // Ignore the result: the caller reads the head (the keyspace's metadata row) to see whether the write sequencer has
     // moved.
-    let _ = cache.send_command_to_node(node, Command::PollForRevisionAfter(0), cache.host().scale_timeout(PREVIOUS_SEQUENCER_TIMEOUT)).await;
+    let _ = cache
+        .send_command_to_node(
+            node,
+            Command::PollForRevisionAfter(0),
+            cache.host().scale_timeout(PREVIOUS_SEQUENCER_TIMEOUT),
+        )
+        .await;
 }
 
 /// Hands over the sequencer (the task that orders a keyspace's writes) of a stopping node, and waits until another node

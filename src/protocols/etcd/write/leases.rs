@@ -149,7 +149,10 @@ impl Leases {
     /// Starts the timer of a newly granted lease.
     pub fn grant(&mut self, id: i64, ttl: i64, now: Instant) {
         let checkpoint_state = self.checkpoint_state_for(ttl, now);
-        self.insert(id, Lease { ttl, deadline: now + ttl_to_duration(ttl), was_extended_by_outage: false, checkpoint_state });
+        self.insert(
+            id,
+            Lease { ttl, deadline: now + ttl_to_duration(ttl), was_extended_by_outage: false, checkpoint_state },
+        );
     }
 
     /// Starts the timer of a lease that a new sequencer (the task that orders a keyspace's writes) has loaded. Any
@@ -213,11 +216,18 @@ impl Leases {
                 TimerRestart::AwaitsCheckpointRemoval(LeaseRow { id, ttl, checkpoint: Some(checkpoint) })
             }
             Some(Lease { ttl, .. }) => {
-                let checkpoint_state =
-                    self.checkpoint_state_for(ttl, now + (ttl_to_duration(ttl) / 2).min(ttl_to_duration(LONG_LEASE_TTL_SECONDS.get())));
+                let checkpoint_state = self.checkpoint_state_for(
+                    ttl,
+                    now + (ttl_to_duration(ttl) / 2).min(ttl_to_duration(LONG_LEASE_TTL_SECONDS.get())),
+                );
                 self.insert(
                     id,
-                    Lease { ttl, deadline: now + ttl_to_duration(ttl), was_extended_by_outage: false, checkpoint_state },
+                    Lease {
+                        ttl,
+                        deadline: now + ttl_to_duration(ttl),
+                        was_extended_by_outage: false,
+                        checkpoint_state,
+                    },
                 );
                 TimerRestart::Restarted(ttl)
             }
@@ -251,8 +261,9 @@ impl Leases {
             if let Some(remaining_min) = remaining_min {
                 // A lease that was renewed during the outage could now have more than its TTL left, so cap the
                 // remaining time at the TTL.
-                lease.deadline =
-                    lease.deadline.clamp(now + remaining_min.min(ttl_to_duration(lease.ttl)), now + ttl_to_duration(lease.ttl));
+                lease.deadline = lease
+                    .deadline
+                    .clamp(now + remaining_min.min(ttl_to_duration(lease.ttl)), now + ttl_to_duration(lease.ttl));
             }
             lease.was_extended_by_outage = true;
         }

@@ -10,7 +10,7 @@ use std::{collections::BTreeMap, convert::Infallible, time::Duration};
 use matrixkv_base::{
     planted,
     probe::probe,
-    wire::{Edit, Program, Step, KeyCondition, Ttl},
+    wire::{Edit, KeyCondition, Program, Step, Ttl},
 };
 use prost::Message;
 
@@ -25,7 +25,7 @@ use crate::{
         call::Reply,
         rows::{Head, LeaseRow, encode_lease_row_value},
     },
-    host::{SCAN_PAGE_ROWS_MAX, Scan, DiskSpacePolicy},
+    host::{DiskSpacePolicy, SCAN_PAGE_ROWS_MAX, Scan},
     mvcc::KeyspaceCache,
 };
 
@@ -47,7 +47,8 @@ pub(super) fn initial_lease_clock(cache: &KeyspaceCache, head: &Head) -> (u64, u
 /// [`crate::format::rows::LeaseCheckpoint::rollbacks`].
 pub(super) fn lease_data_rollback_count(cache: &KeyspaceCache, id: i64) -> Option<u64> {
     let host = cache.host();
-    let recoveries = host.quorum_loss_recovery_count(&cache.row_keys.head_row_key())? + host.quorum_loss_recovery_count(&cache.row_keys.lease_key(id))?;
+    let recoveries = host.quorum_loss_recovery_count(&cache.row_keys.head_row_key())?
+        + host.quorum_loss_recovery_count(&cache.row_keys.lease_key(id))?;
     Some(host.restore_generation().wrapping_add(recoveries))
 }
 
@@ -62,7 +63,11 @@ pub(super) async fn load_leases(
     let mut range = cache.row_keys.lease_key_range();
     let mut granted = Vec::new();
     loop {
-        let page = cache.storage().scan(Scan::with_values(range.clone(), SCAN_PAGE_ROWS_MAX.get(), cache.limits().row_and_page_bytes_max));
+        let page = cache.storage().scan(Scan::with_values(
+            range.clone(),
+            SCAN_PAGE_ROWS_MAX.get(),
+            cache.limits().row_and_page_bytes_max,
+        ));
         let (rows, next) = page.await?;
         for (_, row) in rows {
             granted.push(LeaseRow::decode(row).map_err(|_| Error::corrupt("the row of a lease is malformed"))?);
@@ -71,8 +76,11 @@ pub(super) async fn load_leases(
         range.start = next.into();
     }
     let now = cache.host().now();
-    let clock =
-        (head.lease_clock != 0).then_some(LeaseClock { id: head.lease_clock, reading_millis: head.lease_time, reading_taken_at: now });
+    let clock = (head.lease_clock != 0).then_some(LeaseClock {
+        id: head.lease_clock,
+        reading_millis: head.lease_time,
+        reading_taken_at: now,
+    });
     let mut leases = Leases::new(clock, now);
     for mut row in granted {
         let id = row.id;

@@ -36,11 +36,18 @@ impl Outbox {
         bytes_max: usize,
     ) -> bool {
         let mut batches = self.0.lock().expect("lock poisoned");
-        let is_open =
-            |last: &ForwardBatch| last.sequencer_node == node && last.writes.len() < WRITES_PER_BATCH_MAX && last.bytes < bytes_max;
+        let is_open = |last: &ForwardBatch| {
+            last.sequencer_node == node && last.writes.len() < WRITES_PER_BATCH_MAX && last.bytes < bytes_max
+        };
         let is_new = !batches.last().is_some_and(is_open);
         if is_new {
-            batches.push(ForwardBatch { sequencer_node: node, timeout, writes: Vec::new(), bytes: 0, replies: Vec::new() });
+            batches.push(ForwardBatch {
+                sequencer_node: node,
+                timeout,
+                writes: Vec::new(),
+                bytes: 0,
+                replies: Vec::new(),
+            });
         }
         let batch = batches.last_mut().expect("an element was pushed if the list was empty");
         (batch.timeout, batch.bytes) = (batch.timeout.min(timeout), batch.bytes + write.len());

@@ -96,7 +96,11 @@ impl SequencerLocator {
             }
             Err(error) if error.is_transient() => {
                 let failures = if self.failed_sequencer == sequencer { self.failed_attempts + 1 } else { 0 };
-                SequencerLocator { failed_attempts: failures, failed_sequencer: sequencer, has_leader_declined_takeover: false }
+                SequencerLocator {
+                    failed_attempts: failures,
+                    failed_sequencer: sequencer,
+                    has_leader_declined_takeover: false,
+                }
             }
             _ => SequencerLocator::default(),
         };
@@ -153,7 +157,9 @@ pub(crate) async fn execute(writer: &Arc<Writer>, command: Command, timeout: Dur
         // still be handed over.
         return reply.filter(Result::is_ok).unwrap_or_else(|| handover::resign_if_stalled(writer, sequencer_id));
     }
-    if !writer.has_sequencer() && host.leader_of(&cache.row_keys.head_row_key(), 0) != Some(host.cluster_and_node_id().1) {
+    if !writer.has_sequencer()
+        && host.leader_of(&cache.row_keys.head_row_key(), 0) != Some(host.cluster_and_node_id().1)
+    {
         return Err(Cause::NoLeader.into());
     }
     if let Command::ForwardedWrites(all) = command {

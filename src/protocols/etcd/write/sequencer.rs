@@ -21,7 +21,7 @@ use super::{
     applier::Applier,
     commit::Committer,
     handover,
-    jobs::{Job, Jobs, take_runnable_jobs, take_resign_request},
+    jobs::{Job, Jobs, take_resign_request, take_runnable_jobs},
     lessor,
     lifecycle::WriteCapacity,
     proposal::Proposal,
@@ -177,8 +177,8 @@ impl<'a> Sequencer<'a> {
     async fn commit_job_batch(&mut self, jobs: &mut Jobs, capacity: WriteCapacity, now: Instant) -> Result<(), Error> {
         let is_full = capacity == WriteCapacity::DiskFull;
         let mut proposal = Proposal::new(self.writer, self.committer.head());
-        let may_expire =
-            capacity == WriteCapacity::Available && (jobs.current_batch.is_empty() || !self.did_expiries_fill_last_commit);
+        let may_expire = capacity == WriteCapacity::Available
+            && (jobs.current_batch.is_empty() || !self.did_expiries_fill_last_commit);
         let expired = if may_expire { proposal.expire_leases(now).await } else { Ok(()) };
         let mut results = if expired.is_ok() { proposal.evaluate(&jobs.current_batch).await } else { Vec::new() };
         self.did_expiries_fill_last_commit = may_expire && results.is_empty() && !jobs.current_batch.is_empty();
@@ -198,8 +198,11 @@ impl<'a> Sequencer<'a> {
         if draft.is_revision_in_progress() {
             drop(draft);
             self.committer.abandon_draft(has_parts).await?;
-            let (job, failure) =
-                jobs.current_batch.pop_back().zip(results.pop()).expect("the last evaluated job left the revision open");
+            let (job, failure) = jobs
+                .current_batch
+                .pop_back()
+                .zip(results.pop())
+                .expect("the last evaluated job left the revision open");
             job.respond(failure);
             jobs.requeue_from(0);
             return Ok(());
@@ -211,8 +214,11 @@ impl<'a> Sequencer<'a> {
             }
             Some(row) if is_full && !self.charge_disk_reserve(&row) => Err(Cause::NoSpace.into()),
             row => {
-                let space =
-                    if adds_rows && !is_full { DiskSpacePolicy::MayNotUseReserve } else { DiskSpacePolicy::MayUseReserve };
+                let space = if adds_rows && !is_full {
+                    DiskSpacePolicy::MayNotUseReserve
+                } else {
+                    DiskSpacePolicy::MayUseReserve
+                };
                 jobs.is_commit_sent = true;
                 self.commit(row, lease_changes, compacted, space).await
             }
@@ -291,7 +297,10 @@ impl<'a> Sequencer<'a> {
         next.revision = row.as_ref().map_or(next.revision, |row| row.last);
         next.compacted = next.compacted.max(compacted);
         let write = |(id, ttl): (&i64, &Option<i64>)| {
-            (self.writer.cache.row_keys.lease_key(*id), ttl.map_or(Edit::Remove, |ttl| Edit::Put(encode_lease_row_value(*id, ttl))))
+            (
+                self.writer.cache.row_keys.lease_key(*id),
+                ttl.map_or(Edit::Remove, |ttl| Edit::Put(encode_lease_row_value(*id, ttl))),
+            )
         };
         let writes = leases.iter().map(write).collect();
         self.writer.state().leases.mark_awaiting_commit(leases.keys().copied());

@@ -13,7 +13,7 @@ use matrixkv_base::{buggify::buggify, log, probe::probe, types::KeyRange, wire::
 
 use super::{
     fence::TXN_KEYS_MAX,
-    progress::{FailedCommitAttempts, ApplyProgress},
+    progress::{ApplyProgress, FailedCommitAttempts},
 };
 use crate::{
     format::{Cause, Error, rows::Head},
@@ -62,7 +62,11 @@ impl<'a> Trimmer<'a> {
             while let Some(FailedCommitAttempts { head_revision: revision, commit_count_bound: commits }) =
                 self.progress.oldest_failed_commit_attempts()
             {
-                self.remove_rows_in_range(rows.staged_part_key(revision, 0, 0), rows.staged_part_key(revision, commits, 0)).await;
+                self.remove_rows_in_range(
+                    rows.staged_part_key(revision, 0, 0),
+                    rows.staged_part_key(revision, commits, 0),
+                )
+                .await;
                 self.progress.pop_failed_commit_attempts();
             }
             match self.progress.next_trim_revision() {
@@ -78,10 +82,15 @@ impl<'a> Trimmer<'a> {
         let rows = &self.cache.row_keys;
         self.cache.host().sleep(TRIM_DELAY_AFTER_COMPACTION).await;
         self.remove_rows_in_range(rows.log_row_key(self.progress.trimmed_revision()), rows.log_row_key(bound)).await;
-        let first_parts =
-            self.oldest_needed_staged_part_revision(bound, &self.progress.head()).await.max(self.staged_parts_trim_revision);
-        self.remove_rows_in_range(rows.staged_part_key(self.staged_parts_trim_revision, 0, 0), rows.staged_part_key(first_parts, 0, 0))
-            .await;
+        let first_parts = self
+            .oldest_needed_staged_part_revision(bound, &self.progress.head())
+            .await
+            .max(self.staged_parts_trim_revision);
+        self.remove_rows_in_range(
+            rows.staged_part_key(self.staged_parts_trim_revision, 0, 0),
+            rows.staged_part_key(first_parts, 0, 0),
+        )
+        .await;
         self.staged_parts_trim_revision = first_parts;
         self.progress.record_trimmed_revision(bound);
     }
@@ -117,7 +126,8 @@ impl<'a> Trimmer<'a> {
     async fn remove_page(&mut self, range: KeyRange) -> Result<Option<Bytes>, Error> {
         let host = self.cache.host();
         let storage = self.cache.storage();
-        let (rows, next) = storage.scan(Scan::keys(range, self.rows_per_removal, self.cache.limits().row_and_page_bytes_max)).await?;
+        let (rows, next) =
+            storage.scan(Scan::keys(range, self.rows_per_removal, self.cache.limits().row_and_page_bytes_max)).await?;
         let mut removals = Vec::from_iter(rows.into_iter().map(|(key, _)| (key, Edit::Remove)));
         let Some(first_shard) = storage.group_by_shard(&removals).first().cloned() else { return Ok(next) };
         let next = removals.drain(first_shard.end..).next().map(|(key, _)| key).or(next);

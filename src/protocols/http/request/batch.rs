@@ -10,7 +10,7 @@ use matrixkv_base::{
     config::Limits,
     wire::{Edit, Op, Read, ReadDetail, Ttl, When, Write, WriteReplyDetail},
 };
-use matrixkv_client::api::batch::{PARTS_MAX, Part, PartKind, BorrowedJsonString};
+use matrixkv_client::api::batch::{BorrowedJsonString, PARTS_MAX, Part, PartKind};
 use matrixkv_node::access::Caller;
 
 use super::{json::BYTE_ORDER_MARK, session::ClientSession};
@@ -77,7 +77,10 @@ impl BatchParser<'_> {
         let ttl = ttl.map_or(Ok(Ttl::Forever), |BorrowedJsonString(ttl)| parse::parse_ttl_duration(&ttl))?;
         let when = condition(if_match, if_none_match)?;
         let write = Write { when, ttl, detail: WriteReplyDetail::Version, ..Write::plain(key, edit) };
-        if idempotency_key.as_ref().is_some_and(|BorrowedJsonString(name)| !(1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&name.len())) {
+        if idempotency_key
+            .as_ref()
+            .is_some_and(|BorrowedJsonString(name)| !(1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&name.len()))
+        {
             return Err(bad_request(format!("idempotency-key: must be 1 to {IDEMPOTENCY_KEY_BYTES_MAX} bytes long")));
         }
         // Derive the write id as `/kv/KEY` does, so that a write can be retried through either route.
@@ -128,7 +131,10 @@ fn parse_line(number: usize, line: &str) -> Result<Part<'_>, ApiError> {
     })
 }
 
-fn condition(if_match: Option<BorrowedJsonString<'_>>, if_none_match: Option<BorrowedJsonString<'_>>) -> Result<When, ApiError> {
+fn condition(
+    if_match: Option<BorrowedJsonString<'_>>,
+    if_none_match: Option<BorrowedJsonString<'_>>,
+) -> Result<When, ApiError> {
     match (if_match.as_ref().map(|text| &*text.0), if_none_match.as_ref().map(|text| &*text.0)) {
         (None, None) => Ok(When::Always),
         (Some(_), Some(_)) => Err(bad_request("if-match and if-none-match exclude each other")),

@@ -40,7 +40,10 @@ fn name_and_value(pair: &str) -> (&str, &str) {
 }
 
 fn name_for_warning(pair: &str) -> String {
-    utf8_percent_encode(name_and_value(pair).0, ESCAPED).flat_map(str::chars).take(IGNORED_PARAM_NAME_CHARS_MAX).collect()
+    utf8_percent_encode(name_and_value(pair).0, ESCAPED)
+        .flat_map(str::chars)
+        .take(IGNORED_PARAM_NAME_CHARS_MAX)
+        .collect()
 }
 
 fn is_harmless(path: &str, pair: &str) -> bool {

@@ -4,7 +4,7 @@ use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use matrixkv_base::{
     config::Limits,
-    wire::{Edit, Program, Step, KeyCondition, Ttl, When},
+    wire::{Edit, KeyCondition, Program, Step, Ttl, When},
 };
 use matrixkv_client::api::txn::{self, Condition, StepKind, Transaction};
 
@@ -79,7 +79,9 @@ fn parse_step(entry: txn::Step, limits: &Limits) -> Result<Step, ApiError> {
         StepKind::Get => Step::Get(key),
         StepKind::Delete => Step::Write(key, Edit::Remove, Ttl::Forever),
         StepKind::Expire => Step::Write(key, Edit::Keep, required_field("ttl", ttl.take())?),
-        StepKind::Copy => Step::Copy { from: self::checked_key(required_field("from", from.take())?, limits)?, to: key },
+        StepKind::Copy => {
+            Step::Copy { from: self::checked_key(required_field("from", from.take())?, limits)?, to: key }
+        }
     };
     let unused = [("value", given.is_some()), ("from", from.is_some()), ("ttl", ttl.is_some()), ("by", by.is_some())];
     match unused.into_iter().find(|(_, is_unused)| *is_unused) {
@@ -121,7 +123,8 @@ fn step_ttl(ttl: &str) -> Result<Ttl, ApiError> {
     match ttl {
         "none" => Ok(Ttl::Forever),
         "keep" => Ok(Ttl::Keep),
-        _ => parse::parse_ttl_duration(ttl).map_err(|error| bad_request(format!("{}; none and keep are also accepted", error.error))),
+        _ => parse::parse_ttl_duration(ttl)
+            .map_err(|error| bad_request(format!("{}; none and keep are also accepted", error.error))),
     }
 }
 

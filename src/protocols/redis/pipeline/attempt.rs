@@ -13,7 +13,7 @@ use super::{
     plan::{GroupPlan, REPLIES_BYTES_MAX, keys_to_read},
 };
 use crate::{
-    batch::{UNCHARGED_BUFFER_BYTES_MAX, CommandBatch, CommandError, ReservedReply},
+    batch::{CommandBatch, CommandError, ReservedReply, UNCHARGED_BUFFER_BYTES_MAX},
     draft::{PerKeyCommand, is_read},
     group_limits::CommandGroup,
     single_key::SingleKeyCommand,
@@ -117,8 +117,9 @@ impl CommandBatch {
                 plan.write_amplification_bytes.saturating_sub(UNCHARGED_BUFFER_BYTES_MAX / self.running_pipeline_lanes);
             self.gateway.budget.request_body_bytes.resize(&mut values, grown_bytes).map_err(Error::from)?;
             let is_conditional = !program.conditions.is_empty();
-            results =
-                self.with_deadline(false, self.gateway.write_without_retry(program, group.runs_writes_one_by_one())).await?;
+            results = self
+                .with_deadline(false, self.gateway.write_without_retry(program, group.runs_writes_one_by_one()))
+                .await?;
             let is_done = !results.is_empty();
             probe!(Transactions, is_done && !group.is_one_shard, "a stretch of a pipeline writes to several shards");
             probe!(

@@ -64,7 +64,8 @@ impl<'a> PipelinedCommand<'a> {
         let mut shards = shards.take(parts.len());
         let shard = shards.next().flatten();
         let other_shards = shards.filter(|other| *other != shard).collect();
-        let is_plain_write = !is_read(per_key) && parts.iter().all(|(key, part)| part.to_txn_step(key, clock).is_some());
+        let is_plain_write =
+            !is_read(per_key) && parts.iter().all(|(key, part)| part.to_txn_step(key, clock).is_some());
         PipelinedCommand { index, command: per_key, shard, other_shards, is_plain_write, can_be_grouped }
     }
 }
@@ -101,8 +102,12 @@ impl CommandGroup {
         supported: RepeatedWriteSupport,
         clock: CommandClock,
     ) -> CommandGroup {
-        let mut chosen =
-            CommandGroup { commands: 1, key_count: lane[0].command.0.len(), is_one_shard: true, has_repeated_writes: false };
+        let mut chosen = CommandGroup {
+            commands: 1,
+            key_count: lane[0].command.0.len(),
+            is_one_shard: true,
+            has_repeated_writes: false,
+        };
         let mut longer = CommandGroup { commands: 0, key_count: 0, ..chosen };
         let mut written = BTreeSet::new();
         let mut bytes = 0;

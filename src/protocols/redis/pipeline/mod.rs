@@ -104,7 +104,10 @@ impl Pipeline {
 
 /// Concurrently attempts the next group of commands of each lane (an independent command sequence of the pipeline).
 /// Returns the outcomes, each with the index of its lane.
-async fn try_next_group_per_lane(lanes: &[&[&PipelinedCommand<'_>]], batch: &CommandBatch) -> Vec<(usize, GroupOutcome)> {
+async fn try_next_group_per_lane(
+    lanes: &[&[&PipelinedCommand<'_>]],
+    batch: &CommandBatch,
+) -> Vec<(usize, GroupOutcome)> {
     if let [lane] = lanes {
         return vec![(0, batch.try_next_group(lane).await)];
     }

@@ -8,7 +8,7 @@
 use bytes::Bytes;
 use matrixkv_base::{
     threshold::{Threshold, threshold},
-    wire::{Change, ObservedKey, Program, Step, StepResult, KeyCondition, When},
+    wire::{Change, KeyCondition, ObservedKey, Program, Step, StepResult, When},
 };
 
 use super::group::{GROUP_BYTES_MAX, PipelinedCommand};
@@ -99,7 +99,8 @@ impl GroupPlan {
             write_amplification_bytes: 0,
         };
         for command in commands {
-            let before = (plan.planned_key_commands.len(), plan.steps.len(), plan.reply_bytes, plan.write_amplification_bytes);
+            let before =
+                (plan.planned_key_commands.len(), plan.steps.len(), plan.reply_bytes, plan.write_amplification_bytes);
             let is_added = command.command.0.iter().all(|(key, part)| plan.add(key, part, clock, value_bytes_max));
             if !is_added
                 || plan.reply_bytes > REPLIES_BYTES_MAX.get()
@@ -247,8 +248,17 @@ mod tests {
     #[test]
     fn reads_are_valid_up_to_the_first_changed_key() {
         let plan = plan("GET c; GET a; MGET c b; GET a", vec![observed(1, false); 3]);
-        assert_eq!(plan.count_leading_unchanged_commands(&[observed(1, false), observed(1, false), observed(1, false)]), 4);
-        assert_eq!(plan.count_leading_unchanged_commands(&[observed(1, false), observed(2, false), observed(1, false)]), 2);
-        assert_eq!(plan.count_leading_unchanged_commands(&[observed(1, true), observed(2, false), observed(1, false)]), 1);
+        assert_eq!(
+            plan.count_leading_unchanged_commands(&[observed(1, false), observed(1, false), observed(1, false)]),
+            4
+        );
+        assert_eq!(
+            plan.count_leading_unchanged_commands(&[observed(1, false), observed(2, false), observed(1, false)]),
+            2
+        );
+        assert_eq!(
+            plan.count_leading_unchanged_commands(&[observed(1, true), observed(2, false), observed(1, false)]),
+            1
+        );
     }
 }

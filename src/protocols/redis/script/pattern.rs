@@ -216,7 +216,9 @@ impl<'a> PatternMatcher<'a> {
         let length = match pattern {
             [b'%'] => return Err(MatchError::InvalidPattern("malformed pattern (ends with '%')")),
             [b'%', ..] => 2,
-            [b'[', ..] => bracket_class_len(pattern).ok_or(MatchError::InvalidPattern("malformed pattern (missing ']')"))?,
+            [b'[', ..] => {
+                bracket_class_len(pattern).ok_or(MatchError::InvalidPattern("malformed pattern (missing ']')"))?
+            }
             _ => 1,
         };
         self.charge_steps(length - 1).map(|()| pattern.split_at(length))

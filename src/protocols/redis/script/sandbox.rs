@@ -150,7 +150,10 @@ fn host_function_table(lua: &Lua, script: &Script, budget: &Rc<ScriptBudget>) ->
     })?;
     functions.add("log", |_, _, text: LuaString| {
         // Log at debug level only. At a higher level, any client could fill the node's log.
-        log::debug!(text = printable_prefix(&text.as_bytes(), ERROR_EXCERPT_BYTES_MAX), "log message from a Lua script");
+        log::debug!(
+            text = printable_prefix(&text.as_bytes(), ERROR_EXCERPT_BYTES_MAX),
+            "log message from a Lua script"
+        );
         Ok(())
     })?;
     Ok(host)

@@ -31,7 +31,13 @@ impl Workload for Bulk {
         weight: 2,
         knobs: make_bulky,
         faults: &["kill", "power-loss", "add-replica", "checkpoint-crash", "slow-disk"],
-        areas: &[Subsystem::Engine, Subsystem::DiskSpace, Subsystem::RangeDeletions, Subsystem::Overload, Subsystem::Reads],
+        areas: &[
+            Subsystem::Engine,
+            Subsystem::DiskSpace,
+            Subsystem::RangeDeletions,
+            Subsystem::Overload,
+            Subsystem::Reads,
+        ],
     }];
 
     fn check(&self, _: &Knobs) -> Result<(), String> {

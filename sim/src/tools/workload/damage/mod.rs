@@ -75,7 +75,9 @@ impl Workload for Damage {
 
     async fn simulate(self, world: World, _: Plan, phases: Phases) {
         if self.delays_repairs {
-            madsim::task::spawn(InnerCalls::delays_in(&[Subsystem::Corruption, Subsystem::QuarantineRecovery]).inflict(world.clone()));
+            madsim::task::spawn(
+                InnerCalls::delays_in(&[Subsystem::Corruption, Subsystem::QuarantineRecovery]).inflict(world.clone()),
+            );
         }
         phases.wait_for(Phase::Idle).await;
         let marked = || world.nodes_up().into_iter().find(|node| world.disk(*node).has_file(DAMAGE_MARK));

@@ -92,7 +92,8 @@ pub async fn move_leader(world: &World, rng: &mut Rng) {
 
 async fn split(world: &World, rows: &RowKeys, rng: &mut Rng) {
     let (current, logged) = (rows.current_value_key(&key(rng.below(KEYS))), rows.log_row_key(rng.below(100) as i64));
-    let boundaries = [current, rows.log_row_key(0), logged, rows.head_row_key(), rows.lease_key(0), rows.applier_id_key()];
+    let boundaries =
+        [current, rows.log_row_key(0), logged, rows.head_row_key(), rows.lease_key(0), rows.applier_id_key()];
     split_at(world, pick(rng, &boundaries.each_ref()), rng).await;
 }
 

@@ -97,6 +97,7 @@ fn shard_of(world: &World, key: &[u8]) -> Option<Shard> {
 
 /// The key, if an administrator may name it as a boundary.
 fn as_text(key: &[u8]) -> Option<&str> {
-    let is_private = |text: &str| text.contains(PRIMARY_LOCK) || WriteId::is_overflow_bucket_key(key) || is_reserved_key(key);
+    let is_private =
+        |text: &str| text.contains(PRIMARY_LOCK) || WriteId::is_overflow_bucket_key(key) || is_reserved_key(key);
     str::from_utf8(key).ok().filter(|text| !text.is_empty() && !is_private(text))
 }

@@ -37,8 +37,7 @@ impl Check for Unfinished {
 impl Unfinished {
     /// From now on each part of `nodes` has to report once that it has no unfinished work.
     pub fn ask(&mut self, nodes: &[usize]) {
-        let parts =
-            nodes.iter().flat_map(|node| [NodeComponent::Store, NodeComponent::Rpcs].map(|part| (*node, part)));
+        let parts = nodes.iter().flat_map(|node| [NodeComponent::Store, NodeComponent::Rpcs].map(|part| (*node, part)));
         self.last = parts.map(|key| (key, None)).collect();
     }
 

@@ -266,7 +266,10 @@ fn judge_merge(change: &RowChange, time_before: Option<u64>, was_locked: bool) -
     (!is_kept).then(|| format!("makes {after} at {time} ms by a merge, of {before} at {earlier} ms or later"))
 }
 
-fn judge_time(RowChange { cause, shard_time_millis: time, before, after, .. }: &RowChange, time_before: Option<u64>) -> Option<String> {
+fn judge_time(
+    RowChange { cause, shard_time_millis: time, before, after, .. }: &RowChange,
+    time_before: Option<u64>,
+) -> Option<String> {
     if let Some(earlier) = time_before.filter(|earlier| earlier > time) {
         return Some(format!("goes back from the shard's time {earlier} ms to {time} ms"));
     }

@@ -144,8 +144,16 @@ mod tests {
         let (mut views, replica, epoch) = (Rig::<Views>::default(), ReplicaId(1), Epoch::FIRST);
         let (before, after) = (RowState::default(), RowState { hash: 1, bytes: 1, version: Some(1), expiry: Some(9) });
         let cause = ChangeCause::Write { id: None, is_done: true };
-        let change =
-            RowChange { key: "k".into(), epoch, shard_time_millis: 0, cause, before, after, is_locked: false, value_hash: None };
+        let change = RowChange {
+            key: "k".into(),
+            epoch,
+            shard_time_millis: 0,
+            cause,
+            before,
+            after,
+            is_locked: false,
+            value_hash: None,
+        };
         views.fact(0, &TraceEvent::RowChanged { shard: SHARD, replica, index: 6, command: 0, step: 0, change });
         views.fact(
             0,

@@ -154,7 +154,8 @@ impl Events {
 /// The node of an event, if that is a step of a flush.
 fn flusher(what: &What) -> Option<usize> {
     let What::Fact(node, TraceEvent::Disk(fact)) = what else { return None };
-    matches!(fact, DiskEvent::FlushStarted(_) | DiskEvent::Flushed(_) | DiskEvent::CommitBypassedWal(_)).then_some(*node)
+    matches!(fact, DiskEvent::FlushStarted(_) | DiskEvent::Flushed(_) | DiskEvent::CommitBypassedWal(_))
+        .then_some(*node)
 }
 
 /// An event that may be shown.

@@ -68,7 +68,10 @@ impl ConsistentSnapshots {
             SnapshotPurpose::User | SnapshotPurpose::SharedByScans => {}
         }
         if self.is_paused() || cx.now < self.next_pause_allowed_at || self.pinned.contains_key(&id) {
-            return Some(ConsistentSnapshotReply::RetryLater(format!("{} has just paused for another cut", cx.store_id)));
+            return Some(ConsistentSnapshotReply::RetryLater(format!(
+                "{} has just paused for another cut",
+                cx.store_id
+            )));
         }
         self.check_view_limit(purpose, cx)
     }
@@ -82,10 +85,9 @@ impl ConsistentSnapshots {
         }
         if self.check_view_limit(SnapshotPurpose::SharedByScans, cx).is_some() {
             let is_old = |since| cx.now.since(since) >= SHARED_SNAPSHOT_AGE_MAX;
-            let old = self
-                .pinned
-                .iter()
-                .filter(|(_, snapshot)| snapshot.purpose == SnapshotPurpose::SharedByScans && is_old(snapshot.pinned_at));
+            let old = self.pinned.iter().filter(|(_, snapshot)| {
+                snapshot.purpose == SnapshotPurpose::SharedByScans && is_old(snapshot.pinned_at)
+            });
             if let Some((&unused, _)) = old.min_by_key(|(_, snapshot)| snapshot.last_request_at) {
                 probe!(ConsistentSnapshots, "a shared cut gives its slot to the next one");
                 self.release(unused, &mut cx.out);

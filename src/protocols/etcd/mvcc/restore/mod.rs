@@ -16,7 +16,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use matrixkv_base::{
     log,
-    wire::{Edit, Program, Step, KeyCondition, Ttl, When},
+    wire::{Edit, KeyCondition, Program, Step, Ttl, When},
 };
 use prost::Message;
 
@@ -95,15 +95,19 @@ fn is_repair_done(row: Option<&Bytes>, restore: u64) -> bool {
 async fn repair_all(shared: &SharedResources) -> Result<(), Error> {
     let host = &*shared.host;
     let restore = host.restore_generation();
-    let mut fence =
-        RepairFence { storage: &*shared.storage, expected_status_row: shared.storage.get(rows::repair_status_key()).await? };
+    let mut fence = RepairFence {
+        storage: &*shared.storage,
+        expected_status_row: shared.storage.get(rows::repair_status_key()).await?,
+    };
     // The repair's status row holds the number of the last restore after which the keyspaces were repaired. Stop if
     // that is the current restore. Also stop if the number is higher, which means that this node has not learned of the
     // latest restore yet.
     if fence.expected_status_row.as_ref().is_some_and(|row| *row >= encode_number_row_value(restore)) {
         return Ok(());
     }
-    fence.replace_status_row([encode_number_row_value(0), encode_number_row_value(host.random())].concat().into()).await?;
+    fence
+        .replace_status_row([encode_number_row_value(0), encode_number_row_value(host.random())].concat().into())
+        .await?;
     for name in shared.keyspace_names().await? {
         match KeyspaceRepair::new(shared, &fence, &name).run(restore).await {
             // Skip a corrupt keyspace. It serves no requests, and must not block the other keyspaces or `ctl restore`.

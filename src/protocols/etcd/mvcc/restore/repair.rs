@@ -111,7 +111,8 @@ impl<'a> KeyspaceRepair<'a> {
                     // restore. That is the case if the missing revision is at or below the compacted revision. It is
                     // also the case if the missing row belongs to the same shard as this row: that shard received the
                     // missing row before this one, so only a compaction can have removed it.
-                    let neighbours = [row.after, row.last].map(|revision| (self.row_keys.log_row_key(revision), Edit::Remove));
+                    let neighbours =
+                        [row.after, row.last].map(|revision| (self.row_keys.log_row_key(revision), Edit::Remove));
                     if row.after <= head.compacted || storage.group_by_shard(&neighbours).len() == 1 {
                         trimmed = row.after;
                     }
@@ -128,7 +129,8 @@ impl<'a> KeyspaceRepair<'a> {
     async fn has_all_staged_parts(&self, row: &LogRow) -> Result<bool, Error> {
         let key = |number| self.row_keys.staged_part_key(row.after, row.commits, number).into();
         let parts = row.parts.len();
-        Ok(parts == 0 || self.shared_resources.storage.count(KeyRange { start: key(0), end: key(parts) }).await? == parts as u64)
+        Ok(parts == 0
+            || self.shared_resources.storage.count(KeyRange { start: key(0), end: key(parts) }).await? == parts as u64)
     }
 
     async fn replay_after(&mut self, revision: i64) -> Result<(), Error> {
@@ -144,8 +146,11 @@ impl<'a> KeyspaceRepair<'a> {
                     continue;
                 }
                 for number in 0..row.parts.len() {
-                    let part =
-                        self.shared_resources.storage.get(self.row_keys.staged_part_key(row.after, row.commits, number)).await?;
+                    let part = self
+                        .shared_resources
+                        .storage
+                        .get(self.row_keys.staged_part_key(row.after, row.commits, number))
+                        .await?;
                     if let Some(Ok(part)) = part.map(LogBatch::decode) {
                         self.buffer_events(&part.row.events).await?;
                     }
@@ -160,7 +165,9 @@ impl<'a> KeyspaceRepair<'a> {
         for event in events {
             self.pending_event_bytes += event.encoded_len();
             self.events.insert(self.row_keys.current_value_key(&event.key_value().key), event.clone());
-            if self.events.len() >= ROWS_PER_BATCH || self.pending_event_bytes >= self.shared_resources.limits.row_and_page_bytes_max {
+            if self.events.len() >= ROWS_PER_BATCH
+                || self.pending_event_bytes >= self.shared_resources.limits.row_and_page_bytes_max
+            {
                 self.flush().await?;
             }
         }
@@ -203,7 +210,8 @@ impl<'a> KeyspaceRepair<'a> {
                     needed.insert((self.row_keys.lease_key(lease), encode_lease_row_value(lease, LOST_LEASE_TTL)));
                 }
             }
-            let found = try_join_all(needed.iter().map(|(key, _)| self.shared_resources.storage.get(key.clone()))).await?;
+            let found =
+                try_join_all(needed.iter().map(|(key, _)| self.shared_resources.storage.get(key.clone()))).await?;
             let missing = needed.into_iter().zip(found).filter(|(_, row)| row.is_none());
             let writes = missing.map(|((key, value), _)| (key, Edit::Put(value))).collect();
             self.repair_fence.write(writes).await?;
@@ -219,7 +227,8 @@ impl<'a> KeyspaceRepair<'a> {
     async fn next_page(&self, rest: &mut Option<KeyRange>) -> Result<Option<Vec<(Bytes, Bytes)>>, Error> {
         let Some(range) = rest.take() else { return Ok(None) };
         let SharedResources { storage, limits, .. } = self.shared_resources;
-        let (rows, next) = storage.scan(Scan::with_values(range.clone(), ROWS_PER_BATCH, limits.row_and_page_bytes_max)).await?;
+        let (rows, next) =
+            storage.scan(Scan::with_values(range.clone(), ROWS_PER_BATCH, limits.row_and_page_bytes_max)).await?;
         *rest = next.map(|start| KeyRange { start: start.into(), end: range.end });
         Ok(Some(rows))
     }
