@@ -30,7 +30,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 // SAFETY: `.init_array` holds pointers to `extern "C"` functions that the loader calls at startup. This one makes a
 // single system call, and does not depend on the Rust runtime.
 #[cfg_attr(not(target_vendor = "apple"), unsafe(link_section = ".init_array.00100"))]
-static EARLY_CONSTRUCTOR: extern "C" fn() = disable_huge_pages;
+static DISABLE_HUGE_PAGES_CONSTRUCTOR: extern "C" fn() = disable_huge_pages;
 
 extern "C" fn disable_huge_pages() {
     // Ignore errors: if a sandbox forbids the call, the process merely uses more memory.

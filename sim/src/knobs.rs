@@ -585,7 +585,7 @@ impl Knobs {
 
     /// The build with which nodes begin if there are older ones.
     pub fn old_build(&self) -> ClusterVersion {
-        self.old_version.unwrap_or(ClusterVersion::OLDEST)
+        self.old_version.unwrap_or(ClusterVersion::OLDEST_SUPPORTED)
     }
 
     /// Whether every build of the run knows `version`, so that the cluster has it from its founding on.

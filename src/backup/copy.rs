@@ -22,7 +22,7 @@ use matrixkv_client::{
         export::{self, ExportedMetadata, Metadata},
         keys::Cut,
     },
-    denials::DenialTracker,
+    denials::AuthFailureTracker,
     http::{Answer, RequestError, format_error_response, host_of},
     key_path,
     tool::parse_json_response,
@@ -208,7 +208,7 @@ impl Source {
 #[derive(Default)]
 struct Tries {
     count: u32,
-    denials: DenialTracker,
+    denials: AuthFailureTracker,
     /// The last error of each node, by its place in the list. A node that is down must not hide why the others refuse.
     errors: BTreeMap<usize, String>,
 }

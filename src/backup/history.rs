@@ -10,7 +10,7 @@ use matrixkv_client::{
     api::export::{Next, Page},
     row_format::{escape, unescape},
 };
-use matrixkv_etcd::rows::{Head, RESERVED_RANGE_START, RowKeys};
+use matrixkv_etcd::rows::{Head, RESERVED_RANGE_START, RowKeyBuilder};
 
 /// The rows of one keyspace that a backup and a restore leave out.
 pub(super) struct DeadRows {
@@ -21,15 +21,15 @@ pub(super) struct DeadRows {
 
 impl DeadRows {
     /// The applied log of the keyspace with this `head`, its parts, and the rows that count the applier's transactions.
-    pub fn of(rows: &RowKeys, head: &Head) -> DeadRows {
+    pub fn of(rows: &RowKeyBuilder, head: &Head) -> DeadRows {
         // A log row has its last revision in its key, and a part has the revision before its log row.
         let log = KeyRange {
             start: rows.log_row_key(0).into(),
             end: rows.log_row_key(head.applied.saturating_add(1)).into(),
         };
         let parts = KeyRange {
-            start: rows.staged_part_key(0, 0, 0).into(),
-            end: rows.staged_part_key(head.applied, 0, 0).into(),
+            start: rows.commit_part_row_key(0, 0, 0).into(),
+            end: rows.commit_part_row_key(head.applied, 0, 0).into(),
         };
         DeadRows {
             keyspace: rows.keyspace_range(),
@@ -38,7 +38,7 @@ impl DeadRows {
     }
 
     /// Leaves out nothing, for rows that only look like a keyspace, or whose mark is not known.
-    pub fn none(rows: &RowKeys) -> DeadRows {
+    pub fn none(rows: &RowKeyBuilder) -> DeadRows {
         let empty = || KeyRange { start: rows.head_row_key().into(), end: rows.head_row_key().into() };
         DeadRows { keyspace: rows.keyspace_range(), ranges: [empty(), empty(), empty()] }
     }
@@ -107,7 +107,7 @@ mod tests {
 
     #[test]
     fn the_next_page_begins_behind_dead_rows_and_within_its_shard() {
-        let rows = RowKeys::for_keyspace("shop");
+        let rows = RowKeyBuilder::for_keyspace("shop");
         let dead = DeadRows::of(&rows, &Head { revision: 9, applied: 7, ..Head::default() });
         let next = |from: &[u8], end: &[u8]| {
             let mut page = page(Some(from), end);
@@ -118,7 +118,7 @@ mod tests {
         assert_eq!(next(&rows.log_row_key(3), &rows.log_row_key(9)), Some(rows.log_row_key(8).into()));
         assert_eq!(next(&rows.log_row_key(3), &rows.log_row_key(8)), None);
         assert_eq!(next(&rows.log_row_key(9), b""), Some(rows.log_row_key(9).into()));
-        assert_eq!(next(&rows.staged_part_key(6, 4, 1), b""), Some(rows.staged_part_key(7, 0, 0).into()));
+        assert_eq!(next(&rows.commit_part_row_key(6, 4, 1), b""), Some(rows.commit_part_row_key(7, 0, 0).into()));
     }
 
     #[test]

@@ -19,7 +19,7 @@ use matrixkv_client::{
 };
 use matrixkv_etcd::{
     Message,
-    rows::{self, Head, RESERVATION_VALUE, RESERVED_RANGE_START, RowKeys},
+    rows::{self, Head, RESERVATION_VALUE, RESERVED_RANGE_START, RowKeyBuilder},
 };
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
@@ -75,7 +75,7 @@ impl Keyspace {
 
     /// A transaction on the condition that the head is still the same.
     fn unchanged(&self) -> Txn {
-        let head = RowKeys::for_keyspace(&self.name).head_row_key();
+        let head = RowKeyBuilder::for_keyspace(&self.name).head_row_key();
         match &self.row {
             Some(row) => Txn::new().when_value(head, row),
             None => Txn::new().when(head, When::Absent),
@@ -117,9 +117,9 @@ impl<'a> Keyspaces<'a> {
         while let Some(from) = start {
             let Page { rows, next } = self.scan(&from, "keys-only=true&limit=1").await?;
             start = next;
-            if let Some(name) = rows.first().and_then(|(key, _)| RowKeys::keyspace_of(key)) {
+            if let Some(name) = rows.first().and_then(|(key, _)| RowKeyBuilder::keyspace_of(key)) {
                 found.push(self.read(name).await?);
-                start = Some(RowKeys::for_keyspace(name).keyspace_range().end.into());
+                start = Some(RowKeyBuilder::for_keyspace(name).keyspace_range().end.into());
             }
         }
         Ok(found)
@@ -127,7 +127,7 @@ impl<'a> Keyspaces<'a> {
 
     /// The keyspace `name`, which need not have a row.
     pub async fn read(&self, name: &str) -> Result<Keyspace, Failure> {
-        Ok(Keyspace { name: name.into(), row: self.get(&RowKeys::for_keyspace(name).head_row_key()).await? })
+        Ok(Keyspace { name: name.into(), row: self.get(&RowKeyBuilder::for_keyspace(name).head_row_key()).await? })
     }
 
     /// The user who has inherited the keyspace of the time without users.
@@ -195,7 +195,7 @@ impl<'a> Keyspaces<'a> {
 
     /// Fails if clients could not write `key`, since one of its rows would have too long a key.
     pub async fn check_length(&self, name: &str, key: &[u8]) -> Result<(), Failure> {
-        let rows = RowKeys::for_keyspace(name);
+        let rows = RowKeyBuilder::for_keyspace(name);
         self.get(&rows.lease_attachment_key(0, key)).await.map(drop).map_err(|failure| match failure {
             Failure::Invalid(why) => Failure::Invalid(format!(
                 "the key {} needs a limits.key-bytes-max of {} ({why})",
@@ -208,7 +208,7 @@ impl<'a> Keyspaces<'a> {
 
     /// `None` if a condition of `txn` does not hold.
     async fn close_if(&self, name: &str, txn: Txn) -> Result<Option<Closed<'a>>, Failure> {
-        let rows = RowKeys::for_keyspace(name);
+        let rows = RowKeyBuilder::for_keyspace(name);
         // Clients may still add a few revisions, which are nothing beside the raise of a restore.
         let former_revision = self.read(name).await?.head().map_or(0, |head| head.highest_revision());
         let head = Head { is_closed: true, generation: self.generation(), former_revision, ..Head::empty() };
@@ -260,7 +260,7 @@ pub struct Closed<'a> {
     keyspaces: Keyspaces<'a>,
     keyspace: Keyspace,
     /// The keys of its rows.
-    pub rows: RowKeys,
+    pub rows: RowKeyBuilder,
     /// The highest revision that it had before.
     pub former_revision: i64,
     batch_bytes: usize,
@@ -308,7 +308,7 @@ impl Closed<'_> {
 
     /// Lets the copy of the keyspace with `head` serve, at a revision that no client has seen. Gives that revision.
     pub(super) async fn open_raised(self, head: &Head) -> Result<i64, Failure> {
-        let (head, log) = head.with_bumped_revision(self.former_revision);
+        let (head, log) = head.after_restore_revision_bump(self.former_revision);
         let revision = head.revision;
         let log = Step::set(self.rows.log_row_key(head.revision), log.encode_to_vec());
         self.open(head, vec![log]).await.map(|()| revision)

@@ -14,7 +14,7 @@ use matrixkv_client::{
     tool::{ResponseError, parse_json_response},
 };
 use matrixkv_env::Platform;
-use matrixkv_etcd::rows::{Head, RESERVATION_VALUE, RESERVED_RANGE_START, RowKeys};
+use matrixkv_etcd::rows::{Head, RESERVATION_VALUE, RESERVED_RANGE_START, RowKeyBuilder};
 use serde::de::DeserializeOwned;
 
 use super::{
@@ -162,9 +162,9 @@ impl<'a> Reader<'a> {
     async fn drop_dead_rows(&self, page: &mut Page, known: &mut Option<DeadRows>) -> Result<(), Trouble> {
         let mut places = Vec::new();
         for (place, key) in reserved_rows(page) {
-            let Some(name) = RowKeys::keyspace_of(&key) else { continue };
+            let Some(name) = RowKeyBuilder::keyspace_of(&key) else { continue };
             if !known.as_ref().is_some_and(|dead| dead.judges(&key)) {
-                *known = Some(self.dead_rows(&RowKeys::for_keyspace(name)).await?);
+                *known = Some(self.dead_rows(&RowKeyBuilder::for_keyspace(name)).await?);
             }
             if known.as_ref().is_some_and(|dead| dead.contains(&key)) {
                 places.push(place);
@@ -178,7 +178,7 @@ impl<'a> Reader<'a> {
     }
 
     /// The head lies behind the log, so it is read out of turn.
-    async fn dead_rows(&self, rows: &RowKeys) -> Result<DeadRows, Trouble> {
+    async fn dead_rows(&self, rows: &RowKeyBuilder) -> Result<DeadRows, Trouble> {
         // Without the reservation these are the keys of a client.
         if self.value(RESERVED_RANGE_START).await?.is_none_or(|value| value != RESERVATION_VALUE) {
             return Ok(DeadRows::none(rows));
@@ -202,7 +202,7 @@ impl<'a> Reader<'a> {
         let header = (!cut.is_empty()).then_some(ETCD_ROWS_HEADER);
         let path = export::page_request_path(from, view, bytes_max) + cut;
         if path.len() > PATH_BYTES_MAX {
-            let path = export::path_without_key(view, bytes_max) + cut;
+            let path = export::post_export_path(view, bytes_max) + cut;
             return self.client.request("POST", &path, header, &unescape(from).unwrap_or_default()).await;
         }
         self.client.request("GET", &path, header, &[]).await

@@ -9,7 +9,7 @@ use matrixkv_env::Platform;
 use matrixkv_etcd::{
     Message,
     proto::KeyValue,
-    rows::{self, Head, LogRow, RESERVATION_VALUE, RESERVED_RANGE_START, RowKeys},
+    rows::{self, Head, LogRow, RESERVATION_VALUE, RESERVED_RANGE_START, RowKeyBuilder},
 };
 
 use super::{
@@ -41,12 +41,12 @@ impl Rescued {
         for (key, entry) in pairs.split_off(RESERVED_RANGE_START) {
             if key == rows::default_keyspace_owner_key() {
                 rescued.default_owner = String::from_utf8(entry.value).ok().filter(|name| !name.contains('\0'));
-            } else if let Some(name) = RowKeys::keyspace_of(&key) {
+            } else if let Some(name) = RowKeyBuilder::keyspace_of(&key) {
                 by_name.entry(name.to_owned()).or_default().insert(key, entry);
             }
         }
         for (name, pairs) in by_name {
-            let head = fit_head(&RowKeys::for_keyspace(&name), &pairs);
+            let head = fit_head(&RowKeyBuilder::for_keyspace(&name), &pairs);
             if !head.is_open_and_never_written() {
                 rescued.keyspaces.push((name, head, pairs));
             }
@@ -86,7 +86,7 @@ impl Rescued {
 
 /// A head at the highest revision in `pairs`, whose log is whole from its mark on. Shards that were behind or missing
 /// may have left a gap, and then the current rows count as they are.
-fn fit_head(rows: &RowKeys, pairs: &Pairs) -> Head {
+fn fit_head(rows: &RowKeyBuilder, pairs: &Pairs) -> Head {
     let within = |range: KeyRange| pairs.range(range.start..range.end).map(|(_, entry)| &entry.value[..]);
     let stored =
         pairs.get(&rows.head_row_key()[..]).and_then(|row| Head::decode_row(Some(&row.value.clone().into())).ok());
@@ -101,7 +101,7 @@ fn fit_head(rows: &RowKeys, pairs: &Pairs) -> Head {
         && let Some(row) = pairs.get(&rows.log_row_key(applied)[..]).and_then(|row| LogRow::decode(&row.value[..]).ok())
         && (1..applied).contains(&row.after)
         && (0..row.parts.len())
-            .all(|number| pairs.contains_key(&rows.staged_part_key(row.after, row.commits, number)[..]))
+            .all(|number| pairs.contains_key(&rows.commit_part_row_key(row.after, row.commits, number)[..]))
     {
         applied = row.after;
     }
@@ -115,7 +115,7 @@ mod tests {
 
     #[test]
     fn the_mark_stands_behind_a_gap_in_the_log_and_a_lost_head_is_made_anew() {
-        let rows = RowKeys::for_keyspace("");
+        let rows = RowKeyBuilder::for_keyspace("");
         let row = |key: bytes::Bytes, value: Vec<u8>| (key.to_vec(), Entry::permanent(value));
         let log =
             |after, last| row(rows.log_row_key(last), LogRow { after, last, ..LogRow::default() }.encode_to_vec());

@@ -67,11 +67,11 @@ pub use declare_site as buggify;
 
 /// A fault injection site, as declared with `buggify!`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Site {
+pub struct FaultInjectionSite {
     /// The name by which fault plans refer to the site. Sites are sorted by name.
     pub name: &'static str,
     /// The subsystem that the site belongs to.
-    pub area: Subsystem,
+    pub subsystem: Subsystem,
     /// The kind of fault that the site injects.
     pub effect: FaultKind,
     /// The source file that declares the site. Only used in reports.
@@ -80,7 +80,7 @@ pub struct Site {
     pub line: u32,
 }
 
-inventory::collect!(Site);
+inventory::collect!(FaultInjectionSite);
 
 /// The kind of fault that a site injects when it fires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -97,7 +97,7 @@ pub type InjectedDelay = Pin<Box<dyn Future<Output = ()> + Send>>;
 /// Decides which fault injection sites fire.
 pub trait Injector {
     /// Returns the delay to inject if `site` should fire now, and `None` otherwise.
-    fn try_inject(&self, site: &Site) -> Option<InjectedDelay>;
+    fn try_inject(&self, site: &FaultInjectionSite) -> Option<InjectedDelay>;
 }
 
 /// Whether any thread of this process has ever installed an injector.
@@ -108,14 +108,14 @@ thread_local! {
 }
 
 /// Returns all fault injection sites in this build, sorted by name.
-pub fn all_sites() -> Vec<Site> {
-    let mut sites: Vec<_> = inventory::iter::<Site>.into_iter().copied().collect();
+pub fn all_sites() -> Vec<FaultInjectionSite> {
+    let mut sites: Vec<_> = inventory::iter::<FaultInjectionSite>.into_iter().copied().collect();
     sites.sort();
     sites
 }
 
 /// Registers `injector` on this thread. Every site that the thread reaches consults it, until the injector is dropped.
-pub fn install(injector: Weak<dyn Injector>) {
+pub fn install_injector(injector: Weak<dyn Injector>) {
     IS_ENABLED.store(true, Relaxed);
     INJECTORS.with_borrow_mut(|injectors| {
         injectors.retain(|earlier| earlier.strong_count() > 0);
@@ -131,7 +131,7 @@ pub fn is_enabled() -> bool {
 
 /// Asks this thread's injectors whether `site` fires now. If so, returns the delay to inject.
 #[doc(hidden)]
-pub fn try_inject(site: &Site) -> Option<InjectedDelay> {
+pub fn try_inject(site: &FaultInjectionSite) -> Option<InjectedDelay> {
     INJECTORS.with_borrow(|injectors| injectors.iter().find_map(|injector| injector.upgrade()?.try_inject(site)))
 }
 

@@ -10,22 +10,22 @@ pub struct Gauge {
     /// The name of the counted resource, in the plural.
     pub name: &'static str,
     /// Returns the current count, or zero once the gauge's owner has been dropped.
-    pub read: Box<dyn Fn() -> usize>,
+    pub read_count: Box<dyn Fn() -> usize>,
 }
 
 thread_local! {
-    static LISTENER: Cell<Option<fn(Gauge)>> = const { Cell::new(None) };
+    static NEW_GAUGE_LISTENER: Cell<Option<fn(Gauge)>> = const { Cell::new(None) };
 }
 
 /// Sets the `listener` that receives all gauges that this thread subsequently declares.
 pub fn set_listener(listener: fn(Gauge)) {
-    LISTENER.set(Some(listener));
+    NEW_GAUGE_LISTENER.set(Some(listener));
 }
 
 /// Declares a gauge over `owner` that must read zero on an idle node. The gauge does not keep `owner` alive.
 pub fn gauge<T: 'static>(name: &'static str, owner: &Arc<T>, count: impl Fn(&T) -> usize + 'static) {
-    if let Some(listener) = LISTENER.get() {
+    if let Some(listener) = NEW_GAUGE_LISTENER.get() {
         let owner = Arc::downgrade(owner);
-        listener(Gauge { name, read: Box::new(move || owner.upgrade().map_or(0, |owner| count(&owner))) });
+        listener(Gauge { name, read_count: Box::new(move || owner.upgrade().map_or(0, |owner| count(&owner))) });
     }
 }

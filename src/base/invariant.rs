@@ -34,7 +34,7 @@ struct InvariantFailures {
 }
 
 thread_local! {
-    static IS_CHECKED: Cell<bool> = const { Cell::new(false) };
+    static ARE_INVARIANTS_ENABLED: Cell<bool> = const { Cell::new(false) };
     static FAILURES: RefCell<Option<InvariantFailures>> = const { RefCell::new(None) };
 }
 
@@ -49,16 +49,16 @@ pub fn run_with_invariant_checks<T>(report: impl Fn(&str) + 'static, work: impl 
         messages: Vec::new(),
         on_failure: Box::new(report),
     }));
-    IS_CHECKED.set(true);
+    ARE_INVARIANTS_ENABLED.set(true);
     let result = work();
-    IS_CHECKED.set(false);
+    ARE_INVARIANTS_ENABLED.set(false);
     (result, FAILURES.take().expect("calls of checked must not be nested").messages)
 }
 
 /// Returns whether this thread evaluates invariants. Use it to guard a check that needs several statements.
 #[inline]
 pub fn are_invariants_enabled() -> bool {
-    IS_CHECKED.get()
+    ARE_INVARIANTS_ENABLED.get()
 }
 
 #[cold]

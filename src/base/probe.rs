@@ -65,9 +65,9 @@ pub use declare_probes as probe_each;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Probe {
     /// The description of the situation, which also serves as the probe's name. Probes are sorted by it.
-    pub situation: &'static str,
+    pub description: &'static str,
     /// The subsystem that the probe belongs to.
-    pub area: Subsystem,
+    pub subsystem: Subsystem,
     /// The source file that declares the probe. Only used in reports.
     pub file: &'static str,
     /// The source line that declares the probe.
@@ -158,8 +158,8 @@ impl ProbeGroup {
         let ProbeGroup { source_file: file, line, title, member_names: members } = *self;
         let area = Subsystem::Protocols;
         members().into_iter().map(move |member| Probe {
-            situation: probe_name_in_group(title, &member),
-            area,
+            description: probe_name_in_group(title, &member),
+            subsystem: area,
             file,
             line,
         })
@@ -182,12 +182,12 @@ pub fn probe_name_in_group(title: &str, member: &dyn Display) -> &'static str {
 }
 
 /// The number of hits of each probe, by name.
-pub type Counts = BTreeMap<&'static str, u64>;
+pub type ProbeHitCounts = BTreeMap<&'static str, u64>;
 
 thread_local! {
     static IS_LISTENING: Cell<bool> = const { Cell::new(false) };
     static PROBE_HIT_LISTENER: Cell<fn(&'static str)> = const { Cell::new(|_| {}) };
-    static COUNTS: RefCell<Counts> = const { RefCell::new(BTreeMap::new()) };
+    static PROBE_HIT_COUNTS: RefCell<ProbeHitCounts> = const { RefCell::new(BTreeMap::new()) };
 }
 
 /// Returns all probes in this build, whether hit or not, sorted by name.
@@ -224,8 +224,8 @@ pub fn without_counting_probes<T>(work: impl FnOnce() -> T) -> T {
 }
 
 /// Returns and resets this thread's hit counts.
-pub fn take_counts() -> Counts {
-    COUNTS.take()
+pub fn take_hit_counts() -> ProbeHitCounts {
+    PROBE_HIT_COUNTS.take()
 }
 
 #[inline]
@@ -238,7 +238,7 @@ pub fn is_listening() -> bool {
 #[cold]
 #[doc(hidden)]
 pub fn record_hit(situation: &'static str) {
-    COUNTS.with_borrow_mut(|counts| *counts.entry(situation).or_default() += 1);
+    PROBE_HIT_COUNTS.with_borrow_mut(|counts| *counts.entry(situation).or_default() += 1);
     PROBE_HIT_LISTENER.get()(situation);
 }
 
@@ -252,8 +252,8 @@ mod tests {
         pass(2);
         start_counting_hits();
         [1, 2, 3].into_iter().for_each(pass);
-        assert_eq!(take_counts(), Counts::from([("a test passes a probe", 2)]));
-        assert_eq!(take_counts(), Counts::new());
+        assert_eq!(take_hit_counts(), ProbeHitCounts::from([("a test passes a probe", 2)]));
+        assert_eq!(take_hit_counts(), ProbeHitCounts::new());
     }
 
     #[test]
@@ -262,7 +262,7 @@ mod tests {
         for number in [1, 2, 2] {
             probe_each!(number > 1, "a test passes number", number, 1..=2);
         }
-        assert_eq!(take_counts(), Counts::from([("a test passes number 2", 2)]));
-        assert!(all_probes().iter().any(|probe| probe.situation == "a test passes number 1"));
+        assert_eq!(take_hit_counts(), ProbeHitCounts::from([("a test passes number 2", 2)]));
+        assert!(all_probes().iter().any(|probe| probe.description == "a test passes number 1"));
     }
 }

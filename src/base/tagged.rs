@@ -53,10 +53,10 @@ macro_rules! tagged_fields {
 
 /// A struct that can gain tagged fields without breaking its encoding. Implement it with
 /// [`tagged_fields!`](crate::tagged_fields).
-pub trait Tagged: Sized {
+pub trait HasTaggedFields: Sized {
     /// Returns the value from which decoding starts. Each tagged field has the value that applies when its tag is
     /// absent, and every other field has its default.
-    fn blank() -> Self;
+    fn with_default_fields() -> Self;
 
     /// Encodes the tagged fields that are set, and omits those that have their default.
     fn tagged_fields(&self) -> EncodedFields;
@@ -66,7 +66,7 @@ pub trait Tagged: Sized {
 
     /// Returns this value with its tagged fields set from `fields`, the list that follows the value's original
     /// (released) encoding.
-    fn with_fields(mut self, EncodedFields(fields): EncodedFields) -> Result<Self, BadField> {
+    fn with_tagged_fields(mut self, EncodedFields(fields): EncodedFields) -> Result<Self, BadField> {
         if !fields.is_sorted_by(|(one, _), (next, _)| one < next) {
             return Err(BadField::TagOutOfOrder);
         }
@@ -129,41 +129,41 @@ mod tests {
     use super::*;
 
     #[derive(Debug, PartialEq)]
-    struct Older {
+    struct OlderBuildRecord {
         weight: u64,
     }
-    tagged_fields!(Older { untagged: [], 4 => weight = 100 });
+    tagged_fields!(OlderBuildRecord { untagged: [], 4 => weight = 100 });
 
     #[derive(Debug, PartialEq)]
-    struct NewerRecord {
+    struct NewerBuildRecord {
         weight: u64,
         hint: String,
         limit: Option<u8>,
     }
-    tagged_fields!(NewerRecord { untagged: [], 4 => weight = 100, 3 => hint, 6 => limit });
+    tagged_fields!(NewerBuildRecord { untagged: [], 4 => weight = 100, 3 => hint, 6 => limit });
 
-    fn read_as<T: Tagged>(value: &NewerRecord) -> Result<T, BadField> {
-        T::blank().with_fields(value.tagged_fields())
+    fn read_as<T: HasTaggedFields>(value: &NewerBuildRecord) -> Result<T, BadField> {
+        T::with_default_fields().with_tagged_fields(value.tagged_fields())
     }
 
     #[test]
     fn only_non_default_fields_are_encoded_and_round_trip() {
-        assert!(NewerRecord::blank().tagged_fields().is_empty());
-        let newer = NewerRecord { weight: 0, hint: "a".into(), limit: None };
+        assert!(NewerBuildRecord::with_default_fields().tagged_fields().is_empty());
+        let newer = NewerBuildRecord { weight: 0, hint: "a".into(), limit: None };
         assert_eq!(postcard::to_vec(&newer.tagged_fields()).unwrap(), b"\x02\x03\x02\x01a\x04\x01\x00");
         assert_eq!(read_as(&newer), Ok(newer));
     }
 
     #[test]
     fn an_older_build_skips_an_odd_tag_and_refuses_an_even_one() {
-        let newer = NewerRecord { weight: 7, hint: "a".into(), limit: None };
-        assert_eq!(read_as(&newer), Ok(Older { weight: 7 }));
-        assert_eq!(read_as::<Older>(&NewerRecord { limit: Some(0), ..newer }), Err(BadField::Unknown(6)));
+        let newer = NewerBuildRecord { weight: 7, hint: "a".into(), limit: None };
+        assert_eq!(read_as(&newer), Ok(OlderBuildRecord { weight: 7 }));
+        assert_eq!(read_as::<OlderBuildRecord>(&NewerBuildRecord { limit: Some(0), ..newer }), Err(BadField::Unknown(6)));
     }
 
     #[test]
     fn truncated_overlong_or_repeated_fields_are_rejected() {
-        let read = |fields| Older::blank().with_fields(EncodedFields(fields));
+        let read = |fields| OlderBuildRecord::with_default_fields().with_tagged_fields(EncodedFields(fields));
         assert_eq!(read(vec![(4, vec![0x80])]), Err(BadField::Malformed(4)));
         assert_eq!(read(vec![(4, vec![1, 1])]), Err(BadField::Malformed(4)));
         assert_eq!(read(vec![(4, vec![1]), (4, vec![2])]), Err(BadField::TagOutOfOrder));

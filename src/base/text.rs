@@ -63,12 +63,12 @@ pub fn read(path: &Path) -> io::Result<String> {
 
 /// Reads a text file of at most `bytes_max` bytes with [`open_limited`], and decodes it with [`decode`].
 pub fn read_limited(path: &Path, bytes_max: u64) -> io::Result<String> {
-    decode(open_limited(path, bytes_max)?)
+    read_normalized_text(open_limited(path, bytes_max)?)
 }
 
 /// Decodes the whole input, converting CR and CRLF to LF. Byte order marks are stripped from the start of every line,
 /// since `cat` leaves them there when it joins files.
-pub fn decode(input: impl Read) -> io::Result<String> {
+pub fn read_normalized_text(input: impl Read) -> io::Result<String> {
     let mut text = String::new();
     for line in lines(input) {
         text.push_str(&line?.trim_start_matches(BYTE_ORDER_MARK).replace("\r\n", "\n").replace('\r', "\n"));
@@ -181,11 +181,11 @@ mod tests {
                 let saved = format!("{mark}{}", text.replace('\n', end));
                 let wide = [utf16(&saved, u16::to_le_bytes), utf16(&saved, u16::to_be_bytes)];
                 for bytes in wide.into_iter().filter(|_| !mark.is_empty()).chain([saved.into_bytes()]) {
-                    assert_eq!(decode(&bytes[..]).unwrap(), text, "{mark:?} {end:?}");
+                    assert_eq!(read_normalized_text(&bytes[..]).unwrap(), text, "{mark:?} {end:?}");
                 }
             }
         }
-        assert_eq!(decode("\u{feff}a\n\u{feff}b\n".as_bytes()).unwrap(), "a\nb\n");
+        assert_eq!(read_normalized_text("\u{feff}a\n\u{feff}b\n".as_bytes()).unwrap(), "a\nb\n");
     }
 
     #[test]
@@ -198,7 +198,7 @@ mod tests {
             (b"a\0\t\0b\0\n\0", 1),
             (b"\0a\0\t\0b\0\n", 1),
         ] {
-            let error = decode(bytes).unwrap_err().to_string();
+            let error = read_normalized_text(bytes).unwrap_err().to_string();
             assert!(error.starts_with(&format!("line {line}: ")) && error.ends_with("save it as UTF-8"), "{error}");
         }
     }

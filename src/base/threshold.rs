@@ -41,7 +41,7 @@ pub struct Threshold<T>(ThresholdInfo, PhantomData<T>);
 
 thread_local! {
     static HAS_OVERRIDES: Cell<bool> = const { Cell::new(false) };
-    static OVERRIDES: RefCell<BTreeMap<String, u64>> = const { RefCell::new(BTreeMap::new()) };
+    static THRESHOLD_OVERRIDES: RefCell<BTreeMap<String, u64>> = const { RefCell::new(BTreeMap::new()) };
 }
 
 impl<T: TryFrom<u64>> Threshold<T> {
@@ -60,7 +60,7 @@ impl<T: TryFrom<u64>> Threshold<T> {
 
 #[cold]
 fn override_or_default(name: &str, default: u64) -> u64 {
-    OVERRIDES.with_borrow(|values| values.get(name).copied()).unwrap_or(default)
+    THRESHOLD_OVERRIDES.with_borrow(|values| values.get(name).copied()).unwrap_or(default)
 }
 
 /// Returns all thresholds in this build, sorted by name.
@@ -74,7 +74,7 @@ pub fn all_thresholds() -> Vec<ThresholdInfo> {
 /// replicas must apply their entries with the same values.
 pub fn set_overrides(values: BTreeMap<String, u64>) {
     HAS_OVERRIDES.set(!values.is_empty());
-    OVERRIDES.set(values);
+    THRESHOLD_OVERRIDES.set(values);
 }
 
 #[cfg(test)]

@@ -11,12 +11,12 @@ use std::{
 use anyhow::{Context as _, Result, anyhow, bail};
 use clap::{Args, Subcommand};
 use matrixkv_base::text::expand_home;
-use matrixkv_env::real::{Authorities, TlsFiles};
+use matrixkv_env::real::{CertificateAuthorities, TlsFiles};
 use rcgen::KeyPair;
 use time::{Duration, OffsetDateTime};
 
 use super::security::{
-    authority::{self, AUTHORITY_NAME, IssuedCertificate, Subject},
+    authority::{self, AUTHORITY_NAME, IssuedCertificate, CertificateSubject},
     secret::{self, Secret},
 };
 
@@ -68,9 +68,9 @@ pub fn run_cert_command(args: CertArgs) -> ExitCode {
     let CertArgs { dir, days, command } = args;
     let made = match command {
         CertCommand::Ca => create_authority(&dir),
-        CertCommand::Node { hosts } => issue_certificate(&dir, days, &Subject { name: hosts[0].clone(), hosts }, None),
+        CertCommand::Node { hosts } => issue_certificate(&dir, days, &CertificateSubject { name: hosts[0].clone(), hosts }, None),
         CertCommand::Client { name, secret } => {
-            issue_certificate(&dir, days, &Subject { name, hosts: Vec::new() }, secret.as_deref().map(expand_home))
+            issue_certificate(&dir, days, &CertificateSubject { name, hosts: Vec::new() }, secret.as_deref().map(expand_home))
         }
     };
     print_outcome(made.map(|path| format!("{} and its key are written", path.display())))
@@ -99,7 +99,7 @@ fn create_authority(dir: &Path) -> Result<PathBuf> {
 }
 
 /// Issues a certificate for `subject`, signed by the CA in `secret` or else by `ca.key` in `dir`. Returns its path.
-fn issue_certificate(dir: &Path, days: u32, subject: &Subject, secret: Option<PathBuf>) -> Result<PathBuf> {
+fn issue_certificate(dir: &Path, days: u32, subject: &CertificateSubject, secret: Option<PathBuf>) -> Result<PathBuf> {
     let name = &subject.name;
     if name == "ca" || name == AUTHORITY_NAME || name.starts_with('.') || name.contains(['/', '\0']) {
         bail!("{name:?} cannot be used as the name of a certificate file");
@@ -112,7 +112,7 @@ fn issue_certificate(dir: &Path, days: u32, subject: &Subject, secret: Option<Pa
     };
     let issued = authority::issue(&secret, &Secret::read(&secret)?.authority_key, subject, validity)?;
     if ca.exists() {
-        let verified = authority::verify(&ca, &Authorities::read(&ca)?, issued.certificate.der(), &subject.hosts);
+        let verified = authority::verify(&ca, &CertificateAuthorities::read(&ca)?, issued.certificate.der(), &subject.hosts);
         verified.map_err(|_| anyhow!("{} belongs to another CA than the secret; use another --dir", ca.display()))?;
     } else {
         replace_file(&ca, 0o644, &TlsFiles { ca: secret, own: None }.ca_pem()?)?;

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use anyhow::{Result, anyhow};
 use clap::Args;
-use matrixkv_base::config::{LoadedConfig, Sources, Warning};
+use matrixkv_base::config::{LoadedConfig, ConfigSources, Warning};
 
 use super::data_dir;
 
@@ -48,7 +48,7 @@ impl ConfigFlags {
         Ok(loaded)
     }
 
-    fn sources(&self, file: Option<PathBuf>) -> Sources {
+    fn sources(&self, file: Option<PathBuf>) -> ConfigSources {
         let flags = [
             ("--host", "host", self.host.clone()),
             ("--peers", "peers", self.peers.clone()),
@@ -59,6 +59,6 @@ impl ConfigFlags {
         let flags = flags.into_iter().filter_map(|(flag, key, text)| Some((flag, key, text?))).collect();
         let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
         let variables = std::env::vars_os().map(|(name, value)| (text(name), text(value))).collect();
-        Sources { file, variables, flags }
+        ConfigSources { file, variables, command_line_flags: flags }
     }
 }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Result, bail, ensure};
 use matrixkv_base::config::{IMAGE_DATA_DIR, has_data};
 
-use super::volatile::{Mounts, Volatility};
+use super::volatile::{Mounts, VolatileStorageKind};
 
 /// The default data directory of releases up to 0.1.7, which the tutorial's configuration files also use.
 const LEGACY_DEFAULT_DATA_DIR: &str = "/tmp/matrixkv";
@@ -45,7 +45,7 @@ pub fn resolve_data_dir(given: &Path, is_in_image: bool) -> Result<PathBuf> {
     } else {
         directory
     };
-    if mounts.volatility(directory) == Some(Volatility::AnonymousVolume)
+    if mounts.why_not_durable(directory) == Some(VolatileStorageKind::AnonymousVolume)
         && !holds_data(directory)
         && let Some(point) = mounts.mount_point_of(directory)
         && let Some(hidden) = point.parent().filter(|above| !is_on_root(above))

@@ -14,8 +14,8 @@ use matrixkv_backup::TtlLines;
 use matrixkv_base::types::KeyRange;
 use matrixkv_client::row_format::FILE_HEADER_LINE;
 use matrixkv_core::{
-    engine::{Engine, EngineError, Salvage, View},
-    store::{self, Inspection, RescuedItem, RescuedTtl},
+    engine::{Engine, EngineError, SalvagedRows, View},
+    store::{self, InspectionReport, RescuedItem, RescuedRowTtl},
 };
 use matrixkv_env::{Disk, real::ReadOnlyDisk};
 
@@ -49,7 +49,7 @@ pub fn inspect(args: &InspectArgs) -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
-    let Inspection {
+    let InspectionReport {
         replicas_with_data: replicas,
         replicas_awaiting_snapshot: awaiting_snapshot,
         shard_tombstone_count: tombstones,
@@ -60,7 +60,7 @@ pub fn inspect(args: &InspectArgs) -> ExitCode {
         unowned_rows,
         ..
     } = inspection;
-    let Inspection {
+    let InspectionReport {
         installing_replicas: installing, rows_being_installed: installing_rows, orphaned_range_rows, ..
     } = inspection;
     println!("replicas  {replicas} with data, {awaiting_snapshot} that wait for a snapshot; {tombstones} tombstones");
@@ -85,7 +85,7 @@ pub fn inspect(args: &InspectArgs) -> ExitCode {
 
 /// Checks the data directory or quarantined file at `given`. If `prints_rows` is set, dumps its rows and returns `None`
 /// instead.
-fn inspect_or_dump(given: &Path, prints_rows: bool) -> Result<Option<Inspection>> {
+fn inspect_or_dump(given: &Path, prints_rows: bool) -> Result<Option<InspectionReport>> {
     let new_disk = || ReadOnlyDisk::default();
     let is_file = given.is_file() && given.to_string_lossy().ends_with("store.redb");
     let path = if is_file { given.to_owned() } else { given.join("store.redb") };
@@ -103,7 +103,7 @@ fn inspect_or_dump(given: &Path, prints_rows: bool) -> Result<Option<Inspection>
     let path = std::path::absolute(&path).ok().filter(|_| dir.as_os_str().is_empty()).unwrap_or(path.clone());
     let mut engine = match Engine::open(&disk, &path) {
         Err(EngineError::CorruptFile(..)) if prints_rows => {
-            return print_salvage(given, || Salvage::open(new_disk, &path)).map(|()| None);
+            return print_salvage(given, || SalvagedRows::open(new_disk, &path)).map(|()| None);
         }
         Err(EngineError::CorruptFile(_, reason)) => {
             bail!("{} cannot be opened: {reason}; --rows prints what can be read", path.display());
@@ -134,7 +134,7 @@ fn inspect_or_dump(given: &Path, prints_rows: bool) -> Result<Option<Inspection>
 }
 
 /// Prints the rows that can be salvaged from files that are too corrupt for a node to open.
-fn print_salvage(dir: &Path, open: impl Fn() -> Result<Salvage, EngineError>) -> Result<()> {
+fn print_salvage(dir: &Path, open: impl Fn() -> Result<SalvagedRows, EngineError>) -> Result<()> {
     let mut salvage = open().with_context(|| format!("no row of {} can be read", dir.display()))?;
     let outdated = salvage.possibly_stale_range.take();
     print_rows(dir, outdated, || match salvage.view() {
@@ -156,10 +156,10 @@ fn print_rows(dir: &Path, outdated: Option<KeyRange>, open: impl FnMut() -> Resu
     }
     let mut ttl_lines = TtlLines::default();
     let read = store::rescue_past_corrupt_pages(open, |row| {
-        unreadable += usize::from(matches!(row, RescuedItem::Corrupt(_) | RescuedItem::Gap(..)));
+        unreadable += usize::from(matches!(row, RescuedItem::Corrupt(_) | RescuedItem::UnreadableRange(..)));
         let line = match &row {
             RescuedItem::Row(key, value, None) => format!("{}\t{}", escape(key), escape(value)),
-            RescuedItem::Row(key, value, Some(RescuedTtl { millis, as_of_unix_millis: stamp })) => {
+            RescuedItem::Row(key, value, Some(RescuedRowTtl { remaining_millis: millis, as_of_unix_millis: stamp })) => {
                 format!("{}{}\t{}", ttl_lines.before_row(*millis, *stamp), escape(key), escape(value))
             }
             RescuedItem::MaybeStale(key, value) => format!("# perhaps old: {}\t{}", escape(key), escape(value)),
@@ -168,7 +168,7 @@ fn print_rows(dir: &Path, outdated: Option<KeyRange>, open: impl FnMut() -> Resu
             }
             RescuedItem::UnappliedWrite(key, None) => format!("# perhaps deleted later: {}", escape(key)),
             RescuedItem::Corrupt(key) => format!("# damaged: {}", escape(key)),
-            RescuedItem::Gap(start, end) => format!("# damaged from, and up to: {}\t{}", escape(start), escape(end)),
+            RescuedItem::UnreadableRange(start, end) => format!("# damaged from, and up to: {}\t{}", escape(start), escape(end)),
         };
         if written.is_ok() {
             written = writeln!(out, "{line}");

@@ -19,7 +19,7 @@ const QUEUED_BYTES_MAX: usize = 1 << 20;
 /// How long a flush waits for queued lines when the process exits.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long repeats of a line are suppressed before their count is written.
-const REPEAT_WINDOW: Duration = Duration::from_secs(10);
+const REPEAT_SUPPRESSION_PERIOD: Duration = Duration::from_secs(10);
 /// The maximum number of distinct lines that are tracked for repeats at the same time.
 const DEDUPLICATED_LINES_MAX: usize = 64;
 
@@ -89,7 +89,7 @@ impl Write for Log {
 }
 
 /// A recently written line, with the number of repeats that were suppressed since.
-struct RecentLine {
+struct RecentLogLine {
     text: Vec<u8>,
     suppress_repeats_until: Instant,
     repeats: u64,
@@ -101,7 +101,7 @@ struct LogLineWriter<W> {
     queued_bytes: Arc<AtomicUsize>,
     lost_lines: Arc<AtomicU64>,
     node_name: Arc<OnceLock<String>>,
-    recent_lines: Vec<RecentLine>,
+    recent_lines: Vec<RecentLogLine>,
 }
 
 impl<W: Write> LogLineWriter<W> {
@@ -138,9 +138,9 @@ impl<W: Write> LogLineWriter<W> {
             return true;
         }
         if self.recent_lines.len() < DEDUPLICATED_LINES_MAX {
-            self.recent_lines.push(RecentLine {
+            self.recent_lines.push(RecentLogLine {
                 text: text.to_vec(),
-                suppress_repeats_until: Instant::now() + REPEAT_WINDOW,
+                suppress_repeats_until: Instant::now() + REPEAT_SUPPRESSION_PERIOD,
                 repeats: 0,
             });
         }
@@ -150,13 +150,13 @@ impl<W: Write> LogLineWriter<W> {
     /// Writes the repeat counts of the lines whose suppression window has expired at `now`, or of all lines if `now` is
     /// `None`.
     fn write_repeat_counts(&mut self, now: Option<Instant>) {
-        let is_over = |recent: &mut RecentLine| now.is_none_or(|now| recent.suppress_repeats_until <= now);
+        let is_over = |recent: &mut RecentLogLine| now.is_none_or(|now| recent.suppress_repeats_until <= now);
         let over: Vec<_> = self.recent_lines.extract_if(.., is_over).filter(|recent| recent.repeats > 0).collect();
-        for RecentLine { text, repeats, .. } in over {
+        for RecentLogLine { text, repeats, .. } in over {
             let start = match (self.format, repeats) {
                 (Format::Json, _) => format!("{{\"repeated\":{repeats}"),
-                (Format::Text, 1) => format!("once more within {REPEAT_WINDOW:?}:"),
-                (Format::Text, _) => format!("{repeats} times more within {REPEAT_WINDOW:?}:"),
+                (Format::Text, 1) => format!("once more within {REPEAT_SUPPRESSION_PERIOD:?}:"),
+                (Format::Text, _) => format!("{repeats} times more within {REPEAT_SUPPRESSION_PERIOD:?}:"),
             };
             self.write(&[start.as_bytes(), &text].concat());
         }

@@ -42,13 +42,13 @@ pub async fn preflight(config: &Config) -> PreflightReport {
     report.check_data_dir(config);
     report
         .warnings
-        .extend(Mounts::read().volatility(&config.dir_data).map(|volatility| volatility.warning(&config.dir_data)));
+        .extend(Mounts::read().why_not_durable(&config.dir_data).map(|volatility| volatility.warning(&config.dir_data)));
     report
 }
 
 impl PreflightReport {
     /// Records a failure as a warning, because it may be specific to this machine, user or moment.
-    fn warn_of_local_failure(&mut self, error: String) {
+    fn warn_of_startup_failure(&mut self, error: String) {
         self.warnings.push(format!("a start on this machine would currently fail: {error}"));
     }
 
@@ -80,7 +80,7 @@ impl PreflightReport {
                     self.errors.extend(error);
                     bound.push((key, socket));
                 }
-                Err(error) => self.warn_of_local_failure(format!("{key}: cannot listen on {address}: {error}")),
+                Err(error) => self.warn_of_startup_failure(format!("{key}: cannot listen on {address}: {error}")),
             }
         }
     }
@@ -98,13 +98,13 @@ impl PreflightReport {
             },
             Ok(_) => {}
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                self.warn_of_local_failure(format!("dir-data = {dir:?} is in use by a node"));
+                self.warn_of_startup_failure(format!("dir-data = {dir:?} is in use by a node"));
             }
-            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => match run_as::requested_ids() {
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => match run_as::requested_uid_and_gid() {
                 Ok(Some(_)) => self
                     .warnings
                     .push(format!("{}, unless the node is started as root and changes its owner", describe(error))),
-                _ => self.warn_of_local_failure(describe(error)),
+                _ => self.warn_of_startup_failure(describe(error)),
             },
             Err(error) => self.errors.push(describe(error)),
         }

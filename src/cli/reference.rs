@@ -54,10 +54,10 @@ fn collect_subcommands<'a>(parent: &'a Command, prefix: &str, found: &mut Vec<(S
 }
 
 fn command_description(command: &Command) -> String {
-    sentence(command.get_long_about().or(command.get_about()).unwrap())
+    with_final_period(command.get_long_about().or(command.get_about()).unwrap())
 }
 
-fn sentence(text: impl ToString) -> String {
+fn with_final_period(text: impl ToString) -> String {
     format!("{}.", text.to_string().trim_end_matches('.'))
 }
 
@@ -69,7 +69,7 @@ fn arguments_table<'a>(arguments: impl Iterator<Item = &'a Arg>) -> String {
 
 fn argument_table_row(argument: &Arg) -> String {
     let short = argument.get_short().map_or_else(String::new, |letter| format!("`-{letter}`, "));
-    let mut meaning = sentence(argument.get_long_help().or(argument.get_help()).unwrap());
+    let mut meaning = with_final_period(argument.get_long_help().or(argument.get_help()).unwrap());
     if argument.get_action().takes_values() {
         let values: Vec<_> = argument.get_possible_values().iter().map(|one| format!("`{}`", one.get_name())).collect();
         if !values.is_empty() {

@@ -41,7 +41,7 @@ pub fn switch_user(dir_data: &Path) -> Result<Option<String>> {
 
 /// Returns the UID and GID to switch to, if this process still runs as root.
 fn uid_gid_to_switch_to() -> Result<Option<(u32, u32)>> {
-    Ok(requested_ids()?.filter(|(user, _)| *user != 0 && rustix::process::geteuid().is_root()))
+    Ok(requested_uid_and_gid()?.filter(|(user, _)| *user != 0 && rustix::process::geteuid().is_root()))
 }
 
 /// Re-executes this program as the user in `MATRIXKV_RUN_AS`. Returns `Ok` only if the process continues as its current
@@ -73,7 +73,7 @@ fn may_gain_privileges() -> bool {
 }
 
 /// Parses the UID and GID from `MATRIXKV_RUN_AS`, or returns `None` if the variable is unset or empty.
-pub fn requested_ids() -> Result<Option<(u32, u32)>> {
+pub fn requested_uid_and_gid() -> Result<Option<(u32, u32)>> {
     let Some(text) = env::var_os(RUN_AS_ENV_VAR).filter(|text| !text.is_empty()) else { return Ok(None) };
     let parts = text.to_str().and_then(|text| text.split_once(':'));
     let ids = parts.and_then(|(user, group)| user.parse().ok().zip(group.parse().ok()));

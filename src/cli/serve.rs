@@ -17,7 +17,7 @@ use matrixkv_env::{
     Platform, SignalSender,
     real::{RealEnv, os},
 };
-use matrixkv_node::{NodeError, NodeOptions, port::DescriptorLimits};
+use matrixkv_node::{NodeError, NodeOptions, port::FileDescriptorLimits};
 use rustix::process::{Resource, Rlimit};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -62,7 +62,7 @@ pub fn serve(args: NodeArgs, log: &Log) -> ExitCode {
         return ExitCode::from(2);
     }
     config.http_address = Some(http_address.clone());
-    if let Some(volatility) = Mounts::read().volatility(&config.dir_data) {
+    if let Some(volatility) = Mounts::read().why_not_durable(&config.dir_data) {
         config.volatile_data_reason = Some(volatility.reason());
         tracing::warn!("{}", volatility.warning(&config.dir_data));
     }
@@ -88,7 +88,7 @@ pub fn serve(args: NodeArgs, log: &Log) -> ExitCode {
     };
     protection.warning.iter().for_each(|warning| tracing::warn!("{warning}"));
     config.address_mistake_warning = runtime.block_on(own_address::address_warning(&config));
-    let options = NodeOptions { config, http_address, newest_supported_version: ClusterVersion::BUILD };
+    let options = NodeOptions { config, http_address, newest_supported_version: ClusterVersion::NEWEST_SUPPORTED };
     let outcome = runtime.block_on(run(options, protection));
     shut_down_runtime(runtime);
     match outcome {
@@ -132,7 +132,7 @@ fn raise_fd_limit(config: &mut Config) {
     let hard_limit = limit.maximum.unwrap_or(u64::MAX);
     let raised = rustix::process::setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
     let descriptors = if raised.is_ok() { hard_limit } else { limit.current.unwrap_or(u64::MAX) };
-    let shares = DescriptorLimits::of(config, usize::try_from(descriptors).unwrap_or(usize::MAX));
+    let shares = FileDescriptorLimits::of(config, usize::try_from(descriptors).unwrap_or(usize::MAX));
     let connections = shares.connections_max;
     let watchers = shares.watchers_max;
     if connections < config.limits.connections_max {
@@ -203,7 +203,7 @@ async fn run(options: NodeOptions, protection: PortSecurity) -> Result<(), NodeF
             Ok(outcome) => return outcome.map_err(|error| NodeFailure::Failed(error.to_string())),
             Err(_) => "node",
         },
-        task = env.panicked() => task,
+        task = env.wait_for_task_panic() => task,
     };
     // Exit, because some requests would hang forever without the task that panicked.
     Err(NodeFailure::Failed(format!("the task {panicked:?} has panicked; this is a bug, please report it")))

@@ -26,33 +26,33 @@ use super::{
     request::{KEY_PATH, Request},
     route_hint::{RouteHint, WANT_ROUTE_HINT},
 };
-use crate::api::batch::{BorrowedJsonString, PartResponse, append_field};
+use crate::api::batch::{BorrowedJsonString, BatchOperationResponse, append_field};
 
 /// Maximum number of requests in a batch. Batches are kept small, because a node starts executing a batch only after it
 /// has received all of it.
-const BATCH_PARTS_MAX: Threshold<usize> = threshold!("client-batch-parts", 256);
+const REQUESTS_PER_BATCH_MAX: Threshold<usize> = threshold!("client-batch-parts", 256);
 /// Body size, in bytes, at which no more requests are added to a batch.
 const BATCH_BYTES_MAX: usize = 256 << 10;
 /// Maximum size of a batched request's key and value, in bytes. A larger write is sent on its own, since its HTTP
 /// headers are cheap compared with its value.
-const PART_BYTES_MAX: usize = 16 << 10;
+const BATCHED_REQUEST_BYTES_MAX: usize = 16 << 10;
 
 /// A key request, encoded as one JSON line of a batch.
-pub(super) struct BatchPart {
+pub(super) struct BatchedRequest {
     json_line: Vec<u8>,
-    wants_hint: bool,
+    wants_route_hint: bool,
 }
 
-impl BatchPart {
+impl BatchedRequest {
     /// Returns whether `request` can be batched: it must be for `/kv/KEY`, and small enough.
     pub fn is_batchable(request: &Request<'_>) -> bool {
-        let is_short = |key: &[u8]| key.len() + request.body.len() <= PART_BYTES_MAX;
+        let is_short = |key: &[u8]| key.len() + request.body.len() <= BATCHED_REQUEST_BYTES_MAX;
         request.path.starts_with(KEY_PATH) && request.key.is_some_and(is_short)
     }
 
     /// Encodes a request that [can be batched](Self::is_batchable). Its query parameter and headers become JSON fields
     /// of the same names.
-    pub fn new(request: &Request<'_>) -> BatchPart {
+    pub fn new(request: &Request<'_>) -> BatchedRequest {
         let mut line = Vec::with_capacity(request.body.len() + 256);
         line.extend_from_slice(match request.method {
             "GET" => br#"{"op":"get""#,
@@ -74,13 +74,13 @@ impl BatchPart {
             }
         }
         line.extend_from_slice(b"}\n");
-        BatchPart { json_line: line, wants_hint }
+        BatchedRequest { json_line: line, wants_route_hint: wants_hint }
     }
 }
 
 /// The outcome of one request that was sent as part of a batch.
 #[derive(Clone)]
-pub(super) enum PartOutcome {
+pub(super) enum BatchedRequestOutcome {
     Responded(Answer, Option<RouteHint>),
     Failed(RequestError),
     /// The node or a proxy does not accept batches, and the request was not executed. The caller must send it
@@ -89,11 +89,11 @@ pub(super) enum PartOutcome {
 }
 
 /// A request that is queued for the next batch, with the channel to the caller that waits for it.
-struct QueuedPart {
-    part: BatchPart,
+struct QueuedRequest {
+    part: BatchedRequest,
     /// How long the caller waits for the outcome of this request.
     timeout: Duration,
-    caller: oneshot::Sender<PartOutcome>,
+    caller: oneshot::Sender<BatchedRequestOutcome>,
 }
 
 /// The requests that are waiting to be sent to one node in a batch.
@@ -103,7 +103,7 @@ pub(super) struct BatchQueue(Mutex<BatchQueueState>);
 #[derive(Default)]
 struct BatchQueueState {
     /// The queued requests, keyed by arrival order.
-    queued_parts: BTreeMap<u64, QueuedPart>,
+    queued_parts: BTreeMap<u64, QueuedRequest>,
     /// Number of requests queued so far, which is also the latest request's key in `parts`.
     enqueued_count: u64,
     /// Whether a task has been spawned that will send the queued requests.
@@ -112,44 +112,44 @@ struct BatchQueueState {
 
 /// A caller's handle to its request in a [`BatchQueue`]. Dropping the handle removes the request from the queue if it
 /// has not been sent yet.
-pub(super) struct QueuedPartHandle<'a> {
+pub(super) struct QueuedRequestHandle<'a> {
     queue: &'a BatchQueue,
     /// The request's arrival number, which identifies it in the queue. `None` once the request is known to have left
     /// the queue.
-    arrival_number: Option<u64>,
-    outcome: oneshot::Receiver<PartOutcome>,
+    queue_sequence_number: Option<u64>,
+    outcome: oneshot::Receiver<BatchedRequestOutcome>,
 }
 
 impl BatchQueue {
     /// Queues `part`, a single request, to be sent in a batch. If the returned flag is `true`, no sender task is
     /// pending, and the caller must spawn one that [takes](Self::take) the queued requests and sends them.
-    pub fn push(&self, part: BatchPart, timeout: Duration) -> (QueuedPartHandle<'_>, bool) {
+    pub fn push(&self, part: BatchedRequest, timeout: Duration) -> (QueuedRequestHandle<'_>, bool) {
         let (caller, outcome) = oneshot::channel();
         let mut state = self.state();
         state.enqueued_count += 1;
         let number = state.enqueued_count;
-        state.queued_parts.insert(number, QueuedPart { part, timeout, caller });
+        state.queued_parts.insert(number, QueuedRequest { part, timeout, caller });
         (
-            QueuedPartHandle { queue: self, arrival_number: Some(number), outcome },
+            QueuedRequestHandle { queue: self, queue_sequence_number: Some(number), outcome },
             !std::mem::replace(&mut state.has_send_task, true),
         )
     }
 
     /// Removes the oldest requests from the queue, as one batch. If the returned flag is `true`, requests remain and
     /// the caller must spawn another task for them.
-    pub fn take(&self) -> (OutgoingBatch, bool) {
+    pub fn take_next_batch(&self) -> (OutgoingBatch, bool) {
         let mut batch = OutgoingBatch::default();
         let mut state = self.state();
         let queued_bytes: usize =
-            state.queued_parts.values().take(BATCH_PARTS_MAX.get()).map(|queued| queued.part.json_line.len()).sum();
+            state.queued_parts.values().take(REQUESTS_PER_BATCH_MAX.get()).map(|queued| queued.part.json_line.len()).sum();
         batch.body.reserve(queued_bytes.min(2 * BATCH_BYTES_MAX));
-        while batch.callers.len() < BATCH_PARTS_MAX.get()
+        while batch.callers.len() < REQUESTS_PER_BATCH_MAX.get()
             && batch.body.len() < BATCH_BYTES_MAX
-            && let Some((_, QueuedPart { part, timeout, caller })) = state.queued_parts.pop_first()
+            && let Some((_, QueuedRequest { part, timeout, caller })) = state.queued_parts.pop_first()
         {
             batch.body.extend_from_slice(&part.json_line);
             batch.callers.push(Some(caller));
-            batch.wants_hints |= part.wants_hint;
+            batch.wants_hints |= part.wants_route_hint;
             batch.timeout = batch.timeout.max(timeout);
         }
         state.has_send_task = !state.queued_parts.is_empty();
@@ -160,8 +160,8 @@ impl BatchQueue {
     pub fn fail_all(&self, error: &RequestError) {
         let mut state = self.state();
         state.has_send_task = false;
-        for QueuedPart { caller, .. } in std::mem::take(&mut state.queued_parts).into_values() {
-            let _ = caller.send(PartOutcome::Failed(error.clone()));
+        for QueuedRequest { caller, .. } in std::mem::take(&mut state.queued_parts).into_values() {
+            let _ = caller.send(BatchedRequestOutcome::Failed(error.clone()));
         }
     }
 
@@ -170,23 +170,23 @@ impl BatchQueue {
     }
 }
 
-impl QueuedPartHandle<'_> {
+impl QueuedRequestHandle<'_> {
     /// Waits for the outcome of the queued request.
-    pub async fn outcome(&mut self) -> PartOutcome {
+    pub async fn outcome(&mut self) -> BatchedRequestOutcome {
         let outcome = (&mut self.outcome).await;
-        self.arrival_number = None;
+        self.queue_sequence_number = None;
         outcome.unwrap_or_else(|_| {
-            PartOutcome::Failed(RequestError::Lost("the task sending the batch has stopped".into()))
+            BatchedRequestOutcome::Failed(RequestError::Lost("the task sending the batch has stopped".into()))
         })
     }
 
     /// Removes the request from the batch queue. Returns `false` if it was no longer queued, and so may have been sent.
     pub fn withdraw(&mut self) -> bool {
-        self.arrival_number.take().is_some_and(|number| self.queue.state().queued_parts.remove(&number).is_some())
+        self.queue_sequence_number.take().is_some_and(|number| self.queue.state().queued_parts.remove(&number).is_some())
     }
 }
 
-impl Drop for QueuedPartHandle<'_> {
+impl Drop for QueuedRequestHandle<'_> {
     fn drop(&mut self) {
         self.withdraw();
     }
@@ -200,7 +200,7 @@ pub(super) struct OutgoingBatch {
     /// The longest timeout of any caller in the batch.
     pub timeout: Duration,
     /// For each request in the batch, the channel to its caller. `None` once the outcome has been delivered.
-    callers: Vec<Option<oneshot::Sender<PartOutcome>>>,
+    callers: Vec<Option<oneshot::Sender<BatchedRequestOutcome>>>,
 }
 
 impl OutgoingBatch {
@@ -232,7 +232,7 @@ impl OutgoingBatch {
 
     fn deliver_lines(&mut self, lines: &[u8], own_hint: Option<&RouteHint>) -> Result<(), RequestError> {
         for line in str::from_utf8(lines).map_err(|_| malformed_response_error())?.lines() {
-            let PartResponse { part, status, version, value, value_base64, route_hint } =
+            let BatchOperationResponse { part, status, version, value, value_base64, route_hint } =
                 serde_json::from_str(line).map_err(|_| malformed_response_error())?;
             // Rebuild the body that `/kv/KEY` would have returned: the value, or JSON with an `error` field.
             let body = match (value, value_base64) {
@@ -248,13 +248,13 @@ impl OutgoingBatch {
             let hint =
                 route_hint.and_then(|BorrowedJsonString(hint)| RouteHint::parse(&hint)).or_else(|| own_hint.cloned());
             let caller = self.callers.get_mut(part).and_then(Option::take).ok_or_else(malformed_response_error)?;
-            let _ = caller.send(PartOutcome::Responded(response, hint));
+            let _ = caller.send(BatchedRequestOutcome::Responded(response, hint));
         }
         Ok(())
     }
 
     /// Delivers `outcome` to every request of the batch that has no outcome yet.
-    pub fn complete_remaining(&mut self, outcome: &PartOutcome) {
+    pub fn complete_remaining(&mut self, outcome: &BatchedRequestOutcome) {
         for caller in self.callers.iter_mut().filter_map(Option::take) {
             let _ = caller.send(outcome.clone());
         }

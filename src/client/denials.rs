@@ -15,13 +15,13 @@ const USER_PROPAGATION_DELAY: Duration = Duration::from_secs(8);
 
 /// Tracks how long a tool has been getting only 401 and 403 responses.
 #[derive(Default)]
-pub struct DenialTracker {
+pub struct AuthFailureTracker {
     /// When the current unbroken series of 401 and 403 responses began. A response counts only if the node that sent it
     /// can reach Prophet.
     denied_since: Option<Instant>,
 }
 
-impl DenialTracker {
+impl AuthFailureTracker {
     /// Records whether the latest request to `nodes` was denied. Returns `true` once the denials have lasted so long
     /// that retrying is pointless.
     pub async fn is_permanent(&mut self, env: &Platform, nodes: &[String], is_denied: bool) -> bool {

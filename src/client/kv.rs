@@ -39,7 +39,7 @@ use super::{
     keys::Keys,
     nodes::NodePool,
     request::{Request, key_path},
-    retries::Retries,
+    retries::RetryPolicy,
 };
 use crate::api::keys::{Row, Scanned};
 
@@ -48,7 +48,7 @@ use crate::api::keys::{Row, Scanned};
 #[derive(Clone)]
 pub struct Client<E: Env = RealEnv> {
     pub(super) nodes: NodePool,
-    pub(super) retries: Option<Arc<Retries>>,
+    pub(super) retries: Option<Arc<RetryPolicy>>,
     /// Records only the type of the environment. The client reaches the network through the type-erased `Platform` in
     /// `nodes`.
     pub(super) env: PhantomData<E>,
@@ -102,7 +102,7 @@ impl<E: Env> Client<E> {
     /// A write fails with [`Failure::Invalid`] if the cluster is older than release 0.1.7.
     #[must_use]
     pub fn with_retries(mut self, period: Duration) -> Self {
-        self.retries = Some(Arc::new(Retries::new(period, self.nodes.env.rng())));
+        self.retries = Some(Arc::new(RetryPolicy::new(period, self.nodes.env.rng())));
         self
     }
 
@@ -237,12 +237,12 @@ impl<E: Env> Client<E> {
     }
 
     async fn read(&self, request: Request<'_>) -> Result<Answer, Failure> {
-        self.retrying(|| self.read_once(request)).await
+        self.retrying(|| self.read_without_backoff(request)).await
     }
 
     /// Sends a read without the client's usual retries. The one exception is a connection that breaks before the
     /// timeout: the read is then repeated once, since there may be no other node to fail over to.
-    async fn read_once(&self, request: Request<'_>) -> Result<Answer, Failure> {
+    async fn read_without_backoff(&self, request: Request<'_>) -> Result<Answer, Failure> {
         let deadline = self.nodes.env.now() + self.nodes.timeout;
         let response = match self.nodes.send(request).await {
             Err(RequestError::Lost(_)) if self.nodes.env.now() < deadline => self.nodes.send(request).await,

@@ -19,13 +19,13 @@ use matrixkv_base::{buggify::buggify, probe::probe, types::Instant};
 use matrixkv_env::{Platform, within};
 
 use super::{
-    batch::{BatchPart, BatchQueue, OutgoingBatch, PartOutcome},
+    batch::{BatchedRequest, BatchQueue, OutgoingBatch, BatchedRequestOutcome},
     faults::{injected_lost_response, injected_not_sent, send_request_late},
     http::{Answer, Connection, RequestError, host_of, read_full_response},
     request::Request,
     route_hint::{NodeIdHash, ROUTE_HINT, RouteHint, WANT_ROUTE_HINT},
 };
-use crate::api::batch::{MEDIA_TYPE, PATH};
+use crate::api::batch::{MEDIA_TYPE, BATCH_ENDPOINT_PATH};
 
 /// Maximum number of idle connections kept per node. Route hints may send all of a program's tasks to the same node, so
 /// each node may need as many connections as there are tasks.
@@ -76,7 +76,7 @@ struct NodeClientState {
     /// The time before which no batches are sent to the node.
     batching_disabled_until: Instant,
     /// The name that the node reported in its latest route hint, and the time of that response.
-    reported_name: Option<(NodeIdHash, Instant)>,
+    reported_node_id: Option<(NodeIdHash, Instant)>,
 }
 
 /// A node's priority for new requests. Nodes with a lower rank are tried first.
@@ -102,8 +102,8 @@ impl NodeClient {
     }
 
     /// Returns the name that the node reported in its latest route hint, and the time of that response.
-    pub fn reported_name(&self) -> Option<(NodeIdHash, Instant)> {
-        self.state().reported_name
+    pub fn reported_node_id(&self) -> Option<(NodeIdHash, Instant)> {
+        self.state().reported_node_id
     }
 
     /// Returns whether a readiness check is due. If so, the next one becomes due only after `pause`.
@@ -116,7 +116,7 @@ impl NodeClient {
         is_due
     }
 
-    pub fn rank(&self, now: Instant) -> NodePriority {
+    pub fn node_priority(&self, now: Instant) -> NodePriority {
         let state = self.state();
         match state.unresponsive_from {
             Some(from) if from <= now => NodePriority::Unresponsive(Reverse(from)),
@@ -186,15 +186,15 @@ impl NodeClient {
         if has_others_in_flight {
             let began = env.now();
             match self.send_in_batch(env, began, timeout, request).await {
-                PartOutcome::Responded(response, hint) => {
+                BatchedRequestOutcome::Responded(response, hint) => {
                     self.state().record_response(env.now(), response.status, hint.as_ref());
                     return Ok((response, hint));
                 }
-                PartOutcome::Failed(error) => {
+                BatchedRequestOutcome::Failed(error) => {
                     self.record_failure(env.now());
                     return Err(error);
                 }
-                PartOutcome::SendUnbatched => timeout = timeout.saturating_sub(env.now().since(began)),
+                BatchedRequestOutcome::SendUnbatched => timeout = timeout.saturating_sub(env.now().since(began)),
             }
         }
         // Box this future to keep the enclosing one small. Under load, most requests are batched and never get here.
@@ -207,20 +207,20 @@ impl NodeClient {
         now: Instant,
         timeout: Duration,
         request: Request<'_>,
-    ) -> PartOutcome {
+    ) -> BatchedRequestOutcome {
         {
             let mut state = self.state();
             if now < state.batching_disabled_until {
-                return PartOutcome::SendUnbatched;
+                return BatchedRequestOutcome::SendUnbatched;
             }
             state.unresponsive_from.get_or_insert(now + UNRESPONSIVE_AFTER);
         }
-        let (mut handle, needs_sender) = self.queue.push(BatchPart::new(&request), timeout);
+        let (mut handle, needs_sender) = self.queue.push(BatchedRequest::new(&request), timeout);
         if needs_sender {
             self.clone().start_sender(env, timeout);
         }
         let outcome = within(env, timeout, handle.outcome()).await;
-        outcome.unwrap_or_else(|| PartOutcome::Failed(self.timeout_error(timeout, !handle.withdraw())))
+        outcome.unwrap_or_else(|| BatchedRequestOutcome::Failed(self.timeout_error(timeout, !handle.withdraw())))
     }
 
     /// Spawns a task that sends the next batch. The batch is not sent from the future of one of its requests, because
@@ -243,7 +243,7 @@ impl NodeClient {
             Err(error) => return self.queue.fail_all(&error),
         };
         buggify!(Client, "client-batch-late");
-        let (mut batch, has_more) = self.queue.take();
+        let (mut batch, has_more) = self.queue.take_next_batch();
         if has_more {
             self.clone().start_sender(env, connect_timeout);
         }
@@ -251,7 +251,7 @@ impl NodeClient {
         if batch.len() > 0 {
             let exchanged = within(env, batch.timeout, self.exchange(env, &mut connection, &mut batch)).await;
             if let Err(error) = exchanged.unwrap_or_else(|| Err(self.timeout_error(batch.timeout, true))) {
-                return batch.complete_remaining(&PartOutcome::Failed(error));
+                return batch.complete_remaining(&BatchedRequestOutcome::Failed(error));
             }
         }
         self.state().put_idle(env.now(), connection);
@@ -266,7 +266,7 @@ impl NodeClient {
         batch: &mut OutgoingBatch,
     ) -> Result<(), RequestError> {
         let headers = [("content-type", MEDIA_TYPE), (WANT_ROUTE_HINT, if batch.wants_hints { "1" } else { "0" })];
-        let response = connection.send_owned("POST", PATH, &headers, std::mem::take(&mut batch.body).into()).await?;
+        let response = connection.send_owned("POST", BATCH_ENDPOINT_PATH, &headers, std::mem::take(&mut batch.body).into()).await?;
         buggify!(Client, "client-batch-answer-lost", return Err(injected_lost_response()));
         match response.status().as_u16() {
             200 => {
@@ -277,10 +277,10 @@ impl NodeClient {
             // can be resent on its own.
             status @ 300..500 if !matches!(status, 401 | 408 | 429) => {
                 self.state().batching_disabled_until = env.now() + BATCH_RETRY_DELAY;
-                batch.complete_remaining(&PartOutcome::SendUnbatched);
+                batch.complete_remaining(&BatchedRequestOutcome::SendUnbatched);
                 read_full_response(response).await?;
             }
-            _ => batch.complete_remaining(&PartOutcome::Responded(read_full_response(response).await?.into(), None)),
+            _ => batch.complete_remaining(&BatchedRequestOutcome::Responded(read_full_response(response).await?.into(), None)),
         }
         Ok(())
     }
@@ -339,7 +339,7 @@ impl NodeClientState {
     }
 
     fn record_response(&mut self, now: Instant, status: u16, hint: Option<&RouteHint>) {
-        self.reported_name = hint.map(|hint| (hint.node, now)).or(self.reported_name);
+        self.reported_node_id = hint.map(|hint| (hint.node, now)).or(self.reported_node_id);
         self.unresponsive_from = None;
         self.unavailable_at = matches!(status, 503 | 504).then_some(now);
     }

@@ -17,7 +17,7 @@ use matrixkv_base::{probe::probe, types::Instant};
 use matrixkv_env::Platform;
 
 use super::{
-    batch::BatchPart,
+    batch::BatchedRequest,
     http::{Answer, DEFAULT_TIMEOUT, RequestError},
     leaders::LeaderCache,
     node::{NodeClient, NodePriority, UNRESPONSIVE_AFTER},
@@ -64,10 +64,10 @@ impl NodePool {
     /// read does not fail over once it may have been sent.
     pub async fn send(&self, request: Request<'_>) -> Result<Answer, RequestError> {
         let mut last_error = RequestError::NotSent("no node address was given".into());
-        let mut nodes = self.by_rank();
+        let mut nodes = self.in_priority_order();
         if let (Some(counter), Some(_)) = (&self.round_robin_counter, request.key) {
             let now = self.env.now();
-            let serving = nodes.iter().take_while(|node| node.rank(now) == NodePriority::Serving).count();
+            let serving = nodes.iter().take_while(|node| node.node_priority(now) == NodePriority::Serving).count();
             nodes[..serving].rotate_left(counter.fetch_add(1, Relaxed) % serving.max(1));
         }
         let key = request.key.filter(|_| self.follows_route_hints);
@@ -77,7 +77,7 @@ impl NodePool {
             probe!(Client, index > 0, "the Rust client follows a hint");
             nodes[..=index].rotate_right(1);
         }
-        let may_batch = self.is_batching_enabled && BatchPart::is_batchable(&request);
+        let may_batch = self.is_batching_enabled && BatchedRequest::is_batchable(&request);
         for node in nodes {
             let was_sent = matches!(last_error, RequestError::Lost(_));
             probe!(Client, was_sent, "the Rust client repeats a read on another node");
@@ -92,7 +92,7 @@ impl NodePool {
                 Err(error) => return Err(error),
                 Ok((response, hint)) => {
                     if let Some((key, hint)) = key.zip(hint) {
-                        self.leaders().apply_hint(key, hint);
+                        self.lock_leader_cache().apply_hint(key, hint);
                     }
                     return Ok(response);
                 }
@@ -104,16 +104,16 @@ impl NodePool {
     /// Returns the index in `nodes` of the cached leader of `key`, if that node is serving and has responded recently.
     /// Otherwise starts readiness checks to find or refresh the leader.
     fn leader_index(&self, key: &[u8], nodes: &[&Arc<NodeClient>]) -> Option<usize> {
-        let leader = self.leaders().leader_of(key)?;
+        let leader = self.lock_leader_cache().leader_of(key)?;
         let now = self.env.now();
         let last_response_as_leader =
-            |node: &NodeClient| node.reported_name().filter(|(name, _)| *name == leader).map(|(_, at)| at);
+            |node: &NodeClient| node.reported_node_id().filter(|(name, _)| *name == leader).map(|(_, at)| at);
         // Send a request directly to the cached leader only if that node has responded recently. Otherwise it may be
         // paused and no longer the leader, and a write sent to it would have an unknown outcome, although any other
         // node could have served it.
         let is_fresh =
             |node: &NodeClient| last_response_as_leader(node).is_some_and(|at| now.since(at) < UNRESPONSIVE_AFTER);
-        let index = nodes.iter().position(|node| is_fresh(node) && node.rank(now) == NodePriority::Serving);
+        let index = nodes.iter().position(|node| is_fresh(node) && node.node_priority(now) == NodePriority::Serving);
         if index.is_none() {
             // Route hints identify the leader by an opaque name, which changes when a node gets a new data directory.
             // If no node has reported that name yet, any of them may be the leader, so check them all.
@@ -125,16 +125,16 @@ impl NodePool {
         index
     }
 
-    fn leaders(&self) -> MutexGuard<'_, LeaderCache> {
+    fn lock_leader_cache(&self) -> MutexGuard<'_, LeaderCache> {
         self.leaders.lock().expect("lock poisoned")
     }
 
     /// Returns the nodes in the order in which to try them: serving ones first, then unavailable and unresponsive ones.
     /// Starts readiness checks on the nodes that are not serving, so that they can be preferred again once they
     /// recover.
-    pub fn by_rank(&self) -> Vec<&Arc<NodeClient>> {
+    pub fn in_priority_order(&self) -> Vec<&Arc<NodeClient>> {
         let now = self.env.now();
-        let mut ranked: Vec<_> = self.all.iter().map(|node| (node.rank(now), node)).collect();
+        let mut ranked: Vec<_> = self.all.iter().map(|node| (node.node_priority(now), node)).collect();
         ranked.sort_by_key(|(rank, _)| *rank);
         for (_, node) in ranked.iter().skip(1).filter(|(rank, _)| *rank != NodePriority::Serving) {
             self.check_readiness(node, now);
@@ -153,7 +153,7 @@ impl NodePool {
         let node = node.clone();
         self.env.spawn("check a node", async move {
             let request = Request { headers: &[(WANT_ROUTE_HINT, "1")], ..Request::get("/ready") };
-            let was_serving = node.rank(env.now()) == NodePriority::Serving;
+            let was_serving = node.node_priority(env.now()) == NodePriority::Serving;
             let is_ready = node.send(&env, timeout, request).await.is_ok_and(|(response, _)| response.status == 200);
             probe!(Client, is_ready && !was_serving, "the Rust client finds a node ready again");
         });

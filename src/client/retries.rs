@@ -17,7 +17,7 @@ use std::{
 use matrixkv_base::{
     invariant::invariant,
     probe::probe,
-    types::{Attempts, Rng},
+    types::{WriteAttemptHistory, Rng},
     wire::StaleSequenceNumber,
 };
 use matrixkv_env::{Backoff, Platform, within};
@@ -42,7 +42,7 @@ pub(super) const BACKOFF_MAX: Duration = Duration::from_secs(1);
 const STALE_SEQUENCE_RETRIES_MAX: u32 = 2;
 
 /// A client's retry policy, with its sessions and retry counters.
-pub(super) struct Retries {
+pub(super) struct RetryPolicy {
     /// How long after the first attempt a retry may still start.
     pub retry_period: Duration,
     /// The minimum and maximum backoff between attempts.
@@ -65,7 +65,7 @@ pub struct RetryCounts {
 #[derive(Default)]
 struct InFlightWrite<'a> {
     lease: Option<SessionLease<'a>>,
-    attempts: Attempts,
+    attempts: WriteAttemptHistory,
 }
 
 impl InFlightWrite<'_> {
@@ -80,10 +80,10 @@ impl InFlightWrite<'_> {
     }
 }
 
-impl Retries {
-    pub fn new(period: Duration, mut rng: Rng) -> Retries {
+impl RetryPolicy {
+    pub fn new(period: Duration, mut rng: Rng) -> RetryPolicy {
         let sessions = SessionPool::new(random_name(&mut rng));
-        Retries {
+        RetryPolicy {
             retry_period: period.min(RETRY_PERIOD_MAX),
             backoff_range: BACKOFF_MIN..=BACKOFF_MAX,
             rng: Mutex::new(rng),
@@ -136,7 +136,7 @@ impl Retries {
                 response = in_flight.send(nodes, request, &key).await;
             }
             let result = classify(response);
-            in_flight.attempts.record(matches!(result, Err(Failure::Unknown(_))));
+            in_flight.attempts.record_attempt(matches!(result, Err(Failure::Unknown(_))));
             result
         };
         self.run(&nodes.env, try_once).await
@@ -152,7 +152,7 @@ impl Retries {
         // Check the wall clock too. The monotonic clock stops while this machine is suspended, but the cluster's record
         // of the write still expires.
         let elapsed = || env.now().since(began).max(env.unix_time().saturating_sub(began_by_wall));
-        let mut attempts = Attempts::default();
+        let mut attempts = WriteAttemptHistory::default();
         let mut backoff = Backoff::new(*self.backoff_range.start(), *self.backoff_range.end());
         let mut result = try_once().await;
         loop {
@@ -165,7 +165,7 @@ impl Retries {
             let is_unknown = matches!(failure, Failure::Unknown(_));
             let is_retryable = is_unknown || matches!(failure, Failure::NotNow(_));
             let failure = if attempts.may_have_happened() { into_unknown_outcome(failure) } else { failure };
-            attempts.record(is_unknown);
+            attempts.record_attempt(is_unknown);
             if !is_retryable {
                 return Err(failure);
             }
@@ -228,6 +228,6 @@ mod tests {
 
     #[test]
     fn the_retry_period_is_capped_well_below_the_deduplication_window() {
-        assert_eq!(Retries::new(Duration::MAX, Rng::new(1)).retry_period, Duration::from_secs(300));
+        assert_eq!(RetryPolicy::new(Duration::MAX, Rng::new(1)).retry_period, Duration::from_secs(300));
     }
 }

@@ -60,7 +60,7 @@ impl SessionPool {
             return Ok(version);
         }
         let mut last_error = "no node address was given".to_owned();
-        for node in nodes.by_rank() {
+        for node in nodes.in_priority_order() {
             let response = node.send(&nodes.env, nodes.timeout, Request::get("/version")).await;
             match response.map_err(ResponseError::new).and_then(|(response, _)| parse_cluster_version(&response)) {
                 Ok(version) => {
@@ -110,7 +110,7 @@ pub fn parse_cluster_version(response: &Answer) -> Result<ClusterVersion, Respon
         // The earliest releases report their wire version, but no cluster version.
         (200, None) if build["wire"].is_u64() => Ok(ClusterVersion::FIRST),
         // A proxy may not forward `/version`. Assume the oldest supported version.
-        (_, None) => Ok(ClusterVersion::OLDEST),
+        (_, None) => Ok(ClusterVersion::OLDEST_SUPPORTED),
     }
 }
 

@@ -13,7 +13,7 @@ use matrixkv_base::{
     buggify::buggify,
     mutex::lock,
     planted,
-    types::{Attempts, ClusterVersion},
+    types::{WriteAttemptHistory, ClusterVersion},
 };
 use matrixkv_env::Platform;
 use serde::de::DeserializeOwned;
@@ -23,7 +23,7 @@ use super::{
     http::{Answer, RequestError, format_error_response},
     kv::failure_from_response,
     nodes::NodePool,
-    retries::Retries,
+    retries::RetryPolicy,
 };
 pub use super::{request::Request, retries::RetryCounts};
 
@@ -47,13 +47,13 @@ impl ResponseError {
 /// concurrently.
 pub struct ToolClient {
     nodes: NodePool,
-    retries: Retries,
+    retries: RetryPolicy,
 }
 
 impl ToolClient {
     /// Creates a client that retries each request for up to `timeout`.
     pub fn new(env: &Platform, addresses: &[String], timeout: Duration) -> Self {
-        let mut retries = Retries::new(timeout, env.rng());
+        let mut retries = RetryPolicy::new(timeout, env.rng());
         // Bypass the usual cap on the retry period. The cap keeps retries within the time for which a shard remembers
         // an `Idempotency-Key`, but writes in a client session are deduplicated without such a limit.
         retries.retry_period = timeout;
@@ -83,7 +83,7 @@ impl ToolClient {
     pub async fn send_read_with_retries(&self, request: Request<'_>) -> Result<Answer, Failure> {
         buggify!(Backups, "tool-read-late");
         let try_once = || async {
-            final_response(self.nodes.send(request).await).map_err(|failure| Failure::NotNow(failure.to_string()))
+            fail_if_retryable(self.nodes.send(request).await).map_err(|failure| Failure::NotNow(failure.to_string()))
         };
         self.retries.run(self.env(), try_once).await
     }
@@ -107,8 +107,8 @@ impl ToolClient {
     /// fails permanently. The result describes the outcome of all attempts together, not just that of the last one.
     pub async fn write(&self, request: Request<'_>) -> Result<Answer, Failure> {
         buggify!(Backups, "tool-write-late");
-        let attempts = Mutex::new(Attempts::default());
-        let classify = |response| match final_response(response) {
+        let attempts = Mutex::new(WriteAttemptHistory::default());
+        let classify = |response| match fail_if_retryable(response) {
             // An earlier attempt of this write has an unknown outcome, and may still be applied. Only a result from the
             // shard itself (200 or 412) rules that out, because the shard records it in the client's session and then
             // skips duplicates. Report any other status as a failure.
@@ -116,7 +116,7 @@ impl ToolClient {
                 Err(failure_from_response(&refusal))
             }
             result => {
-                lock(&attempts).record(matches!(result, Err(Failure::Unknown(_))));
+                lock(&attempts).record_attempt(matches!(result, Err(Failure::Unknown(_))));
                 result
             }
         };
@@ -131,7 +131,7 @@ impl ToolClient {
         let request = Request { method: "POST", body, ..Request::get(path) };
         planted!(RestoreWithoutSession, return self.send_read_with_retries(request).await);
         let try_once = || async {
-            match final_response(self.nodes.send(request).await) {
+            match fail_if_retryable(self.nodes.send(request).await) {
                 Err(refusal @ Failure::NotNow(_)) => Err(refusal),
                 last => Ok(last),
             }
@@ -146,7 +146,7 @@ impl ToolClient {
 }
 
 /// Returns the response if it is final, or a [`Failure`] if a retry may do better.
-fn final_response(response: Result<Answer, RequestError>) -> Result<Answer, Failure> {
+fn fail_if_retryable(response: Result<Answer, RequestError>) -> Result<Answer, Failure> {
     match response {
         // 408 is retryable: a large value may have arrived too slowly only because of the other requests in flight.
         Ok(response @ Answer { status: 408 | 502..=504, .. }) => Err(failure_from_response(&response)),

@@ -218,13 +218,13 @@ fn text_or_base64(bytes: &[u8]) -> (Option<String>, Option<String>) {
 pub fn parse_txn_result(body: &[u8]) -> Option<TxnResult> {
     let Transacted { branch, results, .. } = serde_json::from_slice(body).ok()?;
     let results = match results {
-        Some(results) => Some(results.into_iter().map(step_result).collect::<Option<_>>()?),
+        Some(results) => Some(results.into_iter().map(parse_step_result).collect::<Option<_>>()?),
         None => None,
     };
     Some(TxnResult { is_then: branch == Branch::Then, results })
 }
 
-fn step_result(
+fn parse_step_result(
     txn::StepResult { found, version, value, value_base64, ttl, number }: txn::StepResult,
 ) -> Option<StepResult> {
     let version = version.map(|digits| digits.parse()).transpose().ok()?;

@@ -35,7 +35,7 @@ use super::{
     retries::{BACKOFF_MAX, BACKOFF_MIN},
     tool::ResponseError,
 };
-use crate::api::watch::{self as api, Code, Message, Parser, Position};
+use crate::api::watch::{self as api, Code, EventWithResumeToken, Parser, Position};
 
 /// The longest interval between two events from a healthy node. A stream counts as broken after this interval plus half
 /// of the client's timeout.
@@ -149,7 +149,7 @@ impl<E: Env> Client<E> {
         let reader = WatchReader {
             rng: self.nodes.env.rng(),
             nodes: self.nodes.clone(),
-            position: position.clone(),
+            resume_position: position.clone(),
             source: Some(source),
             backoff: Backoff::new(BACKOFF_MIN, BACKOFF_MAX),
         };
@@ -197,7 +197,7 @@ fn lock(position: &Mutex<Position>) -> MutexGuard<'_, Position> {
 /// Reads a watch's events from one node at a time, and fails over when the stream breaks.
 struct WatchReader {
     nodes: NodePool,
-    position: Arc<Mutex<Position>>,
+    resume_position: Arc<Mutex<Position>>,
     source: Option<NodeEventStream>,
     /// The backoff between attempts to reconnect.
     backoff: Backoff,
@@ -231,7 +231,7 @@ impl WatchReader {
         if env.now().since(source.opened_at) > BACKOFF_MAX {
             self.backoff.reset();
         }
-        let Some(message) = message.ok().filter(|message| lock(&self.position).apply(message).is_ok()) else {
+        let Some(message) = message.ok().filter(|message| lock(&self.resume_position).apply(message).is_ok()) else {
             source.node.record_failure(env.now());
             return Ok(None);
         };
@@ -251,9 +251,9 @@ impl WatchReader {
 
     async fn resume(&mut self) -> Result<(), Failure> {
         self.nodes.env.sleep(self.rng.jitter(self.backoff.next_delay())).await;
-        let request = api::Watch { token: lock(&self.position).token(), ..api::Watch::default() };
+        let request = api::Watch { token: lock(&self.resume_position).token(), ..api::Watch::default() };
         let (source, position) = NodeEventStream::open(&self.nodes, &request).await?;
-        *lock(&self.position) = position;
+        *lock(&self.resume_position) = position;
         self.source = Some(source);
         Ok(())
     }
@@ -275,7 +275,7 @@ impl NodeEventStream {
         let body = serde_json::to_vec(request).expect("API types serialize to JSON");
         let mut last_error = Failure::NotNow("no node address was given".into());
         let mut has_response = false;
-        for node in nodes.by_rank() {
+        for node in nodes.in_priority_order() {
             let opened = within(env, *timeout, NodeEventStream::open_at(env, node, &body, *timeout)).await;
             let timeout_error = || RequestError::Lost(format!("{}: no answer within {timeout:?}", node.host()));
             match opened.unwrap_or_else(|| Err(timeout_error())) {
@@ -326,7 +326,7 @@ impl NodeEventStream {
     }
 
     /// Returns the next message. Fails if the stream breaks, or if no data arrives for `timeout`.
-    async fn next_message(&mut self, env: &Platform, timeout: Duration) -> Result<Message, ResponseError> {
+    async fn next_message(&mut self, env: &Platform, timeout: Duration) -> Result<EventWithResumeToken, ResponseError> {
         loop {
             if let Some(message) = self.parser.next_message()? {
                 return Ok(message);

@@ -270,7 +270,7 @@ pub enum CtlCommand {
     Prophet {
         /// The command.
         #[command(subcommand)]
-        change: Option<ProphetChange>,
+        change: Option<ProphetMemberCommand>,
     },
     /// Check whether a node is alive, or with --ready whether it can serve
     Health {
@@ -314,7 +314,7 @@ pub enum ConfigCommand {
 
 /// Commands that change Prophet's members.
 #[derive(Debug, Subcommand)]
-pub enum ProphetChange {
+pub enum ProphetMemberCommand {
     /// Remove MEMBER permanently. This is refused if Prophet would lose its quorum. A leader transfers its leadership
     /// first
     Remove {

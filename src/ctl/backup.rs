@@ -33,7 +33,7 @@ use super::{
 use crate::{
     is_in_container_image,
     out::{self, print_line},
-    volatile::{Mounts, Volatility},
+    volatile::{Mounts, VolatileStorageKind},
 };
 
 /// The number of times that a backup goes on after S3 has dropped an upload.
@@ -129,8 +129,8 @@ impl BackupArgs {
         if self.verify || self.copy_out || directory.to_string_lossy().starts_with("s3://") {
             return Ok(());
         }
-        match Mounts::read().volatility(&directory) {
-            Some(why @ (Volatility::ContainerLayer | Volatility::AnonymousVolume)) if is_in_container_image() => {
+        match Mounts::read().why_not_durable(&directory) {
+            Some(why @ (VolatileStorageKind::ContainerLayer | VolatileStorageKind::AnonymousVolume)) if is_in_container_image() => {
                 Err(format!(
                     "{} {why}, so no backup is made. Name a directory on a mounted volume, or add --copy-out if you will \
                  copy the files out of the container",

@@ -67,8 +67,8 @@ struct LatencySample {
 /// The results that all clients of a benchmark collect.
 #[derive(Default)]
 struct BenchResults {
-    writes: Mutex<Vec<LatencySample>>,
-    reads: Mutex<Vec<LatencySample>>,
+    write_latencies: Mutex<Vec<LatencySample>>,
+    read_latencies: Mutex<Vec<LatencySample>>,
     failures: Mutex<Vec<Failure>>,
     /// Set when a client fails, to stop the others.
     is_aborted: AtomicBool,
@@ -160,7 +160,7 @@ impl BenchClient {
             }
             let key = format!("bench{:09}", self.rng.below(options.keys));
             let is_read = self.rng.below(100) < options.read_percent;
-            if let Err(failure) = self.send(&key, (!is_read).then_some(&value)).await {
+            if let Err(failure) = self.put_or_get(&key, (!is_read).then_some(&value)).await {
                 results.is_aborted.store(true, Ordering::Relaxed);
                 results.failures.lock().expect("lock poisoned").push(failure);
                 return;
@@ -169,12 +169,12 @@ impl BenchClient {
             let requests = if is_read { &mut reads } else { &mut writes };
             requests.push(LatencySample { finished_at, latency: finished_at.since(scheduled_at) });
         }
-        results.writes.lock().expect("lock poisoned").extend(writes);
-        results.reads.lock().expect("lock poisoned").extend(reads);
+        results.write_latencies.lock().expect("lock poisoned").extend(writes);
+        results.read_latencies.lock().expect("lock poisoned").extend(reads);
     }
 
     /// Writes `value` to `key`, or reads `key` if `value` is `None`.
-    async fn send(&self, key: &str, value: Option<&str>) -> Result<(), Failure> {
+    async fn put_or_get(&self, key: &str, value: Option<&str>) -> Result<(), Failure> {
         // Setting `key` allows the client to batch this request with others.
         let path = key_path(key.as_bytes());
         let get = tool::Request { key: Some(key.as_bytes()), ..tool::Request::get(&path) };
@@ -200,14 +200,14 @@ fn print_bench_report(
     let failures = results.failures.lock().expect("lock poisoned");
     if let Some(unknown) = failures.iter().find(|failure| matches!(failure, Failure::Unknown(_))) {
         eprintln!("matrixkv: a write has an unknown outcome, and may still take effect: {unknown}");
-        return CommandStatus::Unknown;
+        return CommandStatus::OutcomeUnknown;
     }
     if let Some(failure) = failures.first() {
         eprintln!("matrixkv: {failure}");
         return CommandStatus::Failed;
     }
-    let writes = results.writes.lock().expect("lock poisoned");
-    let reads = results.reads.lock().expect("lock poisoned");
+    let writes = results.write_latencies.lock().expect("lock poisoned");
+    let reads = results.read_latencies.lock().expect("lock poisoned");
     let is_near = |write: &&LatencySample| {
         let began = Instant(write.finished_at.0.saturating_sub(write.latency.as_nanos() as u64));
         splits

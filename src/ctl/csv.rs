@@ -20,7 +20,7 @@ enum FieldState {
 #[derive(Default)]
 pub(super) struct CsvRecord {
     fields: Vec<String>,
-    field: String,
+    current_field: String,
     state: FieldState,
 }
 
@@ -54,12 +54,12 @@ impl CsvRecord {
     }
 
     fn push_char(&mut self, letter: char, state: FieldState) -> FieldState {
-        self.field.push(letter);
+        self.current_field.push(letter);
         state
     }
 
     fn end_field(&mut self) -> FieldState {
-        self.fields.push(std::mem::take(&mut self.field));
+        self.fields.push(std::mem::take(&mut self.current_field));
         FieldState::Start
     }
 }

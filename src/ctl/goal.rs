@@ -44,13 +44,13 @@ pub(super) enum Goal {
     /// A shard starts at `key`, and has been reported to Prophet.
     SplitAt { key: String },
     /// A shard contains `key`, but does not start at it.
-    MergedAt { key: String },
+    NoShardBoundaryAt { key: String },
     /// `store` is in the given state.
     StoreInState { store: StoreRef, state: StoreState },
     /// Every shard has a leader and a quorum.
     AllShardsAvailable,
     /// `member` is not a member of Prophet.
-    MemberRemoved { member: u64, name: String },
+    ProphetMemberRemoved { member: u64, name: String },
 }
 
 impl fmt::Display for Goal {
@@ -61,10 +61,10 @@ impl fmt::Display for Goal {
             Goal::HasNoReplica { shard, store } => write!(f, "{store} has no replica of shard {shard}"),
             Goal::StoreEmpty { store } => write!(f, "{store} is empty, and gets nothing new"),
             Goal::SplitAt { key } => write!(f, "a shard begins at {key:?}"),
-            Goal::MergedAt { key } => write!(f, "the shards are merged at {key:?}"),
+            Goal::NoShardBoundaryAt { key } => write!(f, "the shards are merged at {key:?}"),
             Goal::StoreInState { store, state } => write!(f, "{store} is {}", variant_name(state)),
             Goal::AllShardsAvailable => write!(f, "every shard can be read and written"),
-            Goal::MemberRemoved { name, .. } => write!(f, "{name} is removed from Prophet"),
+            Goal::ProphetMemberRemoved { name, .. } => write!(f, "{name} is removed from Prophet"),
         }
     }
 }
@@ -76,8 +76,8 @@ impl Goal {
             Goal::IsLeader { shard, .. } | Goal::HasVoter { shard, .. } | Goal::HasNoReplica { shard, .. } => {
                 Some(shard)
             }
-            Goal::SplitAt { .. } | Goal::MergedAt { .. } | Goal::StoreEmpty { .. } | Goal::StoreInState { .. } => None,
-            Goal::AllShardsAvailable | Goal::MemberRemoved { .. } => None,
+            Goal::SplitAt { .. } | Goal::NoShardBoundaryAt { .. } | Goal::StoreEmpty { .. } | Goal::StoreInState { .. } => None,
+            Goal::AllShardsAvailable | Goal::ProphetMemberRemoved { .. } => None,
         }
     }
 }
@@ -120,7 +120,7 @@ impl AdminClient<'_> {
                 let explanation = self.get::<Explained>(&format!("/explain?shard={}", shard.shard_id)).await;
                 Ok(explanation.err().map(|error| format!("Prophet does not know the new shard yet: {error}")))
             }
-            Goal::MergedAt { key } => {
+            Goal::NoShardBoundaryAt { key } => {
                 let known: Shards = self.get("/shards").await?;
                 let is_merged =
                     !has_key_space_gap(&known) && !known.all().iter().any(|shard| shard.range.begins_at(key));
@@ -141,7 +141,7 @@ impl AdminClient<'_> {
                 Ok(replica.map(|_| format!("shard {shard} still has a replica on {store}")))
             }
             Goal::StoreEmpty { store } => self.check_drained(store).await,
-            Goal::MemberRemoved { member, name } => {
+            Goal::ProphetMemberRemoved { member, name } => {
                 let Prophet { members, .. } = self.get("/prophet").await?;
                 Ok(members
                     .iter()

@@ -9,9 +9,9 @@ use rustix::process::{Signal, getpid};
 use super::CommandStatus;
 
 /// How long cleanup may take after a signal. The process then exits even if it is blocked on backup storage.
-const GRACE_PERIOD: Duration = Duration::from_secs(5);
+const SIGNAL_CLEANUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest time that a command may keep working after SIGINT or SIGTERM. Docker sends SIGKILL after ten seconds.
-pub(super) const GRACE_PERIOD_MAX: Duration = Duration::from_secs(9);
+pub(super) const WORK_AFTER_SIGNAL_TIMEOUT: Duration = Duration::from_secs(9);
 
 static CAUGHT_SIGNAL: OnceLock<Signal> = OnceLock::new();
 
@@ -23,12 +23,12 @@ pub(super) fn fail_if_interrupted() -> io::Result<()> {
 
 /// Runs `work`. If a signal arrives, cancels the work and then terminates the process with that signal.
 pub(super) async fn until_signal(env: &Platform, work: impl Future<Output = CommandStatus>) -> CommandStatus {
-    let stopped = catch_stop_signals(env, GRACE_PERIOD);
+    let stopped = catch_stop_signals(env, SIGNAL_CLEANUP_TIMEOUT);
     let exit_status = tokio::select! {
         () = stopped.raised() => CommandStatus::Failed,
         exit_status = work => exit_status,
     };
-    exit_if_caught();
+    exit_if_signal_caught();
     exit_status
 }
 
@@ -50,7 +50,7 @@ pub(super) fn catch_stop_signals(env: &Platform, grace: Duration) -> env::Signal
 }
 
 /// Terminates the process with the caught signal, if there is one.
-pub(super) fn exit_if_caught() {
+pub(super) fn exit_if_signal_caught() {
     if let Some(signal) = CAUGHT_SIGNAL.get() {
         exit_with_signal(*signal);
     }

@@ -111,7 +111,7 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
 
 pub use self::{
-    args::{ConfigCommand, CtlArgs, CtlCommand, OutputFormat, ProphetChange, WaitArgs},
+    args::{ConfigCommand, CtlArgs, CtlCommand, OutputFormat, ProphetMemberCommand, WaitArgs},
     backup::BackupArgs,
     keys::{KeyCommand, LoadArgs, WriteCondition},
     lock::LockArgs,
@@ -124,7 +124,7 @@ pub use self::{
 use self::{
     backup::At,
     goal::{AdminClient, Goal, StoreRef},
-    security::{authority::Subject, secret::Secret},
+    security::{authority::CertificateSubject, secret::Secret},
     show::{NodeNames, RenderedOutput},
     values::DEFAULT_HTTP_PORT,
 };
@@ -139,7 +139,7 @@ pub(crate) enum CommandStatus {
     Failed,
     Usage,
     /// A write may or may not have been applied.
-    Unknown,
+    OutcomeUnknown,
     NotFound,
     Unhealthy,
     Unreachable,
@@ -159,7 +159,7 @@ pub fn ctl(args: CtlArgs) -> ExitCode {
         CommandStatus::Done => 0,
         CommandStatus::Failed => 1,
         CommandStatus::Usage => 2,
-        CommandStatus::Unknown => 3,
+        CommandStatus::OutcomeUnknown => 3,
         CommandStatus::NotFound => 4,
         CommandStatus::Unhealthy => 5,
         CommandStatus::Unreachable => 6,
@@ -172,7 +172,7 @@ pub fn ctl(args: CtlArgs) -> ExitCode {
 fn connect_and_run(args: CtlArgs) -> Result<CommandStatus> {
     let tls_files = tls_files(&args)?;
     let tls = match tls_files.clone() {
-        Some(files) if args.secret.is_some() => Some(Tls::issue(files.ca, Box::new(Subject::ctl()))?),
+        Some(files) if args.secret.is_some() => Some(Tls::issue(files.ca, Box::new(CertificateSubject::ctl()))?),
         Some(files) => Some(Tls::load(files, true)?),
         None => None,
     };
@@ -190,7 +190,7 @@ fn connect_and_run(args: CtlArgs) -> Result<CommandStatus> {
         }
         daily::wait_until(*time);
     }
-    let token = token(&args)?;
+    let token = load_auth_token(&args)?;
     // A cluster without users accepts an empty token, so mention an empty token file only if the command fails.
     let empty_file =
         args.token.as_deref().and_then(|given| given.strip_prefix("file:")).filter(|_| token.as_deref() == Some(""));
@@ -260,7 +260,7 @@ fn tls_files(args: &CtlArgs) -> Result<Option<TlsFiles>> {
 /// Returns the token from `--token`, or else the one in the secret. The secret's token is not used if an address in
 /// `--node` has its own token, nor for health checks, which need none and must keep working after that token has been
 /// rotated.
-fn token(args: &CtlArgs) -> Result<Option<String>> {
+fn load_auth_token(args: &CtlArgs) -> Result<Option<String>> {
     if let Some(given) = &args.token {
         return values::parse_token(given).map(Some);
     }
@@ -392,7 +392,7 @@ async fn run(env: &Platform, nodes: &[String], command: CtlCommand) -> CommandSt
         CtlCommand::Settled { replicas, stores, even: tolerance_percent, calm, wait } => {
             let quiet_period = Duration::from_secs(calm);
             let timeout = Duration::from_secs(wait);
-            let options = settled::SettleOptions {
+            let options = settled::SettledClusterCriteria {
                 replicas_per_shard: (replicas > 0).then_some(replicas as usize),
                 required_up_stores: stores,
                 tolerance_percent,
@@ -423,7 +423,7 @@ async fn run(env: &Platform, nodes: &[String], command: CtlCommand) -> CommandSt
             upgrade::finish_upgrade(env, nodes, Duration::from_secs(wait.seconds)).await
         }
         CtlCommand::Stores => print_response(get("/stores").await, show::render_stores),
-        CtlCommand::Prophet { change: Some(ProphetChange::Remove { member, wait }) } => {
+        CtlCommand::Prophet { change: Some(ProphetMemberCommand::Remove { member, wait }) } => {
             wait.admin_client(env, nodes).remove_member(&member).await
         }
         CtlCommand::Prophet { change: None } => print_response(get("/prophet").await, show::render_prophet_members),
@@ -512,14 +512,14 @@ const TOKEN_HINT: &str = "give a token with --token or MATRIXKV_TOKEN";
 fn require_ok(response: Result<Answer, RequestError>) -> Result<Answer, CommandStatus> {
     let (message, exit_status) = match response {
         Ok(response @ Answer { status: 200, .. }) => return Ok(response),
-        Ok(Answer { status: 504, body, .. }) => (format_error_response(504, &body), CommandStatus::Unknown),
+        Ok(Answer { status: 504, body, .. }) => (format_error_response(504, &body), CommandStatus::OutcomeUnknown),
         Ok(Answer { status: 401, body, .. }) => {
             (format!("{}; {TOKEN_HINT}", format_error_response(401, &body)), CommandStatus::Failed)
         }
         Ok(Answer { status, body, .. }) => (format_error_response(status, &body), CommandStatus::Failed),
         Err(error @ RequestError::NotSent(_)) => (error.to_string(), CommandStatus::Unreachable),
         Err(error @ RequestError::Lost(_)) => {
-            (format!("{error}; if it was a write, it may or may not have happened"), CommandStatus::Unknown)
+            (format!("{error}; if it was a write, it may or may not have happened"), CommandStatus::OutcomeUnknown)
         }
     };
     eprintln!("matrixkv: {message}");

@@ -23,7 +23,7 @@ use crate::values;
 
 /// When the lock is lost, the command gets the TTL divided by this value to exit after SIGTERM. The client treats a
 /// lock as lost when a tenth of its TTL is still left, so the command has half of that margin.
-const EXIT_GRACE_TTL_DIVISOR: u32 = 20;
+const SIGTERM_GRACE_TTL_DIVISOR: u32 = 20;
 /// The timeout of the initial connectivity check, and of the first read before a lock attempt.
 const CONNECT_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// The minimum timeout of the first lock attempt. It applies even under a shorter `--wait`, so that a failover does not
@@ -72,7 +72,7 @@ pub(super) async fn lock(env: &Platform, client: &Client<Platform>, options: Loc
     let exit_status = run_command(env, &lock, &options, &mut signals).await;
     let was_held = lock.is_held();
     let ended = env.now();
-    let grace = options.ttl / EXIT_GRACE_TTL_DIVISOR;
+    let grace = options.ttl / SIGTERM_GRACE_TTL_DIVISOR;
     let released = tokio::select! {
         biased;
         // Limit the wait for the unlock: the lock's key expires by itself within about this time.
@@ -203,7 +203,7 @@ async fn run_command(
         }
     };
     // Terminate any processes that the command left behind, which would otherwise keep running without the lock.
-    let grace = options.ttl / EXIT_GRACE_TTL_DIVISOR;
+    let grace = options.ttl / SIGTERM_GRACE_TTL_DIVISOR;
     let is_over = async {
         within(env, options.ttl, lock.lost()).await;
         env.sleep(grace).await;

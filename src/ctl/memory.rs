@@ -13,7 +13,7 @@ const DEFAULT_MEMORY_LIMIT_MAX: u64 = 4 << 30;
 
 /// A node whose memory limit is below this many bytes returns freed memory immediately, at the cost of more page
 /// faults.
-const SMALL_NODE_MEMORY_BYTES: u64 = 500_000_000;
+const SMALL_NODE_THRESHOLD_BYTES: u64 = 500_000_000;
 
 /// How long the allocator retains freed memory, unless the node is small. Each flush of the storage engine frees memory
 /// that the next flush needs again.
@@ -25,7 +25,7 @@ const RSS_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Configures when the allocator returns freed memory to the OS: immediately if the node is small or near its limit,
 /// and otherwise after a delay.
 pub fn configure_allocator(memory_max: u64) {
-    let delay = if memory_max < SMALL_NODE_MEMORY_BYTES { 0 } else { PURGE_DELAY_MS };
+    let delay = if memory_max < SMALL_NODE_THRESHOLD_BYTES { 0 } else { PURGE_DELAY_MS };
     mimalloc::option_set(mimalloc::sys::mi_option_purge_delay, delay);
     if delay > 0
         && let Err(error) =

@@ -11,7 +11,7 @@ use matrixkv_client::{
         operators::{Admin, Explained, Operators},
         settings,
     },
-    denials::DenialTracker,
+    denials::AuthFailureTracker,
     http::{Answer, RequestError},
 };
 
@@ -44,7 +44,7 @@ enum CommandDelivery {
 }
 
 /// The state of the operator that Prophet runs for a command.
-enum OperatorLookup {
+enum OperatorLookupResult {
     /// The operator is running, Prophet did not respond, or this kind of command has no operator.
     Pending,
     /// Prophet has no running or recent operator for the command.
@@ -210,7 +210,7 @@ impl AdminClient<'_> {
         let Some(found) = named.or_else(numbered) else {
             return report_not_found(&format!("Prophet has no member {member:?}"));
         };
-        let goal = Goal::MemberRemoved { member: found.id, name: found.name.clone() };
+        let goal = Goal::ProphetMemberRemoved { member: found.id, name: found.name.clone() };
         self.run_command(Admin::RemoveMember { member: found.id }, goal).await
     }
 
@@ -230,7 +230,7 @@ impl AdminClient<'_> {
     pub async fn merge(&self, key: &str) -> CommandStatus {
         let body = json(Key { key });
         let deadline = self.env.now() + self.timeout;
-        let goal = Goal::MergedAt { key: key.to_owned() };
+        let goal = Goal::NoShardBoundaryAt { key: key.to_owned() };
         let was_reached = self.is_reached(&goal).await;
         let mut last_reason = String::new();
         loop {
@@ -253,7 +253,7 @@ impl AdminClient<'_> {
                     return if self.wait_for(goal).await == CommandStatus::Done {
                         CommandStatus::Done
                     } else {
-                        CommandStatus::Unknown
+                        CommandStatus::OutcomeUnknown
                     };
                 }
                 response => return print_if_successful(response, Vec::new()),
@@ -271,7 +271,7 @@ impl AdminClient<'_> {
     ) -> GoalWaitResult {
         let mut failures = 0;
         let mut progress = ProgressReporter::new(began);
-        let mut denials = DenialTracker::default();
+        let mut denials = AuthFailureTracker::default();
         loop {
             let reached = self.check_goal(goal).await;
             let is_final =
@@ -284,32 +284,32 @@ impl AdminClient<'_> {
                 Ok(Some(pending_reason)) => {
                     failures = 0;
                     match self.find_operator(goal, began).await {
-                        OperatorLookup::Absent
+                        OperatorLookupResult::Absent
                             if delivery == CommandDelivery::MayStillArrive
                                 && self.env.now().since(began) > OPERATOR_START_TIMEOUT =>
                         {
                             eprintln!("matrixkv: {pending_reason}; the command may still take effect");
-                            return GoalWaitResult::Finished(CommandStatus::Unknown);
+                            return GoalWaitResult::Finished(CommandStatus::OutcomeUnknown);
                         }
                         // Prophet started no operator, so send the command again. Either Prophet considered it done
                         // already, because its knowledge of the shard lags by a heartbeat, or a new Prophet leader has
                         // lost the operator.
-                        OperatorLookup::Absent if self.env.now().since(began) > OPERATOR_START_TIMEOUT => {
+                        OperatorLookupResult::Absent if self.env.now().since(began) > OPERATOR_START_TIMEOUT => {
                             return GoalWaitResult::ShardChanged;
                         }
                         // A command on a whole store, such as a drain, creates no operator, so after a lost response
                         // nothing shows whether Prophet accepted it. Report an unknown outcome instead of resending the
                         // command, which could undo a later command from another administrator.
-                        OperatorLookup::Pending
+                        OperatorLookupResult::Pending
                             if delivery != CommandDelivery::Accepted
                                 && self.env.now().since(began) > OPERATOR_START_TIMEOUT
                                 && !self.is_in_progress(goal).await =>
                         {
                             eprintln!("matrixkv: {pending_reason}; the command may have taken effect");
-                            return GoalWaitResult::Finished(CommandStatus::Unknown);
+                            return GoalWaitResult::Finished(CommandStatus::OutcomeUnknown);
                         }
-                        OperatorLookup::Pending | OperatorLookup::Absent => pending_reason,
-                        OperatorLookup::Finished(outcome, description) => match outcome {
+                        OperatorLookupResult::Pending | OperatorLookupResult::Absent => pending_reason,
+                        OperatorLookupResult::Finished(outcome, description) => match outcome {
                             OperatorOutcome::Done => {
                                 print_line!("done; Prophet has changed the shard again since: {pending_reason}");
                                 return GoalWaitResult::Finished(CommandStatus::Done);
@@ -325,7 +325,7 @@ impl AdminClient<'_> {
                 }
                 Err(FetchError { message, .. }) if is_final => {
                     eprintln!("matrixkv: the command may take effect, but its progress cannot be seen: {message}");
-                    return GoalWaitResult::Finished(CommandStatus::Unknown);
+                    return GoalWaitResult::Finished(CommandStatus::OutcomeUnknown);
                 }
                 // Do not count an authorization error as a failed poll. The node may not have learned of a new token
                 // yet, and counting these errors could end the wait before it does.
@@ -354,13 +354,13 @@ impl AdminClient<'_> {
 
     /// Looks up Prophet's operator for this command. Checking the goal is not enough, because the effect may be
     /// short-lived: Prophet immediately corrects a shard with too many or too few replicas.
-    async fn find_operator(&self, goal: &Goal, began: Instant) -> OperatorLookup {
-        let Some(shard) = goal.shard() else { return OperatorLookup::Pending };
+    async fn find_operator(&self, goal: &Goal, began: Instant) -> OperatorLookupResult {
+        let Some(shard) = goal.shard() else { return OperatorLookupResult::Pending };
         let Ok(Operators { running, recent, .. }) = self.get("/operators").await else {
-            return OperatorLookup::Pending;
+            return OperatorLookupResult::Pending;
         };
         if running.iter().any(|operator| operator.shard == shard) {
-            return OperatorLookup::Pending;
+            return OperatorLookupResult::Pending;
         }
         let age_max = self.env.now().since(began).as_millis() as u64;
         let ours = recent.into_iter().find(|operator| {
@@ -369,8 +369,8 @@ impl AdminClient<'_> {
             let is_earlier = parse_outcome(operator) == OperatorOutcome::Replaced;
             operator.age_ms <= age_max && !is_earlier && operator.kind == "admin" && operator.shard == shard
         });
-        ours.map_or(OperatorLookup::Absent, |operator| {
-            OperatorLookup::Finished(parse_outcome(&operator), operator.outcome)
+        ours.map_or(OperatorLookupResult::Absent, |operator| {
+            OperatorLookupResult::Finished(parse_outcome(&operator), operator.outcome)
         })
     }
 
@@ -385,10 +385,10 @@ impl AdminClient<'_> {
             // checks separately whether that operator is still running.
             Goal::IsLeader { .. } | Goal::HasVoter { .. } | Goal::HasNoReplica { .. } => true,
             Goal::SplitAt { .. }
-            | Goal::MergedAt { .. }
+            | Goal::NoShardBoundaryAt { .. }
             | Goal::StoreInState { .. }
             | Goal::AllShardsAvailable
-            | Goal::MemberRemoved { .. } => false,
+            | Goal::ProphetMemberRemoved { .. } => false,
         }
     }
 

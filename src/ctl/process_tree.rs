@@ -19,9 +19,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The index of the parent PID in `/proc/PID/stat`. This index and the next two count from the field after the program
 /// name.
-const STAT_PARENT_PID: usize = 1;
-const STAT_PROCESS_GROUP: usize = 2;
-const STAT_FOREGROUND_GROUP: usize = 5;
+const STAT_PARENT_PID_INDEX: usize = 1;
+const STAT_PROCESS_GROUP_INDEX: usize = 2;
+const STAT_FOREGROUND_GROUP_INDEX: usize = 5;
 
 /// A running command and its descendants.
 pub(super) struct ProcessTree {
@@ -61,7 +61,7 @@ impl ProcessTree {
         // programs treat a second Ctrl-C as a forced exit.
         let own = Some(getpgrp().as_raw_pid());
         let both_in_foreground =
-            stat_field(getpid(), STAT_FOREGROUND_GROUP) == own && stat_field(self.root, STAT_PROCESS_GROUP) == own;
+            stat_field(getpid(), STAT_FOREGROUND_GROUP_INDEX) == own && stat_field(self.root, STAT_PROCESS_GROUP_INDEX) == own;
         if !(both_in_foreground && matches!(signal, Signal::INT | Signal::QUIT)) {
             let _ = kill_process(self.root, signal);
         }
@@ -112,7 +112,7 @@ fn descendants(others: &BTreeSet<i32>) -> Vec<Pid> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let pids = entries.filter_map(|entry| Pid::from_raw(entry.file_name().to_str()?.parse().ok()?));
     let pids = pids.filter(|pid| !others.contains(&pid.as_raw_pid()));
-    let parents: Vec<_> = pids.filter_map(|pid| Some((pid, stat_field(pid, STAT_PARENT_PID)?))).collect();
+    let parents: Vec<_> = pids.filter_map(|pid| Some((pid, stat_field(pid, STAT_PARENT_PID_INDEX)?))).collect();
     let mut found = Vec::new();
     let mut open = vec![getpid()];
     while let Some(parent) = open.pop() {

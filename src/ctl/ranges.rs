@@ -40,7 +40,7 @@ impl KeysToDelete {
     fn scan_pager(&self) -> ScanPager {
         match self {
             KeysToDelete::Prefix(prefix) => ScanPager::for_prefix(prefix, ""),
-            KeysToDelete::Between(start, end) => ScanPager::between(start, end),
+            KeysToDelete::Between(start, end) => ScanPager::for_key_range(start, end),
         }
     }
 
@@ -84,7 +84,7 @@ pub(super) async fn delete(client: &Client<Platform>, range: KeysToDelete) -> Co
         let count = count_keys(client, range.scan_pager()).await?;
         let response = client.request("POST", "/delete-range", None, &keys.delete_range_body()).await;
         require_ok(response).map(|_| count).inspect_err(|exit_status| {
-            if *exit_status == CommandStatus::Unknown {
+            if *exit_status == CommandStatus::OutcomeUnknown {
                 eprintln!("matrixkv: some of the keys may be deleted; run the same command again to delete the rest");
             }
         })

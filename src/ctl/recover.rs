@@ -198,7 +198,7 @@ impl AdminClient<'_> {
                 }
                 Ok(Answer { status: status @ (503 | 504), body, .. }) => format_error_response(status, &body),
                 // Retry, because Prophet detects a dead store a few heartbeats later than `ctl status` does.
-                Ok(Answer { status: 400, body, .. }) if self.is_unresponsive(*store).await => {
+                Ok(Answer { status: 400, body, .. }) if self.is_store_unresponsive(*store).await => {
                     format_error_response(400, &body)
                 }
                 Ok(Answer { status, body, .. }) => bail!(format_error_response(status, &body)),
@@ -217,7 +217,7 @@ impl AdminClient<'_> {
     }
 
     /// Returns whether `store` is given and currently does not respond.
-    async fn is_unresponsive(&self, store: Option<&StoreRef>) -> bool {
+    async fn is_store_unresponsive(&self, store: Option<&StoreRef>) -> bool {
         let Some(store) = store else { return false };
         self.get::<Status>("/status").await.is_ok_and(|status| status.silent_store_ids.contains(&store.id))
     }

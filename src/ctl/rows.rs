@@ -139,7 +139,7 @@ impl RowsFile {
             ensure!(memory <= memory_max, "{}:{}: too many rows: {FILE_TOO_LARGE_HINT}", self.name(), rows.row_line);
         }
         ensure!(!rows.record.has_open_quote(), "{}:{}: a quote is never closed", self.name(), rows.row_line);
-        if let Some(line) = rows.open_escape_block_line {
+        if let Some(line) = rows.escaped_block_start_line {
             rows.warnings.insert(MISSING_CLOSING_LINE_WARNING, line);
         }
         Ok((rows.reader.pairs, rows.warnings))
@@ -181,7 +181,7 @@ struct RowParser<'a> {
     has_escaped_rows: bool,
     /// The line number of the header with which `ctl scan` opened a block of escaped rows, until the line that closes
     /// the block is seen.
-    open_escape_block_line: Option<usize>,
+    escaped_block_start_line: Option<usize>,
 }
 
 impl<'a> RowParser<'a> {
@@ -198,7 +198,7 @@ impl<'a> RowParser<'a> {
             has_rows: false,
             possible_title_line: None,
             has_escaped_rows: false,
-            open_escape_block_line: None,
+            escaped_block_start_line: None,
         }
     }
 
@@ -217,7 +217,7 @@ impl<'a> RowParser<'a> {
             let is_one_row = rest.len() == chunk.len() && !rest[first_line.len()..].contains(['\t', '\r']);
             let is_data = matches!(self.layout, Some(DelimitedFormat::Tsv)) && (!has_cr_ends || is_one_row);
             let (line, others) = rest.split_at(if is_data { rest.len() } else { first_line.len() });
-            self.line(line)?;
+            self.parse_line(line)?;
             rest = others;
         }
         Ok(())
@@ -235,7 +235,7 @@ impl<'a> RowParser<'a> {
         if PairReader::is_header(line) || format == Some(RowFileFormat::Tsv) {
             return Ok(DelimitedFormat::Tsv);
         }
-        if let Some(separator) = separator.or_else(|| announced_separator(line)) {
+        if let Some(separator) = separator.or_else(|| parse_separator_directive(line)) {
             return Ok(DelimitedFormat::Csv(separator));
         }
         match (format, &csv::unquoted_separators(line, &['\t', ',', ';'])[..]) {
@@ -246,18 +246,18 @@ impl<'a> RowParser<'a> {
         }
     }
 
-    fn line(&mut self, line: &str) -> Result<()> {
+    fn parse_line(&mut self, line: &str) -> Result<()> {
         self.line += 1;
         if self.record.has_open_quote() {
-            return self.csv_line(line);
+            return self.parse_csv_line(line);
         }
         self.row_line = self.line;
         // Strip byte order marks on any line, since `cat` keeps those of the files that it joins.
         let line = if self.reader.is_escaped { line } else { line.trim_start_matches(BYTE_ORDER_MARK) };
-        if matches!(self.layout, Some(DelimitedFormat::Csv(_))) { self.csv_line(line) } else { self.tsv_line(line) }
+        if matches!(self.layout, Some(DelimitedFormat::Csv(_))) { self.parse_csv_line(line) } else { self.parse_tsv_line(line) }
     }
 
-    fn tsv_line(&mut self, line: &str) -> Result<()> {
+    fn parse_tsv_line(&mut self, line: &str) -> Result<()> {
         let has_end = line.ends_with(['\n', '\r']);
         let line = line.strip_suffix('\n').unwrap_or(line);
         let line = line.strip_suffix('\r').unwrap_or(line);
@@ -267,9 +267,9 @@ impl<'a> RowParser<'a> {
         // `ctl scan` writes this exact header, and it always ends the block with a closing line. Other tools write a
         // longer header and no closing line.
         if line == FILE_HEADER_LINE {
-            self.open_escape_block_line.get_or_insert(self.row_line);
+            self.escaped_block_start_line.get_or_insert(self.row_line);
         } else if !self.reader.is_escaped {
-            self.open_escape_block_line = None;
+            self.escaped_block_start_line = None;
         }
         // If the file is truncated, report that instead of the last line's parse error, which the truncation may have
         // caused. The `END_OF_ESCAPES` line may lack its newline: a shell's `$(...)` strips the final newline, and all
@@ -285,17 +285,17 @@ impl<'a> RowParser<'a> {
             return Ok(());
         }
         if self.options.format.is_none() && !self.reader.is_escaped {
-            reject_if(is_quoted(key) || is_quoted(value), QUOTED_FIELD_ERROR)?;
-            reject_if(line.contains(['\r', '\0']), CONTROL_CHAR_ERROR)?;
-            reject_if(value.contains('\t'), EXTRA_COLUMN_ERROR)?;
-            reject_if(has_surrounding_spaces(key), PADDED_KEY_ERROR)?;
+            reject_if_ambiguous(is_quoted(key) || is_quoted(value), QUOTED_FIELD_ERROR)?;
+            reject_if_ambiguous(line.contains(['\r', '\0']), CONTROL_CHAR_ERROR)?;
+            reject_if_ambiguous(value.contains('\t'), EXTRA_COLUMN_ERROR)?;
+            reject_if_ambiguous(has_surrounding_spaces(key), PADDED_KEY_ERROR)?;
         }
         self.reader.insert(key, value).map_err(Error::msg)
     }
 
-    fn csv_line(&mut self, line: &str) -> Result<()> {
+    fn parse_csv_line(&mut self, line: &str) -> Result<()> {
         let Some(DelimitedFormat::Csv(separator)) = self.layout else { unreachable!("only CSV has records") };
-        let is_announcement = !self.has_rows && announced_separator(line).is_some();
+        let is_announcement = !self.has_rows && parse_separator_directive(line).is_some();
         let Some(fields) = self.record.push(line, separator)? else { return Ok(()) };
         match &fields[..] {
             _ if is_announcement => Ok(()),
@@ -306,7 +306,7 @@ impl<'a> RowParser<'a> {
                     return Ok(());
                 }
                 let has_spaces = key.ends_with(' ') || value.starts_with(' ');
-                reject_if(has_spaces && self.options.format.is_none(), PADDED_SEPARATOR_ERROR)?;
+                reject_if_ambiguous(has_spaces && self.options.format.is_none(), PADDED_SEPARATOR_ERROR)?;
                 self.reader.insert(key, value).map_err(Error::msg)
             }
             _ => bail!(
@@ -328,7 +328,7 @@ impl<'a> RowParser<'a> {
             return Ok(is_skipped);
         }
         let names = [key, value].map(column_name);
-        reject_if(
+        reject_if_ambiguous(
             is_first && VALUE_COLUMN_NAMES.contains(&&*names[0]) && KEY_COLUMN_NAMES.contains(&&*names[1]),
             SWAPPED_COLUMNS_ERROR,
         )?;
@@ -340,14 +340,14 @@ impl<'a> RowParser<'a> {
             self.possible_title_line = Some(self.row_line);
         }
         if self.options.header {
-            reject_if(is_header && title.is_some(), HEADER_BELOW_TITLE_ERROR)?;
+            reject_if_ambiguous(is_header && title.is_some(), HEADER_BELOW_TITLE_ERROR)?;
             return Ok(is_skipped);
         }
         if is_first && is_csv && names == ["key", "value"] {
             self.warnings.insert(HEADER_SKIPPED_WARNING, self.row_line);
             return Ok(true);
         }
-        reject_if(is_header, if is_first { HEADER_ROW_ERROR } else { HEADER_BELOW_TITLE_ERROR })?;
+        reject_if_ambiguous(is_header, if is_first { HEADER_ROW_ERROR } else { HEADER_BELOW_TITLE_ERROR })?;
         if let Some(line) = title.filter(|_| !value.is_empty()) {
             self.row_line = line;
             bail!(TITLE_ROW_ERROR);
@@ -356,7 +356,7 @@ impl<'a> RowParser<'a> {
     }
 }
 
-fn reject_if(is_ambiguous: bool, message: &'static str) -> Result<()> {
+fn reject_if_ambiguous(is_ambiguous: bool, message: &'static str) -> Result<()> {
     ensure!(!is_ambiguous, message);
     Ok(())
 }
@@ -385,7 +385,7 @@ fn line_length(text: &str) -> usize {
 }
 
 /// Parses the separator from an Excel-style first line such as `sep=;`.
-fn announced_separator(line: &str) -> Option<char> {
+fn parse_separator_directive(line: &str) -> Option<char> {
     line.trim_end_matches(['\r', '\n']).strip_prefix("sep=")?.parse().ok().filter(|separator| *separator != '\t')
 }
 

@@ -108,7 +108,7 @@ impl ScanPager {
     }
 
     /// Creates a cursor over the keys in `[start, end)`. An empty `end` means unbounded.
-    pub fn between(start: &str, end: &str) -> ScanPager {
+    pub fn for_key_range(start: &str, end: &str) -> ScanPager {
         ScanPager::new(Some(start.to_owned().into()), end.to_owned().into())
     }
 
@@ -167,7 +167,7 @@ impl ScanPager {
     pub async fn read(&mut self, client: &Client<Platform>, limit: u64) -> Result<(Page, Bytes), CommandStatus> {
         let keys_only = if self.is_keys_only { "&keys-only=true" } else { "" };
         let body = self.request_page(client, &format!("limit={limit}{keys_only}")).await?;
-        let page = require_page(&body)?;
+        let page = parse_page_or_report_error(&body)?;
         self.next_page_key.clone_from(&page.next);
         Ok((page, body))
     }
@@ -220,7 +220,7 @@ impl ScanPager {
             let body = self.request_page(client, "count-only=true").await?;
             let counted = decode::<Scanned>(&body).map_err(|error| report_error(&error))?.count;
             keys += counted.ok_or_else(|| report_error("the response has no count"))?;
-            self.next_page_key = require_page(&body)?.next;
+            self.next_page_key = parse_page_or_report_error(&body)?.next;
         }
         Ok(keys)
     }
@@ -241,7 +241,7 @@ fn bound_parameter(name: &str, key: &[u8]) -> String {
     }
 }
 
-fn require_page(body: &[u8]) -> Result<Page, CommandStatus> {
+fn parse_page_or_report_error(body: &[u8]) -> Result<Page, CommandStatus> {
     parse_page(body).ok_or_else(|| report_error("the response is not a valid scan page"))
 }
 
@@ -250,7 +250,7 @@ pub(super) async fn scan(client: &Client<Platform>, scan: ScanArgs) -> CommandSt
     let mut pages = match prefix {
         Some(None) if start.is_empty() => return usage_error("--prefix needs a value"),
         Some(prefix) => ScanPager::for_prefix(prefix.as_ref().unwrap_or(&start), &start),
-        None => ScanPager::between(&start, &end),
+        None => ScanPager::for_key_range(&start, &end),
     };
     if reverse {
         pages.reverse();

@@ -17,7 +17,7 @@ use crate::out::{self, print_line};
 
 const VERIFICATION_POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// How long to keep waiting for repairs that make no progress.
-const REPAIR_TIMEOUT: Duration = Duration::from_secs(10);
+const REPAIR_PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to keep retrying the comparison of a lagging replica.
 const LAGGING_REPLICA_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -124,7 +124,7 @@ async fn wait_for_verification(
         if counts != progress.0 {
             progress = (counts, env.now());
         }
-        let is_over = verified.stores.iter().all(is_settled) || env.now().since(progress.1) > REPAIR_TIMEOUT;
+        let is_over = verified.stores.iter().all(is_settled) || env.now().since(progress.1) > REPAIR_PROGRESS_TIMEOUT;
         if verified.replicas.is_some() && is_over {
             bar.finish_and_clear();
             return Ok(verified);

@@ -14,7 +14,7 @@ use matrixkv_client::{
         settings::Settings,
         status::{Problem, Severity, Status},
     },
-    denials::DenialTracker,
+    denials::AuthFailureTracker,
 };
 use matrixkv_core::health::REDUNDANT_VOTERS_MIN;
 use matrixkv_env::Platform;
@@ -29,13 +29,13 @@ use super::{
 use crate::out;
 
 /// The interval at which the cluster's state is polled.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const CLUSTER_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Two disks count as equal if their capacities differ by at most the capacity divided by this value.
 const CAPACITY_TOLERANCE_DIVISOR: u64 = 50;
 
 /// The conditions that a cluster must meet to count as settled.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct SettleOptions {
+pub(super) struct SettledClusterCriteria {
     /// The required number of voters per shard, or `None` to use the cluster's setting.
     pub replicas_per_shard: Option<usize>,
     /// The required number of stores that are up, if any.
@@ -50,8 +50,8 @@ pub(super) struct SettleOptions {
 
 /// The result of one poll of the cluster.
 struct ClusterSample {
-    shards: usize,
-    stores: usize,
+    shard_count: usize,
+    up_store_count: usize,
     /// The number of operators that Prophet's leader has started.
     operators_started: u64,
     /// A description of the first unmet condition, or `None` if all are met.
@@ -59,17 +59,17 @@ struct ClusterSample {
 }
 
 /// The start of the current period in which no replica has moved, with the operator and shard counts at that time.
-struct QuietPeriod {
+struct PeriodWithoutReplicaMoves {
     since: Instant,
     operators_started: u64,
     shard_count: usize,
 }
 
-pub(super) async fn wait_until_settled(env: &Platform, nodes: &[String], options: SettleOptions) -> CommandStatus {
+pub(super) async fn wait_until_settled(env: &Platform, nodes: &[String], options: SettledClusterCriteria) -> CommandStatus {
     let began = env.now();
     let mut progress = ProgressReporter::new(began);
     let mut quiet = None;
-    let mut denials = DenialTracker::default();
+    let mut denials = AuthFailureTracker::default();
     loop {
         let now = env.now();
         let sampled = sample_cluster(env, nodes, options).await;
@@ -78,13 +78,13 @@ pub(super) async fn wait_until_settled(env: &Platform, nodes: &[String], options
             Err(FetchError { message, .. }) if is_final => return report_error(&message),
             Ok(ClusterSample { unmet_condition: Some(message), .. }) | Err(FetchError { message, .. }) => Some(message),
             Ok(sample) => {
-                let quiet = quiet.get_or_insert(QuietPeriod {
+                let quiet = quiet.get_or_insert(PeriodWithoutReplicaMoves {
                     since: now,
                     operators_started: sample.operators_started,
-                    shard_count: sample.shards,
+                    shard_count: sample.shard_count,
                 });
                 // Merges do not run as operators, so detect them by a drop in the shard count.
-                if sample.operators_started != quiet.operators_started || sample.shards < quiet.shard_count {
+                if sample.operators_started != quiet.operators_started || sample.shard_count < quiet.shard_count {
                     Some("something moved".into())
                 } else if now.since(quiet.since) >= options.quiet_period {
                     print_settled_summary(&sample, quiet.since.since(began), now.since(quiet.since));
@@ -102,12 +102,12 @@ pub(super) async fn wait_until_settled(env: &Platform, nodes: &[String], options
             }
             progress.report(now, &reason);
         }
-        env.sleep(POLL_INTERVAL).await;
+        env.sleep(CLUSTER_POLL_INTERVAL).await;
     }
 }
 
 fn print_settled_summary(
-    ClusterSample { shards, stores, operators_started, .. }: &ClusterSample,
+    ClusterSample { shard_count: shards, up_store_count: stores, operators_started, .. }: &ClusterSample,
     elapsed: Duration,
     quiet: Duration,
 ) {
@@ -125,7 +125,7 @@ fn print_settled_summary(
     );
 }
 
-async fn sample_cluster(env: &Platform, nodes: &[String], options: SettleOptions) -> Result<ClusterSample, FetchError> {
+async fn sample_cluster(env: &Platform, nodes: &[String], options: SettledClusterCriteria) -> Result<ClusterSample, FetchError> {
     let shards: Shards = get(env, nodes, "/shards").await?;
     let stores: Stores = get(env, nodes, "/stores").await?;
     let operators: Operators = get(env, nodes, "/operators").await?;
@@ -134,17 +134,17 @@ async fn sample_cluster(env: &Platform, nodes: &[String], options: SettleOptions
         stores.stores.iter().filter(|store| store.state == StoreState::Up).map(|store| store.store_id).collect();
     let health: Status = get(env, nodes, "/status").await?;
     let replicas = options.replicas_per_shard.unwrap_or_else(|| attainable_replicas(health.replicas, up.len()));
-    let replicated = check_shards(&shards, &up, replicas);
+    let replicated = why_shards_unsettled(&shards, &up, replicas);
     let running = operators.running.len();
     let busy = (running > 0).then(|| format!("{running} operators are under way"));
     let wrong_store_count = options.required_up_stores.filter(|wanted| *wanted != up.len() as u64);
     let wrong_store_count = wrong_store_count.map(|wanted| format!("{} stores are in use, not {wanted}", up.len()));
     // Report health problems first, since they explain most of the other unmet conditions.
-    let problem = wrong_store_count.or_else(|| check_health(health, replicas)).or(replicated).or(busy);
+    let problem = wrong_store_count.or_else(|| why_unhealthy(health, replicas)).or(replicated).or(busy);
     let placement = PlacementSettings::from_settings(&get(env, nodes, "/config").await?);
     let in_use: Vec<&Store> = stores.stores.iter().filter(|store| up.contains(&store.store_id)).collect();
-    let unmet_condition = problem.or_else(|| check_balance(&shards, &in_use, &placement, options.tolerance_percent));
-    Ok(ClusterSample { shards: shards.len(), stores: up.len(), operators_started: operators.total, unmet_condition })
+    let unmet_condition = problem.or_else(|| why_unbalanced(&shards, &in_use, &placement, options.tolerance_percent));
+    Ok(ClusterSample { shard_count: shards.len(), up_store_count: up.len(), operators_started: operators.total, unmet_condition })
 }
 
 /// Returns the number of replicas to wait for: `wanted`, reduced to the number of stores, but not below the number
@@ -155,19 +155,19 @@ fn attainable_replicas(wanted: usize, stores: usize) -> usize {
 
 /// Returns the first health problem that is more than a notice. Under-replication is ignored if the administrator asked
 /// for fewer `replicas` than the cluster wants, and has thus accepted that risk.
-fn check_health(health: Status, replicas: usize) -> Option<String> {
+fn why_unhealthy(health: Status, replicas: usize) -> Option<String> {
     let is_known = |problem: &Problem| replicas < health.replicas && problem.is(ProblemCode::FewReplicas);
     let mut problems = health.problems.iter().filter(|problem| problem.severity != Severity::Notice);
     problems.find(|problem| !is_known(problem)).map(|problem| problem.what.clone())
 }
 
-fn check_shards(shards: &[Shard], up: &BTreeSet<u64>, replicas: usize) -> Option<String> {
+fn why_shards_unsettled(shards: &[Shard], up: &BTreeSet<u64>, replicas: usize) -> Option<String> {
     // A new cluster creates its first shard shortly after its first store, so an empty list is not settled.
     let none = shards.is_empty().then(|| "no shard is known yet".into());
-    none.or_else(|| shards.iter().find_map(|shard| check_shard(shard, up, replicas)))
+    none.or_else(|| shards.iter().find_map(|shard| why_shard_unsettled(shard, up, replicas)))
 }
 
-fn check_shard(shard: &Shard, up: &BTreeSet<u64>, replicas: usize) -> Option<String> {
+fn why_shard_unsettled(shard: &Shard, up: &BTreeSet<u64>, replicas: usize) -> Option<String> {
     let id = shard.shard_id;
     let leaders = shard.replicas.iter().filter(|replica| replica.role == ReplicaRole::Leader).count();
     let stores: BTreeSet<u64> = shard.replicas.iter().map(|replica| replica.store_id).collect();
@@ -187,7 +187,7 @@ struct PlacementSettings {
     avoid_leaders: Vec<String>,
     prefer_leaders: Vec<(String, String)>,
     /// The values of `high-space-ratio` and `low-space-ratio`.
-    space_ratios: Vec<f64>,
+    disk_usage_thresholds: Vec<f64>,
 }
 
 impl PlacementSettings {
@@ -199,7 +199,7 @@ impl PlacementSettings {
             location_labels: parse_setting(settings, "location-labels").unwrap_or_default(),
             avoid_leaders: parse_setting(settings, "avoid-leaders").unwrap_or_default(),
             prefer_leaders: parse_setting(settings, "prefer-leaders").unwrap_or_default(),
-            space_ratios: ["high-space-ratio", "low-space-ratio"]
+            disk_usage_thresholds: ["high-space-ratio", "low-space-ratio"]
                 .iter()
                 .filter_map(|name| parse_setting(settings, name))
                 .collect(),
@@ -207,18 +207,18 @@ impl PlacementSettings {
     }
 
     /// Returns how many of the thresholds `high-space-ratio` and `low-space-ratio` the store's disk usage exceeds.
-    fn space_ratios_exceeded(&self, store: &Store) -> usize {
+    fn count_disk_thresholds_exceeded(&self, store: &Store) -> usize {
         let used = store.capacity.saturating_sub(store.available) as f64;
-        self.space_ratios.iter().filter(|ratio| used > **ratio * store.capacity as f64).count()
+        self.disk_usage_thresholds.iter().filter(|ratio| used > **ratio * store.capacity as f64).count()
     }
 
     /// Groups `stores` by similar disk capacity, since Prophet fills stores in proportion to capacity. Omits each store
     /// whose disk usage is above a threshold that the emptiest store in `all` is still below. What such a store holds
     /// is limited by its free space rather than by its capacity.
     fn group_by_capacity<'a>(&self, stores: &[&'a Store], all: &[&Store]) -> Vec<Vec<&'a Store>> {
-        let least = all.iter().map(|store| self.space_ratios_exceeded(store)).min();
+        let least = all.iter().map(|store| self.count_disk_thresholds_exceeded(store)).min();
         let mut stores =
-            Vec::from_iter(stores.iter().copied().filter(|store| Some(self.space_ratios_exceeded(store)) == least));
+            Vec::from_iter(stores.iter().copied().filter(|store| Some(self.count_disk_thresholds_exceeded(store)) == least));
         stores.sort_by_key(|store| store.capacity);
         let groups =
             stores.chunk_by(|one, next| next.capacity - one.capacity <= one.capacity / CAPACITY_TOLERANCE_DIVISOR);
@@ -257,7 +257,7 @@ impl PlacementSettings {
 
 /// Describes the first store whose replica or leader count is more than `tolerance_percent` percent off the average of the stores
 /// that should hold as many.
-fn check_balance(
+fn why_unbalanced(
     shards: &[Shard],
     stores: &[&Store],
     placement: &PlacementSettings,
@@ -304,7 +304,7 @@ mod tests {
                 "healthy": false, "stores": 3, "stores-silent": 0, "shards": 1, "shards-unavailable": 0, "shards-leaderless": 0,
                 "shards-short": 1, "replicas": 5, "problems": [problem],
             });
-            check_health(serde_json::from_value(health).unwrap(), replicas).is_some()
+            why_unhealthy(serde_json::from_value(health).unwrap(), replicas).is_some()
         };
         let short = ProblemCode::FewReplicas.into();
         assert_eq!([check(short, 3), check(short, 5), check("another-risk", 3)], [false, true, true]);
@@ -325,14 +325,14 @@ mod tests {
             let replica = |store_id| Replica { store_id, role: role(store_id), ..Replica::default() };
             Shard { replicas: [1, 2, 3 + nth % 2].map(replica).into(), ..Shard::default() }
         }));
-        let spacious = PlacementSettings { space_ratios: vec![0.7, 0.8], ..PlacementSettings::default() };
+        let spacious = PlacementSettings { disk_usage_thresholds: vec![0.7, 0.8], ..PlacementSettings::default() };
         for (capacity, available) in [(2, 2), (1, 0)] {
             let mut stores = stores.clone();
             stores[..2].iter_mut().for_each(|store| (store.capacity, store.available) = (capacity, available));
-            assert_eq!(check_balance(&shards, &stores.each_ref(), &spacious, 10.0), None);
+            assert_eq!(why_unbalanced(&shards, &stores.each_ref(), &spacious, 10.0), None);
         }
         let check = |placement: &PlacementSettings| {
-            check_balance(&shards, &stores.each_ref(), placement, 10.0).unwrap_or_default()
+            why_unbalanced(&shards, &stores.each_ref(), placement, 10.0).unwrap_or_default()
         };
         let mut placement = PlacementSettings { location_labels: vec!["rack".into()], ..PlacementSettings::default() };
         assert!(check(&placement).starts_with("store 1 has 12 replicas"));
@@ -352,7 +352,7 @@ mod tests {
         let replica = |store_id| Replica { store_id, role: role(store_id), ..Replica::default() };
         let shard = Shard { shard_id: 1, replicas: [1, 2, 3].map(replica).into(), ..Shard::default() };
         let up = BTreeSet::from([1, 2, 3]);
-        assert_eq!(check_shards(&[shard], &up, 3), None);
-        assert_eq!(check_shards(&[], &up, 3), Some("no shard is known yet".into()));
+        assert_eq!(why_shards_unsettled(&[shard], &up, 3), None);
+        assert_eq!(why_shards_unsettled(&[], &up, 3), Some("no shard is known yet".into()));
     }
 }

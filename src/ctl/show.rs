@@ -156,7 +156,7 @@ fn render_shard_table(shards: &[Shard], names: &NodeNames) -> String {
 
 /// Renders the shard `id` from `/shards`.
 pub(super) fn render_shard_by_id(shards: Shards, id: u64, names: &NodeNames) -> RenderedOutput {
-    let found = first_shard(&shards, names, |shard| shard.shard_id == id);
+    let found = render_first_matching_shard(&shards, names, |shard| shard.shard_id == id);
     found.unwrap_or_else(|| RenderedOutput::not_found(format!("there is no shard {id}")))
 }
 
@@ -165,11 +165,11 @@ pub(super) fn render_shard_for_key(shards: Shards, key: &str, names: &NodeNames)
     let holds = |Shard { range, .. }: &Shard| {
         KeyRange { start: range.start_key(), end: range.end_key() }.contains(key.as_bytes())
     };
-    let found = first_shard(&shards, names, holds);
+    let found = render_first_matching_shard(&shards, names, holds);
     found.unwrap_or_else(|| RenderedOutput::not_found(format!("no shard is known that holds {key:?}")))
 }
 
-fn first_shard(shards: &Shards, names: &NodeNames, is_wanted: impl Fn(&Shard) -> bool) -> Option<RenderedOutput> {
+fn render_first_matching_shard(shards: &Shards, names: &NodeNames, is_wanted: impl Fn(&Shard) -> bool) -> Option<RenderedOutput> {
     let index = shards.all().iter().position(is_wanted)?;
     Some(RenderedOutput {
         selected_shard_index: Some(index),
@@ -199,11 +199,11 @@ pub(super) fn render_operators(
             steps.collect::<Vec<_>>().join("\n"),
             names.annotate(&operator.reason),
             if operator.outcome.is_empty() { "under way".into() } else { printable(&operator.outcome) },
-            format_seconds(operator.age_ms),
+            format_millis_as_seconds(operator.age_ms),
         ]);
     }
     let decisions =
-        decisions.iter().map(|one| format!("{} ago: {}", format_seconds(one.age_ms), names.annotate(&one.what)));
+        decisions.iter().map(|one| format!("{} ago: {}", format_millis_as_seconds(one.age_ms), names.annotate(&one.what)));
     [table.to_string()].into_iter().chain(decisions).collect::<Vec<_>>().into()
 }
 
@@ -242,7 +242,7 @@ pub(super) fn render_stores(Stores { fresh, stores }: Stores) -> RenderedOutput 
             if store.capacity == 0 { "-".into() } else { indicatif::HumanBytes(store.available).to_string() },
             store
                 .last_heartbeat_ms_ago
-                .map_or_else(|| "no heartbeat".into(), |ms| format!("{} ago", format_seconds(ms))),
+                .map_or_else(|| "no heartbeat".into(), |ms| format!("{} ago", format_millis_as_seconds(ms))),
         ]);
     }
     format!("{table}{}", staleness_note(fresh)).into()
@@ -316,7 +316,7 @@ fn staleness_note(is_fresh: bool) -> &'static str {
     if is_fresh { "" } else { "\nProphet does not answer: this is what the node heard last" }
 }
 
-fn format_seconds(millis: u64) -> String {
+fn format_millis_as_seconds(millis: u64) -> String {
     format!("{:.1} s", millis as f64 / 1000.0)
 }
 

@@ -53,7 +53,7 @@ pub(super) async fn txn(client: &Client<Platform>, TxnArgs { file, idempotency_k
     };
     let Some(result) = parse_txn_result(&body) else {
         eprintln!("matrixkv: this build cannot read the answer, so the transaction may have happened");
-        return CommandStatus::Unknown;
+        return CommandStatus::OutcomeUnknown;
     };
     if out::is_json() {
         out::print(String::from_utf8_lossy(&body));

@@ -63,7 +63,7 @@ pub(super) async fn finish_upgrade(env: &Platform, nodes: &[String], timeout: Du
                 return exit_status;
             }
             report_error(&format!("not finished after {timeout:?}; the upgrade ends by itself once all nodes are up"));
-            return CommandStatus::Unknown;
+            return CommandStatus::OutcomeUnknown;
         }
         env.sleep(UPGRADE_POLL_INTERVAL).await;
     }

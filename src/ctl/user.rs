@@ -305,7 +305,7 @@ async fn issue_token(
     }
     let exit_status =
         print_if_successful(response, vec![format!("The token of {name}, which is shown this once:"), token.clone()]);
-    if exit_status == CommandStatus::Unknown {
+    if exit_status == CommandStatus::OutcomeUnknown {
         eprintln!("matrixkv: if the command has taken effect for {name}, its token is {token}");
     }
     exit_status

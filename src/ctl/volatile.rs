@@ -10,7 +10,7 @@ const CONTAINER_MARKERS: [&str; 2] = ["/.dockerenv", "/run/.containerenv"];
 
 /// The reason why the files in a directory are not durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Volatility {
+pub enum VolatileStorageKind {
     /// A file system in memory, such as tmpfs.
     Memory,
     /// The writable layer of a container, which is deleted with the container.
@@ -23,15 +23,15 @@ pub enum Volatility {
     Tmp,
 }
 
-impl Volatility {
+impl VolatileStorageKind {
     /// Returns the reason as a phrase that follows the directory's name in a sentence.
     pub fn reason(self) -> &'static str {
         match self {
-            Volatility::Memory => "is in memory, and will not outlive a reboot or its container",
-            Volatility::ContainerLayer => "is on no volume, and will not outlive its container",
-            Volatility::AnonymousVolume => "is on a volume without a name, which will not outlive its container",
-            Volatility::EmptyDir => "is on an emptyDir, which will not outlive its pod",
-            Volatility::Tmp => "is under /tmp, and will not outlive a reboot on most systems",
+            VolatileStorageKind::Memory => "is in memory, and will not outlive a reboot or its container",
+            VolatileStorageKind::ContainerLayer => "is on no volume, and will not outlive its container",
+            VolatileStorageKind::AnonymousVolume => "is on a volume without a name, which will not outlive its container",
+            VolatileStorageKind::EmptyDir => "is on an emptyDir, which will not outlive its pod",
+            VolatileStorageKind::Tmp => "is under /tmp, and will not outlive a reboot on most systems",
         }
     }
 
@@ -41,7 +41,7 @@ impl Volatility {
     }
 }
 
-impl fmt::Display for Volatility {
+impl fmt::Display for VolatileStorageKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.reason())
     }
@@ -72,7 +72,7 @@ impl Mounts {
     }
 
     /// Returns why the files in `directory` are not durable, or `None` if they appear to be.
-    pub fn volatility(&self, directory: &Path) -> Option<Volatility> {
+    pub fn why_not_durable(&self, directory: &Path) -> Option<VolatileStorageKind> {
         let directory = resolve_path(directory)?;
         let mount = self.mount_of(&directory)?;
         let top = self.mount_of(Path::new("/"))?;
@@ -82,15 +82,15 @@ impl Mounts {
             top.fs_type.contains("overlay") || self.has_container_marker && (top.root != "/" || top.fs_type == "zfs");
         let tmp = Path::new("/tmp");
         if matches!(mount.fs_type, "tmpfs" | "ramfs" | "devtmpfs") {
-            Some(Volatility::Memory)
+            Some(VolatileStorageKind::Memory)
         } else if is_container && mount.point == top.point {
-            Some(Volatility::ContainerLayer)
+            Some(VolatileStorageKind::ContainerLayer)
         } else if mount.is_anonymous_volume() {
-            Some(Volatility::AnonymousVolume)
+            Some(VolatileStorageKind::AnonymousVolume)
         } else if mount.root.contains("/kubernetes.io~empty-dir/") {
-            Some(Volatility::EmptyDir)
+            Some(VolatileStorageKind::EmptyDir)
         } else if !is_container && directory.starts_with(tmp) && tmp.starts_with(&mount.point) {
-            Some(Volatility::Tmp)
+            Some(VolatileStorageKind::Tmp)
         } else {
             None
         }
@@ -164,8 +164,8 @@ mod tests {
             (container, "/unnamed", Some("without a name")),
         ] {
             let found = Mounts { mountinfo: mounts.into(), has_container_marker: true }
-                .volatility(Path::new(dir))
-                .map(Volatility::reason);
+                .why_not_durable(Path::new(dir))
+                .map(VolatileStorageKind::reason);
             assert_eq!(found.is_some(), expected.is_some(), "{dir}: {found:?}");
             assert!(found.unwrap_or_default().contains(expected.unwrap_or_default()), "{dir}: {found:?}");
         }

@@ -11,7 +11,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use super::{TOKEN_HINT, decode, format_error_response, send_request};
 
 /// The delay before the first progress report, so that a quick command prints none.
-const FIRST_REPORT_AFTER: Duration = Duration::from_secs(2);
+const FIRST_PROGRESS_REPORT_DELAY: Duration = Duration::from_secs(2);
 const PROGRESS_REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// The timeout for the TLS handshake and the first byte of a response.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -75,19 +75,19 @@ pub(super) async fn tls_handshake_error(env: &Platform, nodes: &[String]) -> Opt
 
 /// Periodically prints to standard error what a command is still waiting for.
 pub(super) struct ProgressReporter {
-    began: Instant,
+    started_at: Instant,
     next_report_at: Instant,
 }
 
 impl ProgressReporter {
     pub fn new(now: Instant) -> ProgressReporter {
-        ProgressReporter { began: now, next_report_at: now + FIRST_REPORT_AFTER }
+        ProgressReporter { started_at: now, next_report_at: now + FIRST_PROGRESS_REPORT_DELAY }
     }
 
     pub fn report(&mut self, now: Instant, state: &str) {
         if now >= self.next_report_at {
             self.next_report_at = now + PROGRESS_REPORT_INTERVAL;
-            eprintln!("matrixkv: waiting for {}s: {}", now.since(self.began).as_secs(), printable(state));
+            eprintln!("matrixkv: waiting for {}s: {}", now.since(self.started_at).as_secs(), printable(state));
         }
     }
 }

@@ -9,7 +9,7 @@ use matrixkv_base::{
     types::{Instant, NodeToken},
 };
 
-use super::{Channel, LinkFailure, PeerVerdict, dns_cache::host};
+use super::{Channel, LinkFailure, PeerIdentityMatch, dns_cache::host};
 
 /// The failure message for a connection attempt that timed out.
 pub const TIMED_OUT: &str = "timed out";
@@ -67,11 +67,11 @@ impl FailureTable {
         channel: Channel,
         address: &str,
         node: NodeToken,
-        verdict: PeerVerdict,
+        verdict: PeerIdentityMatch,
     ) -> bool {
-        let must_close = verdict != PeerVerdict::Expected;
+        let must_close = verdict != PeerIdentityMatch::Expected;
         match verdict {
-            PeerVerdict::UnexpectedNode { reason, has_new_data_dir } => {
+            PeerIdentityMatch::UnexpectedNode { reason, has_new_data_dir } => {
                 let failure = self.record(now, channel, address, reason);
                 failure.unexpected_node = Some(node);
                 failure.has_new_data_dir = has_new_data_dir;
@@ -186,11 +186,11 @@ mod tests {
             Channel::Raft,
             "a:1",
             NodeToken(2),
-            PeerVerdict::UnexpectedNode { reason: "b".into(), has_new_data_dir: false }
+            PeerIdentityMatch::UnexpectedNode { reason: "b".into(), has_new_data_dir: false }
         ));
         failures.record_connected(Channel::Raft, "a:1", NodeToken(2));
         assert_eq!(failures.list(at(2)).len(), 1);
-        assert!(!failures.record_verdict(at(2), Channel::Raft, "a:1", NodeToken(2), PeerVerdict::Expected));
+        assert!(!failures.record_verdict(at(2), Channel::Raft, "a:1", NodeToken(2), PeerIdentityMatch::Expected));
         assert_eq!(failures.list(at(2)), []);
     }
 }

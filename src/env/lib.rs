@@ -50,16 +50,16 @@ pub use dns_cache::DnsCache;
 #[doc(hidden)]
 pub use matrixkv_base::backoff::Backoff;
 #[doc(hidden)]
-pub use matrixkv_base::disk::{CORRUPTION_SUFFIX, ReadFault};
-pub use matrixkv_base::disk::{Disk, File, Lock, SharedLock, Space};
+pub use matrixkv_base::disk::{CORRUPTION_MESSAGE_SUFFIX, ReadFault};
+pub use matrixkv_base::disk::{Disk, File, Lock, SharedLock, DiskSpaceStats};
 pub use network::{
     Channel, EnvelopeSender, Identity, LinkFailure, ListenAddress, NetworkEvent, NetworkLimits, NetworkSetup,
-    PeerVerdict, ReplyPath, SentWrites, SharedIdentity,
+    PeerIdentityMatch, ReplyPath, SentWriteRequests, SharedIdentity,
 };
 pub use platform::{Env, Network, Platform, PlatformParts};
 pub use signal::{Signal, SignalSender};
 pub use traits::{
-    BlockingPool, ByteStream, Clock, CpuWork, Executor, IoFuture, Listener, PortKind, Resource, Simulator, Task,
+    BlockingPool, ByteStream, Clock, CpuWork, Executor, IoFuture, Listener, PortKind, ProcessUsageMetric, Simulator, Task,
 };
 pub use transport::Transport;
 pub use within::within;

@@ -110,7 +110,7 @@ impl SharedIdentity {
     ///
     /// `before` is the count before the caller's commit. No peer may depend on the omitted batch being durable. As soon
     /// as any other batch is committed, all batches are announced.
-    pub fn withhold_last_batch_from_peers(&self, before: u64) {
+    pub fn omit_batch_from_announced_count(&self, before: u64) {
         let mut hidden = self.unannounced_write_batches.lock().expect("lock poisoned");
         let start = if before == hidden.end { hidden.start } else { before };
         *hidden = start..before + 1;
@@ -123,7 +123,7 @@ impl SharedIdentity {
     }
 
     /// Sets whether this node sends a hello that releases before 0.1.7 reject.
-    pub fn set_lock_out_old_builds(&self, locks_out: bool) {
+    pub fn set_locks_out_old_builds(&self, locks_out: bool) {
         self.locks_out_old_builds.store(locks_out, Ordering::Relaxed);
     }
 
@@ -153,7 +153,7 @@ pub struct ListenAddress {
 
 impl ListenAddress {
     /// Whether a channel at this address carries writes.
-    pub fn carries_writes(&self) -> bool {
+    pub fn accepts_write_requests(&self) -> bool {
         self.channels.iter().any(|channel| channel.carries_writes())
     }
 }
@@ -212,20 +212,20 @@ pub struct EnvelopeSender {
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum ReplyPath {
     /// An outbound connection, which this node dialled.
-    Dialled {
+    OutboundConnection {
         /// The connection's channel.
         channel: Channel,
         /// The address that was dialled, as `host:port`.
         address: String,
     },
     /// An inbound connection, identified by the number that it was assigned when accepted.
-    Accepted(u64),
+    InboundConnection(u64),
 }
 
 /// Whether an outbound connection leads to the intended node. The node decides this from its address book, which the
 /// transport cannot see.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum PeerVerdict {
+pub enum PeerIdentityMatch {
     /// The connected node is the one that is registered at the address.
     Expected,
     /// No known node is registered at the address.
@@ -256,7 +256,7 @@ pub struct LinkFailure {
 
 impl LinkFailure {
     /// Returns the addresses in `failures` at which a node with a new data directory is running.
-    pub fn new_data_dir_addresses(failures: &[LinkFailure]) -> Vec<String> {
+    pub fn addresses_with_new_data_dir(failures: &[LinkFailure]) -> Vec<String> {
         failures.iter().filter(|link| link.has_new_data_dir).map(|link| link.address.clone()).collect()
     }
 }
@@ -264,18 +264,18 @@ impl LinkFailure {
 /// The write requests that were sent on one connection. The call ids of recent writes are listed. Of older writes, only
 /// the highest call id is kept.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct SentWrites {
+pub struct SentWriteRequests {
     /// The call ids of the most recent writes.
     pub recent_call_ids: BTreeSet<CallId>,
     /// The highest call id that has been evicted from `recent`. Any write whose id is at most this one may have been
     /// sent on the connection.
-    pub highest_evicted_call: CallId,
+    pub highest_evicted_call_id: CallId,
 }
 
-impl SentWrites {
+impl SentWriteRequests {
     /// Returns whether the write `call` may have been sent on the connection.
     pub fn may_contain(&self, call: CallId) -> bool {
-        call <= self.highest_evicted_call || self.recent_call_ids.contains(&call)
+        call <= self.highest_evicted_call_id || self.recent_call_ids.contains(&call)
     }
 }
 
@@ -312,7 +312,7 @@ pub enum NetworkEvent {
         address: String,
         /// The writes that were sent on the connection. Any other write is still queued, or is reported by a separate
         /// event.
-        writes: SentWrites,
+        writes: SentWriteRequests,
     },
     /// An outbound connection was lost and reconnecting failed, so the peer's process has probably exited. This event
     /// is best-effort.
@@ -346,12 +346,12 @@ pub enum NetworkEvent {
     /// A node of another cluster sent a Prophet raft message, which proves that its cluster has a member at this node's
     /// address.
     #[doc(hidden)]
-    ForeignRaftMessage {
+    RaftMessageFromOtherCluster {
         /// The identity of the foreign node.
         peer: Identity,
     },
     /// A connection was rejected, either by this node or by the peer.
-    Refused {
+    ConnectionRejected {
         /// The identity from the peer's hello, if it sent one.
         peer: Option<Identity>,
         /// The peer's address, for logging.

@@ -6,7 +6,7 @@ use matrixkv_base::types::{Instant, Rng, TraceEvent};
 use tokio::sync::oneshot;
 
 use super::{
-    BlockingPool, ByteStream, Clock, CpuWork, Disk, Executor, IoFuture, Listener, PortKind, Resource, Simulator, Task,
+    BlockingPool, ByteStream, Clock, CpuWork, Disk, Executor, IoFuture, Listener, PortKind, ProcessUsageMetric, Simulator, Task,
 };
 
 /// Opens and accepts byte streams. [`Transport`](super::Transport) sends the messages between nodes over these streams.
@@ -35,7 +35,7 @@ pub trait Network: Send + Sync {
     }
 
     /// Returns whether the IP address `caller` is in a subnet of this machine, and is not that of a gateway.
-    fn is_neighbour(&self, _caller: &str) -> bool {
+    fn is_in_local_subnet(&self, _caller: &str) -> bool {
         false
     }
 
@@ -146,17 +146,17 @@ impl Platform {
 
     /// Returns the bytes of this process that are in RAM, or zero if that is not known.
     pub fn resident_bytes(&self) -> u64 {
-        self.0.executor.usage(Resource::ResidentBytes)
+        self.0.executor.resource_usage(ProcessUsageMetric::ResidentBytes)
     }
 
     /// Returns the CPU time that the calling thread has used, or zero if that is not known.
     pub fn thread_cpu_time(&self) -> Duration {
-        Duration::from_nanos(self.0.executor.usage(Resource::ThreadCpuNanos))
+        Duration::from_nanos(self.0.executor.resource_usage(ProcessUsageMetric::ThreadCpuNanos))
     }
 
     /// Returns the CPU time that the whole process has used, or zero if that is not known.
     pub fn process_cpu_time(&self) -> Duration {
-        Duration::from_nanos(self.0.executor.usage(Resource::ProcessCpuNanos))
+        Duration::from_nanos(self.0.executor.resource_usage(ProcessUsageMetric::ProcessCpuNanos))
     }
 
     /// Returns the disk. Its calls block, so make them inside [`Self::offload`].
@@ -204,9 +204,9 @@ impl Platform {
     }
 
     /// Waits until a simulated CPU would have finished `work`. A real node has spent that time already.
-    pub async fn compute(&self, work: CpuWork) {
+    pub async fn simulate_cpu_work(&self, work: CpuWork) {
         if let Some(simulator) = self.simulator() {
-            simulator.compute(work).await;
+            simulator.simulate_cpu_work(work).await;
         }
     }
 }

@@ -47,7 +47,7 @@ pub enum BlockingPool {
 
 /// The resources that a process has used. Only metrics and the memory limit may depend on them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Resource {
+pub enum ProcessUsageMetric {
     /// The bytes of the process that are in RAM.
     ResidentBytes,
     /// The CPU time of the calling thread, in nanoseconds.
@@ -81,7 +81,7 @@ pub trait Executor: Send + Sync {
     }
 
     /// Returns how much of `resource` has been used, or zero if that is not known.
-    fn usage(&self, _resource: Resource) -> u64 {
+    fn resource_usage(&self, _resource: ProcessUsageMetric) -> u64 {
         0
     }
 }
@@ -120,9 +120,9 @@ pub trait ByteStream: AsyncRead + AsyncWrite + Unpin + Send {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CpuWork {
     /// The number of requests and messages processed.
-    pub input_count: u64,
+    pub processed_message_count: u64,
     /// The total size in bytes of the inputs and of the rows written.
-    pub bytes: u64,
+    pub processed_bytes: u64,
     /// The number of rows read by scans.
     pub rows_scanned: u64,
 }
@@ -133,7 +133,7 @@ pub trait Simulator: Send + Sync {
     fn observe(&self, event: &TraceEvent);
 
     /// Returns a future that resolves when a CPU would have finished `work`.
-    fn compute(&self, work: CpuWork) -> BoxFuture<'_, ()>;
+    fn simulate_cpu_work(&self, work: CpuWork) -> BoxFuture<'_, ()>;
 
     /// Shows the simulator a message for `address`, before the transport queues it.
     fn on_send(&self, address: &str, body: &Body);

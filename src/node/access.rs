@@ -218,12 +218,12 @@ impl Caller {
 
     /// Returns an error unless the caller has `role`.
     pub fn require_role(&self, role: Role) -> Result<(), Error> {
-        self.check(|user| user.has_role(role), || format!("this needs the role {role:?}").to_lowercase())
+        self.require_permission(|user| user.has_role(role), || format!("this needs the role {role:?}").to_lowercase())
     }
 
     /// Returns an error unless the caller may take a backup.
     pub fn require_backup_access(&self) -> Result<(), Error> {
-        self.check(User::may_read_all, || "this needs the role admin, or the right to back up".into())
+        self.require_permission(User::may_read_all, || "this needs the role admin, or the right to back up".into())
     }
 
     /// Returns an error unless the caller may execute `op`.
@@ -241,8 +241,8 @@ impl Caller {
     /// Returns an error unless the caller may read `key` (if `is_read`) or write it (otherwise).
     pub fn require_key_access(&self, key: &[u8], is_read: bool) -> Result<(), Error> {
         match is_read {
-            true => self.check(|user| user.may_read(key), || "this key may not be read".into()),
-            false => self.check(|user| user.may_write(key), || "this key may not be written".into()),
+            true => self.require_permission(|user| user.may_read(key), || "this key may not be read".into()),
+            false => self.require_permission(|user| user.may_write(key), || "this key may not be written".into()),
         }
     }
 
@@ -253,7 +253,7 @@ impl Caller {
 
     /// Returns an error unless the caller may write at least one key.
     pub fn require_write_access(&self) -> Result<(), Error> {
-        self.check(|_| !self.is_read_only(), || "no key may be written".into())
+        self.require_permission(|_| !self.is_read_only(), || "no key may be written".into())
     }
 
     /// Returns this caller with its read-only permissions removed. Fails if it may not write any key.
@@ -270,7 +270,7 @@ impl Caller {
         Ok(self.user()?.map_or_else(|| vec![range.clone()], |user| user.readable_ranges(&range)))
     }
 
-    fn check(&self, allows: impl FnOnce(&User) -> bool, reason: impl FnOnce() -> String) -> Result<(), Error> {
+    fn require_permission(&self, allows: impl FnOnce(&User) -> bool, reason: impl FnOnce() -> String) -> Result<(), Error> {
         match self.user()? {
             Some(user) if !allows(user) => {
                 probe!(Users, "a user is denied a request");

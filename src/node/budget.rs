@@ -10,13 +10,13 @@ use crate::error::{Cause, Error};
 
 /// Responses smaller than this many bytes are not charged to a memory pool, since their connection already takes more
 /// memory. Requests up to this size may fall back on `ClientResourcePools::short_request_reserve_bytes` when the main request pool is exhausted.
-pub const CHARGED_BYTES_MIN: u64 = 4 << 10;
+pub const CHARGED_RESPONSE_BYTES_MIN: u64 = 4 << 10;
 /// Maximum size of one page of a scan or an export, in bytes.
 pub const PAGE_BYTES_MAX: u32 = matrixkv_client::api::export::BYTES_MAX;
 /// The size of the extra memory pool for short requests is that of the main request pool divided by this number.
 const SHORT_REQUEST_POOL_DIVISOR: usize = 16;
 /// Maximum number of open web consoles. Each one queries the whole cluster every second.
-const CONSOLES_MAX: usize = 64;
+const OPEN_WEB_CONSOLES_MAX: usize = 64;
 /// A node's resource pools for client requests. Watches have separate pools.
 pub struct ClientResourcePools {
     /// Bytes of request bodies, held until the requests are in the raft log.
@@ -46,7 +46,7 @@ impl ClientResourcePools {
             queued_response_bytes: Pool::new("bytes of pipelines", limits.pipelines_bytes_max()),
             status_response_bytes: Pool::new("bytes of views", bodies / 2),
             page_read_permits: Pool::new("pages of scans", (bodies / PAGE_BYTES_MAX as usize).max(1)),
-            console_stream_permits: Pool::new("consoles", CONSOLES_MAX),
+            console_stream_permits: Pool::new("consoles", OPEN_WEB_CONSOLES_MAX),
         }
     }
 }
@@ -100,12 +100,12 @@ impl Pool {
 
     /// Returns whether half of the pool would stay free after taking `count`. Callers that want memory only as an
     /// optimization check this first, to leave room for those that need it.
-    pub fn leaves_half_free(&self, count: usize) -> bool {
+    pub fn would_stay_half_free(&self, count: usize) -> bool {
         self.free_permits.available_permits() >= count + self.capacity / 2
     }
 
     /// Returns whether a quarter of the pool would stay free after taking `count`, or the pool is entirely unused.
-    pub fn leaves_quarter_free(&self, count: usize) -> bool {
+    pub fn would_stay_quarter_free(&self, count: usize) -> bool {
         self.free_permits.available_permits() >= self.capacity.min(count + self.capacity / 4)
     }
 

@@ -57,13 +57,13 @@ impl Context {
     /// Updates whether this node's connection handshake locks out unsupported builds. They are locked out while the
     /// address book lists an active store whose last known build is older than [`ClusterVersion::OLDEST`].
     pub fn update_old_build_lockout(&self) {
-        self.identity.set_lock_out_old_builds(migrate::must_lock_out_old_builds(self.address_book().stores.values()));
+        self.identity.set_locks_out_old_builds(migrate::must_lock_out_old_builds(self.address_book().stores.values()));
     }
 
     /// Persists the address book together with the current fencing state (what this node knows to detect stale copies
     /// of data directories), if either has changed.
     pub async fn save_fencing_state(&self) -> Result<(), EngineError> {
-        let versions = self.fencing().to_saved();
+        let versions = self.fencing().to_saved_state();
         self.address_book().versions = versions.clone();
         let address_book = self.address_book().persistent_part();
         let saved = self.saved_address_book.address_book().clone();
@@ -76,7 +76,7 @@ impl Context {
         // saved them out of the count that this node announces. Otherwise each peer would persist this node's new
         // count, which would raise its own count in turn, and idle nodes would keep each other writing forever.
         if address_book == (AddressBook { versions, ..saved }) {
-            self.identity.withhold_last_batch_from_peers(before);
+            self.identity.omit_batch_from_announced_count(before);
         }
         Ok(())
     }

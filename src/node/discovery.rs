@@ -38,7 +38,7 @@ impl DiscoveryHandler {
                 probe!(Protocols, "Prophet's URL serves GET /founding");
                 json_response(StatusCode::OK, &(self.bootstrap_status)())
             }
-            "/health" if is_read => self.health(),
+            "/health" if is_read => self.health_response(),
             "/members" | "/founding" | "/health" => {
                 let reason = format!("{method} {path}: this path takes GET");
                 let mut response = refuse(StatusCode::METHOD_NOT_ALLOWED, ErrorCode::Unsupported, &reason);
@@ -50,7 +50,7 @@ impl DiscoveryHandler {
     }
 
     /// A member of Prophet is healthy if it knows a leader.
-    fn health(&self) -> Response {
+    fn health_response(&self) -> Response {
         if (self.members)().leader.is_none() {
             let alive = Alive { status: "unhealthy", error: "no leader of Prophet is known" };
             return json_response(StatusCode::SERVICE_UNAVAILABLE, &alive);

@@ -6,7 +6,7 @@
 use std::fmt;
 
 use matrixkv_base::{
-    types::{Attempts, ClusterVersion, StoreId},
+    types::{WriteAttemptHistory, ClusterVersion, StoreId},
     wire::{BusyKey, Refusal, RefusalCause, StaleSequenceNumber},
 };
 
@@ -145,7 +145,7 @@ impl Error {
     /// Accounts for the `earlier` attempts of a retried request: the outcome becomes unknown if any of them may have
     /// taken effect.
     #[must_use]
-    pub fn with_earlier_attempts(self, earlier: Attempts) -> Error {
+    pub fn with_earlier_attempts(self, earlier: WriteAttemptHistory) -> Error {
         if earlier.may_have_happened() { self.with_unknown_outcome() } else { self }
     }
 
@@ -248,10 +248,10 @@ mod tests {
     #[test]
     fn a_refusal_after_an_unknown_attempt_is_unknown_and_keeps_its_cause() {
         let full = Error::refused(StoreId(3), &Refusal::disk_full(StoreId(3), 0, 1));
-        let mut attempts = Attempts::default();
+        let mut attempts = WriteAttemptHistory::default();
         assert!(full.clone().with_earlier_attempts(attempts).is_transient());
-        attempts.record(true);
-        attempts.record(false);
+        attempts.record_attempt(true);
+        attempts.record_attempt(false);
         let error = full.clone().with_earlier_attempts(attempts).with_earlier_attempts(attempts);
         assert_eq!((error.outcome(), error.cause()), (Outcome::Unknown, Cause::DiskFull { store: StoreId(3) }));
         assert_eq!(error.to_string(), format!("the outcome is unknown: {full}"));

@@ -25,5 +25,5 @@ pub trait Keyspaces: Send + Sync {
 
     /// Extends an admin tool's transaction on an etcd keyspace, so that writes which the etcd layer still has in flight
     /// for that keyspace fail instead of overwriting the tool's.
-    fn fence_writers(&self, program: Program) -> Program;
+    fn with_etcd_write_fence(&self, program: Program) -> Program;
 }

@@ -71,7 +71,7 @@ pub mod txn;
 pub mod watch;
 
 #[doc(hidden)]
-pub use corruption::take_back::{RestoredQuarantinedFiles, TakeBackError, restore_quarantined_files};
+pub use corruption::take_back::{RestoredQuarantinedFiles, UnquarantineError, restore_quarantined_files};
 #[doc(hidden)]
 pub use data::data_dir::data_dir_warning;
 pub use data::data_dir::{check_data_dir, is_own_file};
@@ -110,7 +110,7 @@ pub enum NodeError {
     /// [`Self::Disk`].
     #[doc(hidden)]
     #[error("disk: {1}")]
-    BadFile(ReadFault, FailedRead),
+    CorruptOrUnreadableFile(ReadFault, FailedRead),
     /// The disk hangs: one ready cycle, or a background read, has not finished within the given time
     /// (`limits.disk-stall-max`).
     #[error("disk: an operation has not finished within {0:?} (limits.disk-stall-max)")]
@@ -156,10 +156,10 @@ impl From<EngineError> for NodeError {
     fn from(error: EngineError) -> Self {
         match error {
             EngineError::UnsupportedFormat { .. } => NodeError::StartupFailed(error.to_string()),
-            EngineError::CorruptFile(fault, reason) => NodeError::BadFile(fault, reason),
+            EngineError::CorruptFile(fault, reason) => NodeError::CorruptOrUnreadableFile(fault, reason),
             // A value is also reported as corrupt if the disk merely failed to read it. So classify the fault as
             // unreadable: this error does not prove that the stored bytes are wrong.
-            EngineError::CorruptValue(_) => NodeError::BadFile(
+            EngineError::CorruptValue(_) => NodeError::CorruptOrUnreadableFile(
                 ReadFault::Unreadable,
                 FailedRead { message: error.to_string(), is_zeroed: false, shard: None },
             ),

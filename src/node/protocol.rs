@@ -42,13 +42,13 @@ pub trait Service: Send + Sync {
 
     /// Handles a request from the same protocol on another node. Returns `None` if the request belongs to another
     /// protocol.
-    fn peer_request(self: Arc<Self>, _request: &Request) -> Option<PeerResponse> {
+    fn handle_peer_request(self: Arc<Self>, _request: &Request) -> Option<PeerResponse> {
         None
     }
 
     /// Passes the duties that this node has for the protocol, such as assigning an etcd keyspace's revisions, to other
     /// nodes. A stopping node calls this after it has transferred its leaderships.
-    fn hand_over_duties(&self) -> BoxFuture<'_, ()> {
+    fn hand_over_before_shutdown(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {})
     }
 }

@@ -24,12 +24,12 @@ use super::{
     corruption::{
         disk_requests::DiskRequestHandler,
         disk_state::DiskState,
-        keeper::{self, DataDirKeeper},
+        keeper::{self, DataDirLifecycleDriver},
     },
     data::{
         address_book::SavedAddressBook,
         corruption_files::CorruptionFiles,
-        data_dir::{DataDir, Membership, SharedDataDir},
+        data_dir::{DataDir, ProphetMembership, SharedDataDir},
         fencing_errors,
     },
     discovery::DiscoveryHandler,
@@ -46,7 +46,7 @@ use super::{
     store_tasks::{
         heartbeat::HeartbeatClient,
         store::{StoreTask, run_store},
-        users::PolicySync,
+        users::ClusterPolicySyncer,
     },
 };
 use crate::{
@@ -109,7 +109,7 @@ async fn run_until_exit(
     let delay = options.config.shutdown_delay;
     let delayed = SignalSender::new();
     let closing = if delay.is_zero() { stop.clone() } else { delayed.signal() };
-    let mut keeper = DataDirKeeper::new(&env, &options.config);
+    let mut keeper = DataDirLifecycleDriver::new(&env, &options.config);
     let Some(data_dir) = keeper.open(options.newest_supported_version, &stop).await? else { return Ok(()) };
     let mut node = Node::start(env, options, protocols, data_dir, &keeper, closing, fatal).await?;
     let context = node.context.clone();
@@ -168,15 +168,15 @@ impl Node {
         options: NodeOptions,
         protocols: Protocols,
         mut data_dir: DataDir,
-        keeper: &DataDirKeeper,
+        keeper: &DataDirLifecycleDriver,
         stop: StopSignal,
         fatal: mpsc::Sender<NodeError>,
     ) -> Result<Node, NodeError> {
         let NodeOptions { mut config, http_address, newest_supported_version: build } = options;
         // A member stays a member until it is explicitly removed. Otherwise shortening `peers` could cost Prophet its
         // quorum.
-        config.prophet.prophet_node |= matches!(data_dir.node_record.membership, Membership::Member(_));
-        stale_copy::skip_disowned_incarnations(&env, &config, &mut data_dir).await?;
+        config.prophet.prophet_node |= matches!(data_dir.node_record.membership, ProphetMembership::Member(_));
+        stale_copy::raise_incarnation_if_configured(&env, &config, &mut data_dir).await?;
         let identity = data_dir.identity();
         log::info!(name = config.prophet.name, identity = ?identity.get(), "starting");
         config.http_address = Some(http_address.clone());
@@ -209,7 +209,7 @@ impl Node {
         let access = AccessControl::new(&config.security, data_dir.known_users());
         let access = Arc::new(access.with_status_and_clock(router.node_status().clone(), move || clock.unix_time()));
         let metrics = Arc::<Metrics>::default();
-        let browsers = port::BrowserGuard::new(&config, Some(access.clone()));
+        let browsers = port::CrossSiteRequestGuard::new(&config, Some(access.clone()));
         let services =
             ClientServices::new(router.clone(), &config.limits, access.clone(), metrics.clone(), stop.clone());
         let issuers = services.watches.resume_token_issuers.clone();
@@ -242,9 +242,9 @@ impl Node {
         // lists as corrupt.
         keeper.update_disk_report(&context, &disk_state);
         if let Some(users) = access.users() {
-            context.env.observe(&TraceEvent::UsersApplied { hash: User::hash_all(&users) });
+            context.env.observe(&TraceEvent::UserListApplied { hash: User::hash_all(&users) });
         }
-        let users = PolicySync::new(context.clone(), access.clone(), policy);
+        let users = ClusterPolicySyncer::new(context.clone(), access.clone(), policy);
         let moved = address_change::restrict_dialling_if_moved(&context, &data_dir).await?;
         sampler::start(&context);
         let (cluster_contact, contacted) = watch::channel(None);
@@ -317,8 +317,8 @@ impl Node {
                 context: context.clone(),
                 prophet: prophet.clone(),
                 data_dir: data_dir.clone(),
-                may_start: may_start.clone(),
-                cluster_contact: contacted,
+                startup_checks_passed: may_start.clone(),
+                last_contacting_peer: contacted,
                 discovery,
                 watchdog: context.start_watchdog("Prophet's disk"),
             };
@@ -335,13 +335,13 @@ impl Node {
         };
         context.spawn("store", run_store(task));
         if is_forming {
-            context.spawn("wait for replicas", forming::wait_until_formed(context.clone()));
+            context.spawn("wait for replicas", forming::wait_until_cluster_formed(context.clone()));
         }
         setup_checks::set_warning(&context, "addresses", context.config.address_mistake_warning.as_deref());
         if !context.config.peers.is_empty() {
             context
                 .env
-                .spawn("watch the peers", setup_checks::watch_peers(context.clone(), prophet.clone(), may_start));
+                .spawn("watch the peers", setup_checks::poll_peers_for_misconfiguration(context.clone(), prophet.clone(), may_start));
         }
         context.env.spawn("rejoin", rejoin::monitor_until_rejoined(context.clone()));
         context.env.spawn("isolation", isolation::monitor_isolation(context.router.clone()));
@@ -380,12 +380,12 @@ impl Node {
         // Hand over the duties of the client protocols, such as assigning the revisions of an etcd keyspace, only now
         // that the shard leaderships have moved. Each duty runs on the node that leads a certain shard, and must follow
         // that leadership.
-        let roles_moved = join_all(self.services.iter().map(|service| service.hand_over_duties()));
+        let roles_moved = join_all(self.services.iter().map(|service| service.hand_over_before_shutdown()));
         within(&self.context.env, DRAIN_TIMEOUT, join(self.clients_drained.recv(), roles_moved)).await;
         planted!(CloseConnectionsWithWritesInFlight, return);
         // Close the connections gracefully, because other nodes may not know yet that the leaderships have moved, and
         // still send requests here.
-        within(&self.context.env, DISCONNECT_TIMEOUT, self.context.network.leave()).await;
+        within(&self.context.env, DISCONNECT_TIMEOUT, self.context.network.stop_accepting_requests()).await;
     }
 
     /// Returns whether this node leads Prophet and another voter could take over.
@@ -421,7 +421,7 @@ async fn run_startup_checks(
         std::mem::forget(may_start);
         return Err(error);
     }
-    stale_copy::check_with_peers(context, peers, may_start).await;
+    stale_copy::check_data_dir_with_peers(context, peers, may_start).await;
     Ok(())
 }
 
@@ -449,7 +449,7 @@ async fn serve_discovery(
         limits: context.config.limits.clone(),
         status: Arc::default(),
         metrics: Arc::default(),
-        browser_guard: port::BrowserGuard::new(&context.config, None),
+        browser_guard: port::CrossSiteRequestGuard::new(&context.config, None),
         stop,
     };
     context.env.spawn("discovery", async move { port.serve_routes(&port_context, Arc::new(handler)).await });

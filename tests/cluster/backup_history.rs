@@ -9,7 +9,7 @@ use matrixkv_client::row_format::unescape;
 use matrixkv_etcd::{
     Message,
     proto::{Event, KeyValue},
-    rows::{Head, LogRow, PartBounds, RESERVED_RANGE_START, RowKeys, encode_key_row_value},
+    rows::{Head, LogRow, PartBounds, RESERVED_RANGE_START, RowKeyBuilder, encode_key_row_value},
 };
 use serde_json::{Value, json};
 
@@ -30,12 +30,12 @@ fn set_row(node: &Node, key: &[u8], value: &[u8]) {
 }
 
 /// The rows of the log, the parts and the steps among `keys`.
-fn history(rows: &RowKeys, keys: impl Iterator<Item = Vec<u8>>) -> Vec<Bytes> {
+fn history(rows: &RowKeyBuilder, keys: impl Iterator<Item = Vec<u8>>) -> Vec<Bytes> {
     let kind = rows.head_row_key().len() - 1;
     keys.filter(|key| rows.keyspace_range().contains(key) && b"lpq".contains(&key[kind])).map(Bytes::from).collect()
 }
 
-fn history_in_backup(folder: &Path, rows: &RowKeys) -> Vec<Bytes> {
+fn history_in_backup(folder: &Path, rows: &RowKeyBuilder) -> Vec<Bytes> {
     let files = (1..).map_while(|number| fs::read_to_string(folder.join(format!("{number:06}.rows"))).ok());
     let text: String = files.collect();
     let lines = text.lines().filter(|line| !line.starts_with('#'));
@@ -43,7 +43,7 @@ fn history_in_backup(folder: &Path, rows: &RowKeys) -> Vec<Bytes> {
 }
 
 /// `head` has the further headers of the request.
-pub fn history_in_cluster(node: &Node, head: &str, rows: &RowKeys) -> Vec<Bytes> {
+pub fn history_in_cluster(node: &Node, head: &str, rows: &RowKeyBuilder) -> Vec<Bytes> {
     let answer = send(node, "GET /scan?keys-only=true&limit=1000", &format!("{OPT_IN}{head}"), "").answer();
     let page: Value = serde_json::from_str(&answer.body).unwrap();
     assert!(answer.status == 200 && page["next"].is_null(), "{answer:?}");
@@ -66,7 +66,7 @@ fn a_backup_of_keys_with_ten_updates_each_is_little_larger_than_they_are() {
     }
     // The first two shards end in the log, and each of the three has several pages of it.
     for revision in [150, 300] {
-        let boundary = json!({ "key-base64": BASE64_STANDARD.encode(RowKeys::for_keyspace("").log_row_key(revision)) })
+        let boundary = json!({ "key-base64": BASE64_STANDARD.encode(RowKeyBuilder::for_keyspace("").log_row_key(revision)) })
             .to_string();
         within("the shard is split", || old.request("POST", "/presplit", boundary.as_bytes()).status == 200);
     }
@@ -87,12 +87,12 @@ fn created(key: &'static str, revision: i64) -> KeyValue {
 }
 
 /// Writes a large revision, with one key in a part and one in its log row.
-fn log_revision(node: &Node, rows: &RowKeys, revision: i64, [in_part, in_row]: [&'static str; 2]) {
+fn log_revision(node: &Node, rows: &RowKeyBuilder, revision: i64, [in_part, in_row]: [&'static str; 2]) {
     let events = |key| vec![Event { kv: Some(created(key, revision)), ..Event::default() }];
     let after = revision - 1;
     let commits = after as u64;
     let part = LogRow { after, last: revision, events: events(in_part), ..LogRow::default() };
-    set_row(node, &rows.staged_part_key(after, commits, 0), &part.encode_to_vec());
+    set_row(node, &rows.commit_part_row_key(after, commits, 0), &part.encode_to_vec());
     let row = LogRow { after, last: revision, events: events(in_row), parts: vec![PartBounds::default()], commits };
     set_row(node, &rows.log_row_key(revision), &row.encode_to_vec());
 }
@@ -104,7 +104,7 @@ fn a_backup_keeps_the_log_behind_the_mark_of_its_own_snapshot() {
     let path = backup.to_str().unwrap();
     // No client of etcd calls this node, so no applier runs.
     let old = single(&folder, "");
-    let rows = RowKeys::for_keyspace("");
+    let rows = RowKeyBuilder::for_keyspace("");
     let apply_until = |applied, keys: [&'static str; 2]| {
         for key in keys {
             set_row(&old, &rows.current_value_key(key.as_bytes()), &encode_key_row_value(&created(key, applied)));
@@ -129,7 +129,7 @@ fn a_backup_keeps_the_log_behind_the_mark_of_its_own_snapshot() {
         within("the backup has its snapshot", || backup.join("unfinished").exists() || copying.is_finished());
         apply_until(3, ["c", "d"]);
     });
-    assert_eq!(history_in_backup(&backup, &rows), [rows.log_row_key(3), rows.staged_part_key(2, 2, 0)]);
+    assert_eq!(history_in_backup(&backup, &rows), [rows.log_row_key(3), rows.commit_part_row_key(2, 2, 0)]);
 
     let new = single(&folder, "");
     done(&new, &["restore", path]);
@@ -146,7 +146,7 @@ fn keys_that_only_look_like_history_are_copied() {
     let folder = Folder::new();
     let backup = folder.0.join("backup");
     let node = single(&folder, "");
-    let rows = RowKeys::for_keyspace("");
+    let rows = RowKeyBuilder::for_keyspace("");
     let head = Head { revision: 3, applied: 3, ..Head::default() }.encode_to_vec();
     for key in [RESERVED_RANGE_START.into(), rows.log_row_key(2), rows.head_row_key(), rows.legacy_fencing_token_key()]
     {

@@ -181,7 +181,7 @@ fn a_deletion_beyond_all_buffers_is_one_revision_and_its_space_returns() {
     client.call::<HeaderResponse>("KV/Compact", &CompactionRequest { revision, physical: true }).unwrap();
     assert_eq!(client.range(RangeRequest { revision: full, ..everything() }), Err(Status::COMPACTED));
     // The reservation, the key, its row of the log, the head, the applier, its step and its lanes.
-    let rows_left = 6 + matrixkv_etcd::rows::RowKeys::for_keyspace("").fence_rows().count();
+    let rows_left = 6 + matrixkv_etcd::rows::RowKeyBuilder::for_keyspace("").fencing_token_keys().count();
     within("only the rows of an idle keyspace are left", || {
         let page = send(&node, "GET /scan?keys-only=true", "etcd-rows: true\r\n", "").answer().body;
         serde_json::from_str::<serde_json::Value>(&page).unwrap()["rows"].as_array().unwrap().len() == rows_left

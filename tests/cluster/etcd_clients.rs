@@ -60,7 +60,7 @@ fn an_observer_follows_an_election() {
     let leader = || client.call::<LeaderResponse>("v3electionpb.Election/Leader", &candidate(0, ""));
     assert_eq!(leader(), Err(Status::NO_ELECTED_LEADER));
     let elected: CampaignResponse = client.call("v3electionpb.Election/Campaign", &candidate(0, "one")).unwrap();
-    let observing = async { client.1.responses("v3electionpb.Election/Observe", &candidate(0, "")).await };
+    let observing = async { client.1.call_server_streaming("v3electionpb.Election/Observe", &candidate(0, "")).await };
     let mut observed = client.0.block_on(observing).unwrap();
     let mut next_value = || client.0.block_on(observed.next::<LeaderResponse>()).unwrap().unwrap().kv.unwrap().value;
     assert_eq!(next_value(), "one");

@@ -94,7 +94,7 @@ fn the_applier_journals_each_value_once_also_after_a_split() {
     let folder = Folder::new();
     let node = with_etcd(&folder, "[limits]\ndisk-reserve = \"0B\"");
     let client = Client::connect(&node, None);
-    let boundary = BASE64_STANDARD.encode(matrixkv_etcd::rows::RowKeys::for_keyspace("").log_row_key(0));
+    let boundary = BASE64_STANDARD.encode(matrixkv_etcd::rows::RowKeyBuilder::for_keyspace("").log_row_key(0));
     assert_eq!(node.request("POST", "/presplit", json!({ "key-base64": boundary }).to_string().as_bytes()).status, 200);
     let before = bytes_of(&node, "wchar:");
     fill(&client, 1000, 2000);
@@ -171,7 +171,7 @@ fn history_in_several_shards_is_removed_without_reading_it_again_and_again() {
     let node = with_etcd(&folder, "");
     let client = Client::connect(&node, None);
     for revision in [0, 10, 20, 30, 40] {
-        let boundary = BASE64_STANDARD.encode(matrixkv_etcd::rows::RowKeys::for_keyspace("").log_row_key(revision));
+        let boundary = BASE64_STANDARD.encode(matrixkv_etcd::rows::RowKeyBuilder::for_keyspace("").log_row_key(revision));
         let body = json!({ "key-base64": boundary }).to_string();
         assert_eq!(node.request("POST", "/presplit", body.as_bytes()).status, 200);
     }
@@ -201,7 +201,7 @@ fn no_split_parts_the_head_of_a_keyspace_from_its_log() {
     };
     // The last row of the log is larger than a shard, so the middle of its shard is the row behind it.
     Client::connect(&node, None).put("k", vec![7; 16 << 10]).unwrap();
-    let head = matrixkv_etcd::rows::RowKeys::for_keyspace("").head_row_key();
+    let head = matrixkv_etcd::rows::RowKeyBuilder::for_keyspace("").head_row_key();
     assert!(matrixkv_base::types::is_etcd_head_row_key(&head));
     within("the shard of the log has ended behind the head", || starts().iter().any(|start| **start >= *head));
     assert!(!starts().contains(&head.to_vec()));

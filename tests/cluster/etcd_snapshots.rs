@@ -7,7 +7,7 @@ use bytes::Bytes;
 use matrixkv_etcd::{
     Code, Message, Status,
     proto::*,
-    rows::{self, Head, LogRow, PartBounds, RESTORE_REVISION_BUMP, RowKeys},
+    rows::{self, Head, LogRow, PartBounds, RESTORE_REVISION_BUMP, RowKeyBuilder},
 };
 use serde_json::{Value, json};
 
@@ -127,7 +127,7 @@ fn a_first_keyspace_that_is_imported_after_a_restore_keeps_its_revision() {
 /// Writes the rows of a keyspace one by one, as shards of different moments leave them.
 struct Torn<'a> {
     node: &'a Node,
-    rows: RowKeys,
+    rows: RowKeyBuilder,
 }
 
 /// The change of `key` in `revision`, which is also its new value. `-KEY` is a deletion.
@@ -181,7 +181,7 @@ impl Torn<'_> {
 
     fn part(&self, revision: i64, key: &str) -> &Self {
         let part = LogRow { events: vec![event(revision, key)], ..LogRow::default() };
-        self.set(self.rows.staged_part_key(revision - 1, 0, 0), &part.encode_to_vec())
+        self.set(self.rows.commit_part_row_key(revision - 1, 0, 0), &part.encode_to_vec())
     }
 
     fn split_log(&self, revision: i64) -> &Self {
@@ -194,7 +194,7 @@ impl Torn<'_> {
 fn each_key_of_a_torn_keyspace_gets_its_latest_contents() {
     let folder = Folder::new();
     let nodes = [open_etcd_port(Plan::member(&folder.0, &next_host(), "", HEARTBEATS))];
-    let torn = |name| Torn { node: &nodes[0], rows: RowKeys::for_keyspace(name) };
+    let torn = |name| Torn { node: &nodes[0], rows: RowKeyBuilder::for_keyspace(name) };
     torn("old-rows").current(2, "a").current(3, "b").log(4, "a").log(5, "-b").log(6, "c").head(6, 0);
     torn("old-log").current(4, "a").log(2, "a").log(3, "b").head(5, 0);
     torn("old-head").current(2, "a").log(2, "a").log(3, "b").head(2, 0);
@@ -206,7 +206,7 @@ fn each_key_of_a_torn_keyspace_gets_its_latest_contents() {
     torn("trimmed-after-head").log(2, "a").split_log(3).log(4, "b").head(4, 0);
     torn("trimmed-parts").log(2, "a").log_with_parts(3, "-c", 1).log(4, "b").head(4, 4);
     torn("unused").head(1, 0);
-    torn("malformed").set(RowKeys::for_keyspace("malformed").head_row_key(), b"?");
+    torn("malformed").set(RowKeyBuilder::for_keyspace("malformed").head_row_key(), b"?");
     snapshot(&nodes);
 
     let [mut node] = restore(nodes, "first");
@@ -241,7 +241,7 @@ fn a_repair_that_a_crash_has_interrupted_raises_no_keyspace_twice() {
     let [mut node] = restore(nodes, "first");
     node.wait_until_ready();
     // The rows of a repair that is done with `default`, and has not reached `second`.
-    Torn { node: &node, rows: RowKeys::for_keyspace("second") }
+    Torn { node: &node, rows: RowKeyBuilder::for_keyspace("second") }
         .current(3, "a")
         .head(3, 0)
         .set(rows::repair_status_key(), &[0; 16]);
@@ -286,7 +286,7 @@ fn a_keyspace_on_five_nodes_comes_back_from_snapshots_of_two_moments() {
     }
     // The first three nodes get the older snapshots, so a shard is old if it has no other replica.
     let (old, new) = (&nodes[..3], &nodes[1..4]);
-    let rows = RowKeys::for_keyspace("");
+    let rows = RowKeyBuilder::for_keyspace("");
     // No shard begins at the head itself, so its shard begins behind the last row that the log can have.
     let head = rows.log_row_key(i64::MAX);
     let shards = [

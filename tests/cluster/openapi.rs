@@ -29,7 +29,7 @@ fn routes(api: &Value) -> impl Iterator<Item = (String, &str, &Value)> {
 #[test]
 fn the_described_routes_are_the_served_ones() {
     let route = |probe: probe::Probe| {
-        let route = probe.situation.strip_prefix("HTTP serves ")?;
+        let route = probe.description.strip_prefix("HTTP serves ")?;
         Some(route.strip_prefix("a key with ").map_or(route.into(), |method| format!("{method} /kv/{{key}}")))
     };
     let served: BTreeSet<String> = probe::all_probes().into_iter().filter_map(route).collect();

@@ -4,7 +4,7 @@ use std::{fs, thread};
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use matrixkv::client::key_path;
-use matrixkv_etcd::rows::{RESERVED_RANGE_START, RowKeys};
+use matrixkv_etcd::rows::{RESERVED_RANGE_START, RowKeyBuilder};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 
@@ -21,7 +21,7 @@ use crate::{
 const OPT_IN: &str = "etcd-rows: true\r\n";
 
 fn secret_key() -> Vec<u8> {
-    RowKeys::for_keyspace("").current_value_key(b"secret").into()
+    RowKeyBuilder::for_keyspace("").current_value_key(b"secret").into()
 }
 
 fn transact(node: &Node, head: &str, mut step: Value) -> Answer {

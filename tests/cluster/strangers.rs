@@ -72,7 +72,7 @@ impl Stranger {
                 from_incarnation,
                 to_incarnation: self.host.incarnation,
                 seq,
-                durable_batch: 0,
+                sender_last_durable_batch: 0,
                 body,
             },
         );

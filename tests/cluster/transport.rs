@@ -125,7 +125,7 @@ impl Node {
 
     async fn refused(&mut self) -> (Option<Identity>, String) {
         self.find(|event| match event {
-            NetworkEvent::Refused { peer, reason, .. } => Some((*peer, reason.clone())),
+            NetworkEvent::ConnectionRejected { peer, reason, .. } => Some((*peer, reason.clone())),
             _ => None,
         })
         .await
@@ -184,11 +184,11 @@ async fn a_question_and_its_answer_travel() {
     for call in 0..100 {
         let (from, via, body) = b.message().await;
         assert_eq!((from, body), (identity(1, 9, 1), question(call)));
-        assert_matches!(via, ReplyPath::Accepted(_));
+        assert_matches!(via, ReplyPath::InboundConnection(_));
         b.network.reply(&via, answer(call));
         let (from, via, body) = a.message().await;
         assert_eq!((from, body), (identity(2, 9, 5), answer(call)));
-        assert_eq!(via, ReplyPath::Dialled { channel: Channel::Client, address: b.address.clone() });
+        assert_eq!(via, ReplyPath::OutboundConnection { channel: Channel::Client, address: b.address.clone() });
     }
 }
 
@@ -208,7 +208,7 @@ async fn a_request_to_an_unreachable_address_is_dropped() {
     let nowhere = free_address();
     a.network.send(Channel::Client, &nowhere, question(1));
     assert_eq!(a.dropped().await, question(1));
-    let causes: Vec<_> = a.network.failures().into_iter().map(|failure| (failure.address, failure.reason)).collect();
+    let causes: Vec<_> = a.network.link_failures().into_iter().map(|failure| (failure.address, failure.reason)).collect();
     assert_eq!(causes, [(nowhere.clone(), "connection refused".to_owned())]);
     a.network.send(Channel::Raft, &nowhere, raft(1));
     a.network.send(Channel::Client, "no.such.name.invalid:1", question(2));
@@ -361,7 +361,7 @@ async fn strangers_and_cut_frames_do_no_harm() {
     let start = frames.len();
     link::put_envelope(
         &mut frames,
-        &link::EnvelopeStamper::default().wrap_in_envelope(&ours, 0, Incarnation(1), question(1)),
+        &link::EnvelopeSequencer::default().wrap_in_envelope(&ours, 0, Incarnation(1), question(1)),
     );
     for cut in [0, 1, start - 1, start + 1, frames.len() - 1] {
         talk(&b.address, frames[..cut].to_vec()).await;
@@ -522,5 +522,5 @@ async fn a_node_that_leaves_answers_pings_until_its_last_write_is_answered() {
         leaver.network.reply(&via, answer.clone());
         assert_eq!(caller.message().await.2, answer);
     };
-    tokio::join!(network.leave(), slow_write);
+    tokio::join!(network.stop_accepting_requests(), slow_write);
 }

@@ -6,7 +6,7 @@ use std::{
     net::{SocketAddr, TcpStream},
 };
 
-use matrixkv_client::api::watch::{Code, Event, Message, Parser, Position, Token};
+use matrixkv_client::api::watch::{Code, Event, EventWithResumeToken, Parser, Position, Token};
 use rustix::net::{self, AddressFamily, SocketType};
 use serde_json::json;
 
@@ -67,7 +67,7 @@ impl Stream {
     }
 
     /// `None` after the last chunk.
-    fn message(&mut self) -> Option<Message> {
+    fn message(&mut self) -> Option<EventWithResumeToken> {
         loop {
             if let Some(message) = self.parser.next_message().unwrap() {
                 self.position.apply(&message).unwrap();
@@ -336,7 +336,7 @@ fn a_watcher_is_told_to_read_again_where_history_is_gone() {
     (0..32).for_each(|_| assert!(node.writes("other", &"v".repeat(1024))));
     assert_eq!(listing.next(), ["k1=missed"], "the changes of other keys do not harm a watch that is open");
     let mut ahead = Token::decode(&tokens[1]).unwrap();
-    ahead.spans.set(b"k", b"l", Some(1 << 60));
+    ahead.delivered_revisions_by_range.set(b"k", b"l", Some(1 << 60));
     let mut plain = [Stream::resume(&node, &ahead.encode()), Stream::resume(&node, &tokens[1])];
     let mut late = Stream::resume(&node, &tokens[0]);
     assert_eq!(late.next(), ["read-again k..l", "row k1=missed", "listed"]);

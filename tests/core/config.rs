@@ -430,7 +430,7 @@ fn the_configurations_of_each_release_are_read_and_no_key_is_unknown() {
         list(project("tests/releases")).flat_map(|release| list(release.join("configurations"))).collect();
     assert!(files.len() >= 8, "{files:?}");
     for path in files {
-        let sources = matrixkv::config::Sources { file: Some(path), ..Default::default() };
+        let sources = matrixkv::config::ConfigSources { file: Some(path), ..Default::default() };
         sources.load().unwrap_or_else(|error| panic!("{error}"));
     }
 }

@@ -4,14 +4,14 @@
 
 use std::assert_matches;
 
-use matrixkv::config::{Config, KEYS, LoadedConfig, Sources};
+use matrixkv::config::{Config, KEYS, LoadedConfig, ConfigSources};
 
 /// `NAME=VALUE` is a variable, and `--host=VALUE` that flag.
-fn sources(given: &[&str]) -> Sources {
-    let mut sources = Sources::default();
+fn sources(given: &[&str]) -> ConfigSources {
+    let mut sources = ConfigSources::default();
     for (name, value) in given.iter().map(|pair| pair.split_once('=').unwrap()) {
         match name {
-            "--host" => sources.flags.push(("--host", "host", value.into())),
+            "--host" => sources.command_line_flags.push(("--host", "host", value.into())),
             _ => _ = sources.variables.insert(format!("MATRIXKV_{name}"), value.into()),
         }
     }
@@ -72,7 +72,7 @@ fn only_a_single_node_without_a_file_founds_at_once() {
     }
     let file = std::env::temp_dir().join(format!("matrixkv-single-{}.toml", std::process::id()));
     std::fs::write(&file, "capacity = '1GB'").unwrap();
-    let with_file = Sources { file: Some(file.clone()), ..sources(&["DATA=/d"]) }.load().unwrap();
+    let with_file = ConfigSources { file: Some(file.clone()), ..sources(&["DATA=/d"]) }.load().unwrap();
     std::fs::remove_file(file).unwrap();
     assert_eq!(with_file.config.prophet.founding_wait.as_secs(), 3);
 }
@@ -81,7 +81,7 @@ fn only_a_single_node_without_a_file_founds_at_once() {
 fn a_flag_overrides_a_variable_and_that_the_file() {
     let file = std::env::temp_dir().join(format!("matrixkv-sources-{}.toml", std::process::id()));
     std::fs::write(&file, "host = 'file'\ncapacity = '1GB'\nraft.heartbeat-ticks = 3\n").unwrap();
-    let load = |given| Sources { file: Some(file.clone()), ..sources(given) }.load().unwrap();
+    let load = |given| ConfigSources { file: Some(file.clone()), ..sources(given) }.load().unwrap();
     let all = load(&["HOST=variable", "--host=flag", "CAPACITY=2GB"]);
     let Config { host, capacity, raft, .. } = &all.config;
     assert_eq!((host.as_deref(), *capacity, raft.heartbeat_ticks), (Some("flag"), Some(2 << 30), 3));

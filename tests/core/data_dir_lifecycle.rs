@@ -11,8 +11,8 @@ use std::{
 
 use matrixkv::{
     data_dir_lifecycle::{
-        AbandonCause, Action, BACKOFF_MAX, ClusterSurvey, CorruptionMarker, DataDirLifecycle, DataDirState,
-        DataDirStatus, Event, FileFault, PeerResponse, UnquarantineEvidence,
+        AbandonFilesCause, Action, FULL_SCAN_BACKOFF_MAX, ClusterSurvey, CorruptionMarker, DataDirLifecycle, DataDirState,
+        DataDirStatus, LifecycleEvent, FileFault, PeerResponse, UnquarantineEvidence,
     },
     env::ReadFault,
     planted::{Bug, CAN_PLANT_BUGS, plant},
@@ -89,10 +89,10 @@ impl Node {
         Node::new(self.files, self.mark.clone(), self.is_given_up, self.has_files_aside)
     }
 
-    fn after(mut self, event: Event) -> Node {
+    fn after(mut self, event: LifecycleEvent) -> Node {
         // A step may be late by any time, so a backoff rules no order out.
-        self.now = self.now + BACKOFF_MAX + Duration::from_secs(1);
-        self.verified = if let Event::StoresVerified(Ok(stores)) = &event { Some(stores.clone()) } else { None };
+        self.now = self.now + FULL_SCAN_BACKOFF_MAX + Duration::from_secs(1);
+        self.verified = if let LifecycleEvent::StoresVerified(Ok(stores)) = &event { Some(stores.clone()) } else { None };
         let local = DataDirStatus {
             is_abandoned: self.is_given_up,
             has_peers_file: true,
@@ -103,19 +103,19 @@ impl Node {
         };
         self.next = match self.life.step(self.now, event, &local) {
             // No other node can tell that this one waits for its store.
-            Action::AwaitStore => return Node { is_started: true, ..self }.after(Event::ActionCompleted),
+            Action::AwaitStore => return Node { is_started: true, ..self }.after(LifecycleEvent::ActionCompleted),
             Action::Exit(_) => return self.crashed(),
             Action::OpenEngines => Next::Open,
             Action::Idle => Next::Idle,
             Action::WaitPollInterval | Action::Sleep(_) => Next::Wait,
-            Action::Recheck { .. } => Next::Recheck,
-            Action::SurveyCluster => Next::Survey,
+            Action::RecheckDataFiles { .. } => Next::Recheck,
+            Action::SurveyClusterHealth => Next::Survey,
             Action::VerifyAllStores => Next::Verify,
             Action::SaveMarker(mark) => Next::SaveMark(mark),
             Action::ClearMarker(_) => Next::Unmark,
             Action::AbandonFiles(_) => Next::GiveUp,
             Action::QuarantineFiles(_) => Next::SetAside,
-            Action::RemoveQuarantined(_) => Next::Remove,
+            Action::RemoveQuarantinedFiles(_) => Next::Remove,
         };
         self
     }
@@ -145,8 +145,8 @@ impl Node {
     /// time anyway.
     fn fingerprint(&self) -> u64 {
         let state = match self.life.state() {
-            DataDirState::Leaving(AbandonCause::EngineFailed { .. }, phase) => {
-                DataDirState::Leaving(AbandonCause::EngineFailed { attempts_left: 0 }, phase)
+            DataDirState::Leaving(AbandonFilesCause::EngineFailed { .. }, phase) => {
+                DataDirState::Leaving(AbandonFilesCause::EngineFailed { attempts_left: 0 }, phase)
             }
             state => state,
         };
@@ -158,7 +158,7 @@ impl Node {
 }
 
 fn line(fault: ReadFault) -> FileFault {
-    FileFault { message: String::new(), kind: fault, is_zeroed: false, shard: None }
+    FileFault { message: String::new(), kind: fault, is_block_zeroed: false, shard: None }
 }
 
 #[derive(Clone, Debug)]
@@ -198,7 +198,7 @@ impl Cluster {
         ClusterSurvey {
             quorum_loss_reason: self.others(own).any(|(_, node)| !node.serves()).then(String::new),
             peer_disk_reports: self.others(own).filter(|(_, node)| node.is_started).map(report).collect(),
-            is_healthy: serving == 3 && self.nodes.iter().all(|node| node.life.marker().is_none()),
+            is_cluster_healthy: serving == 3 && self.nodes.iter().all(|node| node.life.corruption_marker().is_none()),
             serves_all_keys: serving >= 2,
             was_recovered: self.was_recovered,
             ..ClusterSurvey::default()
@@ -207,7 +207,7 @@ impl Cluster {
 
     /// As the real one, it passes over silent stores and those that know of a damaged file.
     fn verify(&self) -> Result<BTreeSet<StoreId>, matrixkv::Rejection> {
-        let asked = self.stores().filter(|(_, node)| node.is_started && node.life.marker().is_none());
+        let asked = self.stores().filter(|(_, node)| node.is_started && node.life.corruption_marker().is_none());
         asked
             .map(|(store, node)| if node.fault().is_none() { Ok(store) } else { Err("a file is corrupt".into()) })
             .collect()
@@ -220,9 +220,9 @@ impl Cluster {
             Next::Idle => return Vec::new(),
             Next::Start | Next::Wait => {}
             Next::Open => return Cluster::open(node),
-            Next::Recheck => return vec![node.clone().after(Event::Rechecked(node.fault()))],
-            Next::Survey => return vec![node.after(Event::Surveyed(self.survey(own)))],
-            Next::Verify => return vec![node.after(Event::StoresVerified(self.verify()))],
+            Next::Recheck => return vec![node.clone().after(LifecycleEvent::DataFilesRechecked(node.fault()))],
+            Next::Survey => return vec![node.after(LifecycleEvent::ClusterHealthSurveyed(self.survey(own)))],
+            Next::Verify => return vec![node.after(LifecycleEvent::StoresVerified(self.verify()))],
             Next::SaveMark(mark) => node.mark = Some(mark),
             Next::Unmark => node.mark = None,
             Next::GiveUp => {
@@ -244,13 +244,13 @@ impl Cluster {
                 counts.removed += 1;
             }
         }
-        vec![node.after(Event::ActionCompleted)]
+        vec![node.after(LifecycleEvent::ActionCompleted)]
     }
 
     fn open(node: Node) -> Vec<Node> {
         let mut results = Vec::new();
         if node.files != Files::BadHeader {
-            results.push(node.clone().after(Event::EnginesOpened(node.mark.clone())));
+            results.push(node.clone().after(LifecycleEvent::EnginesOpened(node.mark.clone())));
         }
         if matches!(node.files, Files::BadHeader | Files::Unreadable) {
             let (fault, mut node) = (node.fault().unwrap(), node);
@@ -258,9 +258,9 @@ impl Cluster {
             while matches!(node.life.state(), DataDirState::Opening { .. }) {
                 let is_waiting = node.next == Next::Wait;
                 node = node.after(if is_waiting {
-                    Event::ActionCompleted
+                    LifecycleEvent::ActionCompleted
                 } else {
-                    Event::OpenFailed { fault, message: String::new() }
+                    LifecycleEvent::OpenFailed { fault, message: String::new() }
                 });
             }
             results.push(node);
@@ -275,7 +275,7 @@ impl Cluster {
         changes.push(node.crashed());
         let changes_files = matches!(node.next, Next::Unmark | Next::GiveUp | Next::Remove);
         if let Some(fault) = node.fault().filter(|_| node.is_started && !node.has_failed && !changes_files) {
-            let failed = Event::ReadFailed { fault, message: String::new(), line: line(fault) };
+            let failed = LifecycleEvent::ReadFailed { fault, message: String::new(), line: line(fault) };
             changes.push(Node { has_failed: true, ..node.clone() }.after(failed));
         }
         let has_source = self.others(own).all(|(_, other)| other.serves())
@@ -346,8 +346,8 @@ fn the_last_good_copy_is_never_given_up() {
 #[test]
 fn a_node_without_peers_keeps_files_that_do_not_open() {
     let (mut life, now, alone) = (DataDirLifecycle::default(), Instant::default(), DataDirStatus::default());
-    assert_matches!(life.step(now, Event::ActionCompleted, &alone), Action::OpenEngines);
-    let action = life.step(now, Event::OpenFailed { fault: ReadFault::WrongBytes, message: String::new() }, &alone);
+    assert_matches!(life.step(now, LifecycleEvent::ActionCompleted, &alone), Action::OpenEngines);
+    let action = life.step(now, LifecycleEvent::OpenFailed { fault: ReadFault::WrongBytes, message: String::new() }, &alone);
     assert_matches!(action, Action::Exit(_));
 }
 
@@ -355,26 +355,26 @@ fn a_node_without_peers_keeps_files_that_do_not_open() {
 fn files_are_taken_back_only_on_evidence() {
     crate::planted::fails_only_with(Bug::ReuseQuarantinedFilesUnchecked, || {
         let mut life = DataDirLifecycle::default();
-        life.step(Instant::default(), Event::ActionCompleted, &DataDirStatus::default());
+        life.step(Instant::default(), LifecycleEvent::ActionCompleted, &DataDirStatus::default());
         let version = |run, batch| DataDirVersion { incarnation: Incarnation(run), batch_count: batch };
         let with = |testimony| UnquarantineEvidence {
-            versions: vec![version(1, 0), version(2, 10)],
-            peer_responses: vec![("node2".into(), PeerResponse::LastVersion(None)), ("node3".into(), testimony)],
+            data_dir_version_history: vec![version(1, 0), version(2, 10)],
+            peer_responses: vec![("node2".into(), PeerResponse::LastSeenDataDirVersion(None)), ("node3".into(), testimony)],
             ..UnquarantineEvidence::default()
         };
-        for testimony in [PeerResponse::Stopped, PeerResponse::LastVersion(Some(version(1, 10)))] {
+        for testimony in [PeerResponse::Stopped, PeerResponse::LastSeenDataDirVersion(Some(version(1, 10)))] {
             assert_eq!(life.authorize_unquarantine(7, &with(testimony)).unwrap().file_set_number, 7);
         }
         for (inquiry, why) in [
             (UnquarantineEvidence::default(), "none can be asked"),
             (UnquarantineEvidence { is_store_lost_or_removed: true, ..with(PeerResponse::Stopped) }, "was given up"),
             (
-                UnquarantineEvidence { replacement_description: Some("store-9".into()), ..with(PeerResponse::Stopped) },
+                UnquarantineEvidence { replacement_node_description: Some("store-9".into()), ..with(PeerResponse::Stopped) },
                 "store-9 has taken the place",
             ),
             (with(PeerResponse::Unreachable), "--stopped node3"),
             (with(PeerResponse::Pending), "node3 does not confirm"),
-            (with(PeerResponse::LastVersion(Some(version(1, 11)))), "node3 does not confirm"),
+            (with(PeerResponse::LastSeenDataDirVersion(Some(version(1, 11)))), "node3 does not confirm"),
         ] {
             let refusal = life.authorize_unquarantine(7, &inquiry).unwrap_err().to_string();
             assert!(refusal.contains(why), "{refusal}");

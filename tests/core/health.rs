@@ -3,7 +3,7 @@
 use std::{assert_matches, collections::BTreeMap};
 
 use matrixkv::{
-    data_dir_lifecycle::{Action, ClusterSurvey, DataDirLifecycle, DataDirStatus, Event},
+    data_dir_lifecycle::{Action, ClusterSurvey, DataDirLifecycle, DataDirStatus, LifecycleEvent},
     health::{HealthPoll, PollResponse, ProphetLeaderStatus},
     planted::Bug,
     types::{ClusterId, Epoch, Instant, KeyRange, Peer, PeerRole, ReplicaId, Shard, ShardId, StoreId},
@@ -26,7 +26,7 @@ fn answer(leaderless: Vec<Shard>) -> (StoreInfo, PollResponse) {
         id: info.id,
         led_shards: vec![],
         leaderless_shards: leaderless,
-        quarantined: vec![],
+        quarantined_shards: vec![],
         neighbour_reachability: vec![],
         available_disk_bytes: None,
     };
@@ -63,18 +63,18 @@ fn roll_call(leaderless: Vec<Shard>) -> HealthPoll {
 fn files_stay_aside_while_a_store_does_not_report_on_its_disk() {
     let next_action = |call: HealthPoll| {
         let survey = ClusterSurvey {
-            is_healthy: true,
+            is_cluster_healthy: true,
             serves_all_keys: true,
             ..ClusterSurvey::new(&call.diagnose(), ClusterId(1), StoreId(2))
         };
         let (mut life, local) =
             (DataDirLifecycle::default(), DataDirStatus { has_quarantined_files: true, ..DataDirStatus::default() });
         for event in
-            [Event::ActionCompleted, Event::EnginesOpened(None), Event::ActionCompleted, Event::ActionCompleted]
+            [LifecycleEvent::ActionCompleted, LifecycleEvent::EnginesOpened(None), LifecycleEvent::ActionCompleted, LifecycleEvent::ActionCompleted]
         {
             life.step(Instant::default(), event, &local);
         }
-        life.step(Instant::default(), Event::Surveyed(survey), &local)
+        life.step(Instant::default(), LifecycleEvent::ClusterHealthSurveyed(survey), &local)
     };
     let disks = [(StoreId(1), DiskReport { store: StoreId(1), ..DiskReport::default() })].into();
     assert_matches!(next_action(HealthPoll { disk_reports: disks, ..roll_call(Vec::new()) }), Action::VerifyAllStores);
@@ -86,7 +86,7 @@ fn files_stay_aside_while_a_store_does_not_report_on_its_disk() {
 fn trouble_follows_its_keys_over_a_split_between_two_looks() {
     fails_only_with(Bug::HealthCheckMissesSplitShards, || {
         let mut diagnosis = roll_call(vec![shard(1, "", "", 1)]).diagnose();
-        diagnosis.merge_repoll([answer(vec![shard(1, "", "m", 2), shard(2, "m", "", 2)])]);
+        diagnosis.merge_repeated_poll([answer(vec![shard(1, "", "m", 2), shard(2, "m", "", 2)])]);
         assert_eq!(diagnosis.health().shards, 2);
     });
 }

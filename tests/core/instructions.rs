@@ -12,7 +12,7 @@ use matrixkv::{
     types::{
         ClusterVersion, Epoch, Incarnation, Instant, KeyRange, Peer, PeerRole, ReplicaId, Rng, Shard, ShardId, StoreId,
     },
-    wire::{DataReply, DataRequest, FoundValue, Op, OpResult, ReadDetail, StoreHeartbeatResponse, Written},
+    wire::{DataReply, DataRequest, FoundValue, Op, OpResult, ReadDetail, StoreHeartbeatResponse, WriteResult},
 };
 
 const SHARD: ShardId = ShardId(7);
@@ -80,8 +80,8 @@ impl Cluster {
                 shards_to_create: create,
                 recoveries_to_run: vec![],
                 lost_quorum_shards: vec![],
-                version: ClusterVersion::BUILD,
-                target_data_dir_version: ClusterVersion::BUILD,
+                version: ClusterVersion::NEWEST_SUPPORTED,
+                target_data_dir_version: ClusterVersion::NEWEST_SUPPORTED,
                 settings,
             }));
         }
@@ -127,15 +127,15 @@ fn operation(client: u8, rng: &mut Rng, rows: &mut BTreeMap<Bytes, Bytes>) -> (O
         0..=9 => {
             let value = Bytes::from(vec![rng.below(256) as u8; rng.between(64, 1024) as usize]);
             rows.insert(key.clone(), value.clone());
-            (Op::set(key, value), OpResult::Written(Written::APPLIED))
+            (Op::set(key, value), OpResult::Written(WriteResult::APPLIED))
         }
         10..=11 => {
             rows.remove(&key);
-            (Op::delete(key), OpResult::Written(Written::APPLIED))
+            (Op::delete(key), OpResult::Written(WriteResult::APPLIED))
         }
         12..=14 => {
             let found = rows.get(&key).map(|value| FoundValue { value: value.clone(), version: 0, millis_left: None });
-            (Op::get(key), OpResult::Found(found, ReadDetail::Value))
+            (Op::get(key), OpResult::Found(found, ReadDetail::ValueOnly))
         }
         _ => {
             let range = KeyRange { start: vec![client], end: vec![client + 1] };

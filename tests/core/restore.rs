@@ -2,7 +2,7 @@
 
 use matrixkv::{
     config::Config,
-    restore::{NodeRestoreState, RestoreWait, RestoreWaitOutcome},
+    restore::{NodeRestoreState, RestorePlanWaiter, RestoreWaitOutcome},
     types::{Epoch, Incarnation, KeyRange, NodeToken, Peer, PeerRole, ReplicaId, Role, Shard, ShardId, StoreId, User},
     wire::{
         ClusterKnowledge, ClusterPolicy, MemberInfo, RestoreLoss, RestorePlan, RestoreQueryReply, RestoreReport,
@@ -51,7 +51,7 @@ fn node(id: u64, incarnation: u64, replicas: Vec<Shard>) -> NodeRestoreState {
         ..RestoreReport::default()
     };
     NodeRestoreState {
-        wait: Some(RestoreWait::new("monday".into(), report, vec![Incarnation(incarnation)])),
+        wait_for_plan: Some(RestorePlanWaiter::new("monday".into(), report, vec![Incarnation(incarnation)])),
         ..NodeRestoreState::default()
     }
 }
@@ -60,18 +60,18 @@ fn nodes<const N: usize>(replicas: [Vec<Shard>; N]) -> Vec<NodeRestoreState> {
     (1..).zip(replicas).map(|(id, replicas)| node(id, 2, replicas)).collect()
 }
 
-fn wait(node: &mut NodeRestoreState) -> &mut RestoreWait {
-    node.wait.as_mut().expect("it waits")
+fn wait(node: &mut NodeRestoreState) -> &mut RestorePlanWaiter {
+    node.wait_for_plan.as_mut().expect("it waits")
 }
 
 /// The nodes ask each other for some rounds. Gives the plan that all of them have then, if they have one.
 fn agree(nodes: &mut [NodeRestoreState]) -> Option<RestorePlan> {
     for at in (0..nodes.len()).cycle().take(4 * nodes.len()) {
-        let Some(question) = nodes[at].wait.as_ref().map(RestoreWait::restore_query) else { continue };
+        let Some(question) = nodes[at].wait_for_plan.as_ref().map(RestorePlanWaiter::restore_query) else { continue };
         let answers = (1..).zip(&mut *nodes).map(|(id, node)| node.respond(StoreId(id), question.clone())).collect();
         if let Some(RestoreWaitOutcome::Participate(plan)) = wait(&mut nodes[at]).step(answers) {
             nodes[at].persisted_record.plan = Some(*plan);
-            nodes[at].wait = None;
+            nodes[at].wait_for_plan = None;
         }
     }
     assert!(nodes.iter().all(|node| node.persisted_record == nodes[0].persisted_record));
@@ -96,7 +96,7 @@ fn keys_that_moved_between_the_snapshots_wait_for_an_administrator() {
         RestoreLoss { range: range("m", ""), is_entirely_lost: true },
     ];
     assert_eq!(wait(&mut nodes[0]).possible_data_losses(), losses);
-    wait(&mut nodes[0]).confirm(&[], true).unwrap();
+    wait(&mut nodes[0]).confirm_losses(&[], true).unwrap();
     assert_eq!(agree(&mut nodes).unwrap().losses, losses);
 }
 
@@ -105,14 +105,14 @@ fn only_a_missing_store_can_be_given_up() {
     let mut nodes = nodes([whole(), whole()]);
     nodes.push(NodeRestoreState::default());
     assert_eq!(agree(&mut nodes), None);
-    assert!(wait(&mut nodes[0]).confirm(&["node3".into()], false).unwrap_err().0.contains("answers"));
+    assert!(wait(&mut nodes[0]).confirm_losses(&["node3".into()], false).unwrap_err().0.contains("answers"));
     nodes.pop();
     assert_eq!(agree(&mut nodes), None);
-    assert!(wait(&mut nodes[0]).confirm(&["node3".into(), "node2".into()], false).is_err());
-    assert!(wait(&mut nodes[0]).confirm(&[], true).unwrap_err().0.contains("not known"));
+    assert!(wait(&mut nodes[0]).confirm_losses(&["node3".into(), "node2".into()], false).is_err());
+    assert!(wait(&mut nodes[0]).confirm_losses(&[], true).unwrap_err().0.contains("not known"));
     assert_eq!(agree(&mut nodes), None, "a refused command changes nothing");
 
-    wait(&mut nodes[0]).confirm(&["node3".into()], false).unwrap();
+    wait(&mut nodes[0]).confirm_losses(&["node3".into()], false).unwrap();
     let rival = agree(&mut self::nodes([whole(), whole(), whole()])).unwrap();
     assert_eq!(wait(&mut nodes[0]).step(vec![RestoreQueryReply::PlanDecided(StoreId(3), Box::new(rival))]), None);
     let plan = agree(&mut nodes).unwrap();
@@ -145,6 +145,6 @@ fn a_node_with_outdated_users_gives_no_store_up() {
     let newer =
         RestoreReport { store: store(2, Incarnation(2)), cluster_knowledge: knowledge, ..RestoreReport::default() };
     let mut older = node(1, 2, whole());
-    wait(&mut older).step(vec![RestoreQueryReply::Waiting(Box::new(newer))]);
-    assert!(wait(&mut older).confirm(&["node3".into()], false).unwrap_err().0.contains("node2 has newer users"));
+    wait(&mut older).step(vec![RestoreQueryReply::WaitingForSameRestore(Box::new(newer))]);
+    assert!(wait(&mut older).confirm_losses(&["node3".into()], false).unwrap_err().0.contains("node2 has newer users"));
 }

@@ -138,7 +138,7 @@ fn a_removal_of_an_impossible_replica_ends_no_store() {
             cluster.input(1, Input::RemovedByPeer(removal));
         }
     }
-    assert_eq!(cluster.store(1).status().quarantined.len(), 1);
+    assert_eq!(cluster.store(1).status().quarantine_reasons.len(), 1);
 }
 
 /// Prophet orders the first replicas of these shards from store 1.

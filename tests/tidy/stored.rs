@@ -59,7 +59,7 @@ fn only_migrate_names_an_old_version() {
         for rest in code.split("ClusterVersion(").skip(1).filter(|rest| rest.starts_with(|c: char| c.is_ascii_digit()))
         {
             let number: u16 = rest.split(')').next().unwrap().parse().unwrap();
-            let is_current = number == ClusterVersion::FIRST.0 || number >= ClusterVersion::OLDEST.0;
+            let is_current = number == ClusterVersion::FIRST.0 || number >= ClusterVersion::OLDEST_SUPPORTED.0;
             if !is_current || !is_within(&path, &["src/base/types/version.rs"]) {
                 wrong.push(format!("{}: ClusterVersion({number})", path.display()));
             }

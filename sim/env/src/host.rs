@@ -200,7 +200,7 @@ impl Simulator for Host {
         }
     }
 
-    fn compute(&self, work: CpuWork) -> BoxFuture<'_, ()> {
+    fn simulate_cpu_work(&self, work: CpuWork) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             // A read on this thread has held the work up as well.
             let takes = self.cpu.enqueue(time::now().unwrap_or(0), work) + self.disk.take_read_time();

@@ -9,7 +9,7 @@ use futures_util::{FutureExt, StreamExt, future::AbortHandle};
 use http::{HeaderMap, Request};
 use http_body_util::BodyExt;
 use matrixkv_base::types::KeyRange;
-use matrixkv_etcd::{Caller, Code, Connection, Message, Peer, Pending, Permit, Status, proto::*};
+use matrixkv_etcd::{Caller, Code, Connection, Message, ConnectedClient, ResultFuture, Permit, Status, proto::*};
 
 use crate::world::World;
 
@@ -208,8 +208,8 @@ impl Stream {
     }
 }
 
-impl Peer for User {
-    fn sign_in<'a>(&'a self, _: Option<(&'a str, &'a [u8])>) -> Pending<'a, Box<dyn Caller>, Status> {
+impl ConnectedClient for User {
+    fn sign_in<'a>(&'a self, _: Option<(&'a str, &'a [u8])>) -> ResultFuture<'a, Box<dyn Caller>, Status> {
         async { Ok(Box::new(User(self.0)) as Box<dyn Caller>) }.boxed()
     }
 }
@@ -244,8 +244,8 @@ impl Caller for User {
         _: &'static str,
         _: Bytes,
         _: usize,
-        call: Pending<'a, Bytes, Status>,
-    ) -> Pending<'a, Bytes, Status> {
+        call: ResultFuture<'a, Bytes, Status>,
+    ) -> ResultFuture<'a, Bytes, Status> {
         call
     }
 }

@@ -8,7 +8,7 @@ use madsim::{
 };
 use matrixkv_base::{invariant, threshold};
 use matrixkv_etcd::{
-    Layer,
+    EtcdLayer,
     rows::{self, Head},
 };
 
@@ -79,7 +79,7 @@ impl Cluster {
 
     /// The head of the keyspace without users.
     pub fn head(&self) -> Head {
-        Head::decode_row(self.rows(|stored| stored.get(&rows::RowKeys::for_keyspace("").head_row_key())).as_ref())
+        Head::decode_row(self.rows(|stored| stored.get(&rows::RowKeyBuilder::for_keyspace("").head_row_key())).as_ref())
             .expect("it is sound")
     }
 
@@ -150,7 +150,7 @@ impl Cluster {
     /// Starts a node that is dead.
     pub fn start(&self, place: usize) {
         let node = Box::new(Node { world: self.world.clone(), place });
-        let layer = Arc::new(Layer::new(node.clone(), node, &self.world.config, None));
+        let layer = Arc::new(EtcdLayer::new(node.clone(), node, &self.world.config, None));
         let process = Handle::current().create_node().build();
         self.world.state().nodes[place].replicas.clear();
         self.world.state().nodes[place].process = Some((process.clone(), layer.clone()));

@@ -10,7 +10,7 @@ use matrixkv_base::{
     wire::{Edit, Program, ProgramResult, ScanDetail},
 };
 use matrixkv_etcd::{
-    Cause, DiskSpacePolicy, Error, Freshness, Host, Pending, Permit, Pool, RowPage, Scan, ScanQueue, StaleRead, Storage,
+    Cause, DiskSpacePolicy, Error, StalenessBound, Host, ResultFuture, Permit, MemoryPoolKind, RowPage, Scan, ScanQueue, StaleRead, Storage,
 };
 
 use crate::world::{Access, Kind, World};
@@ -73,17 +73,17 @@ impl Host for Node {
         false
     }
 
-    fn readiness(&self) -> Pending<'_, ()> {
+    fn check_readiness(&self) -> ResultFuture<'_, ()> {
         async { Ok(()) }.boxed()
     }
 
-    fn reserve_memory(&self, pool: Pool, bytes: usize) -> Option<Permit<'static>> {
+    fn reserve_memory(&self, pool: MemoryPoolKind, bytes: usize) -> Option<Permit<'static>> {
         let size = self.world.config.limits.request_bodies_bytes_max();
-        let spare = if matches!(pool, Pool::RangeReads) { size / 4 } else { 0 };
+        let spare = if matches!(pool, MemoryPoolKind::RangeReads) { size / 4 } else { 0 };
         let pool = match pool {
-            Pool::Requests => 0,
-            Pool::Responses | Pool::RangeReads => 1,
-            Pool::Events => 2,
+            MemoryPoolKind::Requests => 0,
+            MemoryPoolKind::Responses | MemoryPoolKind::RangeReads => 1,
+            MemoryPoolKind::Events => 2,
         };
         let bytes = bytes.min(size);
         let node = &mut self.world.state().nodes[self.place];
@@ -108,11 +108,11 @@ impl Host for Node {
         Some(self.world.state().recoveries)
     }
 
-    fn is_key_range_reserved(&self) -> Pending<'_, bool> {
+    fn is_key_range_reserved(&self) -> ResultFuture<'_, bool> {
         async { Ok(true) }.boxed()
     }
 
-    fn reserve_etcd_key_range(&self) -> Pending<'_, ()> {
+    fn reserve_etcd_key_range(&self) -> ResultFuture<'_, ()> {
         async { Ok(()) }.boxed()
     }
 
@@ -129,7 +129,7 @@ impl Host for Node {
             id,
             name: format!("node{id}"),
             peer_url: String::new(),
-            url: Some(format!("http://node{id}")),
+            client_url: Some(format!("http://node{id}")),
             auto_compaction_retention: None,
         };
         (1..=self.world.state().nodes.len() as u64).map(node).collect()
@@ -145,7 +145,7 @@ impl Host for Node {
         self.world.state().leader == self.place
     }
 
-    fn leadership_version(&self) -> u64 {
+    fn leadership_change_stamp(&self) -> u64 {
         let state = self.world.state();
         if state.nodes[self.place].leader == self.place { state.term } else { 0 }
     }
@@ -154,7 +154,7 @@ impl Host for Node {
         usual + self.world.setup.round_trip
     }
 
-    fn call(&self, node: u64, message: Bytes, timeout: Duration) -> Pending<'_, Bytes> {
+    fn call(&self, node: u64, message: Bytes, timeout: Duration) -> ResultFuture<'_, Bytes> {
         let world = self.world.clone();
         let answer = async move {
             let (process, is_isolated) = {
@@ -197,7 +197,7 @@ impl Node {
     }
 
     /// As [`Self::page`], from this node's replica if that is recent enough. A replica mostly lags as far as it may.
-    async fn recent_page(&self, range: KeyRange, scan: &Scan, recency: Freshness) -> Result<StaleRead<RowPage>, Error> {
+    async fn recent_page(&self, range: KeyRange, scan: &Scan, recency: StalenessBound) -> Result<StaleRead<RowPage>, Error> {
         let local = {
             let state = &mut *self.world.state();
             let shard = state.rows.shard_of(&range.start);
@@ -223,7 +223,7 @@ impl Node {
     }
 
     /// The rows of as many shards as it takes.
-    async fn pages(&self, mut rest: Scan, recency: Option<Freshness>) -> Result<StaleRead<RowPage>, Error> {
+    async fn pages(&self, mut rest: Scan, recency: Option<StalenessBound>) -> Result<StaleRead<RowPage>, Error> {
         let mut rows = Vec::new();
         let mut as_of = None;
         loop {
@@ -246,7 +246,7 @@ impl Node {
         }
     }
 
-    async fn all(&self, range: KeyRange, recency: Option<Freshness>) -> Result<StaleRead<Vec<(Bytes, Bytes)>>, Error> {
+    async fn all(&self, range: KeyRange, recency: Option<StalenessBound>) -> Result<StaleRead<Vec<(Bytes, Bytes)>>, Error> {
         let scan = Scan {
             range,
             detail: ScanDetail::Values,
@@ -260,15 +260,15 @@ impl Node {
 }
 
 impl Storage for Node {
-    fn get(&self, key: Bytes) -> Pending<'_, Option<Bytes>> {
+    fn get(&self, key: Bytes) -> ResultFuture<'_, Option<Bytes>> {
         async move { Ok(self.all(KeyRange::of_key(&key), None).await?.rows.pop().map(|(_, value)| value)) }.boxed()
     }
 
-    fn scan(&self, scan: Scan) -> Pending<'_, RowPage> {
+    fn scan(&self, scan: Scan) -> ResultFuture<'_, RowPage> {
         async move { Ok(self.pages(scan, None).await?.rows) }.boxed()
     }
 
-    fn get_stale(&self, key: Bytes, recency: Freshness) -> Pending<'_, StaleRead<Option<Bytes>>> {
+    fn get_stale(&self, key: Bytes, recency: StalenessBound) -> ResultFuture<'_, StaleRead<Option<Bytes>>> {
         async move {
             let StaleRead { mut rows, as_of } = self.all(KeyRange::of_key(&key), Some(recency)).await?;
             Ok(StaleRead { rows: rows.pop().map(|(_, value)| value), as_of })
@@ -276,19 +276,19 @@ impl Storage for Node {
         .boxed()
     }
 
-    fn scan_stale(&self, scan: Scan, recency: Freshness) -> Pending<'_, StaleRead<RowPage>> {
+    fn scan_stale(&self, scan: Scan, recency: StalenessBound) -> ResultFuture<'_, StaleRead<RowPage>> {
         self.pages(scan, Some(recency)).boxed()
     }
 
-    fn size(&self, range: KeyRange) -> Pending<'_, u64> {
+    fn size(&self, range: KeyRange) -> ResultFuture<'_, u64> {
         async move { Ok(bytes_of(&self.all(range, None).await?.rows) as u64) }.boxed()
     }
 
-    fn count(&self, range: KeyRange) -> Pending<'_, u64> {
+    fn count(&self, range: KeyRange) -> ResultFuture<'_, u64> {
         async move { Ok(self.all(range, None).await?.rows.len() as u64) }.boxed()
     }
 
-    fn transact(&self, program: Program, space: DiskSpacePolicy) -> Pending<'_, ProgramResult> {
+    fn transact(&self, program: Program, space: DiskSpacePolicy) -> ResultFuture<'_, ProgramResult> {
         let keys = program.keys().into_iter().filter(|(_, key_use)| key_use.may_write).map(|(key, _)| key).collect();
         let access = Access { node: self.place, kind: Kind::Write, keys };
         let deadline = self.world.config.limits.request_deadline;
@@ -325,7 +325,7 @@ async fn execute(world: Arc<World>, program: Program, space: DiskSpacePolicy) ->
     }
     let state = &mut *world.state();
     state.locks.retain(|key| !locked.contains(key));
-    if state.is_disk_full && space == DiskSpacePolicy::MayNotUseReserve && !program.only_removes() {
+    if state.is_disk_full && space == DiskSpacePolicy::MayNotUseReserve && !program.only_deletes_keys() {
         return Err(Cause::NoSpace.into());
     }
     let (ran, changed) = state.rows.run(&program);

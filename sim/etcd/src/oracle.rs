@@ -46,7 +46,7 @@ impl Oracle {
 
     /// A transaction has `changed` these keys at `now`.
     pub fn see(&mut self, changed: &[Bytes], stored: &Rows, now: Duration) {
-        let rows = rows::RowKeys::for_keyspace("");
+        let rows = rows::RowKeyBuilder::for_keyspace("");
         let mut suspects = Vec::new();
         for key in changed {
             let value = stored.get(key);
@@ -82,7 +82,7 @@ impl Oracle {
         }
         self.revision = Some(row.last);
         let part =
-            |number| stored.get(&rows::RowKeys::for_keyspace("").staged_part_key(row.after, row.commits, number));
+            |number| stored.get(&rows::RowKeyBuilder::for_keyspace("").commit_part_row_key(row.after, row.commits, number));
         let parts = (0..row.parts.len()).filter_map(part).map(|part| LogRow::decode(part).expect("a part"));
         for event in parts.flat_map(|part| part.events).chain(row.events.clone()) {
             let kv = event.kv.expect("an event has a key");

@@ -95,13 +95,13 @@ impl Rows {
     pub fn run(&mut self, program: &Program) -> (ProgramResult, Vec<Bytes>) {
         let slot = |(key, _): (Bytes, _)| {
             let found = self.get(&key).map(|value| FoundValue { value, version: 0, millis_left: None });
-            KeyEvaluationState { key, found, next_version: 0, change: None }
+            KeyEvaluationState { key, current_value: found, next_version: 0, change: None }
         };
         let mut slots = Vec::from_iter(program.keys().into_iter().map(slot));
         let ran = program.evaluate(&mut slots, u64::from(u32::MAX)).expect("the layer's programs are valid");
         slots.retain(|slot| slot.change.is_some());
         let changed = Vec::from_iter(slots.iter().map(|slot| slot.key.clone()));
-        self.write(slots.into_iter().map(|slot| (slot.key, slot.found.map(|found| found.value))));
+        self.write(slots.into_iter().map(|slot| (slot.key, slot.current_value.map(|found| found.value))));
         (ran, changed)
     }
 }

@@ -139,7 +139,7 @@ async fn harm(cluster: &Cluster, mut rng: Rng) {
         match rng.below(8) {
             0 => cluster.elect(successor, &[]),
             1 | 2 => {
-                let rows = rows::RowKeys::for_keyspace("");
+                let rows = rows::RowKeyBuilder::for_keyspace("");
                 let boundaries = [
                     rows.current_value_key(key(&mut rng).as_bytes()),
                     rows.log_row_key(0),
@@ -185,7 +185,7 @@ async fn renew_at(cluster: &Cluster, node: usize, time: Duration) {
 }
 
 fn leases(cluster: &Cluster) -> Vec<i64> {
-    let range = rows::RowKeys::for_keyspace("").lease_key_range();
+    let range = rows::RowKeyBuilder::for_keyspace("").lease_key_range();
     let id = |key: &[u8]| i64::from_be_bytes(*key.last_chunk().expect("the key ends with the id"));
     cluster.rows(|stored| stored.scan(&range, stored.now()).map(|(key, _)| id(&key)).collect())
 }

@@ -16,7 +16,7 @@ use matrixkv_base::{
     config::Config,
     types::{self, Rng},
 };
-use matrixkv_etcd::{Cause, Error, Layer};
+use matrixkv_etcd::{Cause, Error, EtcdLayer};
 
 use crate::{oracle::Oracle, rows::Rows};
 
@@ -101,7 +101,7 @@ pub(crate) struct Replica {
 #[derive(Default)]
 pub(crate) struct NodeState {
     /// `None` while the node is dead.
-    pub process: Option<(NodeHandle, Arc<Layer>)>,
+    pub process: Option<(NodeHandle, Arc<EtcdLayer>)>,
     /// The time for which its clock has stood still.
     pub clock_lag: Duration,
     /// The node that it takes for the leader of all shards.

@@ -2,7 +2,7 @@
 //! comments of the sources. `sim/snapshots` is a link to their folder, since a package holds only its own.
 
 use clap::Args;
-use matrixkv::buggify::{self, Site};
+use matrixkv::buggify::{self, FaultInjectionSite};
 use matrixkv_sim::{plan::kinds, run::simulator};
 
 const FAULTS: &str = include_str!("../../snapshots/fault-reference.md");
@@ -59,7 +59,7 @@ fn list_knobs() -> String {
 }
 
 fn list_sites() -> String {
-    let site_row = |Site { name, area, file, line, .. }| row(name, &format!("{area:?}, {file}:{line}"));
+    let site_row = |FaultInjectionSite { name, subsystem: area, file, line, .. }| row(name, &format!("{area:?}, {file}:{line}"));
     let rows: String = buggify::all_sites().into_iter().map(site_row).collect();
     format!("Sites with their areas, for `sites` of the fault inner-calls:\n{rows}")
 }

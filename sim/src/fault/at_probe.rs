@@ -30,7 +30,7 @@ thread_local! {
     /// Each run has a thread of its own. A probe may be reached under any lock of the world, so this takes none.
     static WAITERS: RefCell<Vec<Waiter>> = const { RefCell::new(Vec::new()) };
     /// The hits since the first fault began to wait.
-    static HITS: RefCell<probe::Counts> = const { RefCell::new(probe::Counts::new()) };
+    static HITS: RefCell<probe::ProbeHitCounts> = const { RefCell::new(probe::ProbeHitCounts::new()) };
 }
 
 fn reach(situation: &'static str) {
@@ -55,7 +55,7 @@ fn reach(situation: &'static str) {
 /// After `delay`, waits for so many `hits` of the `probes`, and gives the machine and the probe of the last one.
 async fn wait(delay: Duration, probes: &[Probe], hits: u64, wants_rare: bool) -> (NodeId, &'static str) {
     pause(delay).await;
-    let (situations, (machine, reached)) = (probes.iter().map(|probe| probe.situation).collect(), oneshot::channel());
+    let (situations, (machine, reached)) = (probes.iter().map(|probe| probe.description).collect(), oneshot::channel());
     WAITERS.with_borrow_mut(|waiters| waiters.push(Waiter { situations, hits_left: hits, wants_rare, machine }));
     reached.await.expect("a waiter is only removed by its hit")
 }
@@ -101,8 +101,8 @@ impl AtProbe {
     /// Lets it wait for a probe of one of these `areas`.
     pub(crate) fn aim(&mut self, areas: &[probe::Subsystem], rng: &mut Rng) {
         let mut probes = probe::all_probes();
-        probes.retain(|probe| areas.contains(&probe.area));
-        self.probe = pick(rng, &probes).situation.into();
+        probes.retain(|probe| areas.contains(&probe.subsystem));
+        self.probe = pick(rng, &probes).description.into();
     }
 }
 
@@ -115,7 +115,7 @@ impl FaultType for AtProbe {
         let crash = Harm::ArmedCrash(rng.between(1, 4));
         let usual = [Harm::Kill, Harm::PowerLoss, Harm::Pause, Harm::Isolate, Harm::Rush, crash, Harm::LostAnswer];
         AtProbe {
-            probe: pick(rng, &inner_probes()).situation.into(),
+            probe: pick(rng, &inner_probes()).description.into(),
             hit: pick(rng, &[1, 1, 1, 2, 5]),
             patience: Duration::from_secs(3),
             delay: draw_soon(rng, 5),
@@ -139,7 +139,7 @@ impl FaultType for AtProbe {
         if self.hit == 0 {
             return Err("hit: the first one is 1".into());
         }
-        let is_declared = probe::all_probes().iter().any(|probe| probe.situation == self.probe);
+        let is_declared = probe::all_probes().iter().any(|probe| probe.description == self.probe);
         if is_declared {
             Ok(())
         } else {
@@ -150,9 +150,9 @@ impl FaultType for AtProbe {
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let (world, mut named, others) = (&site.cluster, probe::all_probes(), inner_probes());
         probe::set_listener(reach);
-        named.retain(|probe| probe.situation == self.probe);
+        named.retain(|probe| probe.description == self.probe);
         let of_area =
-            Vec::from_iter(others.iter().filter(|probe| named.iter().any(|it| it.area == probe.area)).copied());
+            Vec::from_iter(others.iter().filter(|probe| named.iter().any(|it| it.subsystem == probe.subsystem)).copied());
         let has_others = !self.patience.is_zero();
         let (machine, situation) = tokio::select! {
             biased;

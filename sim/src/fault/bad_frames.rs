@@ -174,7 +174,7 @@ fn question(from_incarnation: Incarnation, to_incarnation: Incarnation) -> Vec<u
     let mut bytes = Vec::new();
     put_envelope(
         &mut bytes,
-        &Envelope { from, from_store, from_incarnation, to_incarnation, seq: 1, durable_batch: 0, body },
+        &Envelope { from, from_store, from_incarnation, to_incarnation, seq: 1, sender_last_durable_batch: 0, body },
     );
     bytes
 }

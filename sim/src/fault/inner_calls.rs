@@ -87,8 +87,8 @@ impl InnerCalls {
     pub(crate) fn aimed_at(areas: &[Subsystem], lasts: Duration, knobs: &Knobs, rng: &mut Rng) -> Self {
         let seed = rng.nonzero_id();
         // Each site has a generator of its own, so that a new site leaves the others as they were.
-        let is_enabled = |site: &buggify::Site| {
-            let share = if areas.contains(&site.area) { AIMED_SHARE } else { OTHER_SHARE };
+        let is_enabled = |site: &buggify::FaultInjectionSite| {
+            let share = if areas.contains(&site.subsystem) { AIMED_SHARE } else { OTHER_SHARE };
             site.name == YIELD || seeded_rng(seed, site.name).chance(share)
         };
         InnerCalls {
@@ -105,7 +105,7 @@ impl InnerCalls {
     /// Makes the work of these `areas` late for longer than any seed lasts, and lets no call fail.
     pub(crate) fn delays_in(areas: &[Subsystem]) -> Self {
         let mut sites = buggify::all_sites();
-        sites.retain(|site| areas.contains(&site.area) && site.effect == FaultKind::Delay);
+        sites.retain(|site| areas.contains(&site.subsystem) && site.effect == FaultKind::Delay);
         let sites = Some(sites.iter().map(|site| site.name.into()).collect());
         let lasts = Duration::from_hours(1);
         InnerCalls { sites, chance: 0.5, streak: 0.0, rest: millis(1000), delay_max: millis(1000), lasts }
@@ -114,7 +114,7 @@ impl InnerCalls {
     /// Lets each site of these `areas` strike early, and then rest for long enough that a retry gets through.
     pub(crate) fn early_in(areas: &[Subsystem]) -> Self {
         let mut sites = buggify::all_sites();
-        sites.retain(|site| areas.contains(&site.area));
+        sites.retain(|site| areas.contains(&site.subsystem));
         let sites = Some(sites.iter().map(|site| site.name.into()).collect());
         InnerCalls { sites, rest: SPAN_MAX, ..Self::delays_in(areas) }
     }
@@ -143,7 +143,7 @@ impl InnerCalls {
             streaks: Mutex::default(),
             ended: ended.shared(),
         });
-        buggify::install(Arc::<Active>::downgrade(&active));
+        buggify::install_injector(Arc::<Active>::downgrade(&active));
         world.sleep(self.lasts).await;
     }
 
@@ -224,7 +224,7 @@ impl SiteState {
     fn draw(
         &mut self,
         fault: &InnerCalls,
-        site: &buggify::Site,
+        site: &buggify::FaultInjectionSite,
         now: Duration,
         streak_until: &mut Duration,
     ) -> Option<Duration> {
@@ -262,13 +262,13 @@ fn draw_delay(rng: &mut Rng, longest: Duration) -> Duration {
 }
 
 impl Injector for Active {
-    fn try_inject(&self, site: &buggify::Site) -> Option<InjectedDelay> {
+    fn try_inject(&self, site: &buggify::FaultInjectionSite) -> Option<InjectedDelay> {
         let Active { fault, world, states, streaks, ended } = self;
         let delay = {
             let mut states = states.lock().expect("no holder panics");
             let state = states.get_mut(site.name)?;
             let mut streaks = streaks.lock().expect("no holder panics");
-            state.draw(fault, site, world.now(), streaks.entry((madsim::plugin::node(), site.area)).or_default())?
+            state.draw(fault, site, world.now(), streaks.entry((madsim::plugin::node(), site.subsystem)).or_default())?
         };
         world.record().count_strikes(site.name, 1);
         let node = world.node_on(madsim::plugin::node()).unwrap_or(FIRST_CLIENT);

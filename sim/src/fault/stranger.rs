@@ -172,7 +172,7 @@ fn words(who: Who) -> Vec<u8> {
             from_incarnation,
             to_incarnation: Incarnation(1),
             seq: 1,
-            durable_batch: 0,
+            sender_last_durable_batch: 0,
             body,
         },
     );

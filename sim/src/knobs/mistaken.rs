@@ -2,7 +2,7 @@
 //! file, and name the key.
 
 use matrixkv::{
-    config::{Config, KEYS, KeyInfo, Kind, default_toml},
+    config::{Config, KEYS, KeyInfo, SettingType, default_toml},
     types::Rng,
 };
 use toml::{Table, Value};
@@ -43,13 +43,13 @@ pub(super) fn demand_refusal(file: &str, rng: &mut Rng) {
 fn invalid(key: &KeyInfo, rng: &mut Rng) -> Value {
     let is_outside = rng.chance(0.7);
     match key.kind {
-        Kind::Duration(_, max) if is_outside => format!("{}ms", u128::from(max) + 1).into(),
-        Kind::Size(_, max) | Kind::Count(_, max) if is_outside => {
+        SettingType::Duration(_, max) if is_outside => format!("{}ms", u128::from(max) + 1).into(),
+        SettingType::Size(_, max) | SettingType::Count(_, max) if is_outside => {
             i64::try_from(max).map_or(-1, |max| max.wrapping_add(1)).into()
         }
-        Kind::Ratio if is_outside => 1.01.into(),
-        Kind::Address | Kind::Url | Kind::CommaSeparatedUrls if is_outside => "node0:65536".into(),
-        Kind::OneOf(_) | Kind::Flag | Kind::Duration(..) | Kind::Size(..) => "yes".into(),
+        SettingType::Ratio if is_outside => 1.01.into(),
+        SettingType::Address | SettingType::Url | SettingType::CommaSeparatedUrls if is_outside => "node0:65536".into(),
+        SettingType::OneOf(_) | SettingType::Flag | SettingType::Duration(..) | SettingType::Size(..) => "yes".into(),
         _ => vec![true].into(),
     }
 }

@@ -25,7 +25,7 @@ pub(super) fn read_as_saved(text: &str, file: &str, mut rng: Rng) -> Result<Conf
     if rng.chance(0.2) {
         mistaken::demand_refusal(file, &mut rng);
     }
-    let read = text::decode(&bytes[..]).expect("it is UTF-8 or UTF-16");
+    let read = text::read_normalized_text(&bytes[..]).expect("it is UTF-8 or UTF-16");
     assert_eq!(read, format!("{misspelt}{text}"), "{file} is misread");
     if !misspelt.is_empty() {
         let refusal = Config::parse(&read, file).err().map(|error| error.to_string());

@@ -2,7 +2,7 @@
 //! client has gathered them.
 
 use httparse::{EMPTY_HEADER, Status};
-use matrixkv::{api::batch::PATH, client::key_path};
+use matrixkv::{api::batch::BATCH_ENDPOINT_PATH, client::key_path};
 use serde_json::{Map, Value, json};
 
 use super::{
@@ -25,7 +25,7 @@ impl Captured {
         let mut headers = [EMPTY_HEADER; HEADERS_MAX];
         let mut head = httparse::Request::new(&mut headers);
         let Ok(Status::Complete(head_bytes)) = head.parse(&self.sent) else { return None };
-        head.path.filter(|path| *path == PATH)?;
+        head.path.filter(|path| *path == BATCH_ENDPOINT_PATH)?;
         let parts = lines(&self.sent, &Body::find(&self.sent, head_bytes, head.headers));
         let answers = self.answers();
         let part = |(place, (part, _)): (usize, &(Line, usize))| {

@@ -105,7 +105,7 @@ impl Record {
     }
 
     /// Adds how often the nodes reached each probe.
-    pub fn count_probes(&self, reached: probe::Counts) {
+    pub fn count_probes(&self, reached: probe::ProbeHitCounts) {
         let mut counters = lock(&self.counters);
         reached.into_iter().for_each(|(situation, times)| counters.probe(situation, times));
     }

@@ -99,7 +99,7 @@ fn describe(envelope: &Envelope) -> Described {
             let (kind, shard, text) = raft(first);
             (kind, shard, format!("{text}, and {} more raft messages", messages.len() - 1))
         }),
-        Body::Confirm(all) => ("store alive", all.first().map_or(0, |first| first.shard.0), text),
+        Body::LeadershipChecks(all) => ("store alive", all.first().map_or(0, |first| first.shard.0), text),
         Body::MemberRaft { message, .. } => {
             let (_, shard, text) = raft(message);
             ("prophet raft", shard, text)
@@ -113,7 +113,7 @@ fn describe(envelope: &Envelope) -> Described {
         | Body::AliveWithWallClock { .. }
         | Body::Fullness(_)
         | Body::RequestAddresses
-        | Body::Addresses(_) => ("store alive", 0, text),
+        | Body::StoreAddresses(_) => ("store alive", 0, text),
         Body::Request { request: Request::Data(_), .. } | Body::Response { response: Response::Data(_), .. } => {
             ("forwarded request", 0, text)
         }
@@ -209,9 +209,9 @@ fn kind(fact: &TraceEvent) -> (&'static str, u64) {
         TraceEvent::OrphanedRangeKept { .. } => ("remnant", 0),
         TraceEvent::RecoveryForced { .. } => ("recovers", 0),
         TraceEvent::WritesResumed { .. } => ("cut", 0),
-        TraceEvent::FencingPersisted { .. } => ("folders", 0),
-        TraceEvent::UsersSent { .. }
-        | TraceEvent::UsersApplied { .. }
+        TraceEvent::FencingStatePersisted { .. } => ("folders", 0),
+        TraceEvent::UserListSent { .. }
+        | TraceEvent::UserListApplied { .. }
         | TraceEvent::AdminCommandAcknowledged { .. }
         | TraceEvent::PolicyPersisted { .. } => ("users", 0),
     }

@@ -168,7 +168,7 @@ fn run_here(options: Options, course: Course, trace: Trace, watchdog: &Watchdog)
             End { simulated: at }
         }
     };
-    record.count_probes(probe::take_counts());
+    record.count_probes(probe::take_hit_counts());
     let history = record.take_history();
     let is_cut_short = options.until == Until::FirstViolation && record.observer.reporter().is_violated();
     let undecided = if is_cut_short { None } else { judge(&options.knobs, &options.plan, &record, &history, end) };

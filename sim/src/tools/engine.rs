@@ -214,7 +214,7 @@ impl Victim {
                 batch.skip_sync();
             }
             let must_sync = !may_be_lost;
-            let (committed, is_durable) = match if self.random.chance(0.5) { engine.stage(batch) } else { Err(batch) } {
+            let (committed, is_durable) = match if self.random.chance(0.5) { engine.commit_to_memory(batch) } else { Err(batch) } {
                 Ok(_) if self.random.chance(0.4) => (Ok(()), false),
                 Ok(_) => (engine.sync(must_sync), must_sync),
                 Err(batch) => (engine.commit(batch), must_sync),
@@ -255,9 +255,9 @@ impl Victim {
             }
             let (mut flagged, mut next) = (BTreeSet::new(), Some(start.clone()));
             while let Some(from) = next {
-                let found = view.keys_with_metadata(&from, &end, 1 + first as usize % 7)?;
+                let found = view.keys_with_row_metadata(&from, &end, 1 + first as usize % 7)?;
                 flagged.extend(found.keys);
-                next = found.next_key;
+                next = found.search_resume_key;
             }
             is_equal &=
                 found.iter().all(|(key, row)| row.first().is_none_or(|kind| *kind == 0) || flagged.contains(key));
@@ -279,8 +279,8 @@ impl Victim {
         if self.may_raise && self.random.chance(0.05) {
             engine.upgrade_format(&disk, &path())?;
         }
-        if engine.is_index_incomplete() && self.random.chance(0.5) {
-            engine.build_index_step()?;
+        if engine.is_row_metadata_index_incomplete() && self.random.chance(0.5) {
+            engine.continue_row_metadata_index_build()?;
         }
         if shrinking.is_none_or(|last| last.is_done()) {
             *shrinking = self.random.chance(0.2).then(|| ShrinkJob::new(LiveDataSize::default(), 1, 0, 0.75));
@@ -310,10 +310,10 @@ impl Victim {
                 const LOCK: &[u8] = b"lock";
                 if row.starts_with(LOCK) {
                     *row = row.slice(LOCK.len()..);
-                    batch.put_or_revert_header(&key, row.clone());
+                    batch.put_skipping_unchanged_value(&key, row.clone());
                 } else {
                     *row = [LOCK, row].concat().into();
-                    let put = if key[7].is_multiple_of(2) { Batch::put_header } else { Batch::put_long_lived_header };
+                    let put = if key[7].is_multiple_of(2) { Batch::update_row_header } else { Batch::put_long_lived_header };
                     put(&mut batch, &key, row.clone(), row.len() - LOCK.len());
                 }
             } else {
@@ -344,7 +344,7 @@ impl Victim {
             batch.put(Table::Log, ENTRY.into(), self.entry.clone());
         }
         let behind = self.entry.len().min(self.random.below(100) as usize);
-        batch.set_source_command(ENTRY, self.random.below(behind as u64 + 1) as usize);
+        batch.set_source_raft_entry(ENTRY, self.random.below(behind as u64 + 1) as usize);
         [b"head", &self.entry[..self.entry.len() - behind]].concat().into()
     }
 

@@ -98,7 +98,7 @@ mod tests {
                 assert!(kinds.iter().any(|kind| kind.name == *fault), "{name}: {fault}");
             }
             for area in *areas {
-                assert!(probes.iter().any(|probe| probe.area == *area), "{name}: {area:?}");
+                assert!(probes.iter().any(|probe| probe.subsystem == *area), "{name}: {area:?}");
             }
         }
     }

@@ -157,13 +157,13 @@ impl Sums {
             }
         }
         if self.judges_probes(profile, length) {
-            let never = |Probe { situation, file, line, .. }| {
+            let never = |Probe { description: situation, file, line, .. }| {
                 format!("no seed reached this probe: {situation} ({file}:{line})")
             };
             complaints.extend(
                 self.unreached()
                     .into_iter()
-                    .filter(|probe| !LEFT_TO_THE_EXPLORER.contains(&probe.situation))
+                    .filter(|probe| !LEFT_TO_THE_EXPLORER.contains(&probe.description))
                     .map(never),
             );
         }
@@ -181,16 +181,16 @@ impl Sums {
 
     /// The probes that no seed reached.
     pub fn unreached(&self) -> Vec<Probe> {
-        probe::all_probes().into_iter().filter(|probe| self.counters.reaches(probe.situation).runs == 0).collect()
+        probe::all_probes().into_iter().filter(|probe| self.counters.reaches(probe.description).runs == 0).collect()
     }
 
     /// A line for each probe, the rarest last.
     pub fn describe_probes(&self) -> String {
         let mut probes: Vec<_> =
-            probe::all_probes().into_iter().map(|probe| (self.counters.reaches(probe.situation), probe)).collect();
+            probe::all_probes().into_iter().map(|probe| (self.counters.reaches(probe.description), probe)).collect();
         probes.sort_by_key(|(reaches, _)| std::cmp::Reverse(reaches.runs));
         let mut text = format!("  {:>6} {:>10}  probe\n", "seeds", "times");
-        for (Reaches { runs, times }, Probe { situation, file, line, .. }) in &probes {
+        for (Reaches { runs, times }, Probe { description: situation, file, line, .. }) in &probes {
             text += &format!("  {runs:>6} {times:>10}  {situation} ({file}:{line})\n");
         }
         let rare = probes.iter().filter(|(reaches, _)| reaches.runs * 100 < self.seeds).count();
@@ -283,10 +283,10 @@ mod tests {
         sums.counters.add(FAULTY_MINORITIES, 1);
         let probes = probe::all_probes();
         let (last, others) = probes.split_last().expect("the server has probes");
-        others.iter().for_each(|probe| sums.counters.probe(probe.situation, 1));
+        others.iter().for_each(|probe| sums.counters.probe(probe.description, 1));
         let complaints = sums.complaints(&Profile::all(), LENGTH);
-        assert_matches!(&complaints[..], [only] if only.contains(last.situation), "{complaints:?}");
-        sums.counters.probe(last.situation, 1);
+        assert_matches!(&complaints[..], [only] if only.contains(last.description), "{complaints:?}");
+        sums.counters.probe(last.description, 1);
         assert_eq!(sums.complaints(&Profile::all(), LENGTH), [""; 0]);
     }
 }

@@ -1,18 +1,18 @@
 //! The world's numbers for the record of a run.
 
-use matrixkv::types::StaleMessage;
+use matrixkv::types::StaleMessageKind;
 
 use super::World;
 
-fn words_of(what: StaleMessage) -> &'static str {
+fn words_of(what: StaleMessageKind) -> &'static str {
     match what {
-        StaleMessage::OutdatedRoute => "requests for old ranges",
-        StaleMessage::Duplicate => "requests that came twice",
-        StaleMessage::SenderTimedOut => "requests that waited too long",
-        StaleMessage::OutdatedOperatorStep => "void orders",
-        StaleMessage::Removed => "messages of removed replicas",
-        StaleMessage::ForDestroyedReplica => "messages for destroyed replicas",
-        StaleMessage::ReplicaNotCreatedYet => "messages for missing replicas",
+        StaleMessageKind::OutdatedRoute => "requests for old ranges",
+        StaleMessageKind::Duplicate => "requests that came twice",
+        StaleMessageKind::SenderTimedOut => "requests that waited too long",
+        StaleMessageKind::OutdatedOperatorStep => "void orders",
+        StaleMessageKind::Removed => "messages of removed replicas",
+        StaleMessageKind::ForDestroyedReplica => "messages for destroyed replicas",
+        StaleMessageKind::ReplicaNotCreatedYet => "messages for missing replicas",
     }
 }
 

@@ -504,7 +504,7 @@ impl Node {
         match self.starts {
             // The new build disappoints, and the node goes back once.
             1 | 3 if knobs.old_builds => knobs.old_build(),
-            _ => ClusterVersion::BUILD,
+            _ => ClusterVersion::NEWEST_SUPPORTED,
         }
     }
 

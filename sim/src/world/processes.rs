@@ -198,7 +198,7 @@ impl World {
             }
             // It came when all others had the new build, or went back when all had it.
             Err(NodeError::DataDirRejected(_) | NodeError::StoreRemoved(_) | NodeError::StartupFailed(_))
-                if slot.build(&self.0.knobs) < ClusterVersion::BUILD =>
+                if slot.build(&self.0.knobs) < ClusterVersion::NEWEST_SUPPORTED =>
             {
                 slot.gave_up = true;
                 self.0.record.count("old builds that were refused", 1);

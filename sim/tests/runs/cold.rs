@@ -97,8 +97,8 @@ impl Node {
             shards_to_create: if incarnation == 1 { vec![shard] } else { vec![] },
             recoveries_to_run: vec![],
             lost_quorum_shards: vec![],
-            version: ClusterVersion::BUILD,
-            target_data_dir_version: ClusterVersion::BUILD,
+            version: ClusterVersion::NEWEST_SUPPORTED,
+            target_data_dir_version: ClusterVersion::NEWEST_SUPPORTED,
             settings: Box::new(Config::default().cluster),
         })]);
         node
@@ -147,14 +147,14 @@ impl Node {
             let mut results = Vec::new();
             for send in ready.send_before_commit.into_iter().chain(ready.send_after_commit) {
                 match send {
-                    Send::Read(job) => jobs.push(job),
-                    Send::Scan(scan) => {
+                    Send::RunReadJob(job) => jobs.push(job),
+                    Send::RunOffloadedScan(scan) => {
                         let ScanResult::Page(page) = scan.read(BlockingMode::Blocking) else { panic!("no plain page") };
                         answers.insert(scan.ticket, DataReply::Done(page));
                     }
                     Send::Reply { ticket, reply } => drop(answers.insert(ticket, reply)),
                     Send::RequestSplitIds { shard, .. } => {
-                        results.push(Input::SplitIds { shard, ids: Some((ShardId(8), vec![ReplicaId(2)])) });
+                        results.push(Input::SplitIdsResponse { shard, ids: Some((ShardId(8), vec![ReplicaId(2)])) });
                     }
                     _ => {}
                 }
@@ -214,7 +214,7 @@ fn no_turn_waits_for_cold_rows_and_bulk_work_reads_many_at_once() {
         assert_eq!(rows, KEYS);
     });
     node.judge("a list", 5, |node| {
-        node.ask([Op::Range(Box::new(RangeOp::List {
+        node.ask([Op::Range(Box::new(RangeOp::ListForWatch {
             range: KeyRange::all(),
             rows_max: u32::MAX,
             bytes_max: 512 << 10,
@@ -279,7 +279,7 @@ fn an_election_reads_only_the_rows_with_locks_and_ttls() {
     const TTLS: u64 = 5;
     // A new file has the plain layout, without an index.
     let mut node = Node::filled(powered(1, Trace::new()));
-    let expiring = |number| Write { ttl: Ttl::Millis(60_000), ..Write::plain(key(number), Edit::Put(value(1))) };
+    let expiring = |number| Write { ttl: Ttl::Millis(60_000), ..Write::unconditional(key(number), Edit::Put(value(1))) };
     node.ask((0..TTLS).map(|number| Op::Write(expiring(number))));
     // These take the rows with TTLs into the tree.
     for first in (TTLS..KEYS - 500).step_by(500) {
@@ -288,8 +288,8 @@ fn an_election_reads_only_the_rows_with_locks_and_ttls() {
     let node = node.restart();
     let without_index = node.cost.pages;
     node.engine.upgrade_format(&node.disk.mount(), &path()).unwrap();
-    while node.engine.is_index_incomplete() {
-        node.engine.build_index_step().unwrap();
+    while node.engine.is_row_metadata_index_incomplete() {
+        node.engine.continue_row_metadata_index_build().unwrap();
     }
     let mut node = node.restart();
     println!("{without_index} pages without the index, and with it {:?}", node.cost);
@@ -307,7 +307,7 @@ fn an_election_does_not_wait_for_the_long_values_of_rows_with_write_ids() {
     const ROWS: u64 = 800;
     let mut node = Node::start(store_disk(), 1);
     let put = |number| {
-        let write = Write::plain(key(number), Edit::Put(vec![0; 16 << 10].into()));
+        let write = Write::unconditional(key(number), Edit::Put(vec![0; 16 << 10].into()));
         Op::Write(Write { ttl: Ttl::Millis(600_000), ..write }.with_deduplication_id(b"id"))
     };
     for first in (0..ROWS).step_by(20) {
@@ -335,12 +335,12 @@ fn a_split_whose_slices_exceed_the_cache_does_not_prefetch_one_for_each_row() {
         while node.engine.flush().unwrap() {}
         node.engine.upgrade_format(&node.disk.mount(), &path()).unwrap();
         let put =
-            |number| Op::Write(Write::plain(key(number), Edit::Put(vec![0; 1000].into())).with_deduplication_id(b"id"));
+            |number| Op::Write(Write::unconditional(key(number), Edit::Put(vec![0; 1000].into())).with_deduplication_id(b"id"));
         for first in (0..ROWS).step_by(500) {
             node.ask((first..first + 500).map(put));
         }
-        while has_index && node.engine.is_index_incomplete() {
-            node.engine.build_index_step().unwrap();
+        while has_index && node.engine.is_row_metadata_index_incomplete() {
+            node.engine.continue_row_metadata_index_build().unwrap();
         }
         let mut node = node.restart();
         node.cost = Cost::default();
@@ -368,7 +368,7 @@ fn a_candidate_refuses_a_local_read_of_a_cold_row_and_stays_in_service() {
         }
     }
     assert!(refused > 0, "no read was cold");
-    assert_eq!(node.store.status().quarantined, BTreeMap::new());
+    assert_eq!(node.store.status().quarantine_reasons, BTreeMap::new());
 }
 
 /// Commits these keys and flushes them. Gives the bytes that this writes for a byte.

@@ -100,7 +100,7 @@ fn flushes_grow_with_the_file_while_the_disk_has_ample_space() {
     threshold::set_overrides([("flush-growth-bytes".into(), 4096)].into());
     let keys_of_a_flush = |free_bytes: u64| {
         let disk = powered(1, Trace::new());
-        let engine = open(&disk, &EngineOptions { segment_rows: 100, ..EngineOptions::default() });
+        let engine = open(&disk, &EngineOptions { rows_per_flush_max: 100, ..EngineOptions::default() });
         disk.set_capacity(disk.used() + free_bytes);
         assert!(disk.mount().open(&path()).unwrap().allocated_bytes().unwrap() > 4 * 4096);
         engine
@@ -124,7 +124,7 @@ fn flushes_grow_with_the_file_while_the_disk_has_ample_space() {
 }
 
 fn with_id(key: Bytes, edit: Edit, id: u64) -> Op {
-    Op::Write(Write::plain(key, edit).with_deduplication_id(&id.to_be_bytes()))
+    Op::Write(Write::unconditional(key, edit).with_deduplication_id(&id.to_be_bytes()))
 }
 
 fn scan(node: &mut Node, range: KeyRange, order: Order, rows_max: u32) -> Vec<Bytes> {
@@ -184,7 +184,7 @@ fn a_new_ttl_writes_no_long_value_and_other_replicas_can_still_repair_it() {
     let first = node.engine.view().get(Table::Data, &key(1)).unwrap().unwrap();
     let before = node.disk.counters().bytes_written;
     for ttl in [Ttl::Millis(600_000), Ttl::Forever, Ttl::Millis(700_000)] {
-        node.ask([Op::Write(Write { ttl, ..Write::plain(key(1), Edit::Keep) })]);
+        node.ask([Op::Write(Write { ttl, ..Write::unconditional(key(1), Edit::Keep) })]);
     }
     let written = node.disk.counters().bytes_written - before;
     assert!(written < value.len() as u64, "{written} bytes were written");

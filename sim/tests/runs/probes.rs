@@ -4,7 +4,7 @@ use matrixkv::probe::all_probes;
 
 #[test]
 fn routes_and_commands_are_declared() {
-    let situations: Vec<_> = all_probes().iter().map(|probe| probe.situation).collect();
+    let situations: Vec<_> = all_probes().iter().map(|probe| probe.description).collect();
     for situation in [
         "HTTP serves POST /set",
         "HTTP serves a key with HEAD",
@@ -23,7 +23,7 @@ fn routes_and_commands_are_declared() {
 
 #[test]
 fn each_situation_is_declared_once() {
-    let mut situations: Vec<_> = all_probes().iter().map(|probe| probe.situation).collect();
+    let mut situations: Vec<_> = all_probes().iter().map(|probe| probe.description).collect();
     situations.sort_unstable();
     assert_eq!(situations.windows(2).find(|pair| pair[0] == pair[1]), None);
 }

@@ -109,10 +109,10 @@ fn scans_of_keys_that_nobody_writes_pause_no_store() {
     calm(3, "1ms").run(|sim| async move {
         split(&sim).await;
         for (prefix, must_pause) in [("idle/", false), ("busy/", true)] {
-            probe::take_counts();
+            probe::take_hit_counts();
             let until = sim.now() + millis(100);
             join(write(&sim, until), scan(&sim, until, millis(10), prefix)).await;
-            assert_eq!(probe::take_counts().contains_key("a write waits for a cut"), must_pause, "{prefix}");
+            assert_eq!(probe::take_hit_counts().contains_key("a write waits for a cut"), must_pause, "{prefix}");
         }
     });
 }

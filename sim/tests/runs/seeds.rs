@@ -41,7 +41,7 @@ fn further_mixed_seeds_pass() {
 #[ignore = "long: run by `just soak`"]
 fn ordinary_seeds_draw_every_route_and_command() {
     let counters = must_pass((32000..32400).map(|seed| ("all", seed)));
-    let situations = probe::route_and_command_probes().into_iter().map(|probe| probe.situation);
+    let situations = probe::route_and_command_probes().into_iter().map(|probe| probe.description);
     let unreached: Vec<_> = situations.filter(|situation| counters.reaches(situation).runs == 0).collect();
     assert_eq!(unreached, [""; 0], "no seed has drawn these");
 }

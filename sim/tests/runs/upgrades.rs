@@ -82,7 +82,7 @@ fn a_tiny_threshold_does_not_change_the_entries_of_a_release() {
 fn upgrades_of_seeds_begin_with_the_previous_release_and_use_what_it_serves() {
     let drawn = (0..2000).map(|seed| seed::draw(seed, secs(60), &Profile::all()).0);
     let old: Vec<_> = drawn.filter(|knobs| knobs.old_builds).collect();
-    assert!(old.iter().all(|knobs| knobs.old_build() == ClusterVersion::OLDEST));
+    assert!(old.iter().all(|knobs| knobs.old_build() == ClusterVersion::OLDEST_SUPPORTED));
     assert!(old.iter().any(|knobs| knobs.has_etcd()));
     assert!(old.iter().any(|knobs| knobs.has_users) && old.iter().any(|knobs| knobs.has_peers));
 }

@@ -12,9 +12,9 @@ use super::{
 const BODY_OVERHEAD_BYTES: usize = 64 * KB as usize;
 
 /// Builds the configuration, using the default for every key that is not set.
-pub(super) fn build(settings: &Settings) -> Config {
+pub(super) fn build_config(settings: &Settings) -> Config {
     let mut config = Config::read(&|path| settings.value(path));
-    config.http_address.clone_from(&settings.http_address);
+    config.http_address.clone_from(&settings.default_http_address);
     config.cluster_keys = config.cluster.setting_paths().filter(|path| settings.is_set(path)).collect();
 
     let is_explicit = |key| matches!(settings.origin(key), Some(Origin::Explicit(_)));

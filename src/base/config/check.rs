@@ -128,7 +128,7 @@ impl Config {
     }
 
     /// Returns the host of each address that this node binds or advertises.
-    pub(super) fn service_hosts(&self) -> impl Iterator<Item = &str> {
+    pub(super) fn bound_and_advertised_hosts(&self) -> impl Iterator<Item = &str> {
         let addresses = self.listen_ports().into_iter().flat_map(|service| [service.bind, service.advertise]);
         addresses.filter_map(|address| Some(split_address(bare_address(address))?.0))
     }
@@ -241,7 +241,7 @@ fn check_proposals_fit_frame(config: &Config) -> Result<(), InvalidSetting> {
         ("raft.max-size-per-msg", config.raft.max_size_per_msg),
     ];
     let Some((key, bytes)) = sizes.into_iter().find(|(_, bytes)| *bytes > payload_max) else {
-        return check_chunks(config, payload_max);
+        return check_snapshot_chunk_size(config, payload_max);
     };
     let payload_max = format_size(payload_max);
     let frame = format_size(frame);
@@ -251,7 +251,7 @@ fn check_proposals_fit_frame(config: &Config) -> Result<(), InvalidSetting> {
 }
 
 /// Checks that a raft snapshot chunk fits into a network frame. A chunk may exceed its configured size by one row.
-fn check_chunks(config: &Config, payload_max: u64) -> Result<(), InvalidSetting> {
+fn check_snapshot_chunk_size(config: &Config, payload_max: u64) -> Result<(), InvalidSetting> {
     let row = (config.limits.value_bytes_max + config.limits.key_bytes_max) as u64;
     let chunk = config.snapshot.snap_chunk_size;
     let payload_max = payload_max.saturating_sub(row);

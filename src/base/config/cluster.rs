@@ -8,7 +8,7 @@ use toml::Value;
 use super::{
     error::InvalidValue,
     keys::{ClusterSettings, Fallback, KeyInfo},
-    kind::{Kind, Setting},
+    kind::{SettingType, SettingValue},
     units::TB,
 };
 
@@ -35,7 +35,7 @@ pub const SHARD_CAPACITY_BYTES_MAX: u64 = 1024 * 1024 * TB;
 pub(super) const SHARD_CAPACITY_KEY: KeyInfo = KeyInfo {
     path: "shard-capacity",
     default: Fallback::Value(r#""64MB""#),
-    kind: Kind::Size(SHARD_CAPACITY_BYTES_MIN, SHARD_CAPACITY_BYTES_MAX),
+    kind: SettingType::Size(SHARD_CAPACITY_BYTES_MIN, SHARD_CAPACITY_BYTES_MAX),
     meaning: "a shard splits once its keys and values exceed this many bytes",
 };
 
@@ -63,29 +63,29 @@ enum SettingFieldMut<'a> {
 }
 
 impl SettingFieldMut<'_> {
-    fn get(&self) -> Setting {
+    fn get(&self) -> SettingValue {
         match self {
-            SettingFieldMut::Count(count) => Setting::Number(**count as u64),
-            SettingFieldMut::Number(number) => Setting::Number(**number),
-            SettingFieldMut::Duration(duration) => Setting::Duration(**duration),
-            SettingFieldMut::Ratio(ratio) => Setting::Ratio(**ratio),
-            SettingFieldMut::Names(names) => Setting::List((*names).clone()),
-            SettingFieldMut::Labels(labels) => Setting::Pairs((*labels).clone()),
+            SettingFieldMut::Count(count) => SettingValue::Number(**count as u64),
+            SettingFieldMut::Number(number) => SettingValue::Number(**number),
+            SettingFieldMut::Duration(duration) => SettingValue::Duration(**duration),
+            SettingFieldMut::Ratio(ratio) => SettingValue::Ratio(**ratio),
+            SettingFieldMut::Names(names) => SettingValue::List((*names).clone()),
+            SettingFieldMut::Labels(labels) => SettingValue::Pairs((*labels).clone()),
         }
     }
 
     /// Assigns `setting` to the field. Panics if the key's kind does not match the field's type. User input cannot
     /// cause a mismatch, and a unit test covers every key.
-    fn set(self, setting: Setting) {
+    fn set(self, setting: SettingValue) {
         match (self, setting) {
-            (SettingFieldMut::Count(count), Setting::Number(number)) => {
+            (SettingFieldMut::Count(count), SettingValue::Number(number)) => {
                 *count = usize::try_from(number).expect("setting does not fit into usize");
             }
-            (SettingFieldMut::Number(number), Setting::Number(new)) => *number = new,
-            (SettingFieldMut::Duration(duration), Setting::Duration(new)) => *duration = new,
-            (SettingFieldMut::Ratio(ratio), Setting::Ratio(new)) => *ratio = new,
-            (SettingFieldMut::Names(names), Setting::List(new)) => *names = new,
-            (SettingFieldMut::Labels(labels), Setting::Pairs(new)) => *labels = new,
+            (SettingFieldMut::Number(number), SettingValue::Number(new)) => *number = new,
+            (SettingFieldMut::Duration(duration), SettingValue::Duration(new)) => *duration = new,
+            (SettingFieldMut::Ratio(ratio), SettingValue::Ratio(new)) => *ratio = new,
+            (SettingFieldMut::Names(names), SettingValue::List(new)) => *names = new,
+            (SettingFieldMut::Labels(labels), SettingValue::Pairs(new)) => *labels = new,
             (_, other) => panic!("type mismatch for cluster setting: {other:?}"),
         }
     }
@@ -123,7 +123,7 @@ impl ClusterSettings {
     }
 
     /// Returns the key and the current value of each setting.
-    pub(super) fn values(&self) -> Vec<(&'static KeyInfo, Setting)> {
+    pub(super) fn values(&self) -> Vec<(&'static KeyInfo, SettingValue)> {
         let mut copy = self.clone();
         copy.fields().iter().map(|(path, field)| (key_info(path), field.get())).collect()
     }
@@ -135,7 +135,7 @@ impl ClusterSettings {
 
     /// Returns all settings as they are displayed to administrators.
     pub fn describe(&self) -> Vec<SettingInfo> {
-        let describe = |(key, value): (&'static KeyInfo, Setting)| SettingInfo {
+        let describe = |(key, value): (&'static KeyInfo, SettingValue)| SettingInfo {
             key: key.name(),
             value: key.kind.format_setting(&value),
             valid_values: key.kind.to_string(),
@@ -170,7 +170,7 @@ impl ClusterSettings {
     /// it must be in a form that all builds read identically. An ambiguous value is rejected.
     pub fn normalize_for_proposal(&self, key: &str, text: &str) -> Result<String, InvalidValue> {
         let info = self.setting_paths().map(key_info).find(|info| info.path == key || info.name() == key);
-        let Some(kind @ (Kind::Duration(..) | Kind::Size(..))) = info.map(|info| info.kind) else {
+        let Some(kind @ (SettingType::Duration(..) | SettingType::Size(..))) = info.map(|info| info.kind) else {
             return Ok(text.to_owned());
         };
         let written =
@@ -212,7 +212,7 @@ fn key_info(path: &str) -> &'static KeyInfo {
 }
 
 /// Parses `text` as a TOML value, falling back to an unquoted string.
-fn parse_setting(kind: Kind, text: &str) -> Option<Setting> {
+fn parse_setting(kind: SettingType, text: &str) -> Option<SettingValue> {
     let value = text.parse::<Value>().ok().and_then(|value| kind.parse_toml_value(&value));
     value.or_else(|| kind.parse_toml_value(&Value::String(text.to_owned())))
 }

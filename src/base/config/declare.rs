@@ -4,7 +4,7 @@ use std::{path::PathBuf, time::Duration};
 
 use ipnet::IpNet;
 
-use super::kind::Setting;
+use super::kind::SettingValue;
 
 /// Declares structs whose fields are configuration keys, written as `field: Type = "path", Fallback, Kind;`. A key's
 /// doc comment becomes its description in the user's reference, and `KEYS` lists the keys in declaration order. These
@@ -68,7 +68,7 @@ macro_rules! configuration {
 pub(super) use configuration;
 
 /// A function that looks up the value of a key by its path.
-pub(super) type SettingLookup<'a> = &'a dyn Fn(&str) -> Option<Setting>;
+pub(super) type SettingLookup<'a> = &'a dyn Fn(&str) -> Option<SettingValue>;
 
 /// Returns the value of the key at `path` as a field value, or the type's default if the key has no value.
 pub(super) fn field_value_or_default<T: FromSetting + Default>(values: SettingLookup, path: &str) -> T {
@@ -79,11 +79,11 @@ pub(super) fn field_value_or_default<T: FromSetting + Default>(values: SettingLo
 pub(super) trait FromSetting {
     /// Converts a parsed value. Panics if the key's kind does not match the type, which is a bug in the key's
     /// declaration and cannot be caused by a configuration file.
-    fn from_setting(setting: Setting) -> Self;
+    fn from_setting(setting: SettingValue) -> Self;
 }
 
 impl<T: FromSetting> FromSetting for Option<T> {
-    fn from_setting(setting: Setting) -> Self {
+    fn from_setting(setting: SettingValue) -> Self {
         Some(T::from_setting(setting))
     }
 }

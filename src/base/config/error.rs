@@ -36,7 +36,7 @@ pub enum ConfigError {
         message: String,
     },
     /// The file contains unknown keys or sections.
-    #[error("{}", unknown_keys(file, keys))]
+    #[error("{}", format_unknown_key_errors(file, keys))]
     UnknownKeys {
         /// The name of the configuration file.
         file: String,
@@ -66,7 +66,7 @@ pub enum ConfigError {
 }
 
 /// Formats one error line for each unknown key, with a suggestion if a known key is similar.
-fn unknown_keys(file: &str, keys: &[String]) -> String {
+fn format_unknown_key_errors(file: &str, keys: &[String]) -> String {
     let line = |key: &String| {
         let hint = match suggest_key(key) {
             Some(meant) => format!("did you mean {meant}?"),

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use super::{
-    kind::Setting,
+    kind::SettingValue,
     settings::{Origin, Settings},
     units::{bare_address, is_loopback, split_address},
 };
@@ -33,7 +33,7 @@ pub(super) const ALL_INTERFACES: &str = "[::]";
 
 /// The circumstances of a node's start that affect which defaults are derived.
 #[derive(Clone, Copy, Default)]
-pub(super) struct StartContext {
+pub(super) struct NodeStartupFacts {
     /// Whether the node starts without a configuration file.
     pub has_no_config_file: bool,
     /// Whether the configuration file sets at least one key and caused no warning. Only then does a file without a role
@@ -49,7 +49,7 @@ pub(super) fn machine_hostname() -> String {
 }
 
 /// Returns whether the node's role, Prophet member or plain store, is set directly instead of through `peers`.
-pub(super) fn has_explicit_role(settings: &Settings) -> bool {
+pub(super) fn has_explicit_prophet_role(settings: &Settings) -> bool {
     settings.is_set("prophet.prophet-node") || settings.is_set("prophet.external-etcd")
 }
 
@@ -57,25 +57,25 @@ pub(super) fn has_explicit_role(settings: &Settings) -> bool {
 /// a cluster only if it is explicitly configured as a Prophet member.
 fn has_multi_node_settings(settings: &Settings) -> bool {
     let mut keys = INTER_NODE_PORTS.iter().flat_map(|(bound, advertised, ..)| [*bound, *advertised]);
-    has_explicit_role(settings) || settings.is_set("prophet.embed-etcd.join") || keys.any(|key| settings.is_set(key))
+    has_explicit_prophet_role(settings) || settings.is_set("prophet.embed-etcd.join") || keys.any(|key| settings.is_set(key))
 }
 
 /// Adds the keys that derive from `host` and `peers` to `settings`. A file that sets addresses or a role, but neither
 /// `host` nor `peers`, is left unchanged.
-pub(super) fn derive_keys(settings: &mut Settings, mut start: StartContext) {
+pub(super) fn derive_settings_from_hosts(settings: &mut Settings, mut start: NodeStartupFacts) {
     let has_hosts = settings.is_set("host") || settings.is_set("peers");
     let has_only_defaults = start.has_no_config_file && !has_multi_node_settings(settings);
     start.has_no_config_file |= start.has_warning_free_config_file && !has_hosts && !has_multi_node_settings(settings);
     if start.is_in_image && start.has_no_config_file {
-        settings.set_if_absent("dir-data", Setting::Text(IMAGE_DATA_DIR.into()), Origin::Derived("the image"));
+        settings.set_if_absent("dir-data", SettingValue::Text(IMAGE_DATA_DIR.into()), Origin::Derived("the image"));
     }
     normalize(settings);
     let peers = settings.get_list("peers");
     let is_host_explicit = settings.is_set("host");
-    if !is_host_explicit && peers.is_empty() && (!start.has_no_config_file || has_explicit_role(settings)) {
+    if !is_host_explicit && peers.is_empty() && (!start.has_no_config_file || has_explicit_prophet_role(settings)) {
         return;
     }
-    let host = find_host(settings, &peers);
+    let host = resolve_host_and_name(settings, &peers);
     let is_local = is_loopback(&format!("{host}:1"));
     let (node_bind_host, client_bind_host) = match settings.is_set("bind") {
         true => (settings.get_string("bind"), settings.get_string("bind")),
@@ -87,13 +87,13 @@ pub(super) fn derive_keys(settings: &mut Settings, mut start: StartContext) {
     };
     let by_host = || Origin::Derived("host");
     for (bound, advertised, port, scheme) in INTER_NODE_PORTS {
-        settings.set_if_absent(bound, Setting::Text(format!("{scheme}{node_bind_host}:{port}")), by_host());
+        settings.set_if_absent(bound, SettingValue::Text(format!("{scheme}{node_bind_host}:{port}")), by_host());
         let port = split_address(bare_address(&settings.get_string(bound))).map_or(port, |(_, port)| port);
-        settings.set_if_absent(advertised, Setting::Text(format!("{scheme}{host}:{port}")), by_host());
+        settings.set_if_absent(advertised, SettingValue::Text(format!("{scheme}{host}:{port}")), by_host());
     }
-    settings.set_if_absent("redis.addr", Setting::Text(format!("{client_bind_host}:{REDIS_PORT}")), by_host());
-    settings.http_address = Some(format!("{client_bind_host}:{HTTP_PORT}"));
-    derive_role(settings, &host, &peers);
+    settings.set_if_absent("redis.addr", SettingValue::Text(format!("{client_bind_host}:{REDIS_PORT}")), by_host());
+    settings.default_http_address = Some(format!("{client_bind_host}:{HTTP_PORT}"));
+    derive_prophet_role(settings, &host, &peers);
 
     // At its first start, a node normally waits for an existing cluster to contact it before it bootstraps a new one.
     // Skip that wait if the node listens only on loopback, since it cannot have shared a cluster with other machines.
@@ -101,7 +101,7 @@ pub(super) fn derive_keys(settings: &mut Settings, mut start: StartContext) {
     if is_alone && settings.get_string("prophet.embed-etcd.initial-cluster-state") != "existing" {
         settings.set_if_absent(
             "prophet.founding-wait",
-            Setting::Duration(Duration::ZERO),
+            SettingValue::Duration(Duration::ZERO),
             Origin::Derived("a single node"),
         );
     }
@@ -116,38 +116,38 @@ pub(super) fn normalize(settings: &mut Settings) {
     for key in ["host", "bind", "peers"] {
         let Some(origin) = settings.origin(key).cloned() else { continue };
         let setting = match settings.get(key) {
-            Setting::List(hosts) => {
+            SettingValue::List(hosts) => {
                 let mut hosts: Vec<_> = hosts.iter().map(|host| normalize_host(host)).collect();
                 hosts.sort();
-                Setting::List(hosts)
+                SettingValue::List(hosts)
             }
-            _ => Setting::Text(normalize_host(&settings.get_string(key))),
+            _ => SettingValue::Text(normalize_host(&settings.get_string(key))),
         };
         settings.set(key, setting, origin);
     }
 }
 
 /// Fills in `host` and `prophet.name` if they are not set, and returns the host.
-fn find_host(settings: &mut Settings, peers: &[String]) -> String {
+fn resolve_host_and_name(settings: &mut Settings, peers: &[String]) -> String {
     if !settings.is_set("host") && peers.is_empty() {
-        settings.set("host", Setting::Text(LOOPBACK.into()), Origin::Derived("a start without peers"));
+        settings.set("host", SettingValue::Text(LOOPBACK.into()), Origin::Derived("a start without peers"));
         return settings.get_string("host");
     }
     let machine = machine_hostname().to_ascii_lowercase();
     let own_peer = peers.iter().find(|peer| **peer == machine || peer.split('.').next() == Some(&machine));
     let is_name_stable = settings.is_set("host") || own_peer.is_some();
-    settings.set_if_absent("host", Setting::Text(own_peer.unwrap_or(&machine).clone()), Origin::Hostname);
+    settings.set_if_absent("host", SettingValue::Text(own_peer.unwrap_or(&machine).clone()), Origin::Hostname);
     let origin = if is_name_stable { Origin::Derived("host") } else { Origin::Hostname };
     settings.set_if_absent("prophet.name", settings.get("host"), origin);
     settings.get_string("host")
 }
 
-fn derive_role(settings: &mut Settings, host: &str, peers: &[String]) {
+fn derive_prophet_role(settings: &mut Settings, host: &str, peers: &[String]) {
     if peers.is_empty() {
-        if !has_explicit_role(settings) {
+        if !has_explicit_prophet_role(settings) {
             settings.set_if_absent(
                 "prophet.prophet-node",
-                Setting::Flag(true),
+                SettingValue::Flag(true),
                 Origin::Derived("a start without peers"),
             );
         }
@@ -155,9 +155,9 @@ fn derive_role(settings: &mut Settings, host: &str, peers: &[String]) {
     }
     let is_member = peers.iter().any(|peer| peer == host);
     let others = peers.iter().filter(|peer| *peer != host);
-    let urls = |port| Setting::List(others.clone().map(|peer| format!("http://{peer}:{port}")).collect());
+    let urls = |port| SettingValue::List(others.clone().map(|peer| format!("http://{peer}:{port}")).collect());
     let by_peers = || Origin::Derived("peers");
-    settings.set_if_absent("prophet.prophet-node", Setting::Flag(is_member), by_peers());
+    settings.set_if_absent("prophet.prophet-node", SettingValue::Flag(is_member), by_peers());
     settings.set_if_absent("prophet.external-etcd", urls(CLIENT_URL_PORT), by_peers());
     if is_member {
         settings.set_if_absent("prophet.embed-etcd.join", urls(PEER_URL_PORT), by_peers());

@@ -6,7 +6,7 @@ use ipnet::IpNet;
 
 use super::{
     declare::{SettingLookup, configuration, field_value_or_default},
-    kind::Kind,
+    kind::SettingType,
     units::{GB, KB, MB, TB, bare_address},
 };
 
@@ -27,7 +27,7 @@ pub struct KeyInfo {
     /// The value that applies if the key is not set.
     pub default: Fallback,
     /// The type and the valid range of the key's value.
-    pub kind: Kind,
+    pub kind: SettingType,
     /// A one-sentence description of the key, for the user's reference.
     pub meaning: &'static str,
 }

@@ -19,7 +19,7 @@ const NAME_BYTES_MAX: usize = 128;
 
 /// The type of a configuration key's value, with its valid range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum SettingType {
     /// An address of the form `host:port`.
     Address,
     /// A URL of the form `http://host:port`.
@@ -58,7 +58,7 @@ pub enum Kind {
 
 /// The parsed and validated value of a configuration key.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum Setting {
+pub(super) enum SettingValue {
     Text(String),
     List(Vec<String>),
     Networks(Vec<IpNet>),
@@ -69,44 +69,44 @@ pub(super) enum Setting {
     Ratio(f64),
 }
 
-impl Kind {
+impl SettingType {
     /// Parses a TOML value as this kind. Returns `None` if the value is invalid.
-    pub(super) fn parse_toml_value(self, value: &Value) -> Option<Setting> {
+    pub(super) fn parse_toml_value(self, value: &Value) -> Option<SettingValue> {
         match self {
-            Self::Address => to_owned_string(value).filter(|it| split_address(it).is_some()).map(Setting::Text),
-            Self::Url => to_owned_string(value).and_then(|it| normalize_url(&it)).map(Setting::Text),
+            Self::Address => to_owned_string(value).filter(|it| split_address(it).is_some()).map(SettingValue::Text),
+            Self::Url => to_owned_string(value).and_then(|it| normalize_url(&it)).map(SettingValue::Text),
             Self::Urls => {
-                to_string_list(value)?.iter().map(|it| normalize_url(it)).collect::<Option<_>>().map(Setting::List)
+                to_string_list(value)?.iter().map(|it| normalize_url(it)).collect::<Option<_>>().map(SettingValue::List)
             }
             Self::CommaSeparatedUrls => {
-                to_owned_string(value).and_then(|it| parse_comma_separated_urls(&it)).map(Setting::List)
+                to_owned_string(value).and_then(|it| parse_comma_separated_urls(&it)).map(SettingValue::List)
             }
             Self::Directory | Self::File => {
-                to_owned_string(value).filter(|it| !it.is_empty() && !it.contains('\0')).map(Setting::Text)
+                to_owned_string(value).filter(|it| !it.is_empty() && !it.contains('\0')).map(SettingValue::Text)
             }
-            Self::Name => to_owned_string(value).filter(|it| is_name(it)).map(Setting::Text),
-            Self::Names => to_string_list(value).filter(|it| are_distinct_names(it)).map(Setting::List),
+            Self::Name => to_owned_string(value).filter(|it| is_name(it)).map(SettingValue::Text),
+            Self::Names => to_string_list(value).filter(|it| are_distinct_names(it)).map(SettingValue::List),
             Self::Networks => to_string_list(value)?
                 .iter()
                 .map(|it| parse_ip_network(it))
                 .collect::<Option<_>>()
-                .map(Setting::Networks),
-            Self::Labels => parse_labels(value).map(Setting::Pairs),
-            Self::AscendingKeys => to_string_list(value).filter(|it| keys_are_ascending(it)).map(Setting::List),
-            Self::OneOf(words) => to_owned_string(value).filter(|it| words.contains(&it.as_str())).map(Setting::Text),
-            Self::Flag => value.as_bool().map(Setting::Flag),
-            Self::Duration(min, max) => parse_bounded_duration(value, min, max).map(Setting::Duration),
-            Self::Size(min, max) => parse_byte_size(value).filter(|it| (min..=max).contains(it)).map(Setting::Number),
+                .map(SettingValue::Networks),
+            Self::Labels => parse_labels(value).map(SettingValue::Pairs),
+            Self::AscendingKeys => to_string_list(value).filter(|it| keys_are_ascending(it)).map(SettingValue::List),
+            Self::OneOf(words) => to_owned_string(value).filter(|it| words.contains(&it.as_str())).map(SettingValue::Text),
+            Self::Flag => value.as_bool().map(SettingValue::Flag),
+            Self::Duration(min, max) => parse_bounded_duration(value, min, max).map(SettingValue::Duration),
+            Self::Size(min, max) => parse_byte_size(value).filter(|it| (min..=max).contains(it)).map(SettingValue::Number),
             Self::Count(min, max) => {
-                parse_non_negative_integer(value).filter(|it| (min..=max).contains(it)).map(Setting::Number)
+                parse_non_negative_integer(value).filter(|it| (min..=max).contains(it)).map(SettingValue::Number)
             }
-            Self::Ratio => parse_ratio(value).map(Setting::Ratio),
+            Self::Ratio => parse_ratio(value).map(SettingValue::Ratio),
         }
     }
 
     /// Parses the text of an environment variable or a flag, which may be TOML, an unquoted string or a comma-separated
     /// list.
-    pub(super) fn parse_text(self, text: &str) -> Option<Setting> {
+    pub(super) fn parse_text(self, text: &str) -> Option<SettingValue> {
         if let Some(setting) = text.parse::<Value>().ok().and_then(|value| self.parse_toml_value(&value)) {
             return Some(setting);
         }
@@ -148,27 +148,27 @@ impl Kind {
     }
 
     /// Formats a value as it would be written in a configuration file.
-    pub(super) fn format_setting(self, setting: &Setting) -> String {
+    pub(super) fn format_setting(self, setting: &SettingValue) -> String {
         match setting {
-            Setting::Text(text) => Value::from(text.as_str()).to_string(),
-            Setting::List(list) => Value::from(list.clone()).to_string(),
-            Setting::Networks(networks) => {
+            SettingValue::Text(text) => Value::from(text.as_str()).to_string(),
+            SettingValue::List(list) => Value::from(list.clone()).to_string(),
+            SettingValue::Networks(networks) => {
                 Value::from(Vec::from_iter(networks.iter().map(IpNet::to_string))).to_string()
             }
-            Setting::Pairs(pairs) => {
+            SettingValue::Pairs(pairs) => {
                 let pairs = pairs.iter().map(|(name, value)| Value::from(vec![name.clone(), value.clone()]));
                 Value::Array(pairs.collect()).to_string()
             }
-            Setting::Flag(flag) => flag.to_string(),
-            Setting::Duration(duration) => format!("{:?}", format_duration(*duration)),
-            Setting::Number(bytes) if matches!(self, Self::Size(..)) => format!("{:?}", format_size(*bytes)),
-            Setting::Number(number) => number.to_string(),
-            Setting::Ratio(ratio) => ratio.to_string(),
+            SettingValue::Flag(flag) => flag.to_string(),
+            SettingValue::Duration(duration) => format!("{:?}", format_duration(*duration)),
+            SettingValue::Number(bytes) if matches!(self, Self::Size(..)) => format!("{:?}", format_size(*bytes)),
+            SettingValue::Number(number) => number.to_string(),
+            SettingValue::Ratio(ratio) => ratio.to_string(),
         }
     }
 }
 
-impl fmt::Display for Kind {
+impl fmt::Display for SettingType {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let millis = |it: &u64| format_duration(Duration::from_millis(*it));
         match self {

@@ -40,12 +40,12 @@ pub use default_toml::default_toml;
 pub use error::{ConfigError, InvalidValue, OverruledSetting, Warning, toml_error};
 pub use host::IMAGE_DATA_DIR;
 pub use keys::*;
-pub use kind::Kind;
+pub use kind::SettingType;
 pub use overrides::has_data;
 use settings::{Origin, Settings};
-pub use sources::{LoadedConfig, SourcedValue, Sources};
+pub use sources::{LoadedConfig, SourcedValue, ConfigSources};
 pub use units::{NotAUrl, host_port, parse_duration, parse_size, parse_user_duration};
-pub use variables::{CONTAINER_IMAGE_VARIABLE, variables};
+pub use variables::{CONTAINER_IMAGE_VARIABLE, known_variable_names};
 
 use crate::text;
 
@@ -53,7 +53,7 @@ impl Config {
     /// Parses a configuration. `file_name` is used in errors and warnings.
     pub fn parse(text: &str, file_name: &str) -> Result<(Self, Vec<Warning>), ConfigError> {
         let (mut settings, warnings) = Settings::read(text, file_name)?;
-        host::derive_keys(&mut settings, host::StartContext::default());
+        host::derive_settings_from_hosts(&mut settings, host::NodeStartupFacts::default());
         Self::from_settings(&settings, warnings, file_name)
     }
 
@@ -71,7 +71,7 @@ impl Config {
         mut warnings: Vec<Warning>,
         file: &str,
     ) -> Result<(Self, Vec<Warning>), ConfigError> {
-        let config = build::build(settings);
+        let config = build::build_config(settings);
         if let Err(mut error) = config.validate(file) {
             if let ConfigError::UnacceptableValue { file, key, .. } = &mut error
                 && let Some(Origin::Explicit(source)) = settings.origin(key)
@@ -111,6 +111,6 @@ impl Default for Config {
     /// Returns a configuration with all defaults. It does not pass [`Config::validate`]: a node must either be a
     /// Prophet member or know Prophet's address, and neither has a default.
     fn default() -> Self {
-        build::build(&Settings::default())
+        build::build_config(&Settings::default())
     }
 }

@@ -9,7 +9,7 @@ use std::{
 
 use super::{
     error::Warning,
-    host::{self, StartContext},
+    host::{self, NodeStartupFacts},
     keys::KeyInfo,
     settings::{Origin, Settings},
     variables,
@@ -43,7 +43,7 @@ pub(super) fn hidden_data_dir_warnings(
     file: &str,
     file_settings: &Settings,
     variables: &BTreeMap<String, String>,
-    start: StartContext,
+    start: NodeStartupFacts,
     settings: &Settings,
 ) -> Vec<Warning> {
     let Some(source) = overriding_source(file, settings, "dir-data") else { return Vec::new() };
@@ -85,7 +85,7 @@ pub(super) fn changed_identity_warnings(file: &str, mut file_settings: Settings,
     // variable or a flag then sets `host` or `peers`, that changes the name, addresses and peers which the file left at
     // their defaults.
     let is_complete =
-        host::has_explicit_role(&file_settings) && !file_settings.is_set("host") && !file_settings.is_set("peers");
+        host::has_explicit_prophet_role(&file_settings) && !file_settings.is_set("host") && !file_settings.is_set("peers");
     let mut warnings = Vec::new();
     for key in IDENTITY_KEYS {
         let Some(source) = overriding_source(file, settings, key) else { continue };

@@ -23,7 +23,7 @@ impl SecurityConfig {
     /// Records the hash of the first administrator's token, which comes from the secret file. A cluster with such a
     /// token always has a user, and so authenticates its clients by token. Client certificates are therefore not
     /// required, unless the configuration asks for them.
-    pub fn set_first_admin(&mut self, token_hash: [u8; 32]) {
+    pub fn set_first_admin_token_hash(&mut self, token_hash: [u8; 32]) {
         self.first_admin = Some(token_hash);
         if !self.is_client_cert_auth_given {
             self.client_cert_auth = false;
@@ -61,7 +61,7 @@ impl Config {
     pub fn own_hosts(&self) -> BTreeSet<String> {
         let http_host = self.http_address.as_deref().and_then(split_address).map(|(host, _)| host);
         let listed = self.host.iter().chain(&self.security.host_names).map(String::as_str);
-        let hosts = self.service_hosts().chain(http_host).chain(listed).filter(|host| !is_wildcard(host));
+        let hosts = self.bound_and_advertised_hosts().chain(http_host).chain(listed).filter(|host| !is_wildcard(host));
         hosts.map(|host| host.trim_matches(['[', ']']).trim_end_matches('.').to_ascii_lowercase()).collect()
     }
 }

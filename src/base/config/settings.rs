@@ -9,7 +9,7 @@ use super::{
     declare::FromSetting,
     error::{ConfigError, Warning, toml_error},
     keys::{Fallback, KEYS, KeyInfo},
-    kind::{Kind, Setting},
+    kind::{SettingType, SettingValue},
 };
 use crate::text::lookalike_hint;
 
@@ -39,9 +39,9 @@ impl fmt::Display for Origin {
 /// The getters panic if the caller uses an unknown key or the wrong type. No file can cause that.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Settings {
-    values_by_key: BTreeMap<&'static str, (Setting, Origin)>,
+    values_by_key: BTreeMap<&'static str, (SettingValue, Origin)>,
     /// The default HTTP address, derived from `host`. See [`super::Config::http_address`].
-    pub(super) http_address: Option<String>,
+    pub(super) default_http_address: Option<String>,
 }
 
 impl Settings {
@@ -51,7 +51,7 @@ impl Settings {
             .parse::<Table>()
             .map_err(|error| ConfigError::Syntax { file: file.to_owned(), message: toml_error(text, &error) })?;
         let mut walker = TomlWalker { file, settings: Self::default(), warnings: Vec::new(), unknown_keys: Vec::new() };
-        walker.table("", &table)?;
+        walker.visit_table("", &table)?;
         if !walker.unknown_keys.is_empty() {
             return Err(ConfigError::UnknownKeys { file: file.to_owned(), keys: walker.unknown_keys });
         }
@@ -59,12 +59,12 @@ impl Settings {
     }
 
     /// Replaces the value of a key.
-    pub(super) fn set(&mut self, path: &'static str, setting: Setting, origin: Origin) {
+    pub(super) fn set(&mut self, path: &'static str, setting: SettingValue, origin: Origin) {
         self.values_by_key.insert(path, (setting, origin));
     }
 
     /// Sets a derived value for a key, unless the key already has a value.
-    pub(super) fn set_if_absent(&mut self, path: &'static str, setting: Setting, origin: Origin) {
+    pub(super) fn set_if_absent(&mut self, path: &'static str, setting: SettingValue, origin: Origin) {
         self.values_by_key.entry(path).or_insert((setting, origin));
     }
 
@@ -74,7 +74,7 @@ impl Settings {
     }
 
     /// Returns the value of a key, or `None` if the key is not set and its default is only determined at startup.
-    pub(super) fn value(&self, path: &str) -> Option<Setting> {
+    pub(super) fn value(&self, path: &str) -> Option<SettingValue> {
         if let Some((setting, _)) = self.values_by_key.get(path) {
             return Some(setting.clone());
         }
@@ -87,7 +87,7 @@ impl Settings {
     }
 
     /// Returns the value of a key. Panics if the key is not set and has no fixed default.
-    pub(super) fn get(&self, path: &str) -> Setting {
+    pub(super) fn get(&self, path: &str) -> SettingValue {
         self.value(path).unwrap_or_else(|| panic!("{path} has no default in the list"))
     }
 
@@ -105,7 +105,7 @@ impl Settings {
     }
 }
 
-fn read_default(key: &KeyInfo, toml: &str) -> Setting {
+fn read_default(key: &KeyInfo, toml: &str) -> SettingValue {
     let value = toml.parse::<Value>().unwrap_or_else(|error| panic!("default of {}: {error}", key.path));
     key.kind.parse_toml_value(&value).unwrap_or_else(|| panic!("default of {} is out of its own range", key.path))
 }
@@ -119,20 +119,20 @@ struct TomlWalker<'a> {
 }
 
 impl TomlWalker<'_> {
-    fn table(&mut self, section: &str, table: &Table) -> Result<(), ConfigError> {
+    fn visit_table(&mut self, section: &str, table: &Table) -> Result<(), ConfigError> {
         for (name, value) in table {
             let path = if section.is_empty() { name.clone() } else { format!("{section}.{name}") };
-            self.entry(path, value)?;
+            self.visit_entry(path, value)?;
         }
         Ok(())
     }
 
-    fn entry(&mut self, path: String, value: &Value) -> Result<(), ConfigError> {
+    fn visit_entry(&mut self, path: String, value: &Value) -> Result<(), ConfigError> {
         if let Some(key) = KeyInfo::find(&path) {
             return self.read_setting(key, value);
         }
         match value {
-            Value::Table(table) if is_section(&path) => self.table(&path, table),
+            Value::Table(table) if is_section(&path) => self.visit_table(&path, table),
             _ if is_section(&path) => Err(self.invalid_value(&path, value, format!("a section, [{path}]"))),
             _ => {
                 self.unknown_keys.push(path);
@@ -154,7 +154,7 @@ impl TomlWalker<'_> {
         };
         // Warn about an unexpanded `${VARIABLE}` only in names and labels. A path that begins with a variable has its
         // own warning, and split keys may contain any text.
-        if let Some(reason) = unexpanded.filter(|_| matches!(key.kind, Kind::Name | Kind::Names | Kind::Labels)) {
+        if let Some(reason) = unexpanded.filter(|_| matches!(key.kind, SettingType::Name | SettingType::Names | SettingType::Labels)) {
             self.warnings.push(Warning::ambiguous(self.file, key.path, format!("{value} is used literally: {reason}")));
         }
         self.settings.set(key.path, setting, Origin::Explicit(self.file.to_owned()));

@@ -5,9 +5,9 @@ use std::{collections::BTreeMap, path::PathBuf};
 
 use super::{
     error::{ConfigError, Warning},
-    host::{self, StartContext},
+    host::{self, NodeStartupFacts},
     keys::{Config, Fallback, KEYS, KeyInfo},
-    kind::{Kind, Setting},
+    kind::{SettingType, SettingValue},
     overrides,
     settings::{Origin, Settings},
     variables::{self, CONTAINER_IMAGE_VARIABLE, SHORT_NAMES},
@@ -20,13 +20,13 @@ const CONTAINER_CONFIG_FILE: &str = "/etc/cube.toml";
 
 /// The sources of a node's configuration.
 #[derive(Clone, Debug, Default)]
-pub struct Sources {
+pub struct ConfigSources {
     /// The configuration file, if one was specified. Otherwise the default file is read, if it exists.
     pub file: Option<PathBuf>,
     /// The environment variables, by name.
     pub variables: BTreeMap<String, String>,
     /// The command-line flags that were given, each as flag name, key path and value.
-    pub flags: Vec<(&'static str, &'static str, String)>,
+    pub command_line_flags: Vec<(&'static str, &'static str, String)>,
 }
 
 /// A loaded configuration, with its warnings and the source of each value.
@@ -53,7 +53,7 @@ pub struct SourcedValue {
     pub source: Option<String>,
 }
 
-impl Sources {
+impl ConfigSources {
     /// Reads and merges all sources, and validates the resulting configuration.
     pub fn load(&self) -> Result<LoadedConfig, ConfigError> {
         let is_in_image = self.variables.get(CONTAINER_IMAGE_VARIABLE).is_some_and(|value| value == "true");
@@ -67,12 +67,12 @@ impl Sources {
         let file_settings = settings.clone();
         self.apply(&mut settings, &mut warnings)?;
         let has_node_keys = ["host", "peers", "dir-data"].iter().any(|key| settings.is_set(key));
-        if file.is_none() && !is_in_image && !has_node_keys && !host::has_explicit_role(&settings) {
+        if file.is_none() && !is_in_image && !has_node_keys && !host::has_explicit_prophet_role(&settings) {
             return Err(ConfigError::Missing { file: DEFAULT_FILE.into() });
         }
         let has_warning_free_config_file = warnings.is_empty() && KEYS.iter().any(|key| file_settings.is_set(key.path));
-        let start = StartContext { has_no_config_file: file.is_none(), has_warning_free_config_file, is_in_image };
-        host::derive_keys(&mut settings, start);
+        let start = NodeStartupFacts { has_no_config_file: file.is_none(), has_warning_free_config_file, is_in_image };
+        host::derive_settings_from_hosts(&mut settings, start);
         let (mut config, mut warnings) = Config::from_settings(&settings, warnings, &name)?;
         warnings.extend(config.expand_paths(&name));
         warnings.extend(overrides::hidden_data_dir_warnings(&name, &file_settings, &self.variables, start, &settings));
@@ -107,7 +107,7 @@ impl Sources {
                 None => warnings.extend(variables::check_unknown_variable(name, text)?),
             }
         }
-        for (flag, path, text) in &self.flags {
+        for (flag, path, text) in &self.command_line_flags {
             parse_and_set(settings, KeyInfo::find(path).expect("flag refers to an unknown key"), text, flag, warnings)?;
         }
         Ok(())
@@ -138,10 +138,10 @@ fn parse_and_set(
     }
     let setting = key.kind.parse_text(text).ok_or_else(|| invalid_value(key.kind.describe_accepted_text()))?;
     // An empty peer list probably comes from an unset shell variable. Each node would then bootstrap its own cluster.
-    if key.path == "peers" && setting == Setting::List(Vec::new()) {
+    if key.path == "peers" && setting == SettingValue::List(Vec::new()) {
         return Err(invalid_value("hosts with commas between them; leave it out for a single node".into()));
     }
-    if key.kind == Kind::Labels {
+    if key.kind == SettingType::Labels {
         for pair in text.split(',').filter(|pair| pair.trim_end().ends_with('=')) {
             let reason = format!("the label {:?} has no value", pair.trim().trim_end_matches('='));
             warnings.push(Warning::Ignored { file: source.into(), key: key.path.into(), why: reason });

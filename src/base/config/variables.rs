@@ -11,9 +11,9 @@ const VARIABLE_PREFIX: &str = "MATRIXKV_";
 /// The short name of the variable for `dir-data`.
 const DATA_DIR_VARIABLE: &str = "MATRIXKV_DATA";
 /// The short name of the variable for `security.secret-path`, which `ctl` reads too.
-const SECRET: &str = "MATRIXKV_SECRET";
+const SECRET_PATH_VARIABLE: &str = "MATRIXKV_SECRET";
 /// The short variable names, each with the key that it sets.
-pub(super) const SHORT_NAMES: [(&str, &str); 2] = [(DATA_DIR_VARIABLE, "dir-data"), (SECRET, "security.secret-path")];
+pub(super) const SHORT_NAMES: [(&str, &str); 2] = [(DATA_DIR_VARIABLE, "dir-data"), (SECRET_PATH_VARIABLE, "security.secret-path")];
 
 /// The variable that the container image sets, so that a node without a file uses the image's volume and serves on its
 /// published ports.
@@ -49,8 +49,8 @@ const NON_CONFIG_VARIABLES: [&str; 23] = [
 
 /// Returns the names of all variables that affect a node's configuration. A program that spawns nodes removes them from
 /// the environment.
-pub fn variables() -> impl Iterator<Item = String> {
-    KEYS.iter().map(KeyInfo::variable).chain([DATA_DIR_VARIABLE, SECRET, CONTAINER_IMAGE_VARIABLE].map(String::from))
+pub fn known_variable_names() -> impl Iterator<Item = String> {
+    KEYS.iter().map(KeyInfo::variable).chain([DATA_DIR_VARIABLE, SECRET_PATH_VARIABLE, CONTAINER_IMAGE_VARIABLE].map(String::from))
 }
 
 /// Returns the key that the variable `name` sets, if any.
@@ -85,14 +85,14 @@ fn suggest_security_variable(name: &str, rest: &str) -> Option<String> {
         let without_section = known.replacen("SECURITY_", "", 1);
         strsim::osa_distance(name, known).min(1 + strsim::osa_distance(name, &without_section))
     };
-    let nearest = keys.map(KeyInfo::variable).chain([SECRET.into()]).min_by_key(distance)?;
+    let nearest = keys.map(KeyInfo::variable).chain([SECRET_PATH_VARIABLE.into()]).min_by_key(distance)?;
     let has_prefix = rest.starts_with("SECURITY") || rest.starts_with("SECRET");
     (has_prefix || distance(&nearest) <= 2).then_some(nearest)
 }
 
 fn unknown_variable_warning(name: &str, rest: &str) -> Warning {
     let is_near = |known: &String| strsim::osa_distance(name, known) <= 2 || known.ends_with(&format!("_{rest}"));
-    let suggestion = variables().filter(is_near).min_by_key(|known| strsim::osa_distance(name, known));
+    let suggestion = known_variable_names().filter(is_near).min_by_key(|known| strsim::osa_distance(name, known));
     let file = "the environment".to_owned();
     let key = name.escape_debug().to_string();
     match suggestion {

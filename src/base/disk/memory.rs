@@ -7,7 +7,7 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use super::{Disk, File, Lock, Space};
+use super::{Disk, File, Lock, DiskSpaceStats};
 
 type SharedFileContent = Arc<Mutex<Vec<u8>>>;
 
@@ -59,8 +59,8 @@ impl Disk for MemoryDisk {
         Ok(())
     }
 
-    fn space(&self, _dir: &Path) -> io::Result<Space> {
-        Ok(Space { capacity_bytes: 1 << 30, available_bytes: 1 << 30 })
+    fn space(&self, _dir: &Path) -> io::Result<DiskSpaceStats> {
+        Ok(DiskSpaceStats { capacity_bytes: 1 << 30, available_bytes: 1 << 30 })
     }
 
     fn lock(&self, _path: &Path) -> io::Result<Box<dyn Lock>> {

@@ -9,7 +9,7 @@ pub use memory::MemoryDisk;
 
 /// The suffix of every error message that reports corrupt data. Code must branch on [`ReadFault`], not on this text.
 #[doc(hidden)]
-pub const CORRUPTION_SUFFIX: &str = "the disk is damaged";
+pub const CORRUPTION_MESSAGE_SUFFIX: &str = "the disk is damaged";
 
 /// The reason why a read did not return the bytes that were written to the file.
 #[doc(hidden)]
@@ -30,11 +30,11 @@ struct UnreadableError(String);
 /// all block checksums cannot detect this corruption, because the block looks as if it was never written.
 #[doc(hidden)]
 #[derive(Debug, thiserror::Error)]
-#[error("{0}: {CORRUPTION_SUFFIX}")]
-pub struct ZeroedBlock(pub String);
+#[error("{0}: {CORRUPTION_MESSAGE_SUFFIX}")]
+pub struct ZeroedBlockError(pub String);
 
-impl From<ZeroedBlock> for io::Error {
-    fn from(zeroed: ZeroedBlock) -> io::Error {
+impl From<ZeroedBlockError> for io::Error {
+    fn from(zeroed: ZeroedBlockError) -> io::Error {
         io::Error::new(io::ErrorKind::InvalidData, zeroed)
     }
 }
@@ -52,7 +52,7 @@ impl ReadFault {
     pub fn error(self, message: String) -> io::Error {
         match self {
             ReadFault::WrongBytes => {
-                io::Error::new(io::ErrorKind::InvalidData, format!("{message}: {CORRUPTION_SUFFIX}"))
+                io::Error::new(io::ErrorKind::InvalidData, format!("{message}: {CORRUPTION_MESSAGE_SUFFIX}"))
             }
             ReadFault::Unreadable => io::Error::other(UnreadableError(message)),
         }
@@ -77,7 +77,7 @@ impl SharedLock {
 
 /// The capacity and free space of a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Space {
+pub struct DiskSpaceStats {
     /// The total size in bytes.
     pub capacity_bytes: u64,
     /// The free space in bytes.
@@ -106,7 +106,7 @@ pub trait Disk: Send + Sync {
     /// Returns a number that distinguishes this directory from any copy of it, on any machine. The number may change
     /// when the machine reboots. Returns `None` if the disk cannot provide one.
     #[doc(hidden)]
-    fn fingerprint(&self, _dir: &Path) -> Option<u64> {
+    fn directory_fingerprint(&self, _dir: &Path) -> Option<u64> {
         None
     }
 
@@ -149,7 +149,7 @@ pub trait Disk: Send + Sync {
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 
     /// Returns the capacity and free space of the disk that holds the directory.
-    fn space(&self, dir: &Path) -> io::Result<Space>;
+    fn space(&self, dir: &Path) -> io::Result<DiskSpaceStats>;
 
     /// Locks `path` for this process. Fails with `WouldBlock` if another process holds the lock.
     fn lock(&self, path: &Path) -> io::Result<Box<dyn Lock>>;

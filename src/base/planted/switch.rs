@@ -21,17 +21,17 @@ thread_local!(static PLANTED_AT: Cell<Duration> = const { Cell::new(Duration::ZE
 
 /// Whether any thread has planted a bug. This is the fast path: a request passes dozens of `planted!` statements, and
 /// most processes plant nothing.
-static IS_ANY_PLANTED: AtomicBool = AtomicBool::new(false);
+static IS_ANY_BUG_PLANTED: AtomicBool = AtomicBool::new(false);
 
 /// The bug that is planted for all threads of the process.
-static PROCESS_BUG: OnceLock<Bug> = OnceLock::new();
+static PROCESS_WIDE_PLANTED_BUG: OnceLock<Bug> = OnceLock::new();
 
 /// Plants `bug` on this thread, replacing any earlier one. Call this before a simulation starts, since some bugs
 /// capture state from the host.
 #[allow(clippy::disallowed_types, clippy::disallowed_methods, reason = "what is forbidden elsewhere is what leaks")]
 pub fn plant(bug: Option<Bug>) {
     PLANTED.set(bug);
-    IS_ANY_PLANTED.fetch_or(bug.is_some(), Ordering::Relaxed);
+    IS_ANY_BUG_PLANTED.fetch_or(bug.is_some(), Ordering::Relaxed);
     match bug {
         // Make the standard library seed its hash tables now, from the host's randomness, before the simulator
         // intercepts `getrandom`. It draws that seed only once per thread.
@@ -46,19 +46,19 @@ pub fn plant(bug: Option<Bug>) {
 pub fn plant_from_environment() -> Result<(), PlantError> {
     let Ok(name) = std::env::var("MATRIXKV_PLANT") else { return Ok(()) };
     let bug = Bug::ALL.iter().find(|bug| bug.name() == name).ok_or(PlantError(name))?;
-    PROCESS_BUG.get_or_init(|| *bug);
-    IS_ANY_PLANTED.store(true, Ordering::Relaxed);
+    PROCESS_WIDE_PLANTED_BUG.get_or_init(|| *bug);
+    IS_ANY_BUG_PLANTED.store(true, Ordering::Relaxed);
     Ok(())
 }
 
 /// Returns whether `bug` is planted on this thread or for the whole process.
 #[inline]
 pub fn is_planted(bug: Bug) -> bool {
-    IS_ANY_PLANTED.load(Ordering::Relaxed) && is_planted_in_thread_or_process(bug)
+    IS_ANY_BUG_PLANTED.load(Ordering::Relaxed) && is_planted_in_thread_or_process(bug)
 }
 
 fn is_planted_in_thread_or_process(bug: Bug) -> bool {
-    PLANTED.get() == Some(bug) || PROCESS_BUG.get() == Some(&bug)
+    PLANTED.get() == Some(bug) || PROCESS_WIDE_PLANTED_BUG.get() == Some(&bug)
 }
 
 /// Returns a short, nondeterministic duration if one of the `Leak*` bugs is planted, and zero otherwise.

@@ -12,7 +12,7 @@ const CHALLENGE_CALL_ID_BIT: u64 = 1 << 63;
 /// The reserved call id that marks a response as a [`HandshakeMessage::ChallengeResponse`].
 const CHALLENGE_RESPONSE_CALL_ID: CallId = CallId(u64::MAX);
 /// The reserved call id that marks a response as a [`HandshakeMessage::RequestChallenge`].
-const REQUEST_CHALLENGE_CALL_ID: CallId = CallId(u64::MAX - 1);
+const ASK_FOR_CHALLENGE_CALL_ID: CallId = CallId(u64::MAX - 1);
 
 /// A message of the fencing handshake, in which a node proves that its data directory is not a stale copy.
 #[derive(Clone, Copy)]
@@ -38,12 +38,12 @@ pub enum HandshakeMessage {
 impl HandshakeMessage {
     /// Decodes a handshake message from `body`. Returns `None` for an ordinary message.
     #[inline]
-    pub fn read(body: &Body, from: NodeToken, to: NodeToken) -> Option<HandshakeMessage> {
+    pub fn decode_from_body(body: &Body, from: NodeToken, to: NodeToken) -> Option<HandshakeMessage> {
         let is_stray = |call: CallId| call.0 >= CHALLENGE_CALL_ID_BIT && call != challenge_call_id(to);
         Some(match *body {
             Body::Request { call, request: Request::GetDataDirVersion } => HandshakeMessage::RequestChallenge(call),
             Body::Response { call, response: Response::DataDirVersion(version) } => match call {
-                REQUEST_CHALLENGE_CALL_ID => HandshakeMessage::RequestChallenge(challenge_call_id(from)),
+                ASK_FOR_CHALLENGE_CALL_ID => HandshakeMessage::RequestChallenge(challenge_call_id(from)),
                 CHALLENGE_RESPONSE_CALL_ID => HandshakeMessage::ChallengeResponse(version),
                 _ if is_stray(call) => HandshakeMessage::WrongRecipient,
                 _ => HandshakeMessage::Challenge { version, is_awaited: call.0 < CHALLENGE_CALL_ID_BIT },
@@ -68,8 +68,8 @@ pub fn challenge_call_id(node: NodeToken) -> CallId {
 
 /// Builds the fencing handshake message that asks the receiver for a challenge. By answering the challenge, the sender
 /// proves that its data directory is not a stale copy.
-pub fn request_challenge() -> Body {
-    Body::Response { call: REQUEST_CHALLENGE_CALL_ID, response: Response::DataDirVersion(None) }
+pub fn ask_for_challenge() -> Body {
+    Body::Response { call: ASK_FOR_CHALLENGE_CALL_ID, response: Response::DataDirVersion(None) }
 }
 
 /// Builds the reply to a challenge, which confirms that the sender's data directory contains `version`.

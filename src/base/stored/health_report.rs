@@ -5,26 +5,26 @@ use std::time::Duration;
 
 use super::{ReleasedEncoding, TAGGED_FIELDS_SENTINEL};
 use crate::{
-    tagged::Tagged,
+    tagged::HasTaggedFields,
     types::NodeToken,
-    wire::{HealthNote, HealthReport, StoreHealthReport},
+    wire::{SelfReportedCondition, HealthReport, StoreHealthReport},
 };
 
 /// The string under which each kind of note is encoded, as a fake entry in the report's list of unreachable addresses.
 /// Released builds treat an unknown string as an address that belongs to no node, and ignore it.
-const NOTE_WIRE_NAMES: [(HealthNote, &str); 12] = [
-    (HealthNote::ProtectedMode, "public addresses"),
-    (HealthNote::DataDirNotPersistent, "a lasting folder"),
-    (HealthNote::NoWritesYet, "a replicated cluster"),
-    (HealthNote::ShuttingDown, "a shutdown"),
-    (HealthNote::NotRejoined, "its place in the cluster"),
-    (HealthNote::NotReady, "its readiness"),
-    (HealthNote::OtherClusters, "peers of its own cluster"),
-    (HealthNote::LikelyMisconfiguration, "a sound configuration"),
-    (HealthNote::Standalone, "other machines"),
-    (HealthNote::ConsoleAddress, "its console"),
-    (HealthNote::IgnoresOtherStores, "folders of its own history"),
-    (HealthNote::RestorePending, "a decided restore"),
+const NOTE_WIRE_NAMES: [(SelfReportedCondition, &str); 12] = [
+    (SelfReportedCondition::ProtectedMode, "public addresses"),
+    (SelfReportedCondition::DataDirNotPersistent, "a lasting folder"),
+    (SelfReportedCondition::NotAcceptingWritesYet, "a replicated cluster"),
+    (SelfReportedCondition::ShuttingDown, "a shutdown"),
+    (SelfReportedCondition::NotRejoined, "its place in the cluster"),
+    (SelfReportedCondition::NotReady, "its readiness"),
+    (SelfReportedCondition::PeersInOtherClusters, "peers of its own cluster"),
+    (SelfReportedCondition::LikelyMisconfiguration, "a sound configuration"),
+    (SelfReportedCondition::Standalone, "other machines"),
+    (SelfReportedCondition::ConsoleAddress, "its console"),
+    (SelfReportedCondition::IgnoresOtherStores, "folders of its own history"),
+    (SelfReportedCondition::RestorePending, "a decided restore"),
 ];
 
 /// The fixed text of [`HealthNote::ProtectedMode`]. Released builds recognize the note only if it has exactly this
@@ -36,7 +36,7 @@ impl ReleasedEncoding for HealthReport {
     /// addresses, and the time until its certificate expires.
     type EncodedForm = (String, NodeToken, bool, Option<StoreHealthReport>, Vec<(String, String)>, Option<Duration>);
 
-    fn to_form(&self, fields_follow: bool) -> Self::EncodedForm {
+    fn to_encoded_form(&self, fields_follow: bool) -> Self::EncodedForm {
         let mut entries = self.unreachable.clone();
         for (note, text) in &self.notes {
             let (_, topic) = NOTE_WIRE_NAMES
@@ -44,7 +44,7 @@ impl ReleasedEncoding for HealthReport {
                 .find(|(known, _)| known == note)
                 .expect("note has no released encoding; add it as a tagged field");
             entries
-                .push(((*topic).into(), if *note == HealthNote::ProtectedMode { PROTECTED_MODE } else { text }.into()));
+                .push(((*topic).into(), if *note == SelfReportedCondition::ProtectedMode { PROTECTED_MODE } else { text }.into()));
         }
         if fields_follow {
             entries.push((TAGGED_FIELDS_SENTINEL.into(), String::new()));
@@ -52,16 +52,16 @@ impl ReleasedEncoding for HealthReport {
         (self.name.clone(), self.node, self.runs_prophet, self.store.clone(), entries, self.certificate_expires_in)
     }
 
-    fn from_form(
+    fn from_encoded_form(
         (name, node, runs_prophet, store, mut entries, certificate_expires_in): Self::EncodedForm,
     ) -> Option<(Self, bool)> {
         let fields_follow = entries.pop_if(|(last, _)| last == TAGGED_FIELDS_SENTINEL).is_some();
         let mut health_report =
-            HealthReport { name, node, runs_prophet, store, certificate_expires_in, ..HealthReport::blank() };
+            HealthReport { name, node, runs_prophet, store, certificate_expires_in, ..HealthReport::with_default_fields() };
         for (address, text) in entries {
             match NOTE_WIRE_NAMES.iter().find(|(_, topic)| *topic == address) {
-                Some((HealthNote::ProtectedMode, _)) => {
-                    health_report.notes.push((HealthNote::ProtectedMode, String::new()))
+                Some((SelfReportedCondition::ProtectedMode, _)) => {
+                    health_report.notes.push((SelfReportedCondition::ProtectedMode, String::new()))
                 }
                 Some((note, _)) => health_report.notes.push((*note, text)),
                 None => health_report.unreachable.push((address, text)),

@@ -30,7 +30,7 @@ use serde::{
 
 use crate::{
     config::ClusterSettings,
-    tagged::Tagged,
+    tagged::HasTaggedFields,
     types::User,
     wire::{HealthReport, OperatorInfo, Refusal, StoreInfo, WriteId},
 };
@@ -40,14 +40,14 @@ const TAGGED_FIELDS_SENTINEL: &str = "\0fields";
 
 /// A type whose encoding must stay as it is, because a released build reads it. New fields are appended as tagged
 /// fields, and a reserved sentinel value within the old encoding signals that they follow.
-trait ReleasedEncoding: Tagged {
+trait ReleasedEncoding: HasTaggedFields {
     type EncodedForm: Serialize + DeserializeOwned;
 
-    fn to_form(&self, fields_follow: bool) -> Self::EncodedForm;
+    fn to_encoded_form(&self, fields_follow: bool) -> Self::EncodedForm;
 
     /// Converts from the released encoding. Returns the value without its tagged fields and whether any follow, or
     /// `None` if no build writes such an encoding.
-    fn from_form(form: Self::EncodedForm) -> Option<(Self, bool)>;
+    fn from_encoded_form(form: Self::EncodedForm) -> Option<(Self, bool)>;
 }
 
 /// Implements serde for the given types: the released encoding comes first, followed by any tagged fields that are set.
@@ -57,9 +57,9 @@ macro_rules! encode_as_released {
             fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
                 let fields = self.tagged_fields();
                 if fields.is_empty() {
-                    return self.to_form(false).serialize(serializer);
+                    return self.to_encoded_form(false).serialize(serializer);
                 }
-                (self.to_form(true), fields).serialize(serializer)
+                (self.to_encoded_form(true), fields).serialize(serializer)
             }
         }
 
@@ -83,9 +83,9 @@ impl<'de, T: ReleasedEncoding> Visitor<'de> for ReleasedEncodingVisitor<T> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut parts: A) -> Result<T, A::Error> {
-        match T::from_form(next_element(&mut parts)?).ok_or_else(|| Error::custom("invalid released encoding"))? {
+        match T::from_encoded_form(next_element(&mut parts)?).ok_or_else(|| Error::custom("invalid released encoding"))? {
             (value, false) => Ok(value),
-            (value, true) => value.with_fields(next_element(&mut parts)?).map_err(Error::custom),
+            (value, true) => value.with_tagged_fields(next_element(&mut parts)?).map_err(Error::custom),
         }
     }
 }

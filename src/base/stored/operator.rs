@@ -2,13 +2,13 @@
 //! fields follow.
 
 use super::{ReleasedEncoding, TAGGED_FIELDS_SENTINEL};
-use crate::{tagged::Tagged, types::ShardId, wire::OperatorInfo};
+use crate::{tagged::HasTaggedFields, types::ShardId, wire::OperatorInfo};
 
 impl ReleasedEncoding for OperatorInfo {
     /// The operator's shard, kind, steps, number of completed steps, reason, outcome and age in milliseconds.
     type EncodedForm = (ShardId, String, Vec<String>, u32, String, String, u64);
 
-    fn to_form(&self, fields_follow: bool) -> Self::EncodedForm {
+    fn to_encoded_form(&self, fields_follow: bool) -> Self::EncodedForm {
         let OperatorInfo { shard, kind, mut steps, completed_steps: done, reason, outcome, age_ms, .. } = self.clone();
         if fields_follow {
             steps.push(TAGGED_FIELDS_SENTINEL.into());
@@ -16,7 +16,7 @@ impl ReleasedEncoding for OperatorInfo {
         (shard, kind, steps, done, reason, outcome, age_ms)
     }
 
-    fn from_form((shard, kind, mut steps, done, reason, outcome, age_ms): Self::EncodedForm) -> Option<(Self, bool)> {
+    fn from_encoded_form((shard, kind, mut steps, done, reason, outcome, age_ms): Self::EncodedForm) -> Option<(Self, bool)> {
         let fields_follow = steps.pop_if(|last| last == TAGGED_FIELDS_SENTINEL).is_some();
         let operator = OperatorInfo {
             shard,
@@ -26,7 +26,7 @@ impl ReleasedEncoding for OperatorInfo {
             reason,
             outcome,
             age_ms,
-            ..OperatorInfo::blank()
+            ..OperatorInfo::with_default_fields()
         };
         Some((operator, fields_follow))
     }

@@ -29,7 +29,7 @@ pub(super) enum EncodedRefusal {
 impl ReleasedEncoding for Refusal {
     type EncodedForm = EncodedRefusal;
 
-    fn to_form(&self, fields_follow: bool) -> EncodedRefusal {
+    fn to_encoded_form(&self, fields_follow: bool) -> EncodedRefusal {
         let text = self.text.clone();
         match self.cause.clone() {
             cause if fields_follow => EncodedRefusal::WithExplicitCause(cause, text, true),
@@ -47,7 +47,7 @@ impl ReleasedEncoding for Refusal {
         }
     }
 
-    fn from_form(form: EncodedRefusal) -> Option<(Refusal, bool)> {
+    fn from_encoded_form(form: EncodedRefusal) -> Option<(Refusal, bool)> {
         let refusal = match form {
             EncodedRefusal::NotLeader(route) => Cause::NotLeader(route).into(),
             EncodedRefusal::StaleEpoch(routes) => Cause::StaleEpoch(routes).into(),

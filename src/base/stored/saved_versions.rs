@@ -8,25 +8,25 @@ use serde::{Deserialize, Serialize};
 use crate::types::{DataDirVersion, Incarnation, NodeToken};
 
 /// The reserved token under which [`SavedVersions::fence_reason`] is stored among the versions of the peers.
-const REFUSAL_ENTRY_TOKEN: NodeToken = NodeToken::NONE;
+const FENCE_REASON_RESERVED_TOKEN: NodeToken = NodeToken::NONE;
 
-type EncodedSavedVersions = BTreeMap<NodeToken, DataDirVersion>;
+type EncodedSavedFencingState = BTreeMap<NodeToken, DataDirVersion>;
 
 /// The state that a node persists across restarts in order to keep stale copies of data directories out of the cluster
 /// (fencing).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "EncodedSavedVersions", into = "EncodedSavedVersions")]
-pub struct SavedVersions {
+pub struct SavedFencingState {
     /// For each peer's data directory, the latest version (run of the node and number of write batches) that this node
     /// has seen.
     pub data_dirs: BTreeMap<NodeToken, DataDirVersion>,
     /// The reason why this node's own data directory is fenced (barred from the cluster), if it is.
-    pub fence_reason: Option<SavedRefusal>,
+    pub fence_reason: Option<SavedFenceReason>,
 }
 
 /// The persisted reason why a data directory is fenced, and must not take part in the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SavedRefusal {
+pub enum SavedFenceReason {
     /// The directory is a stale copy: it lacks write batches that this incarnation (one run of the node) wrote to the
     /// original.
     StaleCopy(Incarnation),
@@ -35,29 +35,29 @@ pub enum SavedRefusal {
     StoreRemoved(Option<Incarnation>),
 }
 
-impl From<EncodedSavedVersions> for SavedVersions {
-    fn from(mut data_dirs: EncodedSavedVersions) -> SavedVersions {
-        let refusal = data_dirs.remove(&REFUSAL_ENTRY_TOKEN).map(|version| match version {
-            DataDirVersion { incarnation: Incarnation::NONE, batch_count: 0 } => SavedRefusal::StoreRemoved(None),
+impl From<EncodedSavedFencingState> for SavedFencingState {
+    fn from(mut data_dirs: EncodedSavedFencingState) -> SavedFencingState {
+        let refusal = data_dirs.remove(&FENCE_REASON_RESERVED_TOKEN).map(|version| match version {
+            DataDirVersion { incarnation: Incarnation::NONE, batch_count: 0 } => SavedFenceReason::StoreRemoved(None),
             DataDirVersion { incarnation: Incarnation::NONE, batch_count: batch } => {
-                SavedRefusal::StoreRemoved(Some(Incarnation(batch)))
+                SavedFenceReason::StoreRemoved(Some(Incarnation(batch)))
             }
-            DataDirVersion { incarnation, .. } => SavedRefusal::StaleCopy(incarnation),
+            DataDirVersion { incarnation, .. } => SavedFenceReason::StaleCopy(incarnation),
         });
-        SavedVersions { data_dirs, fence_reason: refusal }
+        SavedFencingState { data_dirs, fence_reason: refusal }
     }
 }
 
-impl From<SavedVersions> for EncodedSavedVersions {
-    fn from(SavedVersions { mut data_dirs, fence_reason: refusal }: SavedVersions) -> EncodedSavedVersions {
+impl From<SavedFencingState> for EncodedSavedFencingState {
+    fn from(SavedFencingState { mut data_dirs, fence_reason: refusal }: SavedFencingState) -> EncodedSavedFencingState {
         let (incarnation, batch) = match refusal {
             None => return data_dirs,
-            Some(SavedRefusal::StaleCopy(incarnation)) => (incarnation, 0),
-            Some(SavedRefusal::StoreRemoved(notified)) => {
+            Some(SavedFenceReason::StaleCopy(incarnation)) => (incarnation, 0),
+            Some(SavedFenceReason::StoreRemoved(notified)) => {
                 (Incarnation::NONE, notified.map_or(0, |notified| notified.0))
             }
         };
-        data_dirs.insert(REFUSAL_ENTRY_TOKEN, DataDirVersion { incarnation, batch_count: batch });
+        data_dirs.insert(FENCE_REASON_RESERVED_TOKEN, DataDirVersion { incarnation, batch_count: batch });
         data_dirs
     }
 }

@@ -14,7 +14,7 @@ use serde::{
 use super::{ReleasedEncoding, next_element};
 use crate::{
     config::{ClusterSettings, MERGE_AFTER_IF_MISSING, SPLIT_LOAD_IF_MISSING},
-    tagged::Tagged,
+    tagged::HasTaggedFields,
 };
 
 /// The values of `merge_after` and `split_load` if the encoding omits them.
@@ -27,11 +27,11 @@ pub(super) struct EncodedSettings(ClusterSettings, bool);
 impl ReleasedEncoding for ClusterSettings {
     type EncodedForm = EncodedSettings;
 
-    fn to_form(&self, fields_follow: bool) -> EncodedSettings {
+    fn to_encoded_form(&self, fields_follow: bool) -> EncodedSettings {
         EncodedSettings(self.clone(), fields_follow)
     }
 
-    fn from_form(EncodedSettings(settings, fields_follow): EncodedSettings) -> Option<(ClusterSettings, bool)> {
+    fn from_encoded_form(EncodedSettings(settings, fields_follow): EncodedSettings) -> Option<(ClusterSettings, bool)> {
         Some((settings, fields_follow))
     }
 }
@@ -108,7 +108,7 @@ impl<'de> Visitor<'de> for SettingsVisitor {
             split_load,
             avoid_leaders,
             prefer_leaders,
-            ..ClusterSettings::blank()
+            ..ClusterSettings::with_default_fields()
         };
         Ok(EncodedSettings(settings, fields_follow))
     }

@@ -30,11 +30,11 @@ pub struct ShardRow<First, Tail, Sessions, SessionTable, Replays, ReplayTable> {
     pub shard_time_millis: u64,
     /// The shard rejects new primary locks of transactions whose number is at most this value, so that an aborted
     /// transaction cannot take its primary lock again.
-    pub fenced_txn_number: u64,
+    pub highest_rejected_txn_number: u64,
     /// The shard's state for merges and range deletions.
     pub range_state: Tail,
-    pub sessions: Sessions,
-    pub sessions_in_transfer: SessionTable,
+    pub client_sessions_summary: Sessions,
+    pub client_sessions_in_transfer: SessionTable,
     pub stored_results_summary: Replays,
     pub stored_results_in_transfer: ReplayTable,
     pub tagged_fields: EncodedFields,
@@ -52,10 +52,10 @@ where
     fn serialize<Out: Serializer>(&self, serializer: Out) -> Result<Out::Ok, Out::Error> {
         let in_use = [
             self.shard_time_millis > 0,
-            self.fenced_txn_number > 0,
+            self.highest_rejected_txn_number > 0,
             self.range_state.is_in_use(),
-            self.sessions.is_in_use(),
-            self.sessions_in_transfer.is_in_use(),
+            self.client_sessions_summary.is_in_use(),
+            self.client_sessions_in_transfer.is_in_use(),
             self.stored_results_summary.is_in_use(),
             self.stored_results_in_transfer.is_in_use(),
             !self.tagged_fields.is_empty(),
@@ -66,10 +66,10 @@ where
         for index in 0..count {
             match index {
                 0 => row.serialize_element(&self.shard_time_millis),
-                1 => row.serialize_element(&self.fenced_txn_number),
+                1 => row.serialize_element(&self.highest_rejected_txn_number),
                 2 => row.serialize_element(self.range_state),
-                3 => row.serialize_element(self.sessions),
-                4 => row.serialize_element(self.sessions_in_transfer),
+                3 => row.serialize_element(self.client_sessions_summary),
+                4 => row.serialize_element(self.client_sessions_in_transfer),
                 5 => row.serialize_element(self.stored_results_summary),
                 6 => row.serialize_element(self.stored_results_in_transfer),
                 _ => row.serialize_element(&self.tagged_fields),
@@ -94,10 +94,10 @@ where
         let row = ShardRow {
             original_fields: decode_next_field(rest)?,
             shard_time_millis: take_optional(rest)?,
-            fenced_txn_number: take_optional(rest)?,
+            highest_rejected_txn_number: take_optional(rest)?,
             range_state: take_optional(rest)?,
-            sessions: take_optional(rest)?,
-            sessions_in_transfer: take_optional(rest)?,
+            client_sessions_summary: take_optional(rest)?,
+            client_sessions_in_transfer: take_optional(rest)?,
             stored_results_summary: take_optional(rest)?,
             stored_results_in_transfer: take_optional(rest)?,
             tagged_fields: take_optional(rest)?,

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{ReleasedEncoding, TAGGED_FIELDS_SENTINEL};
 use crate::{
-    tagged::Tagged,
+    tagged::HasTaggedFields,
     types::{ClusterVersion, Incarnation, NodeToken, StoreId},
     wire::{EtcdPort, StoreInfo, StoreState},
 };
@@ -53,18 +53,18 @@ fn pop_trailing_label<T: std::str::FromStr + ToString>(labels: &mut Vec<(String,
 impl ReleasedEncoding for StoreInfo {
     type EncodedForm = EncodedStoreInfo;
 
-    fn to_form(&self, fields_follow: bool) -> EncodedStoreInfo {
+    fn to_encoded_form(&self, fields_follow: bool) -> EncodedStoreInfo {
         let etcd_url = match &self.etcd_port {
             EtcdPort::Unknown => None,
             EtcdPort::Closed => Some(String::new()),
             EtcdPort::ServedAt(url) => Some(url.clone()),
         };
         let reserved = [
-            (UPGRADE_HOLD_LABEL, self.unreported_cluster_version.map(|version| version.0.to_string())),
+            (UPGRADE_HOLD_LABEL, self.held_back_cluster_version.map(|version| version.0.to_string())),
             (UPGRADE_FINISH_LABEL, self.upgrade_target.map(|version| version.0.to_string())),
             (ETCD_URL_LABEL, etcd_url),
             (ETCD_RETENTION_LABEL, self.etcd_retention.map(|retention| retention.as_millis().to_string())),
-            (RESTORED_LABEL, self.restore_first_id.map(|id| id.to_string())),
+            (RESTORED_LABEL, self.first_id_after_restore.map(|id| id.to_string())),
             (TAGGED_FIELDS_SENTINEL, fields_follow.then(String::new)),
         ];
         let mut labels = self.labels.clone();
@@ -89,7 +89,7 @@ impl ReleasedEncoding for StoreInfo {
         }
     }
 
-    fn from_form(form: EncodedStoreInfo) -> Option<(StoreInfo, bool)> {
+    fn from_encoded_form(form: EncodedStoreInfo) -> Option<(StoreInfo, bool)> {
         let mut labels = form.labels;
         let fields_follow = pop_trailing_label::<String>(&mut labels, TAGGED_FIELDS_SENTINEL).is_some();
         let restore_first_id = pop_trailing_label(&mut labels, RESTORED_LABEL);
@@ -118,12 +118,12 @@ impl ReleasedEncoding for StoreInfo {
             heartbeat_ms: form.heartbeat_ms,
             state: form.state,
             heartbeat_age_ms: form.heartbeat_age_ms,
-            unreported_cluster_version: held_build,
+            held_back_cluster_version: held_build,
             upgrade_target,
             etcd_port,
             etcd_retention,
-            restore_first_id,
-            ..StoreInfo::blank()
+            first_id_after_restore: restore_first_id,
+            ..StoreInfo::with_default_fields()
         };
         Some((info, fields_follow))
     }

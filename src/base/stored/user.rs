@@ -9,11 +9,11 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
 
 use super::ReleasedEncoding;
 use crate::{
-    tagged::Tagged,
+    tagged::HasTaggedFields,
     types::{Grant, OldToken, Rights, Role, User, UserEdit, UserEditError},
 };
 
-const PSEUDO_GRANT_PREFIX: &[u8] = b"\xff";
+const PSEUDO_GRANT_KEY_PREFIX: &[u8] = b"\xff";
 /// The reserved prefix of the pseudo-grant that encodes a user's etcd keyspace. The keyspace's name follows.
 const KEYSPACE_GRANT_PREFIX: &[u8] = b"\xffkeyspace:";
 /// The reserved prefix of the pseudo-grant that encodes the permission to take backups.
@@ -99,7 +99,7 @@ impl ReleasedEncoding for User {
     /// The user's name, token hash, role and grants.
     type EncodedForm = (String, [u8; 32], Role, Vec<Grant>);
 
-    fn to_form(&self, fields_follow: bool) -> Self::EncodedForm {
+    fn to_encoded_form(&self, fields_follow: bool) -> Self::EncodedForm {
         let mut grants = self.grants_in_stored_format();
         if fields_follow {
             grants.push(pseudo_grant(&[TAGGED_FIELDS_SENTINEL]));
@@ -107,9 +107,9 @@ impl ReleasedEncoding for User {
         (self.name.clone(), self.token_hash, self.role, grants)
     }
 
-    fn from_form((name, token_hash, role, mut grants): Self::EncodedForm) -> Option<(User, bool)> {
+    fn from_encoded_form((name, token_hash, role, mut grants): Self::EncodedForm) -> Option<(User, bool)> {
         let fields_follow = grants.pop_if(|last| last.prefix == TAGGED_FIELDS_SENTINEL).is_some();
-        let mut user = User { name, token_hash, role, ..User::blank() };
+        let mut user = User { name, token_hash, role, ..User::with_default_fields() };
         for grant in &grants {
             if grant.prefix == BACKUP_GRANT_PREFIX {
                 user.may_back_up = true;
@@ -117,7 +117,7 @@ impl ReleasedEncoding for User {
                 user.keyspace = Some(str::from_utf8(name).ok()?.into());
             } else if let Some(rest) = grant.prefix.strip_prefix(OLD_TOKEN_GRANT_PREFIX) {
                 user.old_tokens.push(decode_old_token(rest)?);
-            } else if grant.prefix.starts_with(PSEUDO_GRANT_PREFIX) {
+            } else if grant.prefix.starts_with(PSEUDO_GRANT_KEY_PREFIX) {
                 return None;
             } else {
                 user.grants.push(grant.clone());
@@ -142,7 +142,7 @@ impl<'de> Deserialize<'de> for Rights {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Rights, D::Error> {
         let (role, mut grants): (_, Vec<Grant>) = Deserialize::deserialize(deserializer)?;
         let may_back_up = grants.pop_if(|last| last.prefix == BACKUP_GRANT_PREFIX).is_some();
-        if grants.iter().any(|grant| grant.prefix.starts_with(PSEUDO_GRANT_PREFIX)) {
+        if grants.iter().any(|grant| grant.prefix.starts_with(PSEUDO_GRANT_KEY_PREFIX)) {
             return Err(Error::custom("grant has a reserved prefix"));
         }
         Ok(Rights { role, grants, may_back_up })

@@ -11,8 +11,8 @@ use serde::{
 
 use super::{ReleasedEncoding, next_element};
 use crate::{
-    tagged::Tagged,
-    wire::{ConditionResult, DeduplicationScope, RecentWrite, SessionSequence, WriteId},
+    tagged::HasTaggedFields,
+    wire::{ConditionalWriteResult, DeduplicationScope, RecentWrite, SessionSequence, WriteId},
 };
 
 /// A reserved hash value which marks an encoded write id as belonging to a client session. It is followed by the real
@@ -58,12 +58,12 @@ impl ReleasedEncoding for WriteId {
     type EncodedForm = EncodedWriteId;
 
     #[inline]
-    fn to_form(&self, fields_follow: bool) -> EncodedWriteId {
+    fn to_encoded_form(&self, fields_follow: bool) -> EncodedWriteId {
         EncodedWriteId(*self, fields_follow)
     }
 
     #[inline]
-    fn from_form(EncodedWriteId(id, fields_follow): EncodedWriteId) -> Option<(WriteId, bool)> {
+    fn from_encoded_form(EncodedWriteId(id, fields_follow): EncodedWriteId) -> Option<(WriteId, bool)> {
         Some((id, fields_follow))
     }
 }
@@ -138,7 +138,7 @@ impl<'de> Visitor<'de> for WriteIdVisitor {
                 scope,
                 stores_txn_results: keeps_results,
                 may_use_overflow_bucket: may_spill,
-                ..WriteId::blank()
+                ..WriteId::with_default_fields()
             },
             first == TAGGED_FIELDS_SENTINEL,
         ))
@@ -148,10 +148,10 @@ impl<'de> Visitor<'de> for WriteIdVisitor {
 impl Serialize for RecentWrite {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let write = match *self {
-            RecentWrite::Id(id, result) => (id, result),
-            RecentWrite::OverflowedToBucket => (
+            RecentWrite::IdAndResult(id, result) => (id, result),
+            RecentWrite::IdInOverflowBucket => (
                 WriteId::with_scope(OVERFLOWED_SENTINEL, DeduplicationScope::AnyUser),
-                ConditionResult { is_applied: false, version: None },
+                ConditionalWriteResult { is_applied: false, version: None },
             ),
         };
         write.serialize(serializer)
@@ -160,11 +160,11 @@ impl Serialize for RecentWrite {
 
 impl<'de> Deserialize<'de> for RecentWrite {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<RecentWrite, D::Error> {
-        let (id, result): (WriteId, ConditionResult) = Deserialize::deserialize(deserializer)?;
+        let (id, result): (WriteId, ConditionalWriteResult) = Deserialize::deserialize(deserializer)?;
         Ok(if id.request_hash == OVERFLOWED_SENTINEL {
-            RecentWrite::OverflowedToBucket
+            RecentWrite::IdInOverflowBucket
         } else {
-            RecentWrite::Id(id, result)
+            RecentWrite::IdAndResult(id, result)
         })
     }
 }
@@ -185,7 +185,7 @@ mod tests {
             TAGGED_FIELDS_SENTINEL,
         ] {
             let write =
-                (RecentWrite::Id(WriteId::from_hash(hash), ConditionResult { is_applied: true, version: None }), 9_u8);
+                (RecentWrite::IdAndResult(WriteId::from_hash(hash), ConditionalWriteResult { is_applied: true, version: None }), 9_u8);
             assert_eq!(decode(&encode(&write)), Ok(write));
         }
     }

@@ -3,13 +3,13 @@
 /// Tracks whether any earlier attempt of a write may have taken effect. A rejected retry says nothing about earlier
 /// attempts, so if one of them may have been applied, the write must never be reported as not done.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Attempts {
+pub struct WriteAttemptHistory {
     may_have_happened: bool,
 }
 
-impl Attempts {
+impl WriteAttemptHistory {
     /// Records a finished attempt, and whether its outcome is unknown. Later attempts never clear an unknown outcome.
-    pub fn record(&mut self, is_unknown: bool) {
+    pub fn record_attempt(&mut self, is_unknown: bool) {
         self.may_have_happened |= is_unknown;
     }
 

@@ -54,7 +54,7 @@ impl Epoch {
 
     /// Returns whether any of the shard's keys went through a recovery from quorum loss. Both counters are checked,
     /// because a merge inherits only the `version` of the absorbed shard, not its `conf_ver`.
-    pub fn follows_quorum_loss(self) -> bool {
+    pub fn was_recovered_from_quorum_loss(self) -> bool {
         self.conf_ver.max(self.version) >> QUORUM_LOSS_COUNT_SHIFT > 0
     }
 
@@ -62,7 +62,7 @@ impl Epoch {
     /// `older`. A shard that was recovered from quorum loss always counts as newer, regardless of its version.
     #[doc(hidden)]
     pub fn supersedes_rows_of(self, older: Epoch) -> bool {
-        self.version >= older.version || self.follows_quorum_loss()
+        self.version >= older.version || self.was_recovered_from_quorum_loss()
     }
 
     /// Whether `self` is older than `other` in either counter.

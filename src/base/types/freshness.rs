@@ -5,7 +5,7 @@ use super::Instant;
 /// The staleness bound for a read from the local replica. Once a replica has served a linearizable read, it has every
 /// write that was committed before that read began.
 #[derive(Clone, Copy)]
-pub struct Freshness {
+pub struct StalenessBound {
     /// The replica's last linearizable read must have begun after this time.
     pub last_read_required_after: Instant,
     /// If the replica's last linearizable read began at or before this time, a new one is started in the background to

@@ -117,7 +117,7 @@ impl Incarnation {
     /// Returns whether a data directory that was at incarnation `last_seen` can have reached this one, which must be
     /// the same or a later incarnation. A different incarnation with the same counter belongs to a copy of the
     /// directory.
-    pub fn may_follow(self, last_seen: Incarnation) -> bool {
+    pub fn is_same_or_successor_of(self, last_seen: Incarnation) -> bool {
         self == last_seen || self.number() > last_seen.number()
     }
 
@@ -169,9 +169,9 @@ mod tests {
         let real = copied.next(1);
         let copy = copied.next(u64::MAX);
         assert_eq!((real.number(), copy.number()), (8, 8));
-        assert!(real > copied && real.may_follow(copied) && real.may_follow(real));
-        assert!(!copy.may_follow(real) && !real.may_follow(copy) && !copied.may_follow(real));
-        assert!(real.next(5).may_follow(copy) && real.next(5) > copy);
+        assert!(real > copied && real.is_same_or_successor_of(copied) && real.is_same_or_successor_of(real));
+        assert!(!copy.is_same_or_successor_of(real) && !real.is_same_or_successor_of(copy) && !copied.is_same_or_successor_of(real));
+        assert!(real.next(5).is_same_or_successor_of(copy) && real.next(5) > copy);
         assert_eq!((copied.to_string(), real.to_string()), ("incarnation-7".into(), "incarnation-8/1".into()));
         assert!(copy.0 < 1 << 53, "a JSON number holds it");
     }

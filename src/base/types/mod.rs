@@ -18,9 +18,9 @@ mod user;
 mod user_edit;
 mod version;
 
-pub use attempts::Attempts;
+pub use attempts::WriteAttemptHistory;
 pub use epoch::Epoch;
-pub use freshness::{Freshness, StaleRead};
+pub use freshness::{StalenessBound, StaleRead};
 pub use id::{CallId, ClusterId, DataDirVersion, Incarnation, NodeToken, ReplicaId, ShardId, StoreId};
 pub use layout::{KeySpaceLayout, newest_descriptors};
 #[doc(hidden)]
@@ -34,9 +34,9 @@ pub use shard::{Peer, PeerRole, Shard, ShardRoute};
 pub use sort_key::SortKey;
 pub use time::{Instant, SteadyClock};
 pub use trace_event::{
-    ChangeCause, DecisionKind, DiskEvent, NodeComponent, RowChange, RowState, StaleMessage, TraceEvent,
+    RowChangeCause, DecisionKind, DiskEvent, NodeComponent, RowChange, TracedRowSummary, StaleMessageKind, TraceEvent,
 };
 pub use user::{Grant, OldToken, Role, User};
 #[doc(hidden)]
 pub use user_edit::{Rights, UserEdit, UserEditError};
-pub use version::{ClusterVersion, FULL_STOP_ADVICE, UnsupportedVersion};
+pub use version::{ClusterVersion, OFFLINE_UPGRADE_ADVICE, UnsupportedVersion};

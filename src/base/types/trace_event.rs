@@ -178,7 +178,7 @@ pub enum TraceEvent {
         /// The shard that the message was addressed to.
         shard: ShardId,
         /// Why the message was stale.
-        kind: StaleMessage,
+        kind: StaleMessageKind,
     },
     /// The counts of pending work in one component of a node. An idle, healthy node has none, so a count that persists
     /// indicates a leak.
@@ -279,7 +279,7 @@ pub enum TraceEvent {
         epoch: Epoch,
     },
     /// Prophet's leader sent the list of users to a node.
-    UsersSent {
+    UserListSent {
         /// The term of Prophet's leader.
         term: u64,
         /// The applied index of Prophet's leader.
@@ -288,7 +288,7 @@ pub enum TraceEvent {
         hash: u64,
     },
     /// A node started to authorize requests with a new list of users.
-    UsersApplied {
+    UserListApplied {
         /// The hash of the user list.
         hash: u64,
     },
@@ -305,7 +305,7 @@ pub enum TraceEvent {
     },
     /// A node has persisted its fencing state: what it knows about each peer's data directory, in order to detect stale
     /// copies.
-    FencingPersisted {
+    FencingStatePersisted {
         /// The node's own incarnation, which identifies its current run.
         own: Incarnation,
         /// For each peer's data directory, the latest run of that peer from which the node has accepted messages.
@@ -373,11 +373,11 @@ pub struct RowChange {
     /// The time of the change on the shard's replicated clock, which measures TTLs, in milliseconds.
     pub shard_time_millis: u64,
     /// The kind of command that made the change.
-    pub cause: ChangeCause,
+    pub cause: RowChangeCause,
     /// The row before the change.
-    pub before: RowState,
+    pub before: TracedRowSummary,
     /// The row after the change.
-    pub after: RowState,
+    pub after: TracedRowSummary,
     /// Whether the key is locked after the change.
     pub is_locked: bool,
     /// The XXH3 hash of the value, if the change writes one. Only computed in simulations.
@@ -399,7 +399,7 @@ pub enum DecisionKind {
 
 /// The kind of command that changed a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum ChangeCause {
+pub enum RowChangeCause {
     /// A non-transactional write. If its condition fails, the value is unchanged, and the row only records the write's
     /// id to deduplicate retries.
     Write {
@@ -426,7 +426,7 @@ pub enum ChangeCause {
 
 /// A summary of a key's row. If the row does not exist, all fields are zero or `None`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub struct RowState {
+pub struct TracedRowSummary {
     /// The hash of the key and the whole row.
     pub hash: u64,
     /// The combined size of the key and its value, in bytes.
@@ -440,7 +440,7 @@ pub struct RowState {
 impl TraceEvent {
     /// Returns whether the event takes effect before the store commits the write batch of the current ready cycle. The
     /// store sends some messages before that commit, so other nodes may already observe the effect of such an event.
-    pub fn precedes_commit(&self) -> bool {
+    pub fn is_visible_before_batch_commit(&self) -> bool {
         matches!(
             self,
             TraceEvent::Committed { .. }
@@ -450,7 +450,7 @@ impl TraceEvent {
                 | TraceEvent::RangeDeleted { .. }
                 | TraceEvent::ShardMerging { .. }
                 | TraceEvent::RecoveryForced { .. }
-                | TraceEvent::UsersSent { .. }
+                | TraceEvent::UserListSent { .. }
         )
     }
 
@@ -480,7 +480,7 @@ impl TraceEvent {
 
 /// The ways in which a message can be stale, duplicated or premature.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum StaleMessage {
+pub enum StaleMessageKind {
     /// A request for a different version of the shard's key range. The rejection carries the current routes.
     OutdatedRoute,
     /// A request that was already received, or that was sent before its sender restarted. It is dropped.

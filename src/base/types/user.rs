@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::KeyRange;
-use crate::tagged::Tagged;
+use crate::tagged::HasTaggedFields;
 
 /// A user of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,12 +35,12 @@ pub struct User {
     /// Whether the key prefixes in `grants` also restrict the user's etcd keys in [`Self::keyspace`]. Only set from
     /// cluster version [`super::ClusterVersion::SAFE_DEFAULTS`] on, since the prefixes of users created earlier are
     /// unrelated to their etcd keys.
-    pub prefixes_apply: bool,
+    pub grants_restrict_etcd_keys: bool,
 }
 
 crate::tagged_fields!(User {
     untagged: [name, token_hash, role, grants, may_back_up, keyspace, old_tokens, pseudo_grant_positions],
-    2 => prefixes_apply,
+    2 => grants_restrict_etcd_keys,
 });
 
 /// A user's role, which determines the API routes that it may call. Each role includes the preceding ones.
@@ -87,12 +87,12 @@ impl User {
     /// Creates a user with the given role and grants, and no other permissions.
     #[doc(hidden)]
     pub fn new(name: String, token_hash: [u8; 32], role: Role, grants: Vec<Grant>) -> User {
-        User { name, token_hash, role, grants, ..User::blank() }
+        User { name, token_hash, role, grants, ..User::with_default_fields() }
     }
 
     /// Describes the names that [`Self::is_valid_name`] accepts, as a sentence for use after a colon in errors.
     #[doc(hidden)]
-    pub const VALID_NAMES: &str = "a name must have 1 to 64 letters, digits or any of -_.@";
+    pub const VALID_NAME_HINT: &str = "a name must have 1 to 64 letters, digits or any of -_.@";
 
     /// Returns whether `name` is a valid name for a user or a keyspace.
     #[doc(hidden)]

@@ -17,28 +17,28 @@ impl ClusterVersion {
     /// The version of the previous release, 0.1.7. Rolling upgrades are supported only from this version, and an older
     /// cluster is migrated after a full stop. Every node of a running cluster therefore supports it, and only later
     /// versions need feature gates.
-    pub const OLDEST: ClusterVersion = ClusterVersion(17);
+    pub const OLDEST_SUPPORTED: ClusterVersion = ClusterVersion(17);
 
     /// The version that enables all rows and messages added by release 0.2.0.
     pub const SAFE_DEFAULTS: ClusterVersion = ClusterVersion(18);
 
     /// The newest version that this build supports.
-    pub const BUILD: ClusterVersion = ClusterVersion::SAFE_DEFAULTS;
+    pub const NEWEST_SUPPORTED: ClusterVersion = ClusterVersion::SAFE_DEFAULTS;
 }
 
 /// The upgrade instructions shown in errors about a cluster below [`ClusterVersion::OLDEST`].
-pub const FULL_STOP_ADVICE: &str = "stop all nodes, copy their data directories for a way back, and start all of them with this \
+pub const OFFLINE_UPGRADE_ADVICE: &str = "stop all nodes, copy their data directories for a way back, and start all of them with this \
     build; see docs/upgrades.md";
 
 /// The error for a running cluster whose version is below [`ClusterVersion::OLDEST`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the cluster's version is below {}, that of release 0.1.7: {FULL_STOP_ADVICE}", ClusterVersion::OLDEST.0)]
+#[error("the cluster's version is below {}, that of release 0.1.7: {OFFLINE_UPGRADE_ADVICE}", ClusterVersion::OLDEST_SUPPORTED.0)]
 pub struct UnsupportedVersion;
 
 impl ClusterVersion {
     /// Fails unless this build can work with a running cluster of this version.
     pub fn ensure_supported(self) -> Result<(), UnsupportedVersion> {
-        if self < ClusterVersion::OLDEST { Err(UnsupportedVersion) } else { Ok(()) }
+        if self < ClusterVersion::OLDEST_SUPPORTED { Err(UnsupportedVersion) } else { Ok(()) }
     }
 }
 

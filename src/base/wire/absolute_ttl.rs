@@ -7,7 +7,7 @@ impl Ttl {
     /// Deducts the `waited` milliseconds from a TTL with an absolute expiry, leaving at least one. Other TTLs are
     /// unchanged.
     pub fn deduct_elapsed_millis(&mut self, waited: u64) {
-        if let Ttl::Until { millis, .. } = self {
+        if let Ttl::ExpiresAt { millis, .. } = self {
             *millis = millis.saturating_sub(waited).max(1);
         }
     }
@@ -26,7 +26,7 @@ impl Program {
 
 impl Change {
     /// Deducts the `waited` milliseconds from the change's TTL, if that has an absolute expiry.
-    pub fn deduct_wait(&mut self, waited: u64) {
+    pub fn deduct_elapsed_from_ttl(&mut self, waited: u64) {
         if let Change::Put(_, ttl) | Change::KeepValue(ttl) = self {
             ttl.deduct_elapsed_millis(waited);
         }
@@ -38,13 +38,13 @@ impl TxnOp {
     pub fn has_absolute_expiry(&self) -> bool {
         let has_absolute_ttl = |effect: &Option<CommittedKeyChange>| {
             let change = effect.as_ref().and_then(|effect| effect.change.as_ref());
-            matches!(change, Some(Change::Put(_, Ttl::Until { .. }) | Change::KeepValue(Ttl::Until { .. })))
+            matches!(change, Some(Change::Put(_, Ttl::ExpiresAt { .. }) | Change::KeepValue(Ttl::ExpiresAt { .. })))
         };
         match self {
-            TxnOp::Decide(_, keys) | TxnOp::Settle(_, keys) => keys.iter().any(|(_, effect)| has_absolute_ttl(effect)),
+            TxnOp::CommitPrimary(_, keys) | TxnOp::ApplyAndUnlock(_, keys) => keys.iter().any(|(_, effect)| has_absolute_ttl(effect)),
             TxnOp::SettleMany(keys) => keys.iter().any(|(_, (_, effect))| has_absolute_ttl(effect)),
             _ => self.program().is_some_and(|program| {
-                program.steps().any(|step| matches!(step, Step::Write(_, _, Ttl::Until { .. })))
+                program.steps().any(|step| matches!(step, Step::Write(_, _, Ttl::ExpiresAt { .. })))
             }),
         }
     }
@@ -53,14 +53,14 @@ impl TxnOp {
     pub fn deduct_elapsed_millis(&mut self, waited: u64) {
         let deduct_from = |effect: &mut Option<CommittedKeyChange>| {
             if let Some(CommittedKeyChange { change: Some(change), .. }) = effect {
-                change.deduct_wait(waited);
+                change.deduct_elapsed_from_ttl(waited);
             }
         };
         match self {
             TxnOp::Run(program, _) | TxnOp::RunSteps(program) | TxnOp::Commit(_, program, _) => {
                 program.deduct_elapsed_millis(waited);
             }
-            TxnOp::Decide(_, keys) | TxnOp::Settle(_, keys) => {
+            TxnOp::CommitPrimary(_, keys) | TxnOp::ApplyAndUnlock(_, keys) => {
                 keys.iter_mut().for_each(|(_, effect)| deduct_from(effect))
             }
             TxnOp::SettleMany(keys) => keys.iter_mut().for_each(|(_, (_, effect))| deduct_from(effect)),

@@ -82,5 +82,5 @@ pub struct NodeInventory {
     /// The shard descriptors of the store's replicas that have data.
     pub replicas: Vec<Shard>,
     /// The cluster metadata that the node has learned from Prophet and its peers.
-    pub knowledge: ClusterKnowledge,
+    pub cluster_knowledge: ClusterKnowledge,
 }

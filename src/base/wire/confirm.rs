@@ -6,7 +6,7 @@ use crate::types::{Incarnation, ReplicaId, ShardId};
 
 /// A request to confirm the leadership of one shard for a read, or the response to such a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Confirmation {
+pub struct LeadershipCheckMessage {
     /// The shard whose leadership is being confirmed.
     pub shard: ShardId,
     /// The sending replica.
@@ -16,14 +16,14 @@ pub struct Confirmation {
     /// The raft term of the requesting replica.
     pub term: u64,
     /// Uniquely identifies the confirmation round: the current run of the requesting node, and its round counter.
-    pub round: (Incarnation, u64),
+    pub round_id: (Incarnation, u64),
     /// The kind of request or response.
-    pub step: ConfirmStep,
+    pub kind: LeadershipCheckKind,
 }
 
 /// The kind of request or response in a [`Confirmation`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ConfirmStep {
+pub enum LeadershipCheckKind {
     /// From a leader, requests that a voter confirm that it is in the same term. From a voter, requests a read index
     /// from the leader.
     Request,

@@ -67,7 +67,7 @@ pub enum ConsistentSnapshotStep {
     ResumeWrites,
     /// Requests the key ranges of the shards that the store contributes to the snapshot. The response to
     /// [`Self::ResumeWrites`] contains the same ranges.
-    ShardViews,
+    ListShardViews,
     /// Reads a page of rows in ascending order from the shard that contains the start of the range.
     ReadPage {
         /// The key range to read.
@@ -79,7 +79,7 @@ pub enum ConsistentSnapshotStep {
     },
     /// Reads the writes of the given transaction from its primary lock, where they are stored once the transaction has
     /// committed.
-    CommittedWrites(LockOwner),
+    ReadCommittedWrites(LockOwner),
     /// Resumes writes and releases the pinned view.
     Release,
     /// Reads a page of rows in descending order. The page is empty if the range extends beyond the shard that contains
@@ -96,17 +96,17 @@ pub enum ConsistentSnapshotStep {
     /// to record which keys change afterwards, for a continuous backup.
     ListShardRevisions,
     /// Lists the keys of one shard that changed between a revision and the snapshot.
-    ChangedKeys {
+    ListChangedKeys {
         /// The key range to list changes in.
         range: KeyRange,
         /// Only changes after this revision are listed.
         after: u64,
     },
     /// Lists the locked keys of the shard that contains the start of the range. The returned rows have no values.
-    LockedKeys(KeyRange),
+    ListLockedKeys(KeyRange),
     /// Reads the given keys from the shard that contains the first of them. The page's `next` is the first key that was
     /// not read.
-    Rows {
+    ReadRows {
         /// The keys to read, in ascending order. Must not be empty.
         keys: Vec<Bytes>,
         /// Approximate limit on the total size of the returned keys and values, in bytes.
@@ -223,7 +223,7 @@ pub struct ShardViewTime {
     /// The shard that the times belong to.
     pub shard: ShardId,
     /// The time on the shard's replicated clock, which measures TTLs, at the moment of the snapshot, in milliseconds.
-    pub time: u64,
+    pub shard_time_millis: u64,
     /// The Unix time in milliseconds from which the shard's remaining TTLs count, as in
     /// [`ConsistentSnapshotPage::ttl_base_unix_millis`].
     pub ttl_base_unix_millis: u64,

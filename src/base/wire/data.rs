@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{Edit, FoundValue, RangeOp, RangeReply, Read, ReadDetail, Refusal, TxnOp, TxnReply, Value, Write, Written};
+use super::{Edit, FoundValue, RangeOp, RangeReply, Read, ReadDetail, Refusal, TxnOp, TxnReply, Value, Write, WriteResult};
 use crate::types::{ClusterVersion, Epoch, Incarnation, KeyRange, Order, ShardId, StoreId};
 
 /// An operation on the keys of a shard.
@@ -119,17 +119,17 @@ impl Op {
 
     /// Creates a read that returns only the key's value.
     pub fn get(key: Bytes) -> Op {
-        Op::Read(Read { key, requested_fields: ReadDetail::Value })
+        Op::Read(Read { key, requested_fields: ReadDetail::ValueOnly })
     }
 
     /// Creates an unconditional write of `value`, without a TTL.
     pub fn set(key: Bytes, value: Value) -> Op {
-        Op::Write(Write::plain(key, Edit::Put(value)))
+        Op::Write(Write::unconditional(key, Edit::Put(value)))
     }
 
     /// Creates an unconditional delete of `key`.
     pub fn delete(key: Bytes) -> Op {
-        Op::Write(Write::plain(key, Edit::Remove))
+        Op::Write(Write::unconditional(key, Edit::Remove))
     }
 
     /// Returns the key by which the operation is routed. For a range, this is the start key.
@@ -209,15 +209,15 @@ impl Op {
     pub fn min_version_for_follower_read(&self) -> Option<ClusterVersion> {
         match self {
             Op::Scan { detail: ScanDetail::ValuesWithTtls, .. } => None,
-            Op::Read(_) | Op::Scan { .. } => Some(ClusterVersion::OLDEST),
-            Op::Txn(op) if matches!(**op, TxnOp::Read(_)) => Some(ClusterVersion::OLDEST),
+            Op::Read(_) | Op::Scan { .. } => Some(ClusterVersion::OLDEST_SUPPORTED),
+            Op::Txn(op) if matches!(**op, TxnOp::Read(_)) => Some(ClusterVersion::OLDEST_SUPPORTED),
             Op::Range(op) if matches!(**op, RangeOp::CheckUnchanged(_)) => Some(ClusterVersion::SAFE_DEFAULTS),
             _ => None,
         }
     }
 
     /// Returns whether the operation only deletes keys, and therefore frees space.
-    pub fn only_removes(&self) -> bool {
+    pub fn only_deletes_keys(&self) -> bool {
         match self {
             Op::Range(op) => matches!(**op, RangeOp::Delete(_)),
             _ => matches!(self, Op::Write(Write { edit: Edit::Remove, .. })),
@@ -242,7 +242,7 @@ pub struct ExportedPage {
     /// The keys and values, in ascending key order.
     pub rows: Vec<(Bytes, Value)>,
     /// The shard's end key, where the next shard starts, or empty for the last shard.
-    pub end: Bytes,
+    pub shard_end_key: Bytes,
     /// The start key and the pinned read view with which to request the next page, or `None` at the end of the shard.
     pub next_page_cursor: Option<(Bytes, PinnedViewId)>,
     /// The index and remaining TTL of each row that has a TTL, in milliseconds as of the first page. `None` unless the
@@ -285,7 +285,7 @@ pub enum DataReply {
     /// The request was rejected and had no effect.
     Refused(Refusal),
     /// A write may or may not have taken effect. The message explains why the outcome is unknown.
-    Unknown(String),
+    OutcomeUnknown(String),
 }
 
 /// The result of an [`Op`].
@@ -294,7 +294,7 @@ pub enum OpResult {
     /// The result of a read, or `None` if the key does not exist, and the level of detail that the read requested.
     Found(Option<FoundValue>, ReadDetail),
     /// The result of a write or a split.
-    Written(Written),
+    Written(WriteResult),
     /// A page of a scan.
     Rows {
         /// The keys and values, in scan order.

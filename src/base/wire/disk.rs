@@ -22,18 +22,18 @@ pub enum DiskRequest {
         start: Bytes,
     },
     /// Requests the node's [`DiskReport`].
-    Report,
+    GetDiskReport,
     /// Starts a scrub at full speed. The response is the node's [`DiskReport`].
-    Verify,
+    StartFullSpeedScrub,
     /// Discards the values that are [`RepairState::Lost`]. The response is the node's [`DiskReport`].
     DiscardLostValues,
     /// Requests the state hashes of all replicas on the store.
-    ReplicaHashes,
+    GetReplicaHashes,
     /// Lists the store's orphaned ranges, which are rows that it has kept from former replicas.
-    OrphanedRanges,
+    ListOrphanedRanges,
     /// Requests a page of the write locks in the store's replicas. Requires
     /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
-    Locks {
+    ListLocks {
         /// The first key of the page.
         from: Bytes,
     },
@@ -47,7 +47,7 @@ pub enum DiskReply {
     /// The store has the requested row, but its copy is corrupt too.
     CopyIsCorrupt,
     /// The store does not have the requested row.
-    NoCopy {
+    NoRowCopy {
         /// The applied index of the store's replica: zero if it has no replica, and `u64::MAX` if the replica was
         /// merged into another shard.
         applied: u64,
@@ -100,7 +100,7 @@ pub enum Fullness {
 pub enum RepairState {
     /// The search for an intact copy of the value continues: a replica that may have one has not responded yet, or
     /// still has to catch up with the log.
-    Searching,
+    SearchingForIntactCopy,
     /// Another replica has already overwritten the value. The newer row will arrive through the raft log or a snapshot.
     Superseded,
     /// All replicas have responded, and none has an intact copy.
@@ -127,7 +127,7 @@ pub struct DiskReport {
     /// The error that revealed a corrupt file, if any.
     pub corrupt_file: Option<String>,
     /// Why the node's last attempt to quarantine its corrupt files and restart empty was refused, if it was.
-    pub quarantine_blocker: Option<String>,
+    pub quarantine_refusal_reason: Option<String>,
     /// Whether the node is about to quarantine its files.
     pub is_quarantine_pending: bool,
     /// Whether the data directory contains corrupt files that were quarantined.

@@ -15,9 +15,9 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::{
-    ConditionResult, DataReply, Edit, ExportedPage, FoundValue, Op, OpResult, PinnedViewId, RangeOp, RangeReply, Read,
+    ConditionalWriteResult, DataReply, Edit, ExportedPage, FoundValue, Op, OpResult, PinnedViewId, RangeOp, RangeReply, Read,
     ReadDetail, Refusal, ScanDetail, SessionSequence, Ttl, TxnOp, TxnReply, When, Write, WriteId, WriteReplyDetail,
-    Written, encode,
+    WriteResult, encode,
 };
 use crate::types::{ClusterVersion, KeyRange, Order};
 
@@ -51,7 +51,7 @@ pub struct EncodedGeneralWrite<'a>(Key<'a>, When, Cow<'a, Edit>, Ttl, bool);
 
 /// The encoding of a put or delete with an id that deduplicates retries.
 #[derive(Serialize, Deserialize)]
-pub struct Idempotent<'a>(Key<'a>, When, PutOrRemove<'a>, Ttl, WriteId);
+pub struct EncodedIdempotentWrite<'a>(Key<'a>, When, PutOrRemove<'a>, Ttl, WriteId);
 
 /// A write in one of its encodings, which are shared by requests and raft log entries.
 pub enum EncodedWrite<'a> {
@@ -62,19 +62,19 @@ pub enum EncodedWrite<'a> {
     /// A conditional put or delete.
     Conditional(ConditionalWrite<'a>),
     /// Any write that has no id for deduplicating retries.
-    Update(EncodedGeneralWrite<'a>),
+    General(EncodedGeneralWrite<'a>),
     /// A put or delete with an id that deduplicates retries.
-    Idempotent(Idempotent<'a>),
+    Idempotent(EncodedIdempotentWrite<'a>),
 }
 
 impl EncodedWrite<'_> {
     /// Returns the shortest encoding that can express `write`.
     #[inline]
     pub fn of(write: &Write) -> EncodedWrite<'_> {
-        let Write { ref key, when, ref edit, ttl, id, detail } = *write;
+        let Write { ref key, when, ref edit, ttl, id, reply_detail: detail } = *write;
         let key = Borrowed(key);
         if let Some(id) = id {
-            return EncodedWrite::Idempotent(Idempotent(key, when, write.idempotent_change(), ttl, id));
+            return EncodedWrite::Idempotent(EncodedIdempotentWrite(key, when, write.as_put_or_remove(), ttl, id));
         }
         let is_short = ttl == Ttl::Forever && detail <= WriteReplyDetail::Version;
         match (PutOrRemove::of(edit), when, detail) {
@@ -85,7 +85,7 @@ impl EncodedWrite<'_> {
                 EncodedWrite::Delete(Delete(key))
             }
             (Some(change), ..) if is_short => EncodedWrite::Conditional(ConditionalWrite(key, when, change)),
-            _ => EncodedWrite::Update(EncodedGeneralWrite(
+            _ => EncodedWrite::General(EncodedGeneralWrite(
                 key,
                 when,
                 Borrowed(edit),
@@ -98,22 +98,22 @@ impl EncodedWrite<'_> {
     /// Converts the encoding back into a [`Write`].
     #[inline]
     pub fn into_write(self) -> Write {
-        let plain = |key: Key, edit| Write::plain(key.into_owned(), edit);
+        let plain = |key: Key, edit| Write::unconditional(key.into_owned(), edit);
         match self {
             EncodedWrite::Set(Set(key, value)) => plain(key, Edit::Put(value.into_owned())),
             EncodedWrite::Delete(Delete(key)) => plain(key, Edit::Remove),
             EncodedWrite::Conditional(ConditionalWrite(key, when, change)) => {
-                Write { when, detail: WriteReplyDetail::Version, ..plain(key, change.into_edit()) }
+                Write { when, reply_detail: WriteReplyDetail::Version, ..plain(key, change.into_edit()) }
             }
-            EncodedWrite::Update(EncodedGeneralWrite(key, when, edit, ttl, wants_old)) => {
+            EncodedWrite::General(EncodedGeneralWrite(key, when, edit, ttl, wants_old)) => {
                 let detail = if wants_old { WriteReplyDetail::OldValue } else { WriteReplyDetail::NumericResult };
-                Write { when, ttl, detail, ..plain(key, edit.into_owned()) }
+                Write { when, ttl, reply_detail: detail, ..plain(key, edit.into_owned()) }
             }
-            EncodedWrite::Idempotent(Idempotent(key, when, change, ttl, id)) => Write {
+            EncodedWrite::Idempotent(EncodedIdempotentWrite(key, when, change, ttl, id)) => Write {
                 when,
                 ttl,
                 id: Some(id),
-                detail: WriteReplyDetail::NumericResult,
+                reply_detail: WriteReplyDetail::NumericResult,
                 ..plain(key, change.into_edit())
             },
         }
@@ -145,7 +145,7 @@ impl Write {
     /// whether a write succeeded and its version, so any other result could not be returned to a retry.
     pub fn with_deduplication_id(self, name: &[u8]) -> Write {
         // A retry may arrive through a node that runs a different build, so every build must compute the same hash.
-        let hash = xxh3_128(&encode(&(name, self.when, self.idempotent_change(), self.ttl)));
+        let hash = xxh3_128(&encode(&(name, self.when, self.as_put_or_remove(), self.ttl)));
         Write { id: Some(WriteId::from_hash(hash.to_be_bytes())), ..self }
     }
 
@@ -159,12 +159,12 @@ impl Write {
     /// Returns this write with an id derived from its position in a client session. Panics in the same cases as
     /// [`Self::with_deduplication_id`].
     pub fn in_session(self, sequence: SessionSequence) -> Write {
-        let id = WriteId::in_session(sequence, &(&self.key, self.when, self.idempotent_change(), self.ttl));
+        let id = WriteId::in_session(sequence, &(&self.key, self.when, self.as_put_or_remove(), self.ttl));
         Write { id: Some(id), ..self }
     }
 
-    fn idempotent_change(&self) -> PutOrRemove<'_> {
-        assert!(self.detail < WriteReplyDetail::OldValue, "a write with an id cannot request the old value");
+    fn as_put_or_remove(&self) -> PutOrRemove<'_> {
+        assert!(self.reply_detail < WriteReplyDetail::OldValue, "a write with an id cannot request the old value");
         PutOrRemove::of(&self.edit).expect("a write with an id must be a put or a delete")
     }
 }
@@ -182,7 +182,7 @@ enum EncodedOp<'a> {
     Conditional(ConditionalWrite<'a>),
     GetWithTtl(Key<'a>),
     GeneralWrite(EncodedGeneralWrite<'a>),
-    IdempotentWrite(Idempotent<'a>),
+    IdempotentWrite(EncodedIdempotentWrite<'a>),
     ExportWithTtls(Key<'a>, Option<PinnedViewId>, u32),
     Txn(Cow<'a, TxnOp>),
     Range(Cow<'a, Box<RangeOp>>),
@@ -191,7 +191,7 @@ enum EncodedOp<'a> {
     Count(Cow<'a, KeyRange>, u32, u32),
     /// A split that does not pin the new boundary, so Prophet may merge the two shards again.
     MergeableSplit(Key<'a>),
-    Size(Cow<'a, KeyRange>, u32, u32),
+    ScanStoredBytes(Cow<'a, KeyRange>, u32, u32),
     ReverseScan(Cow<'a, KeyRange>, u32, u32, ScanDetail),
     /// A scan whose page includes its revision, so that it can later be checked for changes. The flag is set for a
     /// descending scan.
@@ -204,8 +204,8 @@ impl Op {
     /// that is later.
     #[inline]
     pub fn min_version(&self) -> ClusterVersion {
-        match EncodedOp::of(self) {
-            EncodedOp::IdempotentWrite(Idempotent(.., id)) if id.has_idempotency_key_hash() => {
+        match EncodedOp::from_op(self) {
+            EncodedOp::IdempotentWrite(EncodedIdempotentWrite(.., id)) if id.has_idempotency_key_hash() => {
                 ClusterVersion::SAFE_DEFAULTS
             }
             EncodedOp::Txn(op) => op.min_version(),
@@ -218,23 +218,23 @@ impl Op {
                 ClusterVersion::SAFE_DEFAULTS
             }
             EncodedOp::VerifiableScan(..) => ClusterVersion::SAFE_DEFAULTS,
-            _ => ClusterVersion::OLDEST,
+            _ => ClusterVersion::OLDEST_SUPPORTED,
         }
     }
 }
 
 impl EncodedOp<'_> {
     #[inline]
-    fn of(op: &Op) -> EncodedOp<'_> {
+    fn from_op(op: &Op) -> EncodedOp<'_> {
         match op {
-            Op::Read(Read { key, requested_fields: ReadDetail::Value }) => EncodedOp::Get(Borrowed(key)),
+            Op::Read(Read { key, requested_fields: ReadDetail::ValueOnly }) => EncodedOp::Get(Borrowed(key)),
             Op::Read(Read { key, requested_fields: ReadDetail::Version }) => EncodedOp::GetVersioned(Borrowed(key)),
             Op::Read(Read { key, requested_fields: ReadDetail::VersionAndTtl }) => EncodedOp::GetWithTtl(Borrowed(key)),
             Op::Write(write) => match EncodedWrite::of(write) {
                 EncodedWrite::Set(form) => EncodedOp::Set(form),
                 EncodedWrite::Delete(form) => EncodedOp::Delete(form),
                 EncodedWrite::Conditional(form) => EncodedOp::Conditional(form),
-                EncodedWrite::Update(form) => EncodedOp::GeneralWrite(form),
+                EncodedWrite::General(form) => EncodedOp::GeneralWrite(form),
                 EncodedWrite::Idempotent(form) => EncodedOp::IdempotentWrite(form),
             },
             Op::Scan { range, rows_max, bytes_max, detail, order, is_verifiable: true } => {
@@ -248,7 +248,7 @@ impl EncodedOp<'_> {
                     ScanDetail::Values => EncodedOp::Scan,
                     ScanDetail::Keys => EncodedOp::ScanKeys,
                     ScanDetail::Count => EncodedOp::Count,
-                    ScanDetail::StoredBytes => EncodedOp::Size,
+                    ScanDetail::StoredBytes => EncodedOp::ScanStoredBytes,
                     ScanDetail::ValuesWithTtls => EncodedOp::ScanWithTtls,
                 };
                 form(Borrowed(range), *rows_max, *bytes_max)
@@ -281,13 +281,13 @@ impl EncodedOp<'_> {
             is_verifiable: false,
         };
         match self {
-            EncodedOp::Get(key) => read(key, ReadDetail::Value),
+            EncodedOp::Get(key) => read(key, ReadDetail::ValueOnly),
             EncodedOp::GetVersioned(key) => read(key, ReadDetail::Version),
             EncodedOp::GetWithTtl(key) => read(key, ReadDetail::VersionAndTtl),
             EncodedOp::Set(form) => Op::Write(EncodedWrite::Set(form).into_write()),
             EncodedOp::Delete(form) => Op::Write(EncodedWrite::Delete(form).into_write()),
             EncodedOp::Conditional(form) => Op::Write(EncodedWrite::Conditional(form).into_write()),
-            EncodedOp::GeneralWrite(form) => Op::Write(EncodedWrite::Update(form).into_write()),
+            EncodedOp::GeneralWrite(form) => Op::Write(EncodedWrite::General(form).into_write()),
             EncodedOp::IdempotentWrite(form) => Op::Write(EncodedWrite::Idempotent(form).into_write()),
             EncodedOp::Scan(range, rows_max, bytes_max) => scan(range, rows_max, bytes_max, ScanDetail::Values),
             EncodedOp::ScanKeys(range, rows_max, bytes_max) => scan(range, rows_max, bytes_max, ScanDetail::Keys),
@@ -295,7 +295,7 @@ impl EncodedOp<'_> {
             EncodedOp::ScanWithTtls(range, rows_max, bytes_max) => {
                 scan(range, rows_max, bytes_max, ScanDetail::ValuesWithTtls)
             }
-            EncodedOp::Size(range, rows_max, bytes_max) => scan(range, rows_max, bytes_max, ScanDetail::StoredBytes),
+            EncodedOp::ScanStoredBytes(range, rows_max, bytes_max) => scan(range, rows_max, bytes_max, ScanDetail::StoredBytes),
             EncodedOp::ReverseScan(range, rows_max, bytes_max, detail) => Op::Scan {
                 range: range.into_owned(),
                 rows_max,
@@ -320,7 +320,7 @@ impl EncodedOp<'_> {
 
 impl Serialize for Op {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        EncodedOp::of(self).serialize(serializer)
+        EncodedOp::from_op(self).serialize(serializer)
     }
 }
 
@@ -345,25 +345,25 @@ enum EncodedReply<'a> {
     Unknown(Cow<'a, str>),
     /// The version and the value of a key that was read.
     Versioned(Option<(u64, Value<'a>)>),
-    WrittenWithVersion(ConditionResult),
+    WrittenWithVersion(ConditionalWriteResult),
     /// The version, the remaining TTL in milliseconds, and the value of a key that was read.
     FoundWithTtl(Option<(u64, Option<u64>, Value<'a>)>),
     /// The result of a write, with the old value and the numeric result of the edit.
-    Updated(ConditionResult, Cow<'a, Option<Bytes>>, i64),
+    Updated(ConditionalWriteResult, Cow<'a, Option<Bytes>>, i64),
     ExportedWithTtls(EncodedExportPage<'a>, Cow<'a, [(usize, u64)]>),
     Txn(Cow<'a, TxnReply>),
     Range(Cow<'a, RangeReply>),
-    Counted(u64, Cow<'a, Option<Bytes>>),
+    KeyCount(u64, Cow<'a, Option<Bytes>>),
     /// The result of a transaction operation, with the shard's Unix time in milliseconds.
     TxnWithTime(Cow<'a, TxnReply>, u64),
     ExportedWithTtlsAndTime(EncodedExportPage<'a>, Cow<'a, [(usize, u64)]>, u64),
 }
 
 impl EncodedReply<'_> {
-    fn of(reply: &DataReply) -> EncodedReply<'_> {
+    fn from_reply(reply: &DataReply) -> EncodedReply<'_> {
         match reply {
-            DataReply::Done(OpResult::Found(found, detail)) => EncodedReply::of_found(found.as_ref(), *detail),
-            DataReply::Done(OpResult::Written(Written {
+            DataReply::Done(OpResult::Found(found, detail)) => EncodedReply::from_read_result(found.as_ref(), *detail),
+            DataReply::Done(OpResult::Written(WriteResult {
                 condition_result,
                 numeric_result: number,
                 old_value: old,
@@ -376,10 +376,10 @@ impl EncodedReply<'_> {
                 }
             },
             DataReply::Done(OpResult::Rows { rows, next }) => EncodedReply::Rows(Borrowed(rows), Borrowed(next)),
-            DataReply::Done(OpResult::Counted { keys, next }) => EncodedReply::Counted(*keys, Borrowed(next)),
+            DataReply::Done(OpResult::Counted { keys, next }) => EncodedReply::KeyCount(*keys, Borrowed(next)),
             DataReply::Done(OpResult::Exported(ExportedPage {
                 rows,
-                end,
+                shard_end_key: end,
                 next_page_cursor: next,
                 ttl_millis_by_row_index: ttls,
                 ttl_base_unix_millis: stamp,
@@ -391,15 +391,15 @@ impl EncodedReply<'_> {
                     (None, _) => EncodedReply::Exported(page),
                 }
             }
-            DataReply::Done(OpResult::Txn(result)) => EncodedReply::of_txn(result),
+            DataReply::Done(OpResult::Txn(result)) => EncodedReply::from_txn_reply(result),
             DataReply::Done(OpResult::Range(result)) => EncodedReply::Range(Borrowed(result)),
             DataReply::Refused(refusal) => EncodedReply::Refused(Borrowed(refusal)),
-            DataReply::Unknown(reason) => EncodedReply::Unknown(Borrowed(reason)),
+            DataReply::OutcomeUnknown(reason) => EncodedReply::Unknown(Borrowed(reason)),
         }
     }
 
-    fn of_txn(txn_reply: &TxnReply) -> EncodedReply<'_> {
-        if let TxnReply::Observed(keys) = txn_reply
+    fn from_txn_reply(txn_reply: &TxnReply) -> EncodedReply<'_> {
+        if let TxnReply::ObservedKeys(keys) = txn_reply
             && let Some(unix_time) = keys.first().and_then(|key| key.unix_time)
         {
             return EncodedReply::TxnWithTime(Borrowed(txn_reply), unix_time);
@@ -407,10 +407,10 @@ impl EncodedReply<'_> {
         EncodedReply::Txn(Borrowed(txn_reply))
     }
 
-    fn of_found(found: Option<&FoundValue>, detail: ReadDetail) -> EncodedReply<'_> {
+    fn from_read_result(found: Option<&FoundValue>, detail: ReadDetail) -> EncodedReply<'_> {
         let found = found.map(|found| (found.version, found.millis_left, Borrowed(&found.value)));
         match detail {
-            ReadDetail::Value => EncodedReply::Value(found.map(|(_, _, value)| value)),
+            ReadDetail::ValueOnly => EncodedReply::Value(found.map(|(_, _, value)| value)),
             ReadDetail::Version => EncodedReply::Versioned(found.map(|(version, _, value)| (version, value))),
             ReadDetail::VersionAndTtl => EncodedReply::FoundWithTtl(found),
         }
@@ -431,7 +431,7 @@ impl EncodedReply<'_> {
             let next = next.into_owned();
             OpResult::Exported(ExportedPage {
                 rows,
-                end,
+                shard_end_key: end,
                 next_page_cursor: next,
                 ttl_millis_by_row_index: ttls,
                 ttl_base_unix_millis: stamp,
@@ -439,21 +439,21 @@ impl EncodedReply<'_> {
         };
         DataReply::Done(match self {
             EncodedReply::Refused(refusal) => return DataReply::Refused(refusal.into_owned()),
-            EncodedReply::Unknown(reason) => return DataReply::Unknown(reason.into_owned()),
-            EncodedReply::Value(value) => found(value.map(|value| (0, None, value)), ReadDetail::Value),
+            EncodedReply::Unknown(reason) => return DataReply::OutcomeUnknown(reason.into_owned()),
+            EncodedReply::Value(value) => found(value.map(|value| (0, None, value)), ReadDetail::ValueOnly),
             EncodedReply::Versioned(versioned) => {
                 found(versioned.map(|(version, value)| (version, None, value)), ReadDetail::Version)
             }
             EncodedReply::FoundWithTtl(timed) => found(timed, ReadDetail::VersionAndTtl),
-            EncodedReply::Written => OpResult::Written(Written::APPLIED),
-            EncodedReply::WrittenWithVersion(condition_result) => OpResult::Written(Written {
+            EncodedReply::Written => OpResult::Written(WriteResult::APPLIED),
+            EncodedReply::WrittenWithVersion(condition_result) => OpResult::Written(WriteResult {
                 condition_result,
                 detail_level: WriteReplyDetail::Version,
-                ..Written::APPLIED
+                ..WriteResult::APPLIED
             }),
             EncodedReply::Updated(condition_result, old, number) => {
                 let detail = if old.is_some() { WriteReplyDetail::OldValue } else { WriteReplyDetail::NumericResult };
-                OpResult::Written(Written {
+                OpResult::Written(WriteResult {
                     condition_result,
                     numeric_result: number,
                     old_value: old.into_owned(),
@@ -461,7 +461,7 @@ impl EncodedReply<'_> {
                 })
             }
             EncodedReply::Rows(rows, next) => OpResult::Rows { rows: rows.into_owned(), next: next.into_owned() },
-            EncodedReply::Counted(keys, next) => OpResult::Counted { keys, next: next.into_owned() },
+            EncodedReply::KeyCount(keys, next) => OpResult::Counted { keys, next: next.into_owned() },
             EncodedReply::Exported(page) => exported(page, None, None),
             EncodedReply::ExportedWithTtls(page, ttls) => exported(page, Some(ttls.into_owned()), None),
             EncodedReply::ExportedWithTtlsAndTime(page, ttls, stamp) => {
@@ -480,7 +480,7 @@ impl EncodedReply<'_> {
 
 impl Serialize for DataReply {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        EncodedReply::of(self).serialize(serializer)
+        EncodedReply::from_reply(self).serialize(serializer)
     }
 }
 
@@ -508,10 +508,10 @@ mod tests {
     }
 
     fn write(when: When, edit: Edit, ttl: Ttl, detail: WriteReplyDetail) -> Write {
-        Write { key: "k".into(), when, edit, ttl, id: None, detail }
+        Write { key: "k".into(), when, edit, ttl, id: None, reply_detail: detail }
     }
 
-    fn put() -> Edit {
+    fn put_edit() -> Edit {
         Edit::Put("v".into())
     }
 
@@ -525,7 +525,7 @@ mod tests {
         let range = KeyRange { start: "a".into(), end: "z".into() };
         let once = Write {
             id: Some(WriteId::from_hash(*b"0123456789abcdef")),
-            ..write(When::Absent, put(), Millis(9), NumericResult)
+            ..write(When::Absent, put_edit(), Millis(9), NumericResult)
         };
         let keys = |order, is_verifiable| Op::Scan {
             range: range.clone(),
@@ -536,7 +536,7 @@ mod tests {
             is_verifiable,
         };
         let requests: [(Op, &[u8]); 19] = [
-            (read(ReadDetail::Value), b"\x00\x01k"),
+            (read(ReadDetail::ValueOnly), b"\x00\x01k"),
             (Op::set("k".into(), "v".into()), b"\x01\x01k\x01v"),
             (Op::delete("k".into()), b"\x02\x01k"),
             (Op::scan(range.clone(), 8, 9), b"\x03\x01a\x01z\x08\x09"),
@@ -545,10 +545,10 @@ mod tests {
             (export(Some(VIEW), false), b"\x04\x01k\x01\x03\x04\x05\x09"),
             (Op::Split { key: "k".into(), pins_boundary: true }, b"\x05\x01k"),
             (read(ReadDetail::Version), b"\x06\x01k"),
-            (op(When::Always, put(), Forever, Version), b"\x07\x01k\x00\x00\x01v"),
+            (op(When::Always, put_edit(), Forever, Version), b"\x07\x01k\x00\x00\x01v"),
             (op(When::Version(7), Edit::Remove, Forever, Version), b"\x07\x01k\x03\x07\x01"),
             (read(ReadDetail::VersionAndTtl), b"\x08\x01k"),
-            (op(When::Always, put(), Forever, NumericResult), b"\x09\x01k\x00\x01\x01v\x01\x00"),
+            (op(When::Always, put_edit(), Forever, NumericResult), b"\x09\x01k\x00\x01\x01v\x01\x00"),
             (op(When::Present, Edit::Keep, Millis(9), OldValue), b"\x09\x01k\x02\x00\x02\x09\x01"),
             (op(When::Absent, Edit::Remove, Forever, OldValue), b"\x09\x01k\x01\x02\x01\x01"),
             (op(When::Always, Edit::Append("v".into()), Keep, NumericResult), b"\x09\x01k\x00\x03\x01v\x00\x00"),
@@ -558,7 +558,7 @@ mod tests {
         ];
         for (op, bytes) in requests {
             assert_bytes(&op, bytes);
-            assert_eq!(op.min_version(), ClusterVersion::OLDEST, "{op:?}");
+            assert_eq!(op.min_version(), ClusterVersion::OLDEST_SUPPORTED, "{op:?}");
         }
         let part = keys(Order::Descending, true);
         assert_bytes(&part, b"\x13\x01a\x01z\x08\x09\x01\x01");
@@ -573,8 +573,8 @@ mod tests {
             Done(OpResult::Found(Some(FoundValue { value: "v".into(), version, millis_left }), detail))
         };
         let written = |is_done, version, number, old, detail| {
-            Done(OpResult::Written(Written {
-                condition_result: ConditionResult { is_applied: is_done, version },
+            Done(OpResult::Written(WriteResult {
+                condition_result: ConditionalWriteResult { is_applied: is_done, version },
                 numeric_result: number,
                 old_value: old,
                 detail_level: detail,
@@ -584,20 +584,20 @@ mod tests {
         let page = |next, ttls| {
             Done(OpResult::Exported(ExportedPage {
                 rows: rows(),
-                end: "z".into(),
+                shard_end_key: "z".into(),
                 next_page_cursor: next,
                 ttl_millis_by_row_index: ttls,
                 ttl_base_unix_millis: None,
             }))
         };
         let replies: [(DataReply, &[u8]); 15] = [
-            (found(0, None, ReadDetail::Value), b"\x00\x01\x01v"),
-            (Done(OpResult::Found(None, ReadDetail::Value)), b"\x00\x00"),
+            (found(0, None, ReadDetail::ValueOnly), b"\x00\x01\x01v"),
+            (Done(OpResult::Found(None, ReadDetail::ValueOnly)), b"\x00\x00"),
             (Done(OpResult::Rows { rows: rows(), next: Some("n".into()) }), b"\x01\x01\x01k\x01v\x01\x01n"),
             (page(Some(("n".into(), VIEW)), None), b"\x02\x01\x01k\x01v\x01z\x01\x01n\x03\x04\x05"),
-            (Done(OpResult::Written(Written::APPLIED)), b"\x03"),
+            (Done(OpResult::Written(WriteResult::APPLIED)), b"\x03"),
             (DataReply::Refused(RefusalCause::NoSuchShard(ShardId(7)).into()), b"\x04\x02\x07"),
-            (DataReply::Unknown("why".into()), b"\x05\x03why"),
+            (DataReply::OutcomeUnknown("why".into()), b"\x05\x03why"),
             (found(7, None, ReadDetail::Version), b"\x06\x01\x07\x01v"),
             (Done(OpResult::Found(None, ReadDetail::Version)), b"\x06\x00"),
             (written(false, Some(7), 0, None, Version), b"\x07\x00\x01\x07"),
@@ -616,7 +616,7 @@ mod tests {
             write(When::Version(7), edit, Ttl::Millis(9), WriteReplyDetail::Version).with_deduplication_id(b"id").id
         };
         let hash = |bytes: &[u8]| Some(WriteId::from_hash(xxh3_128(bytes).to_be_bytes()));
-        assert_eq!(id(put()), hash(b"\x0b\x02id\x03\x07\x00\x01v\x02\x09"));
+        assert_eq!(id(put_edit()), hash(b"\x0b\x02id\x03\x07\x00\x01v\x02\x09"));
         assert_eq!(id(Edit::Remove), hash(b"\x0b\x02id\x03\x07\x01\x02\x09"));
     }
 
@@ -625,7 +625,7 @@ mod tests {
         use WriteReplyDetail::*;
         let mut writes = Vec::new();
         for when in [When::Always, When::Absent, When::Present, When::Version(7)] {
-            for edit in [Edit::Keep, put(), Edit::Remove, Edit::Append("v".into()), Edit::Add(1)] {
+            for edit in [Edit::Keep, put_edit(), Edit::Remove, Edit::Append("v".into()), Edit::Add(1)] {
                 for ttl in [Ttl::Keep, Ttl::Forever, Ttl::Millis(9)] {
                     let with = |detail| write(when, edit.clone(), ttl, detail);
                     writes.extend([AppliedOnly, Version, NumericResult, OldValue].map(with));
@@ -636,9 +636,9 @@ mod tests {
         for sent in writes {
             let bytes = encode(&Op::Write(sent.clone()));
             let Ok(Op::Write(got)) = decode(&bytes) else { panic!("{sent:?}") };
-            assert_eq!(Write { detail: sent.detail, ..got.clone() }, sent);
-            assert!(got.detail >= sent.detail && (got.detail == OldValue) == (sent.detail == OldValue), "{sent:?}");
-            assert!(got.detail > AppliedOnly || got.when == When::Always, "the reply to {sent:?} has no verdict");
+            assert_eq!(Write { reply_detail: sent.reply_detail, ..got.clone() }, sent);
+            assert!(got.reply_detail >= sent.reply_detail && (got.reply_detail == OldValue) == (sent.reply_detail == OldValue), "{sent:?}");
+            assert!(got.reply_detail > AppliedOnly || got.when == When::Always, "the reply to {sent:?} has no verdict");
             assert_eq!(encode(&Op::Write(got)), bytes);
         }
     }

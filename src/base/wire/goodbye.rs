@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 /// Identifies the last envelope that a stopping node accepted, so that the peer knows that later requests had no
 /// effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Goodbye {
+pub struct ShutdownNotice {
     /// The sequence number of the last accepted envelope.
     pub last_accepted_seq: u64,
 }

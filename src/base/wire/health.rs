@@ -120,7 +120,7 @@ pub struct Problem {
     /// Milliseconds since the problem began, if known.
     pub since_ms: Option<u64>,
     /// A description of what the cluster is already doing about the problem.
-    pub action_under_way: String,
+    pub under_way: String,
     /// What an administrator should do, or empty if no action is needed.
     pub remedy: String,
 }

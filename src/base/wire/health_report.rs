@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::ShardHeartbeat;
 use crate::{
-    tagged::Tagged,
+    tagged::HasTaggedFields,
     types::{NodeToken, Shard, ShardId, StoreId},
 };
 
@@ -27,7 +27,7 @@ pub struct HealthReport {
     /// The time until the node's TLS certificate expires: zero if it has expired, and `None` without TLS.
     pub certificate_expires_in: Option<Duration>,
     /// The conditions that the node reports about itself, each with an explanatory message.
-    pub notes: Vec<(HealthNote, String)>,
+    pub notes: Vec<(SelfReportedCondition, String)>,
     /// The unreachable addresses whose node has a new data directory and has not registered its store yet.
     pub new_data_dirs: Vec<String>,
 }
@@ -39,13 +39,13 @@ crate::tagged_fields!(HealthReport {
 
 impl Default for HealthReport {
     fn default() -> HealthReport {
-        HealthReport::blank()
+        HealthReport::with_default_fields()
     }
 }
 
 impl HealthReport {
     /// Returns the message of `note`, or `None` if the report does not contain that note.
-    pub fn note(&self, note: HealthNote) -> Option<&str> {
+    pub fn note(&self, note: SelfReportedCondition) -> Option<&str> {
         self.notes.iter().find(|(own, _)| *own == note).map(|(_, text)| text.as_str())
     }
 }
@@ -53,13 +53,13 @@ impl HealthReport {
 /// A condition that a node reports about itself. Released builds know only these variants, so add any new condition as
 /// a tagged field of [`HealthReport`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum HealthNote {
+pub enum SelfReportedCondition {
     /// Sent by release 0.1.7 when it rejects public addresses. This build ignores the note.
     ProtectedMode,
     /// The node's data directory is not on persistent storage. The message gives the reason.
     DataDirNotPersistent,
     /// The node does not accept writes yet. The message gives the reason.
-    NoWritesYet,
+    NotAcceptingWritesYet,
     /// The node has received SIGTERM, and keeps serving only for `shutdown-delay`.
     ShuttingDown,
     /// The node failed its last strict readiness check, which passes only once the node has fully rejoined the cluster.
@@ -69,7 +69,7 @@ pub enum HealthNote {
     /// check.
     NotReady,
     /// Some hosts in the node's `peers` setting belong to other clusters. The message lists them.
-    OtherClusters,
+    PeersInOtherClusters,
     /// The node's configuration is probably a mistake. The message gives the remedy.
     LikelyMisconfiguration,
     /// The node has neither a host nor peers configured, so no other machine can join it.
@@ -84,9 +84,9 @@ pub enum HealthNote {
     RestorePending,
 }
 
-impl HealthNote {
+impl SelfReportedCondition {
     /// Returns an entry for [`HealthReport::notes`] with the message `text`.
-    pub fn with_message(self, text: &str) -> (HealthNote, String) {
+    pub fn with_message(self, text: &str) -> (SelfReportedCondition, String) {
         (self, text.into())
     }
 }
@@ -101,7 +101,7 @@ pub struct StoreHealthReport {
     /// The shards whose local replica has data but no contact with a leader, in ascending order.
     pub leaderless_shards: Vec<Shard>,
     /// The shards whose local replica is quarantined, in ascending order.
-    pub quarantined: Vec<ShardId>,
+    pub quarantined_shards: Vec<ShardId>,
     /// The stores that share a shard with this store, each with whether messages from it are arriving.
     pub neighbour_reachability: Vec<(StoreId, bool)>,
     /// The disk space that is still available for client writes, in bytes.

@@ -53,7 +53,7 @@ pub enum Ttl {
     /// The key expires after this many milliseconds.
     Millis(u64),
     /// The key expires at an absolute time specified by the client.
-    Until {
+    ExpiresAt {
         /// The time left until the requested expiry, in milliseconds. The key expires by this duration alone,
         /// regardless of `expires_at_ms`.
         millis: u64,
@@ -70,7 +70,7 @@ impl Ttl {
     /// Returns the duration in milliseconds, if the write sets a new TTL.
     pub fn millis(self) -> Option<u64> {
         match self {
-            Ttl::Millis(millis) | Ttl::Until { millis, .. } => Some(millis),
+            Ttl::Millis(millis) | Ttl::ExpiresAt { millis, .. } => Some(millis),
             Ttl::Keep | Ttl::Forever => None,
         }
     }
@@ -86,7 +86,7 @@ impl Ttl {
     pub fn absolute_expiry(self, before: Option<u64>) -> Option<u64> {
         match self {
             Ttl::Keep => before,
-            Ttl::Until { expires_at_ms, .. } => Some(expires_at_ms),
+            Ttl::ExpiresAt { expires_at_ms, .. } => Some(expires_at_ms),
             Ttl::Forever | Ttl::Millis(_) => None,
         }
     }
@@ -105,7 +105,7 @@ pub struct Read {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ReadDetail {
     /// Only the value.
-    Value,
+    ValueOnly,
     /// The read returns the key's value and its version.
     Version,
     /// The value, its version and the remaining TTL.
@@ -126,7 +126,7 @@ pub struct Write {
     /// The id that deduplicates retries of the write, if any. Set by [`Write::with_deduplication_id`].
     pub id: Option<WriteId>,
     /// The fields of [`Written`] that the sender needs.
-    pub detail: WriteReplyDetail,
+    pub reply_detail: WriteReplyDetail,
 }
 
 /// Selects the fields of [`Written`] that are filled in. Each level includes the previous ones.
@@ -144,8 +144,8 @@ pub enum WriteReplyDetail {
 
 impl Write {
     /// Creates a write without a condition, TTL or id, which requests no details in the result.
-    pub fn plain(key: Bytes, edit: Edit) -> Write {
-        Write { key, when: When::Always, edit, ttl: Ttl::Forever, id: None, detail: WriteReplyDetail::AppliedOnly }
+    pub fn unconditional(key: Bytes, edit: Edit) -> Write {
+        Write { key, when: When::Always, edit, ttl: Ttl::Forever, id: None, reply_detail: WriteReplyDetail::AppliedOnly }
     }
 
     /// Returns the name of the operation, for metrics and logs.
@@ -156,7 +156,7 @@ impl Write {
     /// Returns whether this is a blind write, whose effect and result do not depend on the old value.
     pub fn is_blind(&self) -> bool {
         let is_plain = self.when == When::Always && self.ttl != Ttl::Keep && self.id.is_none();
-        is_plain && self.detail < WriteReplyDetail::OldValue && matches!(self.edit, Edit::Put(_) | Edit::Remove)
+        is_plain && self.reply_detail < WriteReplyDetail::OldValue && matches!(self.edit, Edit::Put(_) | Edit::Remove)
     }
 
     /// Returns whether the write needs a reading of the shard's replicated clock, either to start a TTL or to know when
@@ -179,9 +179,9 @@ pub struct FoundValue {
 
 /// The result of a [`Write`]. Fields beyond the requested [`WriteReplyDetail`] are zero or `None`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Written {
+pub struct WriteResult {
     /// Whether the condition held, and the version of the key.
-    pub condition_result: ConditionResult,
+    pub condition_result: ConditionalWriteResult,
     /// The numeric result of the edit, as returned by [`Edit::apply`].
     pub numeric_result: i64,
     /// The value before the write, if the key existed.
@@ -191,10 +191,10 @@ pub struct Written {
     pub detail_level: WriteReplyDetail,
 }
 
-impl Written {
+impl WriteResult {
     /// The result of an unconditional write that returns no details. Also used as the result of a shard split.
-    pub const APPLIED: Written = Written {
-        condition_result: ConditionResult { is_applied: true, version: None },
+    pub const APPLIED: WriteResult = WriteResult {
+        condition_result: ConditionalWriteResult { is_applied: true, version: None },
         numeric_result: 0,
         old_value: None,
         detail_level: WriteReplyDetail::AppliedOnly,
@@ -203,7 +203,7 @@ impl Written {
 
 /// The result of a conditional write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ConditionResult {
+pub struct ConditionalWriteResult {
     /// Whether the condition held, and the change was made.
     pub is_applied: bool,
     /// The key's version after the write, or `None` if the key does not exist.
@@ -214,8 +214,8 @@ pub struct ConditionResult {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RecentWrite {
     /// The id of a write, and its result.
-    Id(WriteId, ConditionResult),
+    IdAndResult(WriteId, ConditionalWriteResult),
     /// A marker that the key's row had no room for the id of a write, so the id was recorded in one of the key's
     /// [overflow rows](WriteId::overflow_bucket_key).
-    OverflowedToBucket,
+    IdInOverflowBucket,
 }

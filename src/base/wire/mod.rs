@@ -46,7 +46,7 @@ pub use cluster_knowledge::{ClusterKnowledge, ClusterPolicy, NodeInventory};
 pub(crate) use codec::strip_version;
 pub use codec::{CodecError, ENCODING_VERSION, decode, encode, encode_into, encoded_bytes};
 pub use condition::{NodeCondition, SlowCause, SlowStore};
-pub use confirm::{ConfirmStep, Confirmation};
+pub use confirm::{LeadershipCheckKind, LeadershipCheckMessage};
 pub use consistent_snapshot::{
     ChangedKeys, ConsistentSnapshotId, ConsistentSnapshotPage, ConsistentSnapshotReply, ConsistentSnapshotRow,
     ConsistentSnapshotStep, InvalidSnapshotId, ShardViewRevision, ShardViewTime, SharedSnapshot,
@@ -58,12 +58,12 @@ pub use disk::{
 pub use edit::{Edit, parse_integer};
 pub use forward::{ForwardEnvelope, ForwardedRequest};
 #[doc(hidden)]
-pub use goodbye::Goodbye;
+pub use goodbye::ShutdownNotice;
 pub use health::{Health, Problem, ProblemCode, ProphetHealthView, Severity};
-pub use health_report::{HealthNote, HealthReport, StoreHealthReport};
+pub use health_report::{SelfReportedCondition, HealthReport, StoreHealthReport};
 pub use key::{
-    ConditionResult, FoundValue, Read, ReadDetail, RecentWrite, Ttl, Value, Versioned, When, Write, WriteReplyDetail,
-    Written,
+    ConditionalWriteResult, FoundValue, Read, ReadDetail, RecentWrite, Ttl, Value, Versioned, When, Write, WriteReplyDetail,
+    WriteResult,
 };
 pub use nodes::{EtcdPort, MemberInfo, StoreInfo, StoreState};
 pub use op_error::OpError;
@@ -72,7 +72,7 @@ pub use program::{
     Step, StepResult,
 };
 pub use prophet::{
-    AdminRequest, Decision, JoinReply, JoinRequest, LeaderlessReplica, MembershipQuery, OperatorCommand, OperatorInfo,
+    AdminRequest, SchedulingDecision, JoinReply, JoinRequest, LeaderlessReplica, MembershipQuery, OperatorCommand, OperatorInfo,
     OperatorOutcome, OrphanedKeysServedElsewhere, ProphetRefusal, ProphetReply, ProphetRequest, ShardHeartbeat,
     ShardRecoveryCommand, ShardStep, StoreHeartbeat, StoreHeartbeatResponse,
 };
@@ -84,7 +84,7 @@ use serde::{Deserialize, Serialize};
 pub use shared::ZeroCopyGuard;
 pub use snapshot::{SnapshotAck, SnapshotChunk, SnapshotId, SnapshotRow, SnapshotState};
 pub use telemetry::{
-    EventKind, LoadSample, NodeRunInfo, RecordContent, RunId, TelemetryCursor, TelemetryPage, TelemetryRecord,
+    EventKind, LoadSample, NodeRunInfo, RecordContent, ProcessRunId, TelemetryCursor, TelemetryPage, TelemetryRecord,
 };
 pub use top::{ShardLoad, SlowAttempts, SlowRequest, TopEntry, TopUsageReport};
 pub use traffic::Traffic;
@@ -116,7 +116,7 @@ pub struct Envelope {
     pub seq: u64,
     /// The number of the last durable write batch in the sender's data directory. A stale copy of that directory lacks
     /// this batch, which lets peers detect the copy.
-    pub durable_batch: u64,
+    pub sender_last_durable_batch: u64,
     /// The payload of the envelope.
     pub body: Body,
 }
@@ -170,7 +170,7 @@ pub enum Body {
         response: Response,
     },
     /// A batch of requests and responses that confirm leadership for linearizable reads.
-    Confirm(Vec<Confirmation>),
+    LeadershipChecks(Vec<LeadershipCheckMessage>),
     /// A batch of raft messages, possibly for different shards.
     RaftBatch(Vec<RaftMessage>),
     /// Requests a store's addresses over a connection that the store has dialled.
@@ -180,7 +180,7 @@ pub enum Body {
     /// addresses that it has learned from this cluster.
     RequestAddresses,
     /// The response to [`Self::RequestAddresses`]: Prophet's latest record of the sending store.
-    Addresses(Box<StoreInfo>),
+    StoreAddresses(Box<StoreInfo>),
     /// How full the sending store's disk is. Sent on each change, and with each [`Self::StoreAlive`] while the disk is full.
     Fullness(Fullness),
     /// Notifies a member of Prophet's group that it was removed and should rejoin, unlike [`Self::MemberRemoved`].
@@ -290,7 +290,7 @@ pub enum Request {
         request: ProphetRequest,
     },
     /// Requests the counters of the client requests that a store's node has served.
-    Traffic,
+    RequestCounters,
     /// Checks whether a store's node is still coordinating this transaction.
     IsTxnActive(TxnId),
     /// Requests the locks that have been held for too long in the shards that a store leads.
@@ -312,7 +312,7 @@ pub enum Request {
     /// Requests the load samples and events that the sender does not have yet.
     Telemetry(TelemetryCursor),
     /// Requests a node's state in a restore from volume snapshots.
-    Restore(Box<RestoreQuery>),
+    GetRestoreState(Box<RestoreQuery>),
     /// Checks whether a store's node enforces this version of the [`Policy`] (users, settings and drains), or a later
     /// one. If not, that node immediately fetches the policy from Prophet.
     HasPolicyVersion(u64),
@@ -400,7 +400,7 @@ pub enum Response {
     /// Response to [`Request::ConsistentSnapshot`] and [`Request::ReleaseSharedSnapshot`].
     ConsistentSnapshot(ConsistentSnapshotReply),
     /// Response to [`Request::Poll`]. The error explains why the store cannot serve the watch at the moment.
-    Polled(Result<Vec<SpanUpdate>, String>),
+    WatchUpdates(Result<Vec<SpanUpdate>, String>),
     /// Response to [`Request::ResolveScanCursor`]: the cursor's key, or `None` if the node does not know the cursor.
     ScanCursor(Option<Bytes>),
     /// Response to [`Request::KnowsWatchTokenIssuer`].
@@ -414,7 +414,7 @@ pub enum Response {
     /// Response to [`Request::Telemetry`].
     Telemetry(Box<TelemetryPage>),
     /// Response to [`Request::Restore`].
-    Restore(RestoreQueryReply),
+    RestoreState(RestoreQueryReply),
     /// Response to [`Request::HasPolicyVersion`].
     HasPolicyVersion(bool),
     /// Response to [`Request::Ping`] if the node is running but its store has made no progress for an election timeout,

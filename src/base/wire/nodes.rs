@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    tagged::Tagged,
+    tagged::HasTaggedFields,
     types::{ClusterVersion, Incarnation, NodeToken, ReplicaId, StoreId},
 };
 
@@ -51,7 +51,7 @@ pub struct StoreInfo {
     pub heartbeat_age_ms: Option<u64>,
     /// The newest cluster version that the node's build supports. Set only while `hold-upgrade` makes the node report
     /// an older version in `build`.
-    pub unreported_cluster_version: Option<ClusterVersion>,
+    pub held_back_cluster_version: Option<ClusterVersion>,
     /// The cluster version up to which an administrator has allowed the upgrade to proceed, despite `hold-upgrade`.
     pub upgrade_target: Option<ClusterVersion>,
     /// The endpoint at which the node serves etcd clients.
@@ -61,7 +61,7 @@ pub struct StoreInfo {
     /// The first id that Prophet allocated after the cluster's last restore from volume snapshots, if any. Every node
     /// reports the highest such id that it knows, so a new node learns it as soon as it learns the addresses of any
     /// stores.
-    pub restore_first_id: Option<u64>,
+    pub first_id_after_restore: Option<u64>,
 }
 
 crate::tagged_fields!(StoreInfo {
@@ -82,17 +82,17 @@ crate::tagged_fields!(StoreInfo {
         heartbeat_ms,
         state,
         heartbeat_age_ms,
-        unreported_cluster_version,
+        held_back_cluster_version,
         upgrade_target,
         etcd_port,
         etcd_retention,
-        restore_first_id,
+        first_id_after_restore,
     ],
 });
 
 impl Default for StoreInfo {
     fn default() -> StoreInfo {
-        StoreInfo::blank()
+        StoreInfo::with_default_fields()
     }
 }
 
@@ -123,7 +123,7 @@ impl StoreInfo {
     /// Returns the newest cluster version that the node's build supports, even while `hold-upgrade` makes it report an
     /// older one.
     pub fn newest_supported_version(&self) -> ClusterVersion {
-        self.unreported_cluster_version.unwrap_or(self.supported_cluster_version)
+        self.held_back_cluster_version.unwrap_or(self.supported_cluster_version)
     }
 
     /// Returns the interval between the store's heartbeats.

@@ -30,7 +30,7 @@ pub enum OpError {
     CopiedBytesLimitExceeded(u64),
     /// A step of a program failed.
     #[error("step {number}: {reason}")]
-    Step {
+    StepFailed {
         /// The position of the step in its branch, counted from 1.
         number: usize,
         /// The error of that step.

@@ -15,7 +15,7 @@ pub const PROGRAM_KEYS_MAX: usize = 1024;
 pub const REDIS_TXN_KEYS_MAX: usize = 65_536;
 /// Limits the bytes that a program's steps may copy to this multiple of the maximum value size, or of 1 MiB if that is
 /// larger.
-const COPIED_FULL_VALUES_MAX: u64 = 4;
+const COPY_LIMIT_VALUE_SIZE_MULTIPLE: u64 = 4;
 
 /// An if-then-else transaction, which takes effect atomically.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,7 +33,7 @@ pub struct Program {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum KeyCondition {
     /// A condition on the key's existence or version.
-    When(When),
+    ExistenceOrVersion(When),
     /// The key exists and has exactly this value.
     Value(#[serde(deserialize_with = "shared::deserialize_shared_bytes")] Bytes),
 }
@@ -70,7 +70,7 @@ impl KeyUse {
     pub const UPDATE: KeyUse = KeyUse { may_write: true, needs_value: true };
 
     /// Returns the union of the two kinds of access.
-    pub fn and(self, other: KeyUse) -> KeyUse {
+    pub fn union(self, other: KeyUse) -> KeyUse {
         KeyUse { may_write: self.may_write || other.may_write, needs_value: self.needs_value || other.needs_value }
     }
 }
@@ -90,7 +90,7 @@ impl Change {
     /// Returns this change with `elapsed` milliseconds deducted from the TTL that it sets, leaving at least one.
     pub fn with_ttl_reduced_by(mut self, elapsed: u64) -> Change {
         if let Change::Put(_, ttl) | Change::KeepValue(ttl) = &mut self
-            && let Ttl::Millis(millis) | Ttl::Until { millis, .. } = ttl
+            && let Ttl::Millis(millis) | Ttl::ExpiresAt { millis, .. } = ttl
         {
             *millis = millis.saturating_sub(elapsed).max(1);
         }
@@ -98,7 +98,7 @@ impl Change {
     }
 
     /// Returns the size of the written value in bytes.
-    pub fn bytes(&self) -> usize {
+    pub fn written_value_bytes(&self) -> usize {
         if let Change::Put(value, _) = self { value.len() } else { 0 }
     }
 }
@@ -134,7 +134,7 @@ pub struct KeyEvaluationState {
     /// The key to which this state belongs.
     pub key: Bytes,
     /// The key's current value, or `None` if the key does not exist.
-    pub found: Option<FoundValue>,
+    pub current_value: Option<FoundValue>,
     /// The version that the key gets if the program writes it.
     pub next_version: u64,
     /// The net change of the steps that have written the key so far.
@@ -175,7 +175,7 @@ impl Program {
         let replace = KeyUse { may_write: true, needs_value: false };
         let tested = self.conditions.iter();
         let tested = tested
-            .map(|(key, test)| (key, KeyUse { may_write: false, needs_value: !matches!(test, KeyCondition::When(_)) }));
+            .map(|(key, test)| (key, KeyUse { may_write: false, needs_value: !matches!(test, KeyCondition::ExistenceOrVersion(_)) }));
         let used = self.steps().flat_map(move |step| match step {
             Step::Get(key) => [Some((key, KeyUse::READ)), None],
             Step::Write(key, Edit::Put(_) | Edit::Remove, _) => [Some((key, replace)), None],
@@ -197,7 +197,7 @@ impl Program {
         self.key_accesses().for_each(|used| keys.push(used));
         keys.sort_unstable_by_key(|(key, _)| *key);
         keys.dedup_by(|(key, key_use), (kept, uses)| {
-            *uses = if key == kept { uses.and(*key_use) } else { *uses };
+            *uses = if key == kept { uses.union(*key_use) } else { *uses };
             key == kept
         });
         keys
@@ -229,7 +229,7 @@ impl Program {
     /// Returns, for each of the sorted `keys`, how many bytes of the encoded program follow the last write to that key.
     /// The WAL uses these offsets to refer to a value inside the raft entry instead of storing it twice. `is_then` is
     /// true if the `then` branch ran, and false for `otherwise`.
-    pub fn encoded_bytes_after_writes(&self, is_then: bool, keys: &[(&Bytes, KeyUse)]) -> SmallVec<usize, 8> {
+    pub fn last_write_offsets_from_end(&self, is_then: bool, keys: &[(&Bytes, KeyUse)]) -> SmallVec<usize, 8> {
         let (steps, mut later) =
             if is_then { (&self.then, encoded_bytes(&self.otherwise)) } else { (&self.otherwise, 0) };
         let mut after = SmallVec::<Option<usize>, 8>::from_iter(std::iter::repeat_n(None, keys.len()));
@@ -250,7 +250,7 @@ impl Program {
     }
 
     /// Returns whether all of the program's writes are deletes.
-    pub fn only_removes(&self) -> bool {
+    pub fn only_deletes_keys(&self) -> bool {
         self.steps().all(|step| matches!(step, Step::Get(_) | Step::Write(_, Edit::Remove, _)))
     }
 
@@ -264,17 +264,17 @@ impl Program {
     /// must be discarded.
     pub fn evaluate(&self, slots: &mut [KeyEvaluationState], value_bytes_max: u64) -> Result<ProgramResult, OpError> {
         let conditions_held =
-            self.conditions.iter().all(|(key, test)| test.holds(key_state_mut(slots, key).found.as_ref()));
+            self.conditions.iter().all(|(key, test)| test.holds(key_state_mut(slots, key).current_value.as_ref()));
         let steps = if conditions_held { &self.then } else { &self.otherwise };
         let mut results = Vec::with_capacity(steps.len());
         // Limit the total bytes copied: a few short steps could otherwise copy a large value many times.
         let mut copied_bytes = 0;
-        let copied_bytes_max = value_bytes_max.max(1 << 20).saturating_mul(COPIED_FULL_VALUES_MAX);
+        let copied_bytes_max = value_bytes_max.max(1 << 20).saturating_mul(COPY_LIMIT_VALUE_SIZE_MULTIPLE);
         for (index, step) in steps.iter().enumerate() {
             let result = step.run(slots, value_bytes_max);
-            results.push(result.map_err(|reason| OpError::Step { number: index + 1, reason: Box::new(reason) })?);
+            results.push(result.map_err(|reason| OpError::StepFailed { number: index + 1, reason: Box::new(reason) })?);
             if let Some(key) = step.whole_value_key() {
-                copied_bytes += key_state_mut(slots, key).found.as_ref().map_or(0, |found| found.value.len() as u64);
+                copied_bytes += key_state_mut(slots, key).current_value.as_ref().map_or(0, |found| found.value.len() as u64);
             }
             if copied_bytes > copied_bytes_max {
                 return Err(OpError::CopiedBytesLimitExceeded(copied_bytes_max));
@@ -287,7 +287,7 @@ impl Program {
 impl KeyCondition {
     fn holds(&self, found: Option<&FoundValue>) -> bool {
         match self {
-            KeyCondition::When(when) => when.holds(found.map(|found| found.version)),
+            KeyCondition::ExistenceOrVersion(when) => when.holds(found.map(|found| found.version)),
             KeyCondition::Value(value) => found.is_some_and(|found| found.value == *value),
         }
     }
@@ -304,21 +304,21 @@ impl Step {
 
     fn run(&self, slots: &mut [KeyEvaluationState], value_bytes_max: u64) -> Result<StepResult, OpError> {
         let (key, edit, ttl, is_copy) = match self {
-            Step::Get(key) => return Ok(StepResult::Found(key_state_mut(slots, key).found.clone())),
+            Step::Get(key) => return Ok(StepResult::Found(key_state_mut(slots, key).current_value.clone())),
             Step::Write(key, edit, ttl) => (key, edit.clone(), *ttl, false),
             Step::Copy { from, to } => {
-                let Some(FoundValue { value, millis_left, .. }) = key_state_mut(slots, from).found.clone() else {
-                    let version = key_state_mut(slots, to).found.as_ref().map(|found| found.version);
+                let Some(FoundValue { value, millis_left, .. }) = key_state_mut(slots, from).current_value.clone() else {
+                    let version = key_state_mut(slots, to).current_value.as_ref().map(|found| found.version);
                     return Ok(StepResult::Written { existed: false, version, number: 0 });
                 };
                 (to, Edit::Put(value), millis_left.map_or(Ttl::Forever, Ttl::Millis), true)
             }
         };
         let slot = key_state_mut(slots, key);
-        let existed = is_copy || slot.found.is_some();
+        let existed = is_copy || slot.current_value.is_some();
         let is_kept = matches!(edit, Edit::Keep);
-        let (value, number) = edit.apply(slot.found.as_ref().map(|found| &found.value), value_bytes_max)?;
-        if slot.found.is_none() && value.is_none() {
+        let (value, number) = edit.apply(slot.current_value.as_ref().map(|found| &found.value), value_bytes_max)?;
+        if slot.current_value.is_none() && value.is_none() {
             slot.change.get_or_insert(Change::KeepValue(Ttl::Keep));
             return Ok(StepResult::Written { existed, version: None, number });
         }
@@ -328,15 +328,15 @@ impl Step {
             (Ttl::Keep, Some(Change::Remove)) => Ttl::Forever,
             _ => ttl,
         };
-        let before = slot.found.take().and_then(|found| found.millis_left);
+        let before = slot.current_value.take().and_then(|found| found.millis_left);
         let millis_left = if ttl == Ttl::Keep { before } else { ttl.millis() };
-        slot.found = value.clone().map(|value| FoundValue { value, version: slot.next_version, millis_left });
+        slot.current_value = value.clone().map(|value| FoundValue { value, version: slot.next_version, millis_left });
         slot.change = Some(match value {
             None => Change::Remove,
             Some(_) if is_kept && !matches!(earlier, Some(Change::Put(..))) => Change::KeepValue(ttl),
             Some(value) => Change::Put(value, ttl),
         });
-        Ok(StepResult::Written { existed, version: slot.found.as_ref().map(|found| found.version), number })
+        Ok(StepResult::Written { existed, version: slot.current_value.as_ref().map(|found| found.version), number })
     }
 }
 
@@ -354,7 +354,7 @@ mod tests {
         let a = Some(FoundValue { value: "1".into(), version: 3, millis_left: Some(5) });
         let mut slots = [("a", a), ("b", None)].map(|(key, found)| KeyEvaluationState {
             key: key.into(),
-            found,
+            current_value: found,
             next_version: 9,
             change: None,
         });
@@ -371,7 +371,7 @@ mod tests {
     fn one_condition_that_fails_selects_the_other_branch() {
         let then = || vec![write("a", Edit::Remove, Ttl::Forever)];
         let conditions = |value: &'static str| {
-            vec![("b".into(), KeyCondition::When(When::Absent)), ("a".into(), KeyCondition::Value(value.into()))]
+            vec![("b".into(), KeyCondition::ExistenceOrVersion(When::Absent)), ("a".into(), KeyCondition::Value(value.into()))]
         };
         assert_eq!(evaluate(conditions("1"), then()).unwrap().1, [("a".into(), Change::Remove)].into());
         let otherwise = ProgramResult { conditions_held: false, results: Some(vec![StepResult::Found(None)]) };
@@ -401,7 +401,7 @@ mod tests {
 
     #[test]
     fn elapsed_time_shortens_only_new_ttls() {
-        let until = |millis| Change::KeepValue(Ttl::Until { millis, expires_at_ms: 99 });
+        let until = |millis| Change::KeepValue(Ttl::ExpiresAt { millis, expires_at_ms: 99 });
         assert_eq!((until(9).with_ttl_reduced_by(4), until(9).with_ttl_reduced_by(40)), (until(5), until(1)));
         assert_eq!(Change::KeepValue(Ttl::Keep).with_ttl_reduced_by(4), Change::KeepValue(Ttl::Keep));
     }

@@ -109,14 +109,14 @@ pub enum ProphetRequest {
     /// Lists all shards, stores and Prophet members.
     Cluster,
     /// Allocates the ids for the new shard that a split creates.
-    SplitIds {
+    AllocateSplitIds {
         /// The shard that is being split.
         shard: ShardId,
         /// The number of replicas that the new shard will have.
         replicas: u32,
     },
     /// Checks whether these replicas are still members of their shards.
-    Membership(Vec<MembershipQuery>),
+    CheckShardMembership(Vec<MembershipQuery>),
     /// An administrator's command.
     Admin(AdminRequest),
     /// Requests the cluster settings.
@@ -282,7 +282,7 @@ pub enum ProphetReply {
         /// The recently finished operators, newest first.
         recent: Vec<OperatorInfo>,
         /// Prophet's recent decisions about stores, newest first.
-        decisions: Vec<Decision>,
+        decisions: Vec<SchedulingDecision>,
         /// The number of operators that the current leader has started.
         total: u64,
     },
@@ -297,7 +297,7 @@ pub enum ProphetReply {
     /// The request had no effect, because it conflicts with Prophet's state.
     Refused(String),
     /// The outcome is unknown: the request may have been committed, or may still be.
-    Unknown(String),
+    OutcomeUnknown(String),
     /// Response to [`ProphetRequest::Users`]: all users sorted by name, or `None` if the sender's list is current.
     Users(Option<Vec<User>>),
     /// Response to [`ProphetRequest::HealthView`].
@@ -464,7 +464,7 @@ impl OperatorOutcome {
 
 /// A description of a decision that Prophet made about a store, for administrators.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Decision {
+pub struct SchedulingDecision {
     /// A human-readable description of the decision: the store, its new state and the reason.
     pub description: String,
     /// Milliseconds since the decision.

@@ -11,7 +11,7 @@ use crate::types::KeyRange;
 pub enum RangeOp {
     /// Reads a page like a scan, and also returns the revision from which a watch can continue. With a row limit of
     /// zero, the page is empty and extends to the end of the shard.
-    List {
+    ListForWatch {
         /// The key range to list.
         range: KeyRange,
         /// Maximum number of rows to return.
@@ -59,7 +59,7 @@ pub struct FrozenShard {
 
 impl FrozenShard {
     /// Maximum total size of a shard's rows for the shard to be merged, in bytes.
-    pub const BYTES_MAX: u64 = 256 << 10;
+    pub const MERGEABLE_BYTES_MAX: u64 = 256 << 10;
 
     /// Returns the total size of the state machine row, the keys and the rows, in bytes.
     pub fn bytes(&self) -> usize {
@@ -76,7 +76,7 @@ impl RangeOp {
     /// Returns the key by which the operation is routed.
     pub fn key(&self) -> &[u8] {
         match self {
-            RangeOp::List { range, .. }
+            RangeOp::ListForWatch { range, .. }
             | RangeOp::Delete(range)
             | RangeOp::CheckUnchanged(RevisionSpan { range, .. }) => &range.start,
             RangeOp::Merge(key)
@@ -88,7 +88,7 @@ impl RangeOp {
     /// Returns the name of the operation, for metrics and logs.
     pub fn name(&self) -> &'static str {
         match self {
-            RangeOp::List { .. } => "list",
+            RangeOp::ListForWatch { .. } => "list",
             RangeOp::Delete(_) => "delete_range",
             RangeOp::Merge(_) | RangeOp::AbsorbRightNeighbour { .. } => "merge",
             RangeOp::RaiseGeneration { .. } => "raise_generation",
@@ -98,13 +98,13 @@ impl RangeOp {
 
     /// Returns whether the operation is read-only.
     pub fn is_read(&self) -> bool {
-        matches!(self, RangeOp::List { .. } | RangeOp::CheckUnchanged(_))
+        matches!(self, RangeOp::ListForWatch { .. } | RangeOp::CheckUnchanged(_))
     }
 
     /// Returns the total size of the operation's keys and rows, in bytes.
     pub fn bytes(&self) -> usize {
         match self {
-            RangeOp::List { range, .. }
+            RangeOp::ListForWatch { range, .. }
             | RangeOp::Delete(range)
             | RangeOp::CheckUnchanged(RevisionSpan { range, .. }) => range.start.len() + range.end.len(),
             RangeOp::Merge(key) | RangeOp::RaiseGeneration { key, .. } => key.len(),
@@ -117,7 +117,7 @@ impl RangeOp {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RangeReply {
     /// A page of a listing, which contains all keys up to `next` or to the end of the range.
-    Listed {
+    ListedRows {
         /// The rows, in ascending key order.
         rows: Vec<(Bytes, FoundValue)>,
         /// The start key of the next page, or `None` at the end of the range.

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::OpError;
 use crate::{
-    tagged::Tagged,
+    tagged::HasTaggedFields,
     types::{ShardId, ShardRoute, StoreId},
 };
 
@@ -95,7 +95,7 @@ impl Refusal {
     /// Creates a refusal with the given cause and explanation.
     #[allow(clippy::needless_update, reason = "it fills the fields that a refusal gains later")]
     pub fn new(cause: RefusalCause, text: String) -> Refusal {
-        Refusal { cause, text, ..Refusal::blank() }
+        Refusal { cause, text, ..Refusal::with_default_fields() }
     }
 
     /// Creates a refusal with the cause [`RefusalCause::Overloaded`].

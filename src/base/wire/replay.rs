@@ -39,26 +39,26 @@ impl StoredTxnResults {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RetryRecord {
     /// Record nothing.
-    Nothing,
+    NoRecord,
     /// Record the transaction's id, and whether its conditions held.
     ConditionOutcome(WriteId, bool),
     /// Record the transaction's id, whether its conditions held, and its results.
-    Results(WriteId, bool, StoredTxnResults),
+    OutcomeAndStepResults(WriteId, bool, StoredTxnResults),
 }
 
 impl RetryRecord {
     /// Returns the transaction's id and whether its conditions held, unless nothing is to be recorded.
     pub fn id_and_branch_taken(&self) -> Option<(WriteId, bool)> {
         match *self {
-            RetryRecord::Nothing => None,
-            RetryRecord::ConditionOutcome(id, is_then) | RetryRecord::Results(id, is_then, _) => Some((id, is_then)),
+            RetryRecord::NoRecord => None,
+            RetryRecord::ConditionOutcome(id, is_then) | RetryRecord::OutcomeAndStepResults(id, is_then, _) => Some((id, is_then)),
         }
     }
 
     /// Returns the transaction results that the shard must store so that a retry gets the same response, or `None` if
     /// this record has no results.
     pub fn stored_results(&self) -> Option<&StoredTxnResults> {
-        if let RetryRecord::Results(.., replay) = self { Some(replay) } else { None }
+        if let RetryRecord::OutcomeAndStepResults(.., replay) = self { Some(replay) } else { None }
     }
 }
 
@@ -83,7 +83,7 @@ mod tests {
     fn retry_record_without_results_encodes_like_an_option() {
         let id = Program::default().deduplication_id(b"name");
         assert_eq!(
-            encode(&(RetryRecord::Nothing, RetryRecord::ConditionOutcome(id, true))),
+            encode(&(RetryRecord::NoRecord, RetryRecord::ConditionOutcome(id, true))),
             encode(&(None::<()>, Some((id, true))))
         );
     }

@@ -22,7 +22,7 @@ pub enum RestoreQueryReply {
     /// The responding store is not taking part: its `restored` setting is absent or names a different restore.
     NotWaiting(StoreId),
     /// The responding node is waiting for the same restore.
-    Waiting(Box<RestoreReport>),
+    WaitingForSameRestore(Box<RestoreReport>),
     /// The responding store has already adopted this plan for the restore.
     PlanDecided(StoreId, Box<RestorePlan>),
     /// The responding store has already been started with this name in its `restored` setting, either in an earlier
@@ -66,7 +66,7 @@ pub struct RestoreLoss {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct RestorePlan {
     /// The name of the restore, from the `restored` setting.
-    pub name: String,
+    pub restore_name: String,
     /// The Prophet member that continues as the only member after the restore. It gets a new id, because the restore
     /// bars all members with an id below [`Self::first_allocated_id`] from voting again.
     pub survivor: MemberInfo,

@@ -40,7 +40,7 @@ pub(super) fn deserialize_shared_bytes<'de, D: Deserializer<'de>>(reader: D) -> 
 }
 
 /// Deserializes a list of keys that are each paired with a `T`, sharing the keys' memory like [`bytes()`].
-pub(super) fn keys<'de, D: Deserializer<'de>, T: Deserialize<'de>>(reader: D) -> Result<Vec<(Bytes, T)>, D::Error> {
+pub(super) fn deserialize_shared_key_pairs<'de, D: Deserializer<'de>, T: Deserialize<'de>>(reader: D) -> Result<Vec<(Bytes, T)>, D::Error> {
     #[derive(Deserialize)]
     #[serde(transparent)]
     struct Key(#[serde(deserialize_with = "deserialize_shared_bytes")] Bytes);
@@ -56,7 +56,7 @@ mod tests {
     #[test]
     fn only_source_bytes_are_shared_while_the_guard_lives() {
         let put = |value: &'static str| Step::Write("key".into(), Edit::Put(value.into()), Ttl::Forever);
-        let conditions = vec![("key".into(), KeyCondition::When(When::Present))];
+        let conditions = vec![("key".into(), KeyCondition::ExistenceOrVersion(When::Present))];
         let program = Program { conditions, then: vec![put("value")], otherwise: vec![put("")] };
         let [source, other] = [(); 2].map(|()| Bytes::from(encode(&program)));
         let guard = ZeroCopyGuard::of(&source);

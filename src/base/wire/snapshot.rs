@@ -69,7 +69,7 @@ pub struct SnapshotAck {
     /// The snapshot that is being acknowledged.
     pub id: SnapshotId,
     /// The receiver's progress.
-    pub state: SnapshotState,
+    pub receiver_state: SnapshotState,
 }
 
 /// The progress of the replica that receives a raft snapshot.

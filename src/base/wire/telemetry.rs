@@ -8,10 +8,10 @@ use serde::{Deserialize, Serialize};
 use crate::types::{Incarnation, NodeToken, StoreId};
 
 /// Identifies one run of a node's process, from its start to its exit.
-pub type RunId = (NodeToken, Incarnation);
+pub type ProcessRunId = (NodeToken, Incarnation);
 
 /// The sequence number of the last telemetry record that a reader has, for each run of a node's process ([`RunId`]).
-pub type TelemetryCursor = BTreeMap<RunId, u64>;
+pub type TelemetryCursor = BTreeMap<ProcessRunId, u64>;
 
 /// A page of the records that follow a [`TelemetryCursor`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,14 +22,14 @@ pub struct TelemetryPage {
     /// precede its start. The receiver converts them to its own clock, so the nodes' wall clocks need not agree.
     pub sender_clock_ms: i64,
     /// The runs of node processes that have new records, each with its records in ascending order of sequence number.
-    pub runs: Vec<(NodeRunInfo, Vec<TelemetryRecord>)>,
+    pub records_by_node_run: Vec<(NodeRunInfo, Vec<TelemetryRecord>)>,
 }
 
 /// A description of one run of a node's process.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeRunInfo {
     /// The id of the run.
-    pub id: RunId,
+    pub id: ProcessRunId,
     /// The node's store, or zero if it has not registered yet.
     pub store: StoreId,
     /// The node's name.
@@ -87,11 +87,11 @@ pub enum EventKind {
     /// A replica was quarantined, or an operator is repairing a shard.
     Repair,
     /// An operator is moving a replica or a leader, for a reason other than repair.
-    Move,
+    ReplicaOrLeaderMove,
     /// Any other decision by Prophet, such as marking a node as slow or down.
     ProphetDecision,
     /// An administrator has issued a command.
-    Command,
+    AdminCommand,
     /// An outage of shards has begun or ended.
     Outage,
     /// A shard has split.
@@ -107,9 +107,9 @@ impl EventKind {
             EventKind::Node => "node",
             EventKind::Election => "election",
             EventKind::Repair => "repair",
-            EventKind::Move => "move",
+            EventKind::ReplicaOrLeaderMove => "move",
             EventKind::ProphetDecision => "decision",
-            EventKind::Command => "command",
+            EventKind::AdminCommand => "command",
             EventKind::Outage => "outage",
             EventKind::Split => "split",
             EventKind::Merge => "merge",

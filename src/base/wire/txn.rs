@@ -9,7 +9,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Change, ConditionResult, FoundValue, KeyEvaluationState, KeyUse, PROGRAM_KEYS_MAX, Program, ProgramResult,
+    Change, ConditionalWriteResult, FoundValue, KeyEvaluationState, KeyUse, PROGRAM_KEYS_MAX, Program, ProgramResult,
     RetryRecord, Step, StoredTxnResults, WriteId, shared,
 };
 use crate::types::{ClusterVersion, Incarnation, ShardId, StoreId};
@@ -50,7 +50,7 @@ pub struct LockOwner {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ObservedKey {
     /// The key's value, version and TTL, or `None` if the key does not exist.
-    pub found: Option<FoundValue>,
+    pub found_value: Option<FoundValue>,
     /// The key's expiry as Unix time in milliseconds, if a client specified it as an absolute time.
     pub expires_at_ms: Option<u64>,
     /// The revision of the key's shard. If the key is locked for a write, this is the version reserved for that write.
@@ -70,18 +70,18 @@ pub struct ObservedKey {
 impl ObservedKey {
     /// Returns the size of the observed value in bytes.
     pub fn bytes(&self) -> usize {
-        self.found.as_ref().map_or(0, |found| found.value.len())
+        self.found_value.as_ref().map_or(0, |found| found.value.len())
     }
 
     /// Converts the observed state of `key` into the initial state against which a transaction's program is evaluated.
     pub fn to_evaluation_state(&self, key: &Bytes) -> KeyEvaluationState {
-        KeyEvaluationState { key: key.clone(), found: self.found.clone(), next_version: self.revision, change: None }
+        KeyEvaluationState { key: key.clone(), current_value: self.found_value.clone(), next_version: self.revision, change: None }
     }
 
     /// Returns whether the key has not been written since the `earlier` observation. A missing key may be falsely
     /// reported as changed after many deletes in its shard, a split, or a restart of the leader's node.
     pub fn is_unchanged_since(&self, earlier: &ObservedKey) -> bool {
-        match (&earlier.found, &self.found) {
+        match (&earlier.found_value, &self.found_value) {
             (Some(earlier), Some(found)) => earlier.version == found.version,
             (None, None) => self.last_removal_revision <= earlier.revision,
             _ => false,
@@ -103,12 +103,12 @@ pub struct CommittedKeyChange {
 impl CommittedKeyChange {
     /// Creates an effect that applies `change` and records nothing for retries.
     pub fn from_change(version: u64, change: Change) -> CommittedKeyChange {
-        CommittedKeyChange { reserved_version: version, change: Some(change), retry_record: RetryRecord::Nothing }
+        CommittedKeyChange { reserved_version: version, change: Some(change), retry_record: RetryRecord::NoRecord }
     }
 
     /// Returns the total size of the written value and the recorded results, in bytes.
     pub fn bytes(&self) -> usize {
-        self.change.as_ref().map_or(0, Change::bytes)
+        self.change.as_ref().map_or(0, Change::written_value_bytes)
             + self.retry_record.stored_results().map_or(0, StoredTxnResults::bytes)
     }
 }
@@ -145,9 +145,9 @@ pub enum TxnOp {
     Lock(LockRequest),
     /// Commits the transaction by storing all its writes in its primary lock, the row that decides the transaction's
     /// outcome. The keys in the same shard as that row are written and unlocked immediately.
-    Decide(LockOwner, #[serde(deserialize_with = "shared::keys")] KeysToUnlock),
+    CommitPrimary(LockOwner, #[serde(deserialize_with = "shared::keys")] KeysToUnlock),
     /// Applies a transaction's committed writes to the given keys, if it has any for them, and unlocks the keys.
-    Settle(TxnId, #[serde(deserialize_with = "shared::keys")] KeysToUnlock),
+    ApplyAndUnlock(TxnId, #[serde(deserialize_with = "shared::keys")] KeysToUnlock),
     /// Aborts the transaction, unless it has already committed.
     Resolve(LockOwner),
     /// Removes the primary locks of transactions whose writes have all been applied.
@@ -178,7 +178,7 @@ impl TxnOp {
         match self {
             TxnOp::ReadWithUnixTime(_) => ClusterVersion::SAFE_DEFAULTS,
             TxnOp::RunSteps(program) if !program.conditions.is_empty() => ClusterVersion::SAFE_DEFAULTS,
-            TxnOp::Decide(_, keys) if keys.len() > PROGRAM_KEYS_MAX + 1 => ClusterVersion::SAFE_DEFAULTS,
+            TxnOp::CommitPrimary(_, keys) if keys.len() > PROGRAM_KEYS_MAX + 1 => ClusterVersion::SAFE_DEFAULTS,
             // A write id that includes the hash of its `Idempotency-Key` requires `SAFE_DEFAULTS`. The ids in `Decide`
             // and `Settle` need no such check, since the transaction has already used the same id in `Lock`.
             TxnOp::Run(_, Some(id)) | TxnOp::Lock(LockRequest { write_id: Some((_, id)), .. })
@@ -186,7 +186,7 @@ impl TxnOp {
             {
                 ClusterVersion::SAFE_DEFAULTS
             }
-            _ => ClusterVersion::OLDEST,
+            _ => ClusterVersion::OLDEST_SUPPORTED,
         }
     }
 
@@ -207,7 +207,7 @@ impl TxnOp {
     /// Returns the key by which the operation is routed.
     pub fn key(&self) -> &[u8] {
         let first = match self {
-            TxnOp::Decide(owner, _)
+            TxnOp::CommitPrimary(owner, _)
             | TxnOp::Resolve(owner)
             | TxnOp::QueryOutcomeOrAbort(owner, _)
             | TxnOp::Commit(owner, ..) => Some(&owner.primary),
@@ -222,7 +222,7 @@ impl TxnOp {
         match self {
             TxnOp::Read(keys) | TxnOp::ReadWithUnixTime(keys) => keys.get(index).map(|(key, _)| key),
             TxnOp::Lock(request) => request.keys.get(index).map(|(key, _)| key),
-            TxnOp::Decide(_, keys) | TxnOp::Settle(_, keys) => keys.get(index).map(|(key, _)| key),
+            TxnOp::CommitPrimary(_, keys) | TxnOp::ApplyAndUnlock(_, keys) => keys.get(index).map(|(key, _)| key),
             TxnOp::SettleMany(keys) => keys.get(index).map(|(key, _)| key),
             TxnOp::RemovePrimaryLocks(primaries) => primaries.get(index).map(|(key, _)| key),
             TxnOp::Run(..)
@@ -251,7 +251,7 @@ impl TxnOp {
                 return program.bytes()
                     + locked.iter().map(|(key, observed)| key.len() + observed.bytes()).sum::<usize>();
             }
-            TxnOp::Decide(_, keys) | TxnOp::Settle(_, keys) => {
+            TxnOp::CommitPrimary(_, keys) | TxnOp::ApplyAndUnlock(_, keys) => {
                 keys.iter().filter_map(|(_, effect)| effect.as_ref()).map(CommittedKeyChange::bytes).sum()
             }
             TxnOp::SettleMany(keys) => {
@@ -263,7 +263,7 @@ impl TxnOp {
     }
 
     /// Returns whether the operation may write or return far more bytes than the request and its rows contain.
-    pub fn may_amplify_bytes(&self) -> bool {
+    pub fn may_copy_many_values(&self) -> bool {
         match self {
             TxnOp::Run(program, _) | TxnOp::Commit(_, program, _) => {
                 program.steps().filter_map(Step::whole_value_key).nth(VALUE_COPY_STEPS_MAX).is_some()
@@ -277,8 +277,8 @@ impl TxnOp {
     pub fn finishes_txn(&self) -> bool {
         matches!(
             self,
-            TxnOp::Decide(..)
-                | TxnOp::Settle(..)
+            TxnOp::CommitPrimary(..)
+                | TxnOp::ApplyAndUnlock(..)
                 | TxnOp::SettleMany(_)
                 | TxnOp::Resolve(_)
                 | TxnOp::RemovePrimaryLocks(_)
@@ -288,11 +288,11 @@ impl TxnOp {
 
     /// Returns whether the operation starts a transaction that may use more disk space. A store with a nearly full disk
     /// accepts all other operations, so that keys can still be deleted and no key stays locked.
-    pub fn may_grow(&self) -> bool {
+    pub fn may_use_more_disk(&self) -> bool {
         match self {
-            TxnOp::Run(program, id) => id.is_some_and(WriteId::is_stored_in_key_row) || !program.only_removes(),
+            TxnOp::Run(program, id) => id.is_some_and(WriteId::is_stored_in_key_row) || !program.only_deletes_keys(),
             TxnOp::Lock(request) => request.may_use_more_disk,
-            TxnOp::RunSteps(program) | TxnOp::Commit(_, program, _) => !program.only_removes(),
+            TxnOp::RunSteps(program) | TxnOp::Commit(_, program, _) => !program.only_deletes_keys(),
             _ => false,
         }
     }
@@ -302,21 +302,21 @@ impl TxnOp {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TxnReply {
     /// The program was evaluated, with this result.
-    Evaluated(ProgramResult),
+    ProgramEvaluated(ProgramResult),
     /// The states of the first requested keys, in request order. Later keys may be missing. For [`TxnOp::Lock`], these
     /// are the keys that were locked.
-    Observed(Vec<ObservedKey>),
+    ObservedKeys(Vec<ObservedKey>),
     /// An earlier request with the same id was already executed, with this result. No key was locked.
-    AlreadyExecuted(ConditionResult),
+    AlreadyExecuted(ConditionalWriteResult),
     /// The request had no effect, because another transaction holds a lock on one of the keys.
     Conflict,
     /// The request had no effect, because its keys cannot be handled by a single command in this shard.
-    NeedsMultipleCommands,
+    NeedsMultipleRaftCommands,
     /// The request had no effect, because the shard rejects primary locks of transactions whose [`TxnId::number`] is at
     /// most this value. That keeps an aborted transaction from taking its primary lock again.
     TxnNumberTooLow(u64),
     /// The transaction is committed.
-    Decided {
+    CommitDecided {
         /// The range of indexes, in the request's key list, of the keys that the commit has already written and
         /// unlocked.
         settled: Range<usize>,
@@ -345,7 +345,7 @@ impl TxnReply {
     /// If this response lists the observed state of keys, stamps each of them with `unix_time`, the Unix time according
     /// to the shard's clock.
     pub fn set_unix_time(&mut self, unix_time: u64) {
-        if let TxnReply::Observed(keys) = self {
+        if let TxnReply::ObservedKeys(keys) = self {
             for observed in keys {
                 observed.unix_time = Some(unix_time);
             }

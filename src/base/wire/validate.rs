@@ -35,9 +35,9 @@ impl Body {
             Body::MemberAnnouncement { from, .. } => is_valid_member_with_id(from),
             Body::SnapshotChunk(chunk) => is_valid_raft_message(&chunk.raft_message),
             Body::Removed(removal) => is_valid_removal(removal),
-            Body::Addresses(store) => is_valid_store(store),
+            Body::StoreAddresses(store) => is_valid_store(store),
             Body::RequestAddresses | Body::Fullness(_) | Body::MemberReplaced(_) => true,
-            Body::ChunkAck(_) | Body::StoreAlive { .. } | Body::Confirm(_) | Body::MemberRemoved(_) => true,
+            Body::ChunkAck(_) | Body::StoreAlive { .. } | Body::LeadershipChecks(_) | Body::MemberRemoved(_) => true,
             // Limit the sender's wall clock, because the receiver computes a signed offset from it, which must not
             // overflow.
             Body::AliveWithWallClock { unix_millis, .. } => *unix_millis < 1 << 60,
@@ -48,14 +48,14 @@ impl Body {
                 }
                 Request::Forward(request) => is_valid_forward(request),
                 Request::Join(request) => is_valid_member(&request.member),
-                Request::Restore(query) => is_valid_store(&query.from),
+                Request::GetRestoreState(query) => is_valid_store(&query.from),
                 Request::Routes
                 | Request::GetDataDirVersion
                 | Request::RecordDataDirVersion
                 | Request::HealthReport
                 | Request::Ping
                 | Request::Inventory
-                | Request::Traffic
+                | Request::RequestCounters
                 | Request::KnowsWatchTokenIssuer(_)
                 | Request::HasPolicyVersion(_)
                 | Request::ResolveScanCursor(_)
@@ -75,12 +75,12 @@ impl Body {
                 ) => range.end.is_empty() || range.start <= range.end,
                 Request::ConsistentSnapshot(
                     _,
-                    ConsistentSnapshotStep::ChangedKeys { range: keys, .. } | ConsistentSnapshotStep::LockedKeys(keys),
+                    ConsistentSnapshotStep::ListChangedKeys { range: keys, .. } | ConsistentSnapshotStep::ListLockedKeys(keys),
                 ) => is_valid_range(keys),
-                Request::ConsistentSnapshot(_, ConsistentSnapshotStep::Rows { keys, .. }) => !keys.is_empty(),
+                Request::ConsistentSnapshot(_, ConsistentSnapshotStep::ReadRows { keys, .. }) => !keys.is_empty(),
                 Request::ConsistentSnapshot(..) | Request::ReleaseSharedSnapshot(_) => true,
                 Request::AcquireSharedSnapshot(keys) => is_valid_range(keys),
-                Request::Poll(request) => is_valid_poll(request),
+                Request::Poll(request) => is_valid_watch_poll(request),
             },
             Body::Response { response, .. } => match response {
                 Response::Data(DataReply::Refused(refusal)) => refusal.routes().iter().all(is_valid_route),
@@ -93,7 +93,7 @@ impl Body {
                 | Response::StoreStalled
                 | Response::ShardLoad(..) => true,
                 Response::WallClock(..) => true,
-                Response::Restore(reply) => is_valid_restore_reply(reply),
+                Response::RestoreState(reply) => is_valid_restore_reply(reply),
                 Response::Prophet(reply) => is_valid_prophet_reply(reply),
                 Response::Join(JoinReply::Joined { id, .. }) => is_assigned_id(id.0),
                 Response::Join(_)
@@ -112,12 +112,12 @@ impl Body {
                 Response::SharedSnapshot(snapshot) => {
                     snapshot.iter().flat_map(|snapshot| &snapshot.shard_views).all(|(keys, _)| is_valid_range(keys))
                 }
-                Response::Polled(polled) => polled.iter().flatten().all(|polled| {
+                Response::WatchUpdates(polled) => polled.iter().flatten().all(|polled| {
                     is_valid_range(&polled.range)
                         && !matches!(&polled.outcome, PollOutcome::NotServedHere(Some(route)) if !is_valid_route(route))
                 }),
                 Response::Inventory(found) => {
-                    found.replicas.iter().all(is_valid_shard) && is_valid_cluster_knowledge(&found.knowledge)
+                    found.replicas.iter().all(is_valid_shard) && is_valid_cluster_knowledge(&found.cluster_knowledge)
                 }
                 Response::Routes { routes, stores } => {
                     routes.iter().all(is_valid_route) && stores.iter().all(is_valid_store)
@@ -135,17 +135,17 @@ impl Shard {
 }
 
 /// Returns whether an id, counter or size is within the plausible range.
-fn is_plausible_number(number: u64) -> bool {
+fn is_plausible_id_or_counter(number: u64) -> bool {
     number < ID_OR_COUNTER_MAX
 }
 
 /// Returns whether `id` is a valid assigned id. Zero means "not yet known".
 fn is_assigned_id(id: u64) -> bool {
-    id != 0 && is_plausible_number(id)
+    id != 0 && is_plausible_id_or_counter(id)
 }
 
 fn is_valid_epoch(epoch: Epoch) -> bool {
-    is_plausible_number(epoch.conf_ver) && is_plausible_number(epoch.version)
+    is_plausible_id_or_counter(epoch.conf_ver) && is_plausible_id_or_counter(epoch.version)
 }
 
 fn is_valid_range(range: &KeyRange) -> bool {
@@ -157,11 +157,11 @@ fn is_valid_forward(ForwardEnvelope { request, .. }: &ForwardEnvelope) -> bool {
         ForwardedRequest::Ping | ForwardedRequest::KnowsWatchTokenIssuer(_) | ForwardedRequest::Etcd(_) => true,
         ForwardedRequest::Data(request) => is_valid_data_request(request),
         ForwardedRequest::Prophet(request) => is_valid_prophet_request(request),
-        ForwardedRequest::Poll(request) => is_valid_poll(request),
+        ForwardedRequest::Poll(request) => is_valid_watch_poll(request),
     }
 }
 
-fn is_valid_poll(WatchPoll { spans, .. }: &WatchPoll) -> bool {
+fn is_valid_watch_poll(WatchPoll { spans, .. }: &WatchPoll) -> bool {
     spans.len() <= WatchPoll::SPANS_MAX && spans.iter().all(|span| is_valid_range(&span.range))
 }
 
@@ -175,7 +175,7 @@ fn is_valid_op(op: &Op) -> bool {
         Op::Scan { range, .. } => range.end.is_empty() || range.start <= range.end,
         Op::Txn(op) => is_valid_txn_op(op),
         Op::Range(op) => match &**op {
-            RangeOp::List { range, .. } | RangeOp::Delete(range) => is_valid_range(range),
+            RangeOp::ListForWatch { range, .. } | RangeOp::Delete(range) => is_valid_range(range),
             RangeOp::CheckUnchanged(span) => is_valid_range(&span.range),
             RangeOp::Merge(_) | RangeOp::AbsorbRightNeighbour { .. } => true,
             RangeOp::RaiseGeneration { generation, .. } => *generation <= RangeOp::KEY_VERSION_GENERATION_MAX,
@@ -195,11 +195,11 @@ fn is_valid_txn_op(op: &TxnOp) -> bool {
         TxnOp::Read(_)
         | TxnOp::ReadWithUnixTime(_)
         | TxnOp::Lock(_)
-        | TxnOp::Settle(..)
+        | TxnOp::ApplyAndUnlock(..)
         | TxnOp::RemovePrimaryLocks(_) => are_keys_valid(PROGRAM_KEYS_MAX),
         TxnOp::SettleMany(keys) => op.keys().is_sorted() && (1..=PROGRAM_KEYS_MAX).contains(&keys.len()),
-        TxnOp::Decide(owner, _) => are_keys_valid(REDIS_TXN_KEYS_MAX) && op.keys().all(|key| *key != owner.primary),
-        TxnOp::Resolve(owner) | TxnOp::QueryOutcomeOrAbort(owner, _) => is_plausible_number(owner.id.number),
+        TxnOp::CommitPrimary(owner, _) => are_keys_valid(REDIS_TXN_KEYS_MAX) && op.keys().all(|key| *key != owner.primary),
+        TxnOp::Resolve(owner) | TxnOp::QueryOutcomeOrAbort(owner, _) => is_plausible_id_or_counter(owner.id.number),
         TxnOp::Commit(owner, program, locked) => {
             let keys = program.sorted_key_accesses();
             // In the sorted list of the transaction's keys, the keys that are already locked must form a prefix, a
@@ -223,7 +223,7 @@ fn is_valid_shard(Shard { id, range, epoch, peers }: &Shard) -> bool {
 }
 
 fn is_valid_route(route: &ShardRoute) -> bool {
-    is_valid_shard(&route.shard) && is_plausible_number(route.term)
+    is_valid_shard(&route.shard) && is_plausible_id_or_counter(route.term)
 }
 
 /// Validates a raft message. The shard id may be zero, which denotes Prophet's own group.
@@ -231,7 +231,7 @@ fn is_valid_raft_message(message: &RaftMessage) -> bool {
     let RaftMessage { shard, from, to, epoch, range, .. } = message;
     let has_replica_ids = is_assigned_id(from.replica.0) && is_assigned_id(to.replica.0);
     has_replica_ids
-        && is_plausible_number(shard.0)
+        && is_plausible_id_or_counter(shard.0)
         && is_valid_epoch(*epoch)
         && range.as_ref().is_none_or(is_valid_range)
 }
@@ -242,7 +242,7 @@ fn is_valid_removal(RemovalNotice { shard, replica, epoch }: &RemovalNotice) -> 
 
 fn is_valid_operator_command(OperatorCommand { conf_ver, step, .. }: &OperatorCommand) -> bool {
     let (ShardStep::PutPeer(peer) | ShardStep::Remove(peer) | ShardStep::TransferLeader(peer)) = step;
-    is_plausible_number(*conf_ver) && is_assigned_id(peer.replica.0)
+    is_plausible_id_or_counter(*conf_ver) && is_assigned_id(peer.replica.0)
 }
 
 fn is_valid_store(store: &StoreInfo) -> bool {
@@ -258,13 +258,13 @@ fn is_valid_store(store: &StoreInfo) -> bool {
     let texts = [&store.name, &store.raft_address, &store.client_address];
     let texts = texts.into_iter().chain(labels.iter().flat_map(|(name, value)| [name, value]));
     let texts = texts.chain(if let super::EtcdPort::ServedAt(url) = &store.etcd_port { Some(url) } else { None });
-    [id.0, *capacity, *available, *shard_count, *leader_count].into_iter().all(is_plausible_number)
+    [id.0, *capacity, *available, *shard_count, *leader_count].into_iter().all(is_plausible_id_or_counter)
         && are_within_text_limit(texts)
 }
 
 fn is_valid_member(member: &MemberInfo) -> bool {
     let MemberInfo { name, peer_address, client_url, rpc_address, .. } = member;
-    is_plausible_number(member.id.0) && are_within_text_limit([name, peer_address, client_url, rpc_address])
+    is_plausible_id_or_counter(member.id.0) && are_within_text_limit([name, peer_address, client_url, rpc_address])
 }
 
 /// Validates a member that must already have an id. Only a node that is still joining has none.
@@ -278,7 +278,7 @@ fn are_within_text_limit<'a>(texts: impl IntoIterator<Item = &'a String>) -> boo
 }
 
 fn is_valid_shard_heartbeat(heartbeat: &ShardHeartbeat) -> bool {
-    is_valid_route(&heartbeat.route) && is_plausible_number(heartbeat.size_bytes)
+    is_valid_route(&heartbeat.route) && is_plausible_id_or_counter(heartbeat.size_bytes)
 }
 
 fn is_valid_cluster_knowledge(ClusterKnowledge { stores, shards, members, policy, .. }: &ClusterKnowledge) -> bool {
@@ -287,18 +287,18 @@ fn is_valid_cluster_knowledge(ClusterKnowledge { stores, shards, members, policy
     are_stores_valid
         && are_members_valid
         && shards.iter().all(is_valid_shard)
-        && policy.as_ref().is_none_or(|policy| is_plausible_number(policy.version))
+        && policy.as_ref().is_none_or(|policy| is_plausible_id_or_counter(policy.version))
 }
 
 fn is_valid_restore_reply(reply: &RestoreQueryReply) -> bool {
     match reply {
         RestoreQueryReply::NotWaiting(_) | RestoreQueryReply::NameAlreadyUsed(_) => true,
-        RestoreQueryReply::Waiting(report) => {
+        RestoreQueryReply::WaitingForSameRestore(report) => {
             report.querying_stores.iter().chain([&report.store]).all(is_valid_store)
                 && report.replicas.iter().all(is_valid_shard)
                 && report.prophet_member.iter().all(|(info, _)| is_valid_member(info))
                 && is_valid_cluster_knowledge(&report.cluster_knowledge)
-                && is_plausible_number(report.last_allocated_id)
+                && is_plausible_id_or_counter(report.last_allocated_id)
         }
         RestoreQueryReply::PlanDecided(_, plan) => {
             is_valid_member_with_id(&plan.survivor) && is_valid_cluster_knowledge(&plan.cluster_knowledge)
@@ -311,7 +311,7 @@ fn are_valid_leaderless_replicas(replicas: &[LeaderlessReplica]) -> bool {
         && replicas.iter().all(|replica| is_valid_shard(&replica.shard) && is_assigned_id(replica.replica.0))
 }
 
-fn is_valid_store_orders(orders: &StoreHeartbeatResponse) -> bool {
+fn is_valid_heartbeat_response(orders: &StoreHeartbeatResponse) -> bool {
     let recovered = orders.recoveries_to_run.iter().flat_map(|recovery| &recovery.new_shards);
     let mut shards = orders.shards_to_create.iter().chain(recovered);
     orders.stores.iter().all(is_valid_store) && orders.members.iter().all(is_valid_member) && shards.all(is_valid_shard)
@@ -331,11 +331,11 @@ fn is_valid_prophet_request(request: &ProphetRequest) -> bool {
         ProphetRequest::ShardHeartbeats { heartbeats, .. } => heartbeats.iter().all(is_valid_shard_heartbeat),
         ProphetRequest::CatchUpAndBecomeSoleMember { knowledge, .. } => is_valid_cluster_knowledge(knowledge),
         ProphetRequest::SlowStores(Some(condition)) => {
-            condition.delay_by_cause.iter().all(|delay| is_plausible_number(delay.as_secs()))
+            condition.delay_by_cause.iter().all(|delay| is_plausible_id_or_counter(delay.as_secs()))
         }
         ProphetRequest::ReportStoreActivity(activity) => {
             let StoreActivityReport { request_count: requests, sampled_keys: samples, idle_shards, .. } = &**activity;
-            is_plausible_number(*requests)
+            is_plausible_id_or_counter(*requests)
                 && samples.len() <= StoreActivityReport::SAMPLES_MAX
                 && idle_shards.len() <= StoreActivityReport::IDLE_SHARDS_MAX
         }
@@ -345,9 +345,9 @@ fn is_valid_prophet_request(request: &ProphetRequest) -> bool {
 
 fn is_valid_prophet_reply(reply: &ProphetReply) -> bool {
     match reply {
-        ProphetReply::StoreHeartbeat(orders) => is_valid_store_orders(orders),
+        ProphetReply::StoreHeartbeat(orders) => is_valid_heartbeat_response(orders),
         ProphetReply::StoreHeartbeatWithServedOrphans(orders, served) => {
-            is_valid_store_orders(orders) && served.iter().all(|keys| is_valid_range(&keys.range))
+            is_valid_heartbeat_response(orders) && served.iter().all(|keys| is_valid_range(&keys.range))
         }
         ProphetReply::Cluster { routes, stores, members, .. } => {
             routes.iter().all(is_valid_route)

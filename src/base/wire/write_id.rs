@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
 use super::encode;
-use crate::tagged::Tagged;
+use crate::tagged::HasTaggedFields;
 
 /// The separator between a key and the bucket number in the key of an overflow bucket (an extra row for the key's write
 /// ids). A shard cannot be split between a key and its buckets, so the leading zeros keep other keys from sorting in
@@ -65,7 +65,7 @@ impl SessionSequence {
 
     /// Returns this session and sequence number with an anonymous user, as a node computes them if it knows no users or
     /// requires no tokens.
-    pub fn anonymous(self) -> SessionSequence {
+    pub fn with_anonymous_user(self) -> SessionSequence {
         SessionSequence { user: xxh3_64(b""), ..self }
     }
 }
@@ -73,11 +73,11 @@ impl SessionSequence {
 impl WriteId {
     /// The number of bytes by which the key of an overflow bucket (an extra row for write ids) is longer than the key
     /// that it belongs to.
-    pub const BUCKET_BYTES: usize = BUCKET_KEY_SEPARATOR.len() + BUCKET_NUMBER_HEX_DIGITS;
+    pub const OVERFLOW_KEY_SUFFIX_BYTES: usize = BUCKET_KEY_SEPARATOR.len() + BUCKET_NUMBER_HEX_DIGITS;
 
     #[inline]
     pub(crate) fn with_scope(hash: [u8; 16], scope: DeduplicationScope) -> WriteId {
-        WriteId { request_hash: hash, scope, ..WriteId::blank() }
+        WriteId { request_hash: hash, scope, ..WriteId::with_default_fields() }
     }
 
     /// Returns this `Idempotency-Key` id scoped to `user`. A session id already has a user and is returned unchanged.
@@ -100,7 +100,7 @@ impl WriteId {
     /// user. An attempt lacks its user if the node that received it requires no tokens, or has not yet learned of the
     /// first user or of the cluster version.
     pub fn is_same_write(self, other: WriteId) -> bool {
-        self.request_hash == other.request_hash && self.may_share_user(other)
+        self.request_hash == other.request_hash && self.may_have_same_user(other)
     }
 
     /// Returns whether two ids belong to different requests with the same `Idempotency-Key`.
@@ -108,11 +108,11 @@ impl WriteId {
         self.has_idempotency_key_hash()
             && self.idempotency_key_hash == other.idempotency_key_hash
             && self.request_hash != other.request_hash
-            && self.may_share_user(other)
+            && self.may_have_same_user(other)
     }
 
     /// Returns whether the two ids have the same user, or at least one has no user.
-    fn may_share_user(self, other: WriteId) -> bool {
+    fn may_have_same_user(self, other: WriteId) -> bool {
         self.user_hash().zip(other.user_hash()).is_none_or(|(own, other)| own == other)
     }
 
@@ -135,7 +135,7 @@ impl WriteId {
     /// Creates the id of `request` at the given position in a client session. The shard tracks such ids per session.
     pub fn in_session(sequence: SessionSequence, request: &impl Serialize) -> WriteId {
         // Hash without the user: two nodes may disagree about a client's user, but a retry must get the same hash.
-        let hash = xxh3_128(&encode(&(sequence.anonymous(), request))).to_be_bytes();
+        let hash = xxh3_128(&encode(&(sequence.with_anonymous_user(), request))).to_be_bytes();
         WriteId::with_scope(hash, DeduplicationScope::Session(sequence))
     }
 
@@ -153,7 +153,7 @@ impl WriteId {
 
     /// Sets whether the id may be stored in an overflow [bucket](Self::overflow_bucket_key) when the written key's own row holds too
     /// many ids. Has no effect on an id in a client session, which is not stored with the key.
-    pub fn with_overflow_allowed(self, may_spill: bool) -> WriteId {
+    pub fn with_overflow_bucket_allowed(self, may_spill: bool) -> WriteId {
         WriteId { may_use_overflow_bucket: may_spill && self.is_stored_in_key_row(), ..self }
     }
 
@@ -181,7 +181,7 @@ impl WriteId {
     /// Returns the keys that a shard boundary at `position` would separate from some of their overflow buckets (extra
     /// rows for their write ids), shortest first.
     #[doc(hidden)]
-    pub fn keys_split_from_buckets(position: &[u8]) -> impl Iterator<Item = &[u8]> {
+    pub fn keys_split_from_overflow_buckets(position: &[u8]) -> impl Iterator<Item = &[u8]> {
         let last = WriteId::last_overflow_bucket_key(&[]);
         (0..position.len()).filter(move |end| position[*end..] <= *last).map(|end| &position[..end])
     }

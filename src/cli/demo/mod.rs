@@ -127,7 +127,7 @@ impl Node {
         let arguments =
             [format!("--addr={address}"), format!("--cfg={}", config.display()), "--shard-capacity=1024".to_owned()];
         let mut command = Command::new(&program);
-        for variable in matrixkv_base::config::variables() {
+        for variable in matrixkv_base::config::known_variable_names() {
             command.env_remove(variable);
         }
         let child = command

@@ -23,7 +23,7 @@ pub(super) struct InterfaceAddress {
     pub is_veth: bool,
 }
 
-pub(super) fn addresses() -> io::Result<Vec<InterfaceAddress>> {
+pub(super) fn list_interface_addresses() -> io::Result<Vec<InterfaceAddress>> {
     let socket = route_socket()?;
     let mut veths = Vec::new();
     for message in request_netlink_dump(&socket, RouteNetlinkMessage::GetLink(LinkMessage::default()))? {

@@ -11,7 +11,7 @@ use anyhow::{Result, bail, ensure};
 use futures_util::future::join_all;
 use matrixkv_base::config::{Config, SecurityConfig};
 pub use matrixkv_ctl::security::{
-    authority::{self, Subject},
+    authority::{self, CertificateSubject},
     secret::{self, Secret},
 };
 use matrixkv_env::real::{CallerFilter, Tls, TlsFiles};
@@ -108,9 +108,9 @@ pub fn load_tls_config(config: &mut Config) -> Result<Option<Tls>> {
     if let Some(path) = config.security.secret_path.clone() {
         if let Some(token) = Secret::read(&path)?.token {
             let hash = digest(&SHA256, token.as_bytes());
-            config.security.set_first_admin(hash.as_ref().try_into().expect("SHA-256 has 32 bytes"));
+            config.security.set_first_admin_token_hash(hash.as_ref().try_into().expect("SHA-256 has 32 bytes"));
         }
-        let subject = Box::new(Subject::node(config.own_hosts()));
+        let subject = Box::new(CertificateSubject::node(config.own_hosts()));
         return Ok(Some(Tls::issue_for_node(path, subject, config.security.client_cert_auth)?));
     }
     let SecurityConfig { ca_path: Some(ca), cert_path: Some(cert), key_path: Some(key), client_cert_auth, .. } =

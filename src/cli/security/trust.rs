@@ -75,7 +75,7 @@ impl TrustedCallers {
         let mut cached = self.interfaces.lock().expect("lock poisoned");
         cached.take_if(|(read_at, _)| read_at.elapsed() > INTERFACES_MAX_AGE);
         let (_, addresses) = cached.get_or_insert_with(|| {
-            let listed = interfaces::addresses().inspect_err(|error| {
+            let listed = interfaces::list_interface_addresses().inspect_err(|error| {
                 if self.is_in_container {
                     tracing::warn!("the container's networks cannot be listed, so their callers are refused: {error}");
                 }

@@ -8,18 +8,18 @@ use base64::{Engine as _, prelude::BASE64_STANDARD};
 use serde::{Deserialize, Deserializer, Serialize, de};
 
 /// The path of the batch endpoint.
-pub const PATH: &str = "/batch";
+pub const BATCH_ENDPOINT_PATH: &str = "/batch";
 /// The media type of batch requests and responses: one JSON object per line.
 pub const MEDIA_TYPE: &str = "application/x-ndjson";
 /// The maximum number of operations in one `POST /batch` request.
-pub const PARTS_MAX: usize = 1000;
+pub const BATCH_OPERATIONS_MAX: usize = 1000;
 
 /// One line of a batch: the equivalent of a request to `/kv/KEY`, with its headers and parameters as fields.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields, bound = "'de: 'a")]
-pub struct Part<'a> {
+pub struct BatchOperation<'a> {
     /// The operation to perform.
-    pub op: PartKind,
+    pub op: BatchOperationKind,
     /// The key.
     pub key: Option<BorrowedJsonString<'a>>,
     /// The key in base64, instead of `key`.
@@ -53,7 +53,7 @@ fn deserialize_non_null<'de, D: Deserializer<'de>>(
 /// The kind of operation on one line of a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum PartKind {
+pub enum BatchOperationKind {
     /// Reads the key.
     Get,
     /// Writes `value`.
@@ -65,7 +65,7 @@ pub enum PartKind {
 /// One line of a batch response. Lines arrive in the order in which their operations complete.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "kebab-case", bound = "'de: 'a")]
-pub struct PartResponse<'a> {
+pub struct BatchOperationResponse<'a> {
     /// The index of the operation in the batch request, from 0.
     pub part: usize,
     /// The HTTP status that `/kv/KEY` would have returned.
@@ -160,7 +160,7 @@ mod tests {
                 append_field(&mut json, "value", &bytes);
                 prop_assert!(json.len() - before <= encoded_field_bytes_max("value", &bytes) && !json.contains(&b'\n'));
                 json.push(b'}');
-                let part: Part = serde_json::from_slice(&json).unwrap();
+                let part: BatchOperation = serde_json::from_slice(&json).unwrap();
                 let decoded = part.value_base64.map(|BorrowedJsonString(text)| BASE64_STANDARD.decode(&*text).unwrap());
                 prop_assert_eq!(part.value.map(|BorrowedJsonString(text)| text.as_bytes().to_vec()).or(decoded), Some(bytes));
             }

@@ -120,12 +120,12 @@ impl Range {
 
     /// Returns the exact bytes of `start`. Always compare these, since the text may be lossy.
     pub fn start_key(&self) -> Vec<u8> {
-        boundary(&self.start, self.start_base64.as_deref())
+        decode_range_boundary(&self.start, self.start_base64.as_deref())
     }
 
     /// Returns the exact bytes of `end`.
     pub fn end_key(&self) -> Vec<u8> {
-        boundary(&self.end, self.end_base64.as_deref())
+        decode_range_boundary(&self.end, self.end_base64.as_deref())
     }
 
     /// Returns whether the range starts exactly at `key`.
@@ -135,7 +135,7 @@ impl Range {
 }
 
 /// Returns the exact bytes of a range boundary: the decoded `base64` if present, and otherwise `text`.
-fn boundary(text: &str, base64: Option<&str>) -> Vec<u8> {
+fn decode_range_boundary(text: &str, base64: Option<&str>) -> Vec<u8> {
     base64.and_then(|base64| BASE64_STANDARD.decode(base64).ok()).unwrap_or_else(|| text.into())
 }
 

@@ -272,11 +272,11 @@ impl EscapedRange {
 /// point-in-time view that a store keeps pinned between pages. It comes from the previous page, and is `None` only for
 /// the first page and for pages of a consistent snapshot.
 pub fn page_request_path(from: &str, view: Option<&str>, bytes_max: u32) -> String {
-    format!("{}&from={}", path_without_key(view, bytes_max), utf8_percent_encode(from, NON_ALPHANUMERIC))
+    format!("{}&from={}", post_export_path(view, bytes_max), utf8_percent_encode(from, NON_ALPHANUMERIC))
 }
 
 /// Returns the request path for `POST /export`, which takes the page's first key in the body instead of the URL.
-pub fn path_without_key(view: Option<&str>, bytes_max: u32) -> String {
+pub fn post_export_path(view: Option<&str>, bytes_max: u32) -> String {
     let view = view.map_or_else(String::new, |view| format!("&view={view}"));
     format!("/export?bytes={bytes_max}{view}")
 }
@@ -287,7 +287,7 @@ pub fn snapshot_parameter(cut: &str) -> String {
 }
 
 impl From<ExportedPage> for Page {
-    fn from(ExportedPage { rows, end, next_page_cursor: next, ttl_base_unix_millis: stamp, .. }: ExportedPage) -> Page {
+    fn from(ExportedPage { rows, shard_end_key: end, next_page_cursor: next, ttl_base_unix_millis: stamp, .. }: ExportedPage) -> Page {
         let lines = rows.iter().map(|(key, value)| format!("{}\t{}\n", escape(key), escape(value)));
         let next = next.map(|(from, PinnedViewId { store, incarnation, number })| Next {
             from: escape(&from),

@@ -42,7 +42,7 @@ pub struct ClearMarkerPermit;
 
 /// The permission to delete quarantined files.
 #[derive(Debug)]
-pub struct RemoveQuarantinedPermit {
+pub struct RemoveQuarantinedFilesPermit {
     /// The id of the cluster that has all data of the quarantined files. Files that belong to any other cluster must be
     /// kept.
     pub cluster: ClusterId,
@@ -71,12 +71,12 @@ pub enum Action {
     /// Wait for the given duration.
     Sleep(Duration),
     /// Reread the data files, bypassing the engines. Completes with [`Event::Rechecked`].
-    Recheck {
+    RecheckDataFiles {
         /// Whether a checksum mismatch fails the check. If false, only I/O errors do.
         counts_wrong_bytes: bool,
     },
     /// Poll all nodes for their health. Completes with [`Event::Surveyed`].
-    SurveyCluster,
+    SurveyClusterHealth,
     /// Have all stores read all their data. Completes with [`Event::StoresVerified`].
     VerifyAllStores,
     /// Write the corruption marker to `store.damaged`.
@@ -88,9 +88,9 @@ pub enum Action {
     /// Quarantine the data files by renaming them.
     QuarantineFiles(FileChangePermit<QuarantineFilesPermit>),
     /// Delete the quarantined files.
-    RemoveQuarantined(FileChangePermit<RemoveQuarantinedPermit>),
+    RemoveQuarantinedFiles(FileChangePermit<RemoveQuarantinedFilesPermit>),
     /// Stop the node, which then exits or restarts as the [`Exit`] specifies.
-    Exit(Exit),
+    Exit(NodeExitAction),
 }
 
 impl Action {
@@ -103,14 +103,14 @@ impl Action {
                 | Action::ClearMarker(_)
                 | Action::AbandonFiles(_)
                 | Action::QuarantineFiles(_)
-                | Action::RemoveQuarantined(_)
+                | Action::RemoveQuarantinedFiles(_)
         )
     }
 }
 
 /// Whether a node that stops because of its files exits or restarts. Each variant carries the error message to log.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Exit {
+pub enum NodeExitAction {
     /// The node exits with a disk error from which it cannot recover by itself.
     DiskError(String),
     /// The node restarts with the same files.
@@ -121,7 +121,7 @@ pub enum Exit {
 
 /// The result of an [`Action`], or a read failure in the running node.
 #[derive(Clone, Debug)]
-pub enum Event {
+pub enum LifecycleEvent {
     /// An action that has no result has completed.
     ActionCompleted,
     /// The engines are open. Carries the contents of the corruption marker file, if the node hit read errors before its
@@ -145,9 +145,9 @@ pub enum Event {
     },
     /// [`Action::Recheck`] has reread the data files. Carries the fault that it found, or `None` if the files are
     /// healthy.
-    Rechecked(Option<ReadFault>),
+    DataFilesRechecked(Option<ReadFault>),
     /// The health poll of all nodes ([`Action::SurveyCluster`]) has finished with this result.
-    Surveyed(ClusterSurvey),
+    ClusterHealthSurveyed(ClusterSurvey),
     /// [`Action::VerifyAllStores`] has finished. Carries the stores that read all their data and have no corruption left, or the
     /// reason why a store failed.
     StoresVerified(Result<BTreeSet<StoreId>, Rejection>),
@@ -176,7 +176,7 @@ pub struct DataDirReport {
     /// The message of the error that revealed a corrupt file, if there is one.
     pub corrupt_file: Option<String>,
     /// The reason why the node is keeping its corrupt or quarantined files.
-    pub keep_reason: Option<String>,
+    pub reason_to_keep_files: Option<String>,
     /// Whether the node is about to abandon its data files, and rejoin as a new, empty store.
     pub is_leaving: bool,
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::{
-    env::{CORRUPTION_SUFFIX, ReadFault},
+    env::{CORRUPTION_MESSAGE_SUFFIX, ReadFault},
     migrate::parse_old_corruption_marker,
     types::ShardId,
 };
@@ -15,7 +15,7 @@ const RECORDED_READ_ERRORS_MAX: usize = 256;
 /// After hitting a corrupt page, a node stops applying entries to the affected shard and to some neighbouring replicas
 /// ([`CorruptionMarker::neighbour_witness_count`]). The number of those neighbours grows by this factor with each
 /// additional corrupt shard.
-const WITNESS_RADIUS_GROWTH: usize = 8;
+const SUSPENDED_REPLICAS_GROWTH_FACTOR: usize = 8;
 
 /// A read error that made the node exit or restart, stored as one line of the corruption marker file `store.damaged`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -25,7 +25,7 @@ pub struct FileFault {
     /// The kind of failure, which determines whether it proves corruption.
     pub kind: ReadFault,
     /// Whether the failed block contained only zeros.
-    pub is_zeroed: bool,
+    pub is_block_zeroed: bool,
     /// The shard that the store was processing when it hit the error, if any.
     pub shard: Option<ShardId>,
 }
@@ -35,7 +35,7 @@ impl FileFault {
     pub fn parse(line: &str) -> FileFault {
         Self::parse_structured(line).unwrap_or_else(|| {
             let (fault, is_zeroed, shard) = parse_old_corruption_marker(line);
-            FileFault { message: line.into(), kind: fault, is_zeroed, shard }
+            FileFault { message: line.into(), kind: fault, is_block_zeroed: is_zeroed, shard }
         })
     }
 
@@ -47,7 +47,7 @@ impl FileFault {
         Some(FileFault {
             message: message.into(),
             kind: if field("proven=")?.parse().ok()? { ReadFault::WrongBytes } else { ReadFault::Unreadable },
-            is_zeroed: field("zeroed=")?.parse().ok()?,
+            is_block_zeroed: field("zeroed=")?.parse().ok()?,
             shard: field("shard=").map(str::parse).transpose().ok()?.map(ShardId),
         })
     }
@@ -56,7 +56,7 @@ impl FileFault {
     fn text(&self) -> String {
         let is_proven = self.kind == ReadFault::WrongBytes;
         let shard = self.shard.map_or_else(String::new, |shard| format!(" shard={}", shard.0));
-        format!("[proven={is_proven} zeroed={}{shard}] {}", self.is_zeroed, self.message)
+        format!("[proven={is_proven} zeroed={}{shard}] {}", self.is_block_zeroed, self.message)
     }
 }
 
@@ -73,18 +73,18 @@ impl FromIterator<FileFault> for CorruptionMarker {
 
 impl CorruptionMarker {
     /// Formats the marker as the contents of `store.damaged`.
-    pub fn text(&self) -> String {
+    pub fn to_file_contents(&self) -> String {
         Vec::from_iter(self.0.iter().map(FileFault::text)).join("\n")
     }
 
     /// Returns the message of the newest error. Falls back to a generic message, because the corruption marker file may
     /// be empty if it was written on a full disk.
     pub(super) fn last_error(&self) -> &str {
-        self.0.first().map_or(CORRUPTION_SUFFIX, |fault| &fault.message)
+        self.0.first().map_or(CORRUPTION_MESSAGE_SUFFIX, |fault| &fault.message)
     }
 
     /// Returns this marker extended by `last`, the newest error that makes the node exit or restart.
-    pub(super) fn with_error(&self, last: FileFault) -> CorruptionMarker {
+    pub(super) fn with_fault_added(&self, last: FileFault) -> CorruptionMarker {
         // Keep a few repeats of an error, since their number shows that it is persistent, but not so many that they
         // evict the errors of other shards.
         let (same, others): (Vec<_>, Vec<_>) = std::iter::once(&last).chain(&self.0).partition(|fault| **fault == last);
@@ -115,10 +115,10 @@ impl CorruptionMarker {
     /// Returns how many of the store's replicas on each side of a corrupt shard, in key order, must stop applying
     /// entries along with that shard's replica. A corrupt page can hold the rows of many adjacent shards, and
     /// discovering them one by one would cost a restart each.
-    pub fn neighbour_witness_count(&self) -> usize {
+    pub fn adjacent_replicas_to_suspend(&self) -> usize {
         let proven = self.0.iter().filter(|line| line.kind == ReadFault::WrongBytes);
         let shards: BTreeSet<_> = proven.filter_map(|line| line.shard).collect();
-        WITNESS_RADIUS_GROWTH.saturating_pow(shards.len().saturating_sub(1) as u32) - 1
+        SUSPENDED_REPLICAS_GROWTH_FACTOR.saturating_pow(shards.len().saturating_sub(1) as u32) - 1
     }
 
     /// Returns whether the replicas that hit the recorded read errors must become witnesses, which still vote but apply
@@ -130,7 +130,7 @@ impl CorruptionMarker {
 
     /// Returns whether any recorded error was caused by a block that contains only zeros.
     pub(super) fn has_zeroed_block(&self) -> bool {
-        self.0.iter().any(|fault| fault.is_zeroed)
+        self.0.iter().any(|fault| fault.is_block_zeroed)
     }
 }
 
@@ -143,13 +143,13 @@ mod tests {
         for (fault, is_zeroed, shard) in
             [(ReadFault::WrongBytes, true, None), (ReadFault::Unreadable, false, Some(ShardId(2)))]
         {
-            let written = FileFault { message: "any words".into(), kind: fault, is_zeroed, shard };
+            let written = FileFault { message: "any words".into(), kind: fault, is_block_zeroed: is_zeroed, shard };
             assert_eq!(FileFault::parse(&written.text()), written);
         }
         let older = FileFault::parse("block 7 of the file has only zeros: the disk is damaged, in a turn of shard-2");
-        assert_eq!((older.kind, older.is_zeroed, older.shard), (ReadFault::WrongBytes, true, Some(ShardId(2))));
+        assert_eq!((older.kind, older.is_block_zeroed, older.shard), (ReadFault::WrongBytes, true, Some(ShardId(2))));
         let older = FileFault::parse("Input/output error (os error 5)");
-        assert_eq!((older.kind, older.is_zeroed, older.shard), (ReadFault::Unreadable, false, None));
+        assert_eq!((older.kind, older.is_block_zeroed, older.shard), (ReadFault::Unreadable, false, None));
     }
 
     #[test]
@@ -158,10 +158,10 @@ mod tests {
             let line = |id: &u64| FileFault {
                 message: String::new(),
                 kind: fault,
-                is_zeroed: false,
+                is_block_zeroed: false,
                 shard: Some(ShardId(*id)),
             };
-            CorruptionMarker::from_iter(shards.iter().map(line)).neighbour_witness_count()
+            CorruptionMarker::from_iter(shards.iter().map(line)).adjacent_replicas_to_suspend()
         };
         assert_eq!(neighbours(ReadFault::WrongBytes, &[4, 4]), 0);
         assert_eq!(neighbours(ReadFault::WrongBytes, &[4, 5]), 7);
@@ -171,20 +171,20 @@ mod tests {
 
     #[test]
     fn witnesses_need_wrong_bytes_or_repeated_read_errors() {
-        let line = |fault| FileFault { message: format!("{fault:?}"), kind: fault, is_zeroed: false, shard: None };
+        let line = |fault| FileFault { message: format!("{fault:?}"), kind: fault, is_block_zeroed: false, shard: None };
         let error = || line(ReadFault::Unreadable);
         let wrong = || line(ReadFault::WrongBytes);
-        let once = CorruptionMarker::default().with_error(error());
+        let once = CorruptionMarker::default().with_fault_added(error());
         assert!(
             !once.must_stop_applying_entries()
-                && once.with_error(error()).must_stop_applying_entries()
-                && !once.with_error(error()).proves_corruption()
+                && once.with_fault_added(error()).must_stop_applying_entries()
+                && !once.with_fault_added(error()).proves_corruption()
         );
         assert!(
-            CorruptionMarker::default().with_error(wrong()).must_stop_applying_entries()
-                && once.with_error(wrong()).proves_corruption()
+            CorruptionMarker::default().with_fault_added(wrong()).must_stop_applying_entries()
+                && once.with_fault_added(wrong()).proves_corruption()
         );
-        let often = (0..1000).fold(once, |marker, _| marker.with_error(wrong()));
+        let often = (0..1000).fold(once, |marker, _| marker.with_fault_added(wrong()));
         assert_eq!((often.failed_runs(), often.last_error()), (PERSISTENT_READ_ERROR_THRESHOLD + 1, "WrongBytes"));
     }
 }

@@ -57,8 +57,8 @@ use matrixkv_base::backoff::Backoff;
 use self::marker::PERSISTENT_READ_ERROR_THRESHOLD;
 pub use self::{
     io::{
-        AbandonFilesPermit, Action, ClearMarkerPermit, DataDirReport, DataDirStatus, Event, Exit, FileChangePermit,
-        QuarantineFilesPermit, RemoveQuarantinedPermit, UnquarantineFilesPermit,
+        AbandonFilesPermit, Action, ClearMarkerPermit, DataDirReport, DataDirStatus, LifecycleEvent, NodeExitAction, FileChangePermit,
+        QuarantineFilesPermit, RemoveQuarantinedFilesPermit, UnquarantineFilesPermit,
     },
     marker::{CorruptionMarker, FileFault},
     survey::ClusterSurvey,
@@ -73,10 +73,10 @@ use crate::{
 };
 
 /// The interval at which a node polls the state of its files and its peers.
-pub const POLL_INTERVAL: Duration = Duration::from_secs(2);
+pub const FILE_AND_PEER_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The maximum delay before repeating an expensive operation that reads all data of a store, such as a check for
 /// corruption.
-pub const BACKOFF_MAX: Duration = Duration::from_secs(600);
+pub const FULL_SCAN_BACKOFF_MAX: Duration = Duration::from_secs(600);
 /// The delays in seconds between attempts to open files after an I/O error.
 const OPEN_RETRY_DELAYS_SECS: [u64; 4] = [1, 2, 4, 8];
 /// The number of times that a node with a failed storage engine checks whether the cluster can do without its files,
@@ -84,7 +84,7 @@ const OPEN_RETRY_DELAYS_SECS: [u64; 4] = [1, 2, 4, 8];
 const REDUNDANCY_CHECKS_BEFORE_RESTART: usize = 4;
 
 // The reasons for keeping quarantined files, as shown to the administrator.
-const KEEP_REASON_AFTER_RECOVERY: &str = "they may have the only copy of writes that `ctl recover` has lost";
+const QUORUM_LOSS_KEEP_REASON: &str = "they may have the only copy of writes that `ctl recover` has lost";
 const UNKNOWN_CLUSTER_KEEP_REASON: &str = "it cannot tell whether they belong to this cluster";
 
 /// The state of a data directory during one run of its node.
@@ -103,7 +103,7 @@ pub enum DataDirState {
     Healthy,
     /// A [`CorruptionMarker`] file shows that the node hit a read error before its restart. The node serves requests
     /// while it rereads its data files to see whether the error persists.
-    Suspect {
+    CorruptionSuspected {
         /// The number of rereads that have failed with an I/O error. A checksum mismatch proves corruption, and sets
         /// this to the limit immediately.
         failed_checks: usize,
@@ -115,11 +115,11 @@ pub enum DataDirState {
     /// The node waits for a read error to clear, and then restarts.
     Restarting,
     /// The node is checking whether the cluster can do without its files, so that it can abandon them.
-    Leaving(AbandonCause, RedundancyCheckPhase),
+    Leaving(AbandonFilesCause, RedundancyCheckPhase),
     /// The node has given up its corrupt files, and the next start quarantines them by renaming.
     Abandoned,
     /// Quarantined files exist, and the node is checking whether the cluster has all their data.
-    Refilling(RedundancyCheckPhase),
+    AwaitingReReplication(RedundancyCheckPhase),
     /// The quarantined files are being deleted.
     Removing,
     /// The quarantined files are kept until an administrator deletes them.
@@ -128,7 +128,7 @@ pub enum DataDirState {
 
 /// The reason why a node wants to abandon its files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum AbandonCause {
+pub enum AbandonFilesCause {
     /// The files cannot be opened because of I/O errors, so the node is not running.
     Unreadable,
     /// Rereading the data files has confirmed the errors that the corruption marker file recorded before the restart.
@@ -147,12 +147,12 @@ pub enum RedundancyCheckPhase {
     WaitingToRetry,
     /// The node polls the health of the cluster. This cheap check comes first, so that the stores read all their data
     /// in the next phase only if the cluster looks healthy enough.
-    Surveying,
+    SurveyingClusterHealth,
     /// All stores read all their data to check it for corruption.
-    Verifying,
+    VerifyingAllStores,
     /// The node polls the health of the cluster a second time, because the cluster may have changed while the stores
     /// were checking their data for corruption.
-    Confirming,
+    RecheckingClusterHealth,
 }
 
 /// The backoff schedule for an operation that reads a lot of data.
@@ -165,7 +165,7 @@ struct RetrySchedule {
 
 impl Default for RetrySchedule {
     fn default() -> RetrySchedule {
-        RetrySchedule { next_attempt_at: Instant::default(), backoff: Backoff::new(POLL_INTERVAL, BACKOFF_MAX) }
+        RetrySchedule { next_attempt_at: Instant::default(), backoff: Backoff::new(FILE_AND_PEER_POLL_INTERVAL, FULL_SCAN_BACKOFF_MAX) }
     }
 }
 
@@ -182,7 +182,7 @@ pub struct DataDirLifecycle {
     state: DataDirState,
     /// The read errors that have made this node exit or restart, as stored in the corruption marker file
     /// `store.damaged`.
-    marker: Option<CorruptionMarker>,
+    corruption_marker: Option<CorruptionMarker>,
     /// The message of the error that revealed the corruption.
     error_message: String,
     /// The reason why the node is keeping its corrupt or quarantined files.
@@ -190,22 +190,22 @@ pub struct DataDirLifecycle {
     /// The stores that read all their data in the last [`Action::VerifyAllStores`].
     verified_stores: BTreeSet<StoreId>,
     /// When this node may next reread its own files ([`Action::Recheck`]).
-    recheck_retry: RetrySchedule,
+    file_recheck_schedule: RetrySchedule,
     /// The backoff that determines when this node may next ask all stores to check their data for corruption
     /// ([`Action::VerifyAllStores`]).
-    verification_retry: RetrySchedule,
+    verification_retry_schedule: RetrySchedule,
 }
 
 impl Default for DataDirLifecycle {
     fn default() -> DataDirLifecycle {
         DataDirLifecycle {
             state: DataDirState::Closed,
-            marker: None,
+            corruption_marker: None,
             error_message: String::new(),
             reason_to_keep_files: None,
             verified_stores: BTreeSet::new(),
-            recheck_retry: RetrySchedule::default(),
-            verification_retry: RetrySchedule::default(),
+            file_recheck_schedule: RetrySchedule::default(),
+            verification_retry_schedule: RetrySchedule::default(),
         }
     }
 }
@@ -214,9 +214,9 @@ impl DataDirLifecycle {
     /// Takes the result of the previous action, and returns the next action. The first event must be [`Event::ActionCompleted`].
     /// [`Event::ReadFailed`] may occur once, instead of the result of an action that [changes no
     /// files](Action::changes_files).
-    pub fn step(&mut self, now: Instant, event: Event, local: &DataDirStatus) -> Action {
+    pub fn step(&mut self, now: Instant, event: LifecycleEvent, local: &DataDirStatus) -> Action {
         match (self.state, event) {
-            (DataDirState::Closed, Event::ActionCompleted) => {
+            (DataDirState::Closed, LifecycleEvent::ActionCompleted) => {
                 self.state = DataDirState::Opening { failures: 0 };
                 if local.is_abandoned {
                     Action::QuarantineFiles(FileChangePermit(QuarantineFilesPermit))
@@ -224,38 +224,38 @@ impl DataDirLifecycle {
                     Action::OpenEngines
                 }
             }
-            (DataDirState::Opening { .. }, Event::ActionCompleted) => Action::OpenEngines,
-            (DataDirState::Opening { failures }, Event::OpenFailed { fault, message }) => {
+            (DataDirState::Opening { .. }, LifecycleEvent::ActionCompleted) => Action::OpenEngines,
+            (DataDirState::Opening { failures }, LifecycleEvent::OpenFailed { fault, message }) => {
                 self.on_open_failed(failures, fault, message, local)
             }
-            (DataDirState::Opening { .. }, Event::EnginesOpened(marker)) => {
+            (DataDirState::Opening { .. }, LifecycleEvent::EnginesOpened(marker)) => {
                 self.error_message = marker.as_ref().map(|marker| marker.last_error().into()).unwrap_or_default();
-                (self.state, self.marker) = (DataDirState::Starting, marker);
+                (self.state, self.corruption_marker) = (DataDirState::Starting, marker);
                 Action::AwaitStore
             }
-            (DataDirState::Starting, Event::ActionCompleted) => self.on_store_started(local),
-            (_, Event::ReadFailed { fault, message, line }) => self.on_read_failed(fault, message, line, local),
-            (DataDirState::Corrupt(fault), Event::ActionCompleted) => self.on_marker_saved(fault),
-            (DataDirState::Restarting, Event::ActionCompleted) => self.restart_action(),
-            (DataDirState::Suspect { failed_checks }, Event::ActionCompleted) => {
+            (DataDirState::Starting, LifecycleEvent::ActionCompleted) => self.on_store_started(local),
+            (_, LifecycleEvent::ReadFailed { fault, message, line }) => self.on_read_failed(fault, message, line, local),
+            (DataDirState::Corrupt(fault), LifecycleEvent::ActionCompleted) => self.on_corruption_marker_saved(fault),
+            (DataDirState::Restarting, LifecycleEvent::ActionCompleted) => self.restart_action(),
+            (DataDirState::CorruptionSuspected { failed_checks }, LifecycleEvent::ActionCompleted) => {
                 self.poll_suspect_files(now, failed_checks, local)
             }
-            (DataDirState::Suspect { failed_checks }, Event::Rechecked(fault)) => {
-                self.on_rechecked(now, failed_checks, fault, local)
+            (DataDirState::CorruptionSuspected { failed_checks }, LifecycleEvent::DataFilesRechecked(fault)) => {
+                self.on_files_rechecked(now, failed_checks, fault, local)
             }
-            (DataDirState::ClearingMarker, Event::ActionCompleted) => self.on_marker_cleared(local),
-            (DataDirState::Leaving(cause, phase), event) => self.step_leaving(now, cause, phase, event),
-            (DataDirState::Abandoned, Event::ActionCompleted) => {
-                Action::Exit(Exit::RestartToQuarantineFiles(self.error_message.clone()))
+            (DataDirState::ClearingMarker, LifecycleEvent::ActionCompleted) => self.on_corruption_marker_cleared(local),
+            (DataDirState::Leaving(cause, phase), event) => self.step_redundancy_check(now, cause, phase, event),
+            (DataDirState::Abandoned, LifecycleEvent::ActionCompleted) => {
+                Action::Exit(NodeExitAction::RestartToQuarantineFiles(self.error_message.clone()))
             }
-            (DataDirState::Refilling(phase), event) => self.step_refilling(now, phase, event, local),
-            (DataDirState::Removing, Event::ActionCompleted) => {
+            (DataDirState::AwaitingReReplication(phase), event) => self.step_awaiting_re_replication(now, phase, event, local),
+            (DataDirState::Removing, LifecycleEvent::ActionCompleted) => {
                 self.keep_quarantined_files(UNKNOWN_CLUSTER_KEEP_REASON, local)
             }
-            (DataDirState::KeepingQuarantinedFiles, Event::ActionCompleted) if local.has_quarantined_files => {
+            (DataDirState::KeepingQuarantinedFiles, LifecycleEvent::ActionCompleted) if local.has_quarantined_files => {
                 Action::WaitPollInterval
             }
-            (DataDirState::KeepingQuarantinedFiles, Event::ActionCompleted) => self.mark_files_healthy(local),
+            (DataDirState::KeepingQuarantinedFiles, LifecycleEvent::ActionCompleted) => self.mark_files_healthy(local),
             (state, event) => unreachable!("unexpected event {event:?} in state {state:?}"),
         }
     }
@@ -267,19 +267,19 @@ impl DataDirLifecycle {
 
     /// Returns the contents of the corruption marker file, which lists the read errors from before and since the last
     /// restart.
-    pub fn marker(&self) -> Option<&CorruptionMarker> {
-        self.marker.as_ref()
+    pub fn corruption_marker(&self) -> Option<&CorruptionMarker> {
+        self.corruption_marker.as_ref()
     }
 
     /// Returns the status that other nodes need to know about this data directory. The caller must publish it before
     /// starting the action that the same step returned.
     pub fn report(&self) -> DataDirReport {
         DataDirReport {
-            corrupt_file: self.marker.is_some().then(|| self.error_message.clone()),
-            keep_reason: self.reason_to_keep_files.clone(),
+            corrupt_file: self.corruption_marker.is_some().then(|| self.error_message.clone()),
+            reason_to_keep_files: self.reason_to_keep_files.clone(),
             is_leaving: matches!(
                 self.state,
-                DataDirState::Leaving(_, RedundancyCheckPhase::Confirming) | DataDirState::Abandoned
+                DataDirState::Leaving(_, RedundancyCheckPhase::RecheckingClusterHealth) | DataDirState::Abandoned
             ),
         }
     }
@@ -313,11 +313,11 @@ impl DataDirLifecycle {
             return Action::Sleep(pause);
         }
         if !local.has_peers_file {
-            return Action::Exit(Exit::DiskError(message));
+            return Action::Exit(NodeExitAction::DiskError(message));
         }
         self.error_message = message;
         match fault {
-            ReadFault::Unreadable => self.try_to_abandon_files(AbandonCause::Unreadable),
+            ReadFault::Unreadable => self.try_to_abandon_files(AbandonFilesCause::Unreadable),
             // Files with corrupt contents can never be opened, so this node's replicas can never vote again. Abandoning
             // the files therefore cannot make any shard lose its quorum.
             ReadFault::WrongBytes => self.abandon_files(),
@@ -326,20 +326,20 @@ impl DataDirLifecycle {
 
     /// Chooses the first state after the store has started, when the node is able to query its peers.
     fn on_store_started(&mut self, local: &DataDirStatus) -> Action {
-        if self.marker.is_none() {
+        if self.corruption_marker.is_none() {
             return self.mark_files_healthy(local);
         }
-        self.state = DataDirState::Suspect { failed_checks: 0 };
+        self.state = DataDirState::CorruptionSuspected { failed_checks: 0 };
         Action::WaitPollInterval
     }
 
     /// Marks the current data files as healthy. If quarantined files exist as well, starts waiting until they can be
     /// deleted.
     fn mark_files_healthy(&mut self, local: &DataDirStatus) -> Action {
-        assert!(self.marker.is_none(), "cannot trust a data directory that has a corruption marker");
-        (self.reason_to_keep_files, self.verification_retry) = (None, RetrySchedule::default());
+        assert!(self.corruption_marker.is_none(), "cannot trust a data directory that has a corruption marker");
+        (self.reason_to_keep_files, self.verification_retry_schedule) = (None, RetrySchedule::default());
         if local.has_quarantined_files {
-            self.state = DataDirState::Refilling(RedundancyCheckPhase::WaitingToRetry);
+            self.state = DataDirState::AwaitingReReplication(RedundancyCheckPhase::WaitingToRetry);
             return Action::WaitPollInterval;
         }
         self.state = DataDirState::Healthy;
@@ -351,7 +351,7 @@ impl DataDirLifecycle {
             self.state,
             DataDirState::Corrupt(_)
                 | DataDirState::Restarting
-                | DataDirState::Leaving(AbandonCause::EngineFailed { .. } | AbandonCause::Unreadable, _)
+                | DataDirState::Leaving(AbandonFilesCause::EngineFailed { .. } | AbandonFilesCause::Unreadable, _)
         );
         assert!(
             !has_failed && self.state != DataDirState::Abandoned,
@@ -359,36 +359,36 @@ impl DataDirLifecycle {
         );
         // Without other replicas, abandoning the files would lose the data, so the administrator must decide.
         if !local.has_peers_file {
-            return Action::Exit(Exit::DiskError(message));
+            return Action::Exit(NodeExitAction::DiskError(message));
         }
         // Record the error in the corruption marker file before doing anything else. After a restart, the node reads
         // from that file which shard hit the corrupt page, and stops applying that shard's log entries.
-        let marker = self.marker.take().unwrap_or_default().with_error(line);
-        (self.state, self.marker, self.error_message, self.reason_to_keep_files) =
+        let marker = self.corruption_marker.take().unwrap_or_default().with_fault_added(line);
+        (self.state, self.corruption_marker, self.error_message, self.reason_to_keep_files) =
             (DataDirState::Corrupt(fault), Some(marker.clone()), message, None);
         Action::SaveMarker(marker)
     }
 
     /// Decides whether to restart or to abandon the files, once the corruption marker file with the new error is
     /// durable.
-    fn on_marker_saved(&mut self, fault: ReadFault) -> Action {
-        let runs = self.marker.as_ref().expect("the corruption marker was just saved").failed_runs();
+    fn on_corruption_marker_saved(&mut self, fault: ReadFault) -> Action {
+        let runs = self.corruption_marker.as_ref().expect("the corruption marker was just saved").failed_runs();
         planted!(TreatReadErrorAsCorruption, let fault = ReadFault::WrongBytes);
         if fault == ReadFault::Unreadable && runs < PERSISTENT_READ_ERROR_THRESHOLD {
             log::error!(error = self.error_message, "failed to read a data file; this node starts again to reread it");
             self.state = DataDirState::Restarting;
             // Wait longer if the error has occurred before, to give it more time to clear.
-            return Action::Sleep(POLL_INTERVAL * (runs as u32 - 1));
+            return Action::Sleep(FILE_AND_PEER_POLL_INTERVAL * (runs as u32 - 1));
         }
         log::error!(
             error = self.error_message,
             "a data file is corrupt; this node will replace its files as soon as the cluster can do without it"
         );
-        self.try_to_abandon_files(AbandonCause::EngineFailed { attempts_left: REDUNDANCY_CHECKS_BEFORE_RESTART })
+        self.try_to_abandon_files(AbandonFilesCause::EngineFailed { attempts_left: REDUNDANCY_CHECKS_BEFORE_RESTART })
     }
 
     fn restart_action(&self) -> Action {
-        Action::Exit(Exit::Restart(self.error_message.clone()))
+        Action::Exit(NodeExitAction::Restart(self.error_message.clone()))
     }
 
     fn poll_suspect_files(&mut self, now: Instant, failed_checks: usize, local: &DataDirStatus) -> Action {
@@ -396,23 +396,23 @@ impl DataDirLifecycle {
         if local.has_failed_engine {
             return Action::WaitPollInterval;
         }
-        if now < self.recheck_retry.next_attempt_at {
+        if now < self.file_recheck_schedule.next_attempt_at {
             return self.abandon_files_if_corrupt(now, failed_checks, local);
         }
-        let marker = self.marker.as_ref().expect("a suspect data directory has a corruption marker");
+        let marker = self.corruption_marker.as_ref().expect("a suspect data directory has a corruption marker");
         // If the engine has found a zeroed block, skip the recheck and treat the corruption as confirmed. The recheck
         // reads the raw files, where a zeroed block looks like one that was never written, so it would miss this
         // corruption.
         if marker.has_zeroed_block() {
-            return self.on_rechecked(now, failed_checks, Some(ReadFault::WrongBytes), local);
+            return self.on_files_rechecked(now, failed_checks, Some(ReadFault::WrongBytes), local);
         }
         // Reread the data files. A checksum mismatch alone does not prove corruption, because a node that exits during
         // a flush leaves harmless free blocks without valid checksums. Count a mismatch as corruption only if the
         // corruption marker file shows that a running engine has hit one too.
-        Action::Recheck { counts_wrong_bytes: marker.proves_corruption() }
+        Action::RecheckDataFiles { counts_wrong_bytes: marker.proves_corruption() }
     }
 
-    fn on_rechecked(
+    fn on_files_rechecked(
         &mut self,
         now: Instant,
         failed_checks: usize,
@@ -435,51 +435,51 @@ impl DataDirLifecycle {
             Some(ReadFault::Unreadable) => PERSISTENT_READ_ERROR_THRESHOLD.min(failed_checks + 1),
             Some(ReadFault::WrongBytes) => PERSISTENT_READ_ERROR_THRESHOLD,
         };
-        self.recheck_retry.postpone(now);
-        self.state = DataDirState::Suspect { failed_checks };
+        self.file_recheck_schedule.postpone(now);
+        self.state = DataDirState::CorruptionSuspected { failed_checks };
         self.abandon_files_if_corrupt(now, failed_checks, local)
     }
 
-    fn on_marker_cleared(&mut self, local: &DataDirStatus) -> Action {
-        if self.marker.take().is_some_and(|marker| marker.must_stop_applying_entries()) {
+    fn on_corruption_marker_cleared(&mut self, local: &DataDirStatus) -> Action {
+        if self.corruption_marker.take().is_some_and(|marker| marker.must_stop_applying_entries()) {
             let reason =
                 "the data files are healthy again, and witness replicas need a restart to resume applying entries";
-            return Action::Exit(Exit::Restart(reason.into()));
+            return Action::Exit(NodeExitAction::Restart(reason.into()));
         }
         self.mark_files_healthy(local)
     }
 
     fn abandon_files_if_corrupt(&mut self, now: Instant, failed_checks: usize, local: &DataDirStatus) -> Action {
         if failed_checks < PERSISTENT_READ_ERROR_THRESHOLD
-            || now < self.verification_retry.next_attempt_at
+            || now < self.verification_retry_schedule.next_attempt_at
             || !local.has_peers_file
         {
             return Action::WaitPollInterval;
         }
-        self.try_to_abandon_files(AbandonCause::CorruptionConfirmedByReread)
+        self.try_to_abandon_files(AbandonFilesCause::CorruptionConfirmedByReread)
     }
 
-    fn try_to_abandon_files(&mut self, cause: AbandonCause) -> Action {
+    fn try_to_abandon_files(&mut self, cause: AbandonFilesCause) -> Action {
         planted!(QuarantineWithoutSafetyCheck, return self.abandon_files());
-        self.state = DataDirState::Leaving(cause, RedundancyCheckPhase::Surveying);
-        Action::SurveyCluster
+        self.state = DataDirState::Leaving(cause, RedundancyCheckPhase::SurveyingClusterHealth);
+        Action::SurveyClusterHealth
     }
 
-    fn step_leaving(&mut self, now: Instant, cause: AbandonCause, phase: RedundancyCheckPhase, event: Event) -> Action {
+    fn step_redundancy_check(&mut self, now: Instant, cause: AbandonFilesCause, phase: RedundancyCheckPhase, event: LifecycleEvent) -> Action {
         let reason = match (phase, event) {
-            (RedundancyCheckPhase::WaitingToRetry, Event::ActionCompleted)
-                if cause == (AbandonCause::EngineFailed { attempts_left: 0 }) =>
+            (RedundancyCheckPhase::WaitingToRetry, LifecycleEvent::ActionCompleted)
+                if cause == (AbandonFilesCause::EngineFailed { attempts_left: 0 }) =>
             {
                 probe!(QuarantineRecovery, "a node starts again with its damaged files, since the cluster needs it");
                 return self.restart_action();
             }
-            (RedundancyCheckPhase::WaitingToRetry, Event::ActionCompleted) => return self.try_to_abandon_files(cause),
-            (RedundancyCheckPhase::Surveying, Event::Surveyed(survey)) => match survey.can_spare_node() {
+            (RedundancyCheckPhase::WaitingToRetry, LifecycleEvent::ActionCompleted) => return self.try_to_abandon_files(cause),
+            (RedundancyCheckPhase::SurveyingClusterHealth, LifecycleEvent::ClusterHealthSurveyed(survey)) => match survey.can_spare_node() {
                 // Before this node abandons its corrupt files, have the other stores verify all their data. Their
                 // replicas may have corruption too, which no read has detected yet.
                 Ok(()) => {
                     log::info!("waiting for the other stores to verify their data");
-                    self.state = DataDirState::Leaving(cause, RedundancyCheckPhase::Verifying);
+                    self.state = DataDirState::Leaving(cause, RedundancyCheckPhase::VerifyingAllStores);
                     return Action::VerifyAllStores;
                 }
                 Err(reason) => reason,
@@ -488,13 +488,13 @@ impl DataDirLifecycle {
             // files. It then polls the cluster once more, so if two nodes reach this phase together, the later poll
             // sees the other node's report, and its node backs off. A node whose files do not open sends no such
             // report, but the other nodes count it as down.
-            (RedundancyCheckPhase::Verifying, Event::StoresVerified(Ok(stores))) => {
+            (RedundancyCheckPhase::VerifyingAllStores, LifecycleEvent::StoresVerified(Ok(stores))) => {
                 (self.state, self.verified_stores) =
-                    (DataDirState::Leaving(cause, RedundancyCheckPhase::Confirming), stores);
-                return Action::SurveyCluster;
+                    (DataDirState::Leaving(cause, RedundancyCheckPhase::RecheckingClusterHealth), stores);
+                return Action::SurveyClusterHealth;
             }
-            (RedundancyCheckPhase::Verifying, Event::StoresVerified(Err(reason))) => reason,
-            (RedundancyCheckPhase::Confirming, Event::Surveyed(survey)) => {
+            (RedundancyCheckPhase::VerifyingAllStores, LifecycleEvent::StoresVerified(Err(reason))) => reason,
+            (RedundancyCheckPhase::RecheckingClusterHealth, LifecycleEvent::ClusterHealthSurveyed(survey)) => {
                 match survey.can_spare_node().and_then(|()| survey.ensure_all_verified(&self.verified_stores)) {
                     Ok(()) => return self.abandon_files(),
                     Err(reason) => reason,
@@ -509,28 +509,28 @@ impl DataDirLifecycle {
     fn postpone_abandoning_files(
         &mut self,
         now: Instant,
-        cause: AbandonCause,
+        cause: AbandonFilesCause,
         phase: RedundancyCheckPhase,
         reason: String,
     ) -> Action {
         match cause {
-            AbandonCause::Unreadable => {
+            AbandonFilesCause::Unreadable => {
                 log::error!(reason, "this node keeps the files that it cannot read, since the cluster may need them");
                 return self.restart_action();
             }
-            AbandonCause::CorruptionConfirmedByReread => {
+            AbandonFilesCause::CorruptionConfirmedByReread => {
                 log::debug!(reason, "keeping the corrupt data files for now");
-                if phase != RedundancyCheckPhase::Surveying {
-                    self.verification_retry.postpone(now);
+                if phase != RedundancyCheckPhase::SurveyingClusterHealth {
+                    self.verification_retry_schedule.postpone(now);
                 }
                 // The node keeps its corrupt files for now. Return to the state in which it periodically rereads them,
                 // because the read error may still go away.
-                self.state = DataDirState::Suspect { failed_checks: PERSISTENT_READ_ERROR_THRESHOLD };
+                self.state = DataDirState::CorruptionSuspected { failed_checks: PERSISTENT_READ_ERROR_THRESHOLD };
             }
-            AbandonCause::EngineFailed { attempts_left } => {
+            AbandonFilesCause::EngineFailed { attempts_left } => {
                 log::warn!(reason, "keeping the corrupt data files for now");
                 self.state = DataDirState::Leaving(
-                    AbandonCause::EngineFailed { attempts_left: attempts_left - 1 },
+                    AbandonFilesCause::EngineFailed { attempts_left: attempts_left - 1 },
                     RedundancyCheckPhase::WaitingToRetry,
                 );
             }
@@ -544,55 +544,55 @@ impl DataDirLifecycle {
         Action::AbandonFiles(FileChangePermit(AbandonFilesPermit { error_message: self.error_message.clone() }))
     }
 
-    fn step_refilling(
+    fn step_awaiting_re_replication(
         &mut self,
         now: Instant,
         phase: RedundancyCheckPhase,
-        event: Event,
+        event: LifecycleEvent,
         local: &DataDirStatus,
     ) -> Action {
         let (phase, action) = match (phase, event) {
             // An administrator has deleted the quarantined files.
-            (RedundancyCheckPhase::WaitingToRetry, Event::ActionCompleted) if !local.has_quarantined_files => {
+            (RedundancyCheckPhase::WaitingToRetry, LifecycleEvent::ActionCompleted) if !local.has_quarantined_files => {
                 return self.mark_files_healthy(local);
             }
-            (RedundancyCheckPhase::WaitingToRetry, Event::ActionCompleted)
-                if local.has_failed_engine || now < self.verification_retry.next_attempt_at =>
+            (RedundancyCheckPhase::WaitingToRetry, LifecycleEvent::ActionCompleted)
+                if local.has_failed_engine || now < self.verification_retry_schedule.next_attempt_at =>
             {
                 (RedundancyCheckPhase::WaitingToRetry, Action::WaitPollInterval)
             }
-            (RedundancyCheckPhase::WaitingToRetry, Event::ActionCompleted) => {
-                (RedundancyCheckPhase::Surveying, Action::SurveyCluster)
+            (RedundancyCheckPhase::WaitingToRetry, LifecycleEvent::ActionCompleted) => {
+                (RedundancyCheckPhase::SurveyingClusterHealth, Action::SurveyClusterHealth)
             }
-            (RedundancyCheckPhase::Surveying, Event::Surveyed(survey))
+            (RedundancyCheckPhase::SurveyingClusterHealth, LifecycleEvent::ClusterHealthSurveyed(survey))
                 if survey.are_quarantined_files_unneeded(local.is_short_of_space) =>
             {
-                (RedundancyCheckPhase::Verifying, Action::VerifyAllStores)
+                (RedundancyCheckPhase::VerifyingAllStores, Action::VerifyAllStores)
             }
-            (RedundancyCheckPhase::Surveying, Event::Surveyed(_)) => {
+            (RedundancyCheckPhase::SurveyingClusterHealth, LifecycleEvent::ClusterHealthSurveyed(_)) => {
                 (RedundancyCheckPhase::WaitingToRetry, Action::WaitPollInterval)
             }
-            (RedundancyCheckPhase::Verifying, Event::StoresVerified(Ok(stores))) => {
+            (RedundancyCheckPhase::VerifyingAllStores, LifecycleEvent::StoresVerified(Ok(stores))) => {
                 self.verified_stores = stores;
-                (RedundancyCheckPhase::Confirming, Action::SurveyCluster)
+                (RedundancyCheckPhase::RecheckingClusterHealth, Action::SurveyClusterHealth)
             }
-            (RedundancyCheckPhase::Verifying, Event::StoresVerified(Err(_))) => {
+            (RedundancyCheckPhase::VerifyingAllStores, LifecycleEvent::StoresVerified(Err(_))) => {
                 probe!(QuarantineRecovery, "a verification fails before files that were set aside are removed");
-                self.verification_retry.postpone(now);
+                self.verification_retry_schedule.postpone(now);
                 (RedundancyCheckPhase::WaitingToRetry, Action::WaitPollInterval)
             }
-            (RedundancyCheckPhase::Confirming, Event::Surveyed(survey)) => {
+            (RedundancyCheckPhase::RecheckingClusterHealth, LifecycleEvent::ClusterHealthSurveyed(survey)) => {
                 if survey.are_quarantined_files_unneeded(local.is_short_of_space)
                     && survey.ensure_all_verified(&self.verified_stores).is_ok()
                 {
                     return self.remove_quarantined_files(&survey, local);
                 }
-                self.verification_retry.postpone(now);
+                self.verification_retry_schedule.postpone(now);
                 (RedundancyCheckPhase::WaitingToRetry, Action::WaitPollInterval)
             }
             (phase, event) => unreachable!("unexpected event {event:?} in phase {phase:?}"),
         };
-        self.state = DataDirState::Refilling(phase);
+        self.state = DataDirState::AwaitingReReplication(phase);
         action
     }
 
@@ -602,10 +602,10 @@ impl DataDirLifecycle {
     fn remove_quarantined_files(&mut self, survey: &ClusterSurvey, local: &DataDirStatus) -> Action {
         planted!(RemoveFilesAfterRecovery, let survey = &ClusterSurvey { was_recovered: false, ..survey.clone() });
         if survey.was_recovered {
-            return self.keep_quarantined_files(KEEP_REASON_AFTER_RECOVERY, local);
+            return self.keep_quarantined_files(QUORUM_LOSS_KEEP_REASON, local);
         }
         self.state = DataDirState::Removing;
-        Action::RemoveQuarantined(FileChangePermit(RemoveQuarantinedPermit { cluster: survey.cluster }))
+        Action::RemoveQuarantinedFiles(FileChangePermit(RemoveQuarantinedFilesPermit { cluster: survey.cluster }))
     }
 
     /// Keeps any remaining quarantined files until an administrator deletes them, and reports `reason`.

@@ -22,7 +22,7 @@ pub struct ClusterSurvey {
     /// The disk reports of the other stores that responded.
     pub peer_disk_reports: Vec<DiskReport>,
     /// Whether all shards are fully replicated, and no node has a problem.
-    pub is_healthy: bool,
+    pub is_cluster_healthy: bool,
     /// Whether the cluster serves all keys.
     pub serves_all_keys: bool,
     /// Whether `ctl recover` has ever made a shard continue without its quorum.
@@ -44,7 +44,7 @@ impl ClusterSurvey {
             incomplete_reason: diagnosis.require_prophet().err().map(|reason| reason.0).or(unreported),
             quorum_loss_reason,
             peer_disk_reports: diagnosis.disks().filter(|report| report.store != own).cloned().collect(),
-            is_healthy: health.is_healthy(),
+            is_cluster_healthy: health.is_healthy(),
             serves_all_keys: health.replicas > 0
                 && health.problems.iter().all(|problem| problem.severity != Severity::Outage),
             was_recovered: diagnosis.was_recovered_from_quorum_loss(),
@@ -84,7 +84,7 @@ impl ClusterSurvey {
         // of disk space and the cluster can do without the node. The quarantined files may occupy the space that the
         // node's new replicas need, and without those replicas the cluster might never become healthy.
         let needs_space = is_short_of_space && self.can_spare_node().is_ok();
-        self.incomplete_reason.is_none() && self.serves_all_keys && (self.is_healthy || needs_space)
+        self.incomplete_reason.is_none() && self.serves_all_keys && (self.is_cluster_healthy || needs_space)
     }
 
     /// Checks that every other store without a corrupt file is in `verified`, the stores that have read all their data.

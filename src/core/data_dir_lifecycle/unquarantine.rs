@@ -11,11 +11,11 @@ pub struct UnquarantineEvidence {
     /// The id of the store in the quarantined files.
     pub store: StoreId,
     /// The version history recorded in the quarantined files.
-    pub versions: Vec<DataDirVersion>,
+    pub data_dir_version_history: Vec<DataDirVersion>,
     /// Whether another node reports that the store was given up or removed.
     pub is_store_lost_or_removed: bool,
     /// A description of the store or Prophet member that has replaced the quarantined one, if any.
-    pub replacement_description: Option<String>,
+    pub replacement_node_description: Option<String>,
     /// The name and response of every other node in the cluster.
     pub peer_responses: Vec<(String, PeerResponse)>,
 }
@@ -32,7 +32,7 @@ pub enum PeerResponse {
     Pending,
     /// The node has reported the last version that it saw of the data directory that is now quarantined, or `None` if
     /// it remembers none.
-    LastVersion(Option<DataDirVersion>),
+    LastSeenDataDirVersion(Option<DataDirVersion>),
 }
 
 impl UnquarantineEvidence {
@@ -41,7 +41,7 @@ impl UnquarantineEvidence {
         if self.is_store_lost_or_removed {
             return Some(format!("{} was given up or removed, and its shards have gone on without it", self.store));
         }
-        if let Some(successor) = &self.replacement_description {
+        if let Some(successor) = &self.replacement_node_description {
             return Some(format!(
                 "{successor} has taken the place of the store in these files, so they must not run again"
             ));
@@ -61,8 +61,8 @@ impl UnquarantineEvidence {
         let (name, _) = self.peer_responses.iter().find(|(_, response)| match *response {
             PeerResponse::Unreachable | PeerResponse::Pending => true,
             PeerResponse::Stopped => false,
-            PeerResponse::LastVersion(version) => {
-                version.is_some_and(|version| !contains_version(&self.versions, version))
+            PeerResponse::LastSeenDataDirVersion(version) => {
+                version.is_some_and(|version| !contains_version(&self.data_dir_version_history, version))
             }
         })?;
         Some(format!("{name} does not confirm that these files have all writes: they may be an old copy"))

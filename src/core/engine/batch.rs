@@ -43,7 +43,7 @@ pub struct Batch {
     view: View,
     changes: BatchChanges,
     bytes: u64,
-    urgency: SyncUrgency,
+    sync_urgency: SyncUrgency,
     /// The values of `bytes` and `urgency` when the current undo scope began, or `None` outside a scope. See
     /// [`Batch::begin_undo_scope`].
     totals_before_undo_scope: Option<(u64, SyncUrgency)>,
@@ -55,28 +55,28 @@ pub struct Batch {
     command_end_in_entry: Option<EntryPosition>,
     /// For a command that is applied in several parts: the number of bytes of the command that follow the current part.
     /// See [`Batch::set_remaining_command_bytes`].
-    command_bytes_after_part: u32,
+    remaining_command_bytes: u32,
     /// For each long row, the position in its raft entry at which the command that wrote it ends. The commit uses these
     /// hints to find the value in that entry, so that the WAL stores it only once.
     wal_reference_hints: RaftEntryReferences,
     /// False only if no row has a separately stored header ([`Table::Headers`] is empty in both the view and this
     /// batch), which lets reads skip that table.
-    may_have_separate_headers: bool,
+    may_have_separate_row_headers: bool,
 }
 
 impl Batch {
     /// Creates an empty batch on top of `view`.
     pub fn new(view: View) -> Batch {
         Batch {
-            may_have_separate_headers: view.may_have_separate_headers(),
+            may_have_separate_row_headers: view.may_have_separate_row_headers(),
             view,
             changes: BatchChanges::new(),
             bytes: 0,
-            urgency: SyncUrgency::None,
+            sync_urgency: SyncUrgency::None,
             totals_before_undo_scope: None,
             undo_log: Vec::new(),
             command_end_in_entry: None,
-            command_bytes_after_part: 0,
+            remaining_command_bytes: 0,
             wal_reference_hints: RaftEntryReferences::new(),
         }
     }
@@ -103,41 +103,41 @@ impl Batch {
 
     /// Returns whether the commit must sync. True unless [`Batch::skip_sync`] was called after the last change.
     pub fn must_sync(&self) -> bool {
-        self.urgency > SyncUrgency::None
+        self.sync_urgency > SyncUrgency::None
     }
 
     /// Returns whether the state machine must wait for the commit before it takes more input. True unless the last
     /// change was followed by [`Batch::skip_sync`] or [`Batch::defer_sync`].
     pub fn must_wait_for_sync(&self) -> bool {
-        self.urgency == SyncUrgency::Now
+        self.sync_urgency == SyncUrgency::Now
     }
 
     /// Lets the state machine continue while the changes made so far are being synced. Only their acknowledgement waits
     /// for the sync.
     pub fn defer_sync(&mut self) {
-        self.urgency = SyncUrgency::Deferred;
+        self.sync_urgency = SyncUrgency::Deferred;
     }
 
     /// Lets the commit skip its sync. A power failure may then lose the changes made so far, so they must be
     /// reproducible from durable data. They become durable with the next synced batch.
     pub fn skip_sync(&mut self) {
-        self.urgency = SyncUrgency::None;
+        self.sync_urgency = SyncUrgency::None;
     }
 
     /// Returns the value at `key`, including the changes in this batch.
     pub fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        self.get_as(table, key)
+        self.get_decoded(table, key)
     }
 
     /// Looks up `key` like [`Self::get`], but does not read the value log: a value stored there is returned as a
     /// summary.
     pub(crate) fn get_preview(&self, table: Table, key: &[u8]) -> Result<Option<RowPreview>, EngineError> {
-        self.get_as(table, key)
+        self.get_decoded(table, key)
     }
 
     #[inline]
-    fn get_as<T: FromStoredValue>(&self, table: Table, key: &[u8]) -> Result<Option<T>, EngineError> {
-        if self.may_have_separate_headers
+    fn get_decoded<T: FromStoredValue>(&self, table: Table, key: &[u8]) -> Result<Option<T>, EngineError> {
+        if self.may_have_separate_row_headers
             && let Some(row) = self.get_with_header(table, key)?
         {
             return Ok(Some(row));
@@ -178,19 +178,19 @@ impl Batch {
     /// Declares that the following writes come from a command in the raft entry with this [`log_key`](super::log_key),
     /// and that `bytes_to_entry_end` bytes of the entry follow the command. The WAL then stores a reference to a value found
     /// in that command, instead of a second copy.
-    pub fn set_source_command(&mut self, entry: [u8; 16], bytes_after: usize) {
+    pub fn set_source_raft_entry(&mut self, entry: [u8; 16], bytes_after: usize) {
         self.command_end_in_entry = self
             .view
             .has_value_log()
             .then_some(EntryPosition { entry_key: entry, bytes_to_entry_end: bytes_after as u32 });
-        self.command_bytes_after_part = 0;
+        self.remaining_command_bytes = 0;
     }
 
     /// Narrows down where the values of the following writes are located within the raft command given to
     /// [`Self::set_source_command`], so that the WAL can refer to them instead of storing a second copy. `later_bytes`
     /// is the number of bytes of the command that follow the part with these values, and may be a slight underestimate.
     pub(crate) fn set_remaining_command_bytes(&mut self, later_bytes: usize) {
-        self.command_bytes_after_part = later_bytes as u32;
+        self.remaining_command_bytes = later_bytes as u32;
     }
 
     /// Writes a row, or deletes it if `value` is `None`.
@@ -202,7 +202,7 @@ impl Batch {
             self.wal_reference_hints.push((
                 index,
                 EntryPosition {
-                    bytes_to_entry_end: command.bytes_to_entry_end + self.command_bytes_after_part,
+                    bytes_to_entry_end: command.bytes_to_entry_end + self.remaining_command_bytes,
                     ..command
                 },
             ));
@@ -213,19 +213,19 @@ impl Batch {
     /// `value_bytes` bytes of `row`, and must equal the stored one. If the value is long, only the header is written,
     /// to a separate table. That makes reads of the row more expensive until the row next changes, for example through
     /// [`Self::put_or_revert_header`].
-    pub fn put_header(&mut self, key: &[u8], row: Bytes, value_bytes: usize) {
+    pub fn update_row_header(&mut self, key: &[u8], row: Bytes, value_bytes: usize) {
         if value_bytes < headers::SEPARATE_HEADER_VALUE_BYTES_MIN.get() || !self.view.has_current_format() {
             self.record_change(Table::Data, Key::new(key), Some(row));
             return;
         }
-        let is_new = !self.may_have_header(key);
+        let is_new = !self.may_have_separate_row_header(key);
         let hash = row_hash(key, &row);
         self.record_change(
             Table::Headers,
             Key::with_new_row_flag(key, is_new),
             Some(HeaderUpdate::encode(&row, value_bytes, hash)),
         );
-        self.may_have_separate_headers = true;
+        self.may_have_separate_row_headers = true;
     }
 
     /// Writes a row in which only the header has changed, like [`Self::put_header`], for a header that may stay
@@ -237,19 +237,19 @@ impl Batch {
         // under different headers. To repair a corrupt value from another replica's copy, a replica needs its own
         // header, and only the pointer keeps that intact.
         let is_short = |row_bytes: usize| row_bytes <= value_bytes + INLINE_VALUE_PREFIX_BYTES;
-        let are_short = is_short(row.len()) && stored.as_ref().is_some_and(|stored| is_short(stored.bytes()));
+        let are_short = is_short(row.len()) && stored.as_ref().is_some_and(|stored| is_short(stored.full_row_bytes()));
         if are_short && self.view.has_current_format() && !is_same_row(stored, key, &row) {
             probe!(Engine, "a row gets a new head that lasts, and keeps its long value");
-            self.put_header(key, row, value_bytes);
+            self.update_row_header(key, row, value_bytes);
         } else {
-            self.put_or_revert_header(key, row);
+            self.put_skipping_unchanged_value(key, row);
         }
     }
 
     /// Writes a row of [`Table::Data`]. If `row` merely undoes an earlier [`Self::put_header`], as releasing a lock
     /// does, only the separately stored header is deleted, and the value is not rewritten.
-    pub fn put_or_revert_header(&mut self, key: &[u8], row: Bytes) {
-        if self.may_have_header(key) && is_same_row(self.get_raw(Table::Data, key).ok().flatten(), key, &row) {
+    pub fn put_skipping_unchanged_value(&mut self, key: &[u8], row: Bytes) {
+        if self.may_have_separate_row_header(key) && is_same_row(self.get_raw(Table::Data, key).ok().flatten(), key, &row) {
             self.record_change(Table::Headers, Key::new(key), None);
         } else {
             self.record_change(Table::Data, Key::new(key), Some(row));
@@ -259,8 +259,8 @@ impl Batch {
     /// Returns whether `key` may have a row in [`Table::Headers`]. A failed read counts as true, since deleting a
     /// header that does not exist is harmless.
     #[inline]
-    fn may_have_header(&self, key: &[u8]) -> bool {
-        self.may_have_separate_headers && !matches!(self.get_raw::<Bytes>(Table::Headers, key), Ok(None))
+    fn may_have_separate_row_header(&self, key: &[u8]) -> bool {
+        self.may_have_separate_row_headers && !matches!(self.get_raw::<Bytes>(Table::Headers, key), Ok(None))
     }
 
     /// Removes a row, if it exists.
@@ -270,11 +270,11 @@ impl Batch {
 
     /// Records a change, and returns the index of the row among the changes to its table.
     fn record_change(&mut self, table: Table, key: Key, value: Option<Bytes>) -> usize {
-        if table == Table::Data && self.may_have_header(&key) {
+        if table == Table::Data && self.may_have_separate_row_header(&key) {
             self.record_change(Table::Headers, Key::new(&key), None);
         }
         self.bytes += (key.len() + value.as_ref().map_or(0, Bytes::len)) as u64;
-        self.urgency = SyncUrgency::Now;
+        self.sync_urgency = SyncUrgency::Now;
         let (index, replaced) = self.changes.entry(table).or_default().insert(key, value);
         self.undo_log.extend(self.totals_before_undo_scope.map(|_| (table, index, replaced)));
         index
@@ -283,14 +283,14 @@ impl Batch {
     /// Begins an undo scope, whose changes can be rolled back. Until the scope ends, [`Self::must_sync`] considers only
     /// the changes made inside it.
     pub(crate) fn begin_undo_scope(&mut self) {
-        self.totals_before_undo_scope = Some((self.bytes, std::mem::replace(&mut self.urgency, SyncUrgency::None)));
+        self.totals_before_undo_scope = Some((self.bytes, std::mem::replace(&mut self.sync_urgency, SyncUrgency::None)));
     }
 
     /// Ends the undo scope opened by [`Self::begin_undo_scope`], and keeps or rolls back its changes.
     pub(crate) fn end_undo_scope(&mut self, is_kept: bool) {
         let (bytes, urgency) = self.totals_before_undo_scope.take().expect("an undo scope is open");
         if is_kept {
-            self.urgency = self.urgency.max(urgency);
+            self.sync_urgency = self.sync_urgency.max(urgency);
             return self.undo_log.clear();
         }
         self.roll_back(Savepoint { change_count: 0, bytes, urgency });
@@ -299,12 +299,12 @@ impl Batch {
     /// Returns a savepoint within the current undo scope.
     #[inline]
     pub(crate) fn savepoint(&self) -> Savepoint {
-        Savepoint { change_count: self.undo_log.len(), bytes: self.bytes, urgency: self.urgency }
+        Savepoint { change_count: self.undo_log.len(), bytes: self.bytes, urgency: self.sync_urgency }
     }
 
     /// Rolls back the changes made since `to`, which must be a [`Self::savepoint`] of the current undo scope.
     pub(crate) fn roll_back(&mut self, to: Savepoint) {
-        (self.bytes, self.urgency) = (to.bytes, to.urgency);
+        (self.bytes, self.sync_urgency) = (to.bytes, to.urgency);
         for (table, index, replaced) in self.undo_log.drain(to.change_count..).rev() {
             self.changes.entry(table).or_default().undo_change(index, replaced);
         }
@@ -319,7 +319,7 @@ impl Batch {
         start: &[u8],
         end: &[u8],
     ) -> Result<impl Iterator<Item = Result<(Vec<u8>, Bytes), EngineError>> + '_, EngineError> {
-        self.scan_as(table, start, end)
+        self.scan_decoded(table, start, end)
     }
 
     /// Scans like [`Self::scan`], but does not read the value log: values stored there are returned as summaries.
@@ -329,10 +329,10 @@ impl Batch {
         start: &[u8],
         end: &[u8],
     ) -> Result<impl Iterator<Item = Result<(Vec<u8>, RowPreview), EngineError>> + use<'_>, EngineError> {
-        self.scan_as(table, start, end)
+        self.scan_decoded(table, start, end)
     }
 
-    fn scan_as<T: FromStoredValue>(
+    fn scan_decoded<T: FromStoredValue>(
         &self,
         table: Table,
         start: &[u8],
@@ -361,7 +361,7 @@ impl Batch {
             }
         });
         Ok(stored.map(move |row| match row {
-            Ok((key, row)) if self.may_have_separate_headers => {
+            Ok((key, row)) if self.may_have_separate_row_headers => {
                 self.get_with_header(table, &key).map(|joined| (key, joined.unwrap_or(row)))
             }
             row => row,
@@ -371,8 +371,8 @@ impl Batch {
     /// Merges the changes of `other` into this batch. Both batches must have the same view and change different rows.
     pub fn merge(&mut self, other: Batch) {
         self.bytes += other.bytes;
-        self.may_have_separate_headers |= other.may_have_separate_headers;
-        self.urgency = self.urgency.max(other.urgency);
+        self.may_have_separate_row_headers |= other.may_have_separate_row_headers;
+        self.sync_urgency = self.sync_urgency.max(other.sync_urgency);
         layers::merge_into_layer(&mut self.changes, other.changes);
     }
 
@@ -391,7 +391,7 @@ impl Batch {
 fn is_same_row(stored: Option<RowPreview>, key: &[u8], row: &Bytes) -> bool {
     match stored {
         Some(RowPreview::Whole(stored)) => stored == row,
-        Some(RowPreview::Summary(stored)) => stored.bytes == row.len() && stored.hash == row_hash(key, row),
+        Some(RowPreview::Summary(stored)) => stored.value_bytes == row.len() && stored.hash == row_hash(key, row),
         None => false,
     }
 }

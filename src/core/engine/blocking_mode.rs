@@ -25,7 +25,7 @@ pub enum BlockingMode {
 impl BlockingMode {
     /// Runs `work` with this blocking mode for all reads on the current thread.
     #[inline]
-    pub fn run<T>(self, work: impl FnOnce() -> T) -> T {
+    pub fn run_in_this_mode<T>(self, work: impl FnOnce() -> T) -> T {
         // Use a guard, so that the previous mode is restored even if `work` panics.
         let _restore = DropGuard::new(BLOCKING_MODE.replace(self), |previous| BLOCKING_MODE.set(previous));
         work()

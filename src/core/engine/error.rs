@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::{FORMAT_VERSION, OLD_LAYOUT_FORMAT, REDB_ONLY_FORMAT_VERSION, Table};
 use crate::{
-    env::{CORRUPTION_SUFFIX, ReadFault, ZeroedBlock},
+    env::{CORRUPTION_MESSAGE_SUFFIX, ReadFault, ZeroedBlockError},
     types::{ShardId, abbreviate_key},
 };
 
@@ -32,7 +32,7 @@ pub enum EngineError {
     CorruptRow(String),
     /// The value of this key in the value log is corrupt. The engine keeps running, and [can repair the
     /// value](super::Engine::repair).
-    #[error("store.values: the value of \"{}\" is not what was written there: {CORRUPTION_SUFFIX}", abbreviate_key(.0))]
+    #[error("store.values: the value of \"{}\" is not what was written there: {CORRUPTION_MESSAGE_SUFFIX}", abbreviate_key(.0))]
     CorruptValue(Bytes),
     /// A [non-blocking](super::BlockingMode::NonBlocking) read needs a row that is not cached. The engine keeps
     /// running.
@@ -91,7 +91,7 @@ impl EngineError {
     pub fn io(error: &std::io::Error) -> Self {
         match ReadFault::from_error(error) {
             Some(fault) => {
-                let is_zeroed = error.get_ref().is_some_and(|inner| inner.is::<ZeroedBlock>());
+                let is_zeroed = error.get_ref().is_some_and(|inner| inner.is::<ZeroedBlockError>());
                 Self::CorruptFile(fault, FailedRead { message: error.to_string(), is_zeroed, shard: None })
             }
             None => Self::Disk(error.to_string()),

@@ -45,7 +45,7 @@ struct DeletedKeyGap {
 }
 
 /// A range of deleted keys that a scan has found, together with the version of the flushed tables that the scan read.
-struct DeletedKeyGapReport(KeyRange, Weak<FlushedTables>);
+struct ObservedDeletedKeyRange(KeyRange, Weak<FlushedTables>);
 
 /// The known gaps (ranges that contain only deleted keys) as of one commit. Cheap to clone.
 #[derive(Clone, Default)]
@@ -53,15 +53,15 @@ pub(super) struct DeletedKeyGaps {
     /// The ranges that contain only deleted keys, sorted by key. They do not overlap, and none is unbounded.
     known_gaps: Arc<Vec<Arc<DeletedKeyGap>>>,
     /// The number of ranges of deleted keys that scans have reported, and that have been merged into `known` so far.
-    merged_report_count: u64,
+    merged_gap_report_count: u64,
     /// Ranges of deleted keys that scans have reported, and that are not yet merged into `known`. All clones share this
     /// list.
-    reports: Arc<Mutex<Vec<DeletedKeyGapReport>>>,
+    pending_gap_reports: Arc<Mutex<Vec<ObservedDeletedKeyRange>>>,
 }
 
 impl DeletedKeyGaps {
-    fn lock_gap_reports(&self) -> MutexGuard<'_, Vec<DeletedKeyGapReport>> {
-        self.reports.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_gap_reports(&self) -> MutexGuard<'_, Vec<ObservedDeletedKeyRange>> {
+        self.pending_gap_reports.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub fn has_pending_gap_reports(&self) -> bool {
@@ -139,11 +139,11 @@ impl DeletedKeyGaps {
 
     /// Adds the gaps (ranges of deleted keys) that scans have reported to the known ones. `tables` and `layers` are the
     /// engine's current state. Keys that were written again in `layers` are excluded from the new gaps.
-    pub fn merge_reported_gaps(&mut self, tables: &Arc<FlushedTables>, layers: &[Arc<Layer>]) {
+    pub fn merge_pending_gap_reports(&mut self, tables: &Arc<FlushedTables>, layers: &[Arc<Layer>]) {
         let reports = std::mem::take(&mut *self.lock_gap_reports());
         // Drop reports from scans that began before the last flush. Keys may have been written since such a scan, and
         // the memtable layers no longer show them all. The next scan will report the range again.
-        for DeletedKeyGapReport(range, _) in
+        for ObservedDeletedKeyRange(range, _) in
             reports.into_iter().filter(|report| report.1.as_ptr() == Arc::as_ptr(tables))
         {
             let unknown = range.subtract(self.overlapping(&range.start, &range.end).cloned().collect());
@@ -153,10 +153,10 @@ impl DeletedKeyGaps {
                 merged.start = merged.start.min(gap.range.start.clone());
                 merged.end = merged.end.max(gap.range.end.clone());
             }
-            self.merged_report_count += 1;
+            self.merged_gap_report_count += 1;
             Arc::make_mut(&mut self.known_gaps).splice(
                 indices,
-                [Arc::new(DeletedKeyGap { range: merged, last_scan_report_number: self.merged_report_count })],
+                [Arc::new(DeletedKeyGap { range: merged, last_scan_report_number: self.merged_gap_report_count })],
             );
             for KeyRange { start, end } in &unknown {
                 self.exclude_written_keys(layers, (Bound::Included(start), end_bound(end)));
@@ -219,7 +219,7 @@ impl<'a> DeletedKeyGapFinder<'a> {
 
     /// Records that the scan has read the row of `key`. `is_hollow` means that the row has neither a value nor a lock.
     #[inline]
-    pub fn record_row(&mut self, key: &[u8], is_hollow: bool) {
+    pub fn record_scanned_row(&mut self, key: &[u8], is_hollow: bool) {
         if is_hollow {
             if self.tombstone_rows == 0 {
                 key.clone_into(&mut self.first_tombstone_key);
@@ -261,7 +261,7 @@ impl<'a> DeletedKeyGapFinder<'a> {
         };
         let mut reports = gaps.lock_gap_reports();
         if reports.len() < DELETED_KEY_GAPS_MAX.get() {
-            reports.push(DeletedKeyGapReport(range, Arc::downgrade(self.tables)));
+            reports.push(ObservedDeletedKeyRange(range, Arc::downgrade(self.tables)));
         }
     }
 

@@ -60,7 +60,7 @@ impl HeaderUpdate<'_> {
     /// prefix is zeros. Returns `None` for a header written before format 15, which has no hash.
     pub fn value_summary(&self) -> Option<ValueSummary> {
         let prefix = std::array::from_fn(|at| self.header.get(at).copied().unwrap_or(0));
-        Some(ValueSummary { prefix, bytes: self.header.len() + self.value_bytes, hash: self.hash? })
+        Some(ValueSummary { prefix, value_bytes: self.header.len() + self.value_bytes, hash: self.hash? })
     }
 
     /// Returns a copy of the encoded `row` in which this header replaces the old one, and the value is unchanged.

@@ -54,19 +54,19 @@ pub use prefetch::{PrefetchDepth, Prefetcher};
 pub use reclaim::{Reclaimer, shrink::ShrinkJob, usage::LiveDataSize};
 pub use repair::{
     CorruptValue,
-    salvage::Salvage,
+    salvage::SalvagedRows,
     scrub::BlockCheckResult,
-    search::{ValueId, ValueSearch},
+    search::{RowKeyAndHash, ValueSearch},
 };
 pub use table_keys::{group_key, log_key, shard_of, staged_row_key};
 pub(crate) use table_keys::{group_key_array, log_key_array};
 pub use tables::Table;
-pub use tree::index::FlaggedKeys;
+pub use tree::index::RowMetadataSearchPage;
 pub use value_log::row_hash;
 pub(crate) use value_log::{RowPreview, ValueSummary};
 pub use view::{View, rows_scanned};
 
-use self::tree::files::CACHE_BYTES;
+use self::tree::files::DEFAULT_PAGE_CACHE_BYTES;
 
 /// The format version of a store's file, which has the *full* layout: a value log, a table of row headers, and an index
 /// of the rows with locks and TTLs. The engine also opens the formats between [`REDB_ONLY_FORMAT_VERSION`] and this one, which lack
@@ -98,7 +98,7 @@ pub struct EngineOptions {
     pub segment_bytes: usize,
     /// Maximum number of rows that the memtable accumulates for one flush. Each row may dirty a different redb page, so
     /// this bounds the disk space that a flush needs. With a value log, a user key counts as half a row.
-    pub segment_rows: usize,
+    pub rows_per_flush_max: usize,
     /// Memory budget in bytes for the sorted runs, whose rows are flushed but not yet merged into the B-tree. A larger
     /// budget reduces write amplification.
     pub sorted_run_bytes_max: usize,
@@ -111,21 +111,21 @@ pub struct EngineOptions {
 impl EngineOptions {
     /// Returns the cache size in bytes for the new redb file into which all rows are copied to reclaim disk space. A
     /// small cache suffices, because the rows are inserted in key order, so a page is rarely revisited.
-    fn rewrite_cache_bytes(&self) -> usize {
+    fn file_rewrite_cache_bytes(&self) -> usize {
         self.cache_bytes / 16
     }
 
     fn file_cache_bytes(&self) -> usize {
-        self.cache_bytes - self.rewrite_cache_bytes()
+        self.cache_bytes - self.file_rewrite_cache_bytes()
     }
 }
 
 impl Default for EngineOptions {
     fn default() -> EngineOptions {
         EngineOptions {
-            cache_bytes: CACHE_BYTES,
+            cache_bytes: DEFAULT_PAGE_CACHE_BYTES,
             segment_bytes: DEFAULT_WAL_SEGMENT_BYTES,
-            segment_rows: DEFAULT_ROWS_PER_FLUSH,
+            rows_per_flush_max: DEFAULT_ROWS_PER_FLUSH,
             sorted_run_bytes_max: 2 * DEFAULT_WAL_SEGMENT_BYTES,
             checkpoint_on_open: false,
         }

@@ -6,7 +6,7 @@ use super::{
     EngineError, Table,
     headers::HeaderUpdate,
     key::Key,
-    tree::{flushed::FlushedTables, index::FlaggedKeys, read_ahead::ValueOrPointer},
+    tree::{flushed::FlushedTables, index::RowMetadataSearchPage, read_ahead::ValueOrPointer},
     value_log::pointer::ValuePointer,
 };
 use crate::types::Order;
@@ -18,7 +18,7 @@ const PREFETCH_VALUE_BYTES_MAX: usize = 2 << 20;
 
 /// The highest flags byte (the first byte of a row) for which the row's header holds only a version and possibly a TTL.
 /// Such a header usually fits in the value pointer, so reading it needs no access to the value log.
-const SHORT_HEADER_KIND_MAX: u8 = 1;
+const SHORT_HEADER_FLAGS_MAX: u8 = 1;
 
 /// How much of a row a prefetch must load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -62,7 +62,7 @@ impl Prefetcher {
         for (key, depth) in wanted {
             let Some(pointer) = self.0.value_log_pointer(table, &Key::new(key))? else { continue };
             if bytes < PREFETCH_VALUE_BYTES_MAX && self.needs_value(key, &pointer, *depth)? {
-                bytes += pointer.bytes as usize;
+                bytes += pointer.value_bytes as usize;
                 pointers.push(pointer);
             }
         }
@@ -103,10 +103,10 @@ impl Prefetcher {
                 ValueOrPointer::Value(value) => value.len(),
                 ValueOrPointer::Pointer(pointer) => {
                     if value_log_bytes <= bytes_max && self.needs_value(&key, &pointer, depth)? {
-                        value_log_bytes += pointer.bytes as usize;
+                        value_log_bytes += pointer.value_bytes as usize;
                         pointers.push(pointer);
                     }
-                    pointer.bytes as usize
+                    pointer.value_bytes as usize
                 }
             };
             bytes += key.len() + if depth == PrefetchDepth::WholeRow { value_bytes } else { 0 };
@@ -123,8 +123,8 @@ impl Prefetcher {
         if !end.is_empty() && start >= end {
             return Ok(());
         }
-        let mut found = FlaggedKeys::new(end, rows_max);
-        self.0.find_keys_with_metadata(start, &mut found)?;
+        let mut found = RowMetadataSearchPage::new(end, rows_max);
+        self.0.find_keys_with_row_metadata(start, &mut found)?;
         self.prefetch_keys(Table::Data, &Vec::from_iter(found.keys.iter().map(|key| (&key[..], PrefetchDepth::Header))))
     }
 
@@ -135,7 +135,7 @@ impl Prefetcher {
             Some(header) => HeaderUpdate::parse(header.value()).and_then(|header| header.value_summary()),
             None => Some(pointer.summary()),
         };
-        Ok(depth == PrefetchDepth::WholeRow || summary.is_none_or(|summary| summary.prefix[0] > SHORT_HEADER_KIND_MAX))
+        Ok(depth == PrefetchDepth::WholeRow || summary.is_none_or(|summary| summary.prefix[0] > SHORT_HEADER_FLAGS_MAX))
     }
 
     fn prefetch_values(&self, pointers: &[ValuePointer]) -> Result<(), EngineError> {

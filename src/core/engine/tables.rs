@@ -33,10 +33,10 @@ pub enum Table {
 
 impl Table {
     /// All tables that code outside the engine may use. They exist in every version of the file format.
-    pub const ALL: &[Table] = Self::ALL_IN_WAL.split_at(Table::Headers as usize).0;
+    pub const ALL: &[Table] = Self::WRITABLE_BY_BATCH.split_at(Table::Headers as usize).0;
 
     /// All tables that a batch may change.
-    pub(super) const ALL_IN_WAL: &[Table] = <Self as strum::VariantArray>::VARIANTS;
+    pub(super) const WRITABLE_BY_BATCH: &[Table] = <Self as strum::VariantArray>::VARIANTS;
 
     /// Returns whether this table's long values go to the value log, if the file has one.
     pub(super) fn uses_value_log(self) -> bool {

@@ -11,8 +11,8 @@ use super::{
     key::{Key, end_bound},
     memtable::layers::{self, Layer, MergedScan},
     tree::{
-        flushed::{FlushedTables, FromStoredValue, VerifiedValue},
-        index::{self, FlaggedKeys},
+        flushed::{FlushedTables, FromStoredValue, IntegrityCheckedValue},
+        index::{self, RowMetadataSearchPage},
         read_ahead::ReadAhead,
     },
 };
@@ -36,7 +36,7 @@ struct ViewInner {
     layers: Vec<Arc<Layer>>,
     /// False if [`Table::Headers`] is empty, which is the common case. Reads and writes then skip a lookup in that
     /// table.
-    may_have_headers: bool,
+    may_have_separate_row_headers: bool,
     deleted_ranges: DeletedKeyGaps,
 }
 
@@ -44,7 +44,7 @@ impl View {
     pub(super) fn new(tables: Arc<FlushedTables>, layers: Vec<Arc<Layer>>, gaps: DeletedKeyGaps) -> View {
         let has_headers = |layer: &Arc<Layer>| layer.get(&Table::Headers).is_some_and(|headers| headers.len() > 0);
         let may_have_headers = tables.header_count > Some(0) || layers.iter().any(has_headers);
-        View(Arc::new(ViewInner { tables, layers, may_have_headers, deleted_ranges: gaps }))
+        View(Arc::new(ViewInner { tables, layers, may_have_separate_row_headers: may_have_headers, deleted_ranges: gaps }))
     }
 
     /// Returns the number of memtable layers that a read may have to search.
@@ -62,7 +62,7 @@ impl View {
 
     /// Returns whether scans have reported ranges of deleted keys that this view does not know. A new view would let
     /// scans skip them, even without a commit.
-    pub fn has_new_deleted_ranges(&self) -> bool {
+    pub fn has_pending_gap_reports(&self) -> bool {
         self.0.deleted_ranges.has_pending_gap_reports()
     }
 
@@ -82,24 +82,24 @@ impl View {
     }
 
     /// Returns false if [`Table::Headers`] is known to be empty.
-    pub(super) fn may_have_separate_headers(&self) -> bool {
-        self.0.may_have_headers
+    pub(super) fn may_have_separate_row_headers(&self) -> bool {
+        self.0.may_have_separate_row_headers
     }
 
     /// Returns the value at `key`, if there is one.
     pub fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        self.get_as(table, key)
+        self.get_decoded(table, key)
     }
 
     /// Looks up `key` like [`Self::get`], but does not read the value log: a value stored there is returned as a
     /// summary.
     pub(crate) fn get_preview(&self, table: Table, key: &[u8]) -> Result<Option<RowPreview>, EngineError> {
-        self.get_as(table, key)
+        self.get_decoded(table, key)
     }
 
     #[inline]
-    fn get_as<T: FromStoredValue>(&self, table: Table, key: &[u8]) -> Result<Option<T>, EngineError> {
-        if self.0.may_have_headers
+    fn get_decoded<T: FromStoredValue>(&self, table: Table, key: &[u8]) -> Result<Option<T>, EngineError> {
+        if self.0.may_have_separate_row_headers
             && let Some(row) = self.get_with_header(table, key)?
         {
             return Ok(Some(row));
@@ -134,8 +134,8 @@ impl View {
     /// Finds the next keys of [`Table::Data`] in `start..end` whose rows are flagged: their first byte is nonzero, as
     /// with a lock or a TTL. Examines about `rows_max` rows. If the file has a complete index of flagged rows, no other
     /// rows are read from the disk.
-    pub fn keys_with_metadata(&self, start: &[u8], end: &[u8], rows_max: usize) -> Result<FlaggedKeys, EngineError> {
-        let mut found = FlaggedKeys::new(end, rows_max);
+    pub fn keys_with_row_metadata(&self, start: &[u8], end: &[u8], rows_max: usize) -> Result<RowMetadataSearchPage, EngineError> {
+        let mut found = RowMetadataSearchPage::new(end, rows_max);
         for layer in &self.0.layers {
             for table in [Table::Data, Table::Headers] {
                 let Some(rows) = layer.get(&table) else { continue };
@@ -144,8 +144,8 @@ impl View {
                 found.add(rows.map(|(key, row)| (&key[..], row.as_deref().is_some_and(is_flagged))));
             }
         }
-        self.0.tables.find_keys_with_metadata(start, &mut found)?;
-        ROWS_SCANNED.set(ROWS_SCANNED.get() + found.rows_seen as u64);
+        self.0.tables.find_keys_with_row_metadata(start, &mut found)?;
+        ROWS_SCANNED.set(ROWS_SCANNED.get() + found.examined_row_count as u64);
         Ok(found)
     }
 
@@ -178,7 +178,7 @@ impl View {
         start: &[u8],
         end: &[u8],
     ) -> Result<impl Iterator<Item = Result<(Vec<u8>, RowPreview), EngineError>> + use<>, EngineError> {
-        self.scan_as(Order::Ascending, table, start, end)
+        self.scan_decoded(Order::Ascending, table, start, end)
     }
 
     /// Scans a range in the given `order` without reading the value log, like [`Self::scan_previews`].
@@ -189,7 +189,7 @@ impl View {
         start: &[u8],
         end: &[u8],
     ) -> Result<impl Iterator<Item = Result<(Vec<u8>, RowPreview), EngineError>> + use<>, EngineError> {
-        self.scan_as(order, table, start, end)
+        self.scan_decoded(order, table, start, end)
     }
 
     /// Scans like [`Self::scan`], but reads and verifies every byte that the rows occupy on disk, including the record
@@ -201,11 +201,11 @@ impl View {
         end: &[u8],
     ) -> Result<impl Iterator<Item = Result<(Vec<u8>, Bytes), EngineError>> + use<>, EngineError> {
         Ok(self
-            .scan_as(Order::Ascending, table, start, end)?
-            .map(|row| row.map(|(key, VerifiedValue(value))| (key, value))))
+            .scan_decoded(Order::Ascending, table, start, end)?
+            .map(|row| row.map(|(key, IntegrityCheckedValue(value))| (key, value))))
     }
 
-    fn scan_as<T: FromStoredValue>(
+    fn scan_decoded<T: FromStoredValue>(
         &self,
         order: Order,
         table: Table,
@@ -222,7 +222,7 @@ impl View {
         table: Table,
         rows: I,
     ) -> impl Iterator<Item = I::Item> + use<T, I> {
-        let view_with_headers = self.0.may_have_headers.then(|| self.clone());
+        let view_with_headers = self.0.may_have_separate_row_headers.then(|| self.clone());
         rows.inspect(|_| ROWS_SCANNED.set(ROWS_SCANNED.get() + 1)).map(move |row| match (&view_with_headers, row) {
             (Some(view), Ok((key, row))) => {
                 view.get_with_header(table, &key).map(|joined| (key, joined.unwrap_or(row)))

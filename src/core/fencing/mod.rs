@@ -30,11 +30,11 @@ pub use state::FenceReason;
 pub use versions::{append_version, contains_version};
 
 use self::state::FencingState;
-pub use crate::stored::saved_versions::SavedVersions;
+pub use crate::stored::saved_versions::SavedFencingState;
 use crate::{
     log, planted,
     probe::probe,
-    stored::handshake::{HandshakeMessage, challenge_call_id, challenge_response, request_challenge},
+    stored::handshake::{HandshakeMessage, challenge_call_id, challenge_response, ask_for_challenge},
     types::{CallId, DataDirVersion, Incarnation, Instant, NodeToken, StoreId},
     wire::{Body, Response},
 };
@@ -48,7 +48,7 @@ const REJECTING_PEER_HANDSHAKE_INTERVAL: Duration = Duration::from_secs(1);
 const IGNORED_PEER_REPORT_DELAY: Duration = Duration::from_secs(3);
 /// If a peer sends nothing for this long, the time that it has spent waiting for the handshake is reset. The peer was
 /// probably down, so it should not be reported as ignored.
-const HANDSHAKE_WAIT_RESET_AFTER: Duration = Duration::from_secs(30);
+const HANDSHAKE_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time after its last message for which an ignored peer is still reported.
 const IGNORED_PEER_REPORT_TTL: Duration = Duration::from_secs(15);
 /// The maximum number of peers, counting each of their runs separately, whose handshake state is kept. An evicted peer
@@ -93,11 +93,11 @@ pub struct CallerStatus {
 
 /// What to do with an incoming message.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Disposition {
+pub enum MessageDisposition {
     /// Deliver the message to the store, to Prophet or to a pending call.
     Deliver,
     /// Buffer the message, and check it again once its sender has completed the handshake.
-    Hold,
+    BufferUntilHandshake,
     /// Drop the message.
     #[default]
     Drop,
@@ -109,7 +109,7 @@ pub enum Disposition {
 #[derive(Debug, Default)]
 pub struct FencingDecision {
     /// What to do with the message.
-    pub disposition: Disposition,
+    pub disposition: MessageDisposition,
     /// Whether the sender has completed the handshake, so that its other messages are accepted.
     pub is_admitted: bool,
     /// Handshake messages to send back over the connection on which the message arrived.
@@ -158,7 +158,7 @@ struct HandshakeState {
     store: StoreId,
     verdict: HandshakeVerdict,
     /// The last version of its own data directory that the peer has proved it holds, in response to a challenge.
-    proven_version: Option<DataDirVersion>,
+    proven_data_dir_version: Option<DataDirVersion>,
     /// Since when the peer has been sending messages without completing the handshake. Reset after a long silence, and
     /// `None` once the handshake is complete.
     pending_since: Option<Instant>,
@@ -167,14 +167,14 @@ struct HandshakeState {
     /// When this node last sent handshake messages to the peer, for rate limiting.
     last_handshake_at: Option<Instant>,
     /// The reason for ignoring the peer that was last reported in [`FencingDecision::newly_ignored`].
-    last_reported_reason: Option<IgnoreReason>,
+    last_reported_ignore_reason: Option<IgnoreReason>,
 }
 
 impl HandshakeState {
     fn record_message(&mut self, now: Instant, store: StoreId) {
-        if self.pending_since.is_none() || now.since(self.last_message_at) > HANDSHAKE_WAIT_RESET_AFTER {
+        if self.pending_since.is_none() || now.since(self.last_message_at) > HANDSHAKE_IDLE_TIMEOUT {
             self.pending_since = Some(now);
-            self.last_reported_reason = None;
+            self.last_reported_ignore_reason = None;
         }
         self.last_message_at = now;
         self.store = store;
@@ -184,12 +184,12 @@ impl HandshakeState {
         self.pending_since.map_or(Duration::ZERO, |since| self.last_message_at.since(since))
     }
 
-    fn has_peer_objected(&self) -> bool {
+    fn has_peer_rejected_data_dir(&self) -> bool {
         matches!(self.verdict, HandshakeVerdict::Rejects(_))
     }
 
-    fn record_objection(&mut self, fence_reason: FenceReason) {
-        if !self.has_peer_objected() {
+    fn record_data_dir_rejection(&mut self, fence_reason: FenceReason) {
+        if !self.has_peer_rejected_data_dir() {
             self.verdict = HandshakeVerdict::Rejects(fence_reason);
             // The peer's objection to this node counts only once the peer has proved that its own data directory is not
             // a stale copy. Reset the handshake rate limit, so that it is asked for that proof immediately.
@@ -209,7 +209,7 @@ pub struct Fencing {
 impl Fencing {
     /// Starts from the state that the node `saved` before its restart. `fence_reason` is the reason why the node was
     /// barred from the cluster then, or `None` if it was not, or if `disown-incarnation` overrides that reason.
-    pub fn new(local: LocalDataDir, saved: &SavedVersions, fence_reason: Option<FenceReason>) -> Fencing {
+    pub fn new(local: LocalDataDir, saved: &SavedFencingState, fence_reason: Option<FenceReason>) -> Fencing {
         let incarnation = local.version_history.last().expect("data directory has no version").incarnation;
         Fencing {
             local_data_dir: local,
@@ -226,8 +226,8 @@ impl Fencing {
         let peer = self.handshakes.get(&(caller.node, caller.incarnation));
         peer.is_some_and(|peer| peer.pending_since.is_none())
             && self.state.fence_reason.is_none()
-            && HandshakeMessage::read(body, caller.node, self.local_data_dir.node).is_none()
-            && (self.is_self(caller) || self.state.record_durable_batches(caller))
+            && HandshakeMessage::decode_from_body(body, caller.node, self.local_data_dir.node).is_none()
+            && (self.is_self(caller) || self.state.record_peer_batch_count(caller))
     }
 
     /// Decides what to do with a message, and advances the handshake with its sender.
@@ -256,7 +256,7 @@ impl Fencing {
         peer: &mut HandshakeState,
     ) -> FencingDecision {
         probe!(Fencing, status.is_removed_or_lost, "a store that is gone calls a node that knows it");
-        let handshake = HandshakeMessage::read(body, caller.node, self.local_data_dir.node);
+        let handshake = HandshakeMessage::decode_from_body(body, caller.node, self.local_data_dir.node);
         let mut decision = match handshake {
             Some(handshake) => self.on_handshake(caller, status, handshake, peer),
             None => FencingDecision::default(),
@@ -269,17 +269,17 @@ impl Fencing {
         }
         let is_trusted = self.trusts(caller, status, peer);
         if let HandshakeVerdict::Rejects(fence_reason) = peer.verdict
-            && must_exit_on_peer_objection(status, is_trusted)
+            && must_exit_on_peer_rejection(status, is_trusted)
         {
             self.state.fence_reason = Some(fence_reason);
-            return FencingDecision { disposition: Disposition::Exit(fence_reason), ..FencingDecision::default() };
+            return FencingDecision { disposition: MessageDisposition::Exit(fence_reason), ..FencingDecision::default() };
         }
         let is_agreed = is_trusted && peer.verdict == HandshakeVerdict::Accepts;
         planted!(AdmitPeerWithoutHandshake | SaveAddressesLate, let is_agreed = true);
         decision.is_admitted = is_agreed && !status.is_removed_or_lost;
         if decision.is_admitted {
             peer.pending_since = None;
-            peer.last_reported_reason = None;
+            peer.last_reported_ignore_reason = None;
         } else {
             self.send_handshake(caller, status, peer, &mut decision);
         }
@@ -290,9 +290,9 @@ impl Fencing {
             self.state.record_data_dir_version(caller);
         }
         if decision.is_admitted {
-            decision.disposition = Disposition::Deliver;
-        } else if !status.is_removed_or_lost && !peer.has_peer_objected() {
-            decision.disposition = Disposition::Hold;
+            decision.disposition = MessageDisposition::Deliver;
+        } else if !status.is_removed_or_lost && !peer.has_peer_rejected_data_dir() {
+            decision.disposition = MessageDisposition::BufferUntilHandshake;
         }
         decision
     }
@@ -307,9 +307,9 @@ impl Fencing {
         let mut decision = FencingDecision::default();
         match handshake {
             HandshakeMessage::RequestChallenge(call) => decision.replies.push(self.challenge(call, caller, status)),
-            HandshakeMessage::Challenge { version: Some(version), .. } if self.is_older_than_remembered(version) => {
+            HandshakeMessage::Challenge { version: Some(version), .. } if self.is_own_data_dir_stale(version) => {
                 probe!(Fencing, "a node finds that its data folder is an old copy");
-                peer.record_objection(FenceReason::StaleCopy(version.incarnation));
+                peer.record_data_dir_rejection(FenceReason::StaleCopy(version.incarnation));
             }
             HandshakeMessage::Challenge { version, is_awaited } => {
                 peer.verdict.record_acceptance();
@@ -317,15 +317,15 @@ impl Fencing {
                 // Deliver the response to a pending call even before its sender has completed the handshake. Otherwise
                 // two nodes could wait for each other forever.
                 if is_awaited {
-                    decision.disposition = Disposition::Deliver;
+                    decision.disposition = MessageDisposition::Deliver;
                 }
             }
             HandshakeMessage::StoreRemoved => {
-                peer.record_objection(FenceReason::RemovedOrDeclaredLost(self.incarnation))
+                peer.record_data_dir_rejection(FenceReason::RemovedOrDeclaredLost(self.incarnation))
             }
             HandshakeMessage::ChallengeResponse(version) if version == self.state.version(caller.node) => {
                 probe!(Fencing, "a restarted node proves that its folder continues the last one");
-                peer.proven_version = version;
+                peer.proven_data_dir_version = version;
             }
             HandshakeMessage::ChallengeResponse(_) | HandshakeMessage::WrongRecipient => {}
         }
@@ -341,7 +341,7 @@ impl Fencing {
         peer: &mut HandshakeState,
         decision: &mut FencingDecision,
     ) {
-        let interval = if peer.has_peer_objected() { REJECTING_PEER_HANDSHAKE_INTERVAL } else { HANDSHAKE_INTERVAL };
+        let interval = if peer.has_peer_rejected_data_dir() { REJECTING_PEER_HANDSHAKE_INTERVAL } else { HANDSHAKE_INTERVAL };
         if peer.last_handshake_at.is_some_and(|at| peer.last_message_at.since(at) < interval) {
             return;
         }
@@ -350,7 +350,7 @@ impl Fencing {
             decision.replies.push(self.challenge(challenge_call_id(caller.node), caller, status));
         }
         if peer.verdict == HandshakeVerdict::Unknown && !status.is_removed_or_lost {
-            decision.replies.push(request_challenge());
+            decision.replies.push(ask_for_challenge());
         }
         let reason = match peer.verdict {
             HandshakeVerdict::Rejects(_) => IgnoreReason::RejectsOurDataDir,
@@ -358,7 +358,7 @@ impl Fencing {
             _ => IgnoreReason::HandshakeIncomplete,
         };
         if peer.pending_duration() > IGNORED_PEER_REPORT_DELAY
-            && peer.last_reported_reason.replace(reason) != Some(reason)
+            && peer.last_reported_ignore_reason.replace(reason) != Some(reason)
         {
             probe!(
                 Fencing,
@@ -386,16 +386,16 @@ impl Fencing {
     /// Returns whether this node accepts the caller's data directory: its store was not removed or declared lost, and
     /// its data directory has everything that this node remembers of it.
     fn trusts(&self, caller: &Caller, status: &CallerStatus, peer: &HandshakeState) -> bool {
-        self.is_self(caller) || !status.is_removed_or_lost && self.state.trusts(caller, peer.proven_version)
+        self.is_self(caller) || !status.is_removed_or_lost && self.state.is_peer_data_dir_current(caller, peer.proven_data_dir_version)
     }
 
     /// Returns whether this node's data directory lacks write batches of `remembered`, the version of it that a peer
     /// has seen, unless an administrator has overridden that with `disown-incarnation`.
-    fn is_older_than_remembered(&self, remembered: DataDirVersion) -> bool {
+    fn is_own_data_dir_stale(&self, remembered: DataDirVersion) -> bool {
         if contains_version(&self.local_data_dir.version_history, remembered) {
             return false;
         }
-        let is_disowned = FenceReason::StaleCopy(remembered.incarnation).disown_incarnation_min()
+        let is_disowned = FenceReason::StaleCopy(remembered.incarnation).overriding_incarnation_min()
             <= self.local_data_dir.disown_incarnation;
         if is_disowned {
             log::warn!(incarnation = %remembered.incarnation, "a peer takes this data directory for an old copy; continuing because disown-incarnation is set");
@@ -406,7 +406,7 @@ impl Fencing {
     /// Returns the stores that have sent messages recently and have been ignored for a while, with the reason.
     pub fn ignored_stores(&self, now: Instant) -> BTreeMap<StoreId, IgnoreReason> {
         let recent = self.handshakes.values().filter(|peer| now.since(peer.last_message_at) <= IGNORED_PEER_REPORT_TTL);
-        recent.filter_map(|peer| Some((peer.store, peer.last_reported_reason?))).collect()
+        recent.filter_map(|peer| Some((peer.store, peer.last_reported_ignore_reason?))).collect()
     }
 
     /// Returns the reason why this node is fenced (barred from the cluster), if it is. A fenced node accepts no
@@ -423,8 +423,8 @@ impl Fencing {
 
     /// Returns the state to persist across a restart: the last known version of each peer's data directory, and the
     /// reason why this node is fenced.
-    pub fn to_saved(&self) -> SavedVersions {
-        self.state.to_saved()
+    pub fn to_saved_state(&self) -> SavedFencingState {
+        self.state.to_saved_state()
     }
 
     /// Forgets the versions of the peers' data directories, and the reason why this node is fenced. This is safe only
@@ -439,6 +439,6 @@ impl Fencing {
 /// Returns whether this node must exit when the peer `objector` reports that the node's data directory is a stale copy
 /// or was declared lost. One trusted peer is enough, because a sole surviving node must be able to stop two returning
 /// nodes that were declared lost.
-fn must_exit_on_peer_objection(objector: &CallerStatus, is_trusted: bool) -> bool {
+fn must_exit_on_peer_rejection(objector: &CallerStatus, is_trusted: bool) -> bool {
     objector.is_known_to_cluster && !objector.is_removed_or_lost && is_trusted
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use super::Caller;
 use crate::{
     planted,
-    stored::saved_versions::{SavedRefusal, SavedVersions},
+    stored::saved_versions::{SavedFenceReason, SavedFencingState},
     types::{DataDirVersion, Incarnation, NodeToken},
 };
 
@@ -27,25 +27,25 @@ pub enum FenceReason {
 impl FenceReason {
     /// Returns the reason why the node was fenced before its restart, if it persisted one. `last_run` identifies the
     /// node's last run on this data directory.
-    pub fn from_saved(versions: &SavedVersions, last_run: Incarnation) -> Option<FenceReason> {
+    pub fn from_saved(versions: &SavedFencingState, last_run: Incarnation) -> Option<FenceReason> {
         Some(match versions.fence_reason? {
-            SavedRefusal::StaleCopy(incarnation) => FenceReason::StaleCopy(incarnation),
+            SavedFenceReason::StaleCopy(incarnation) => FenceReason::StaleCopy(incarnation),
             // Release 0.1.5 did not record in which run the node learned that its store was removed. It must have been
             // the last run, since a node that has learned this never starts on the same data directory again.
-            SavedRefusal::StoreRemoved(notified) => FenceReason::RemovedOrDeclaredLost(notified.unwrap_or(last_run)),
+            SavedFenceReason::StoreRemoved(notified) => FenceReason::RemovedOrDeclaredLost(notified.unwrap_or(last_run)),
         })
     }
 
     /// Returns the lowest value of `disown-incarnation` that overrides this fencing reason.
-    pub fn disown_incarnation_min(self) -> u64 {
+    pub fn overriding_incarnation_min(self) -> u64 {
         let (FenceReason::StaleCopy(incarnation) | FenceReason::RemovedOrDeclaredLost(incarnation)) = self;
         incarnation.number().into()
     }
 
-    fn to_saved_refusal(self) -> SavedRefusal {
+    fn to_saved_reason(self) -> SavedFenceReason {
         match self {
-            FenceReason::StaleCopy(incarnation) => SavedRefusal::StaleCopy(incarnation),
-            FenceReason::RemovedOrDeclaredLost(notified) => SavedRefusal::StoreRemoved(Some(notified)),
+            FenceReason::StaleCopy(incarnation) => SavedFenceReason::StaleCopy(incarnation),
+            FenceReason::RemovedOrDeclaredLost(notified) => SavedFenceReason::StoreRemoved(Some(notified)),
         }
     }
 }
@@ -60,7 +60,7 @@ pub(super) struct FencingState {
 }
 
 impl FencingState {
-    pub fn new(saved: &SavedVersions, fence_reason: Option<FenceReason>) -> FencingState {
+    pub fn new(saved: &SavedFencingState, fence_reason: Option<FenceReason>) -> FencingState {
         FencingState { last_data_dir_versions: saved.data_dirs.clone(), fence_reason }
     }
 
@@ -71,7 +71,7 @@ impl FencingState {
     /// Returns whether the peer `caller` is known not to run on a stale copy of its data directory, that is, one older
     /// than the version that this node last recorded. `proven` is the data directory version that the peer has proved
     /// it holds in the handshake.
-    pub fn trusts(&self, caller: &Caller, proven: Option<DataDirVersion>) -> bool {
+    pub fn is_peer_data_dir_current(&self, caller: &Caller, proven: Option<DataDirVersion>) -> bool {
         match self.version(caller.node) {
             None => self.last_data_dir_versions.len() < TRACKED_DATA_DIRS_MAX,
             // Trust a caller that has not restarted. If it has restarted, the data directory version that it proved in
@@ -85,7 +85,7 @@ impl FencingState {
     /// Records the caller's count of durable batches. Returns false, and records nothing, unless the remembered version
     /// is from the caller's current run.
     #[inline]
-    pub fn record_durable_batches(&mut self, caller: &Caller) -> bool {
+    pub fn record_peer_batch_count(&mut self, caller: &Caller) -> bool {
         let last =
             self.last_data_dir_versions.get_mut(&caller.node).filter(|last| last.incarnation == caller.incarnation);
         let Some(last) = last else { return false };
@@ -98,19 +98,19 @@ impl FencingState {
     pub fn record_data_dir_version(&mut self, caller: &Caller) {
         // Do not add an entry for a node that has no store id, because there is no limit on the number of such nodes.
         let is_kept = !caller.store.is_none() || self.last_data_dir_versions.contains_key(&caller.node);
-        if !self.record_durable_batches(caller) && is_kept {
+        if !self.record_peer_batch_count(caller) && is_kept {
             let version = DataDirVersion { incarnation: caller.incarnation, batch_count: caller.durable_batch_count };
             self.last_data_dir_versions.insert(caller.node, version);
         }
     }
 
-    pub fn to_saved(&self) -> SavedVersions {
+    pub fn to_saved_state(&self) -> SavedFencingState {
         let mut data_dirs = BTreeMap::new();
         data_dirs.extend(self.last_data_dir_versions.iter().map(|(node, version)| (*node, *version)));
         planted!(
             RoundSavedVersions,
             data_dirs.values_mut().for_each(|version| version.batch_count -= version.batch_count % 256)
         );
-        SavedVersions { data_dirs, fence_reason: self.fence_reason.map(FenceReason::to_saved_refusal) }
+        SavedFencingState { data_dirs, fence_reason: self.fence_reason.map(FenceReason::to_saved_reason) }
     }
 }

@@ -15,7 +15,7 @@ use crate::{
     planted,
     types::{KeyRange, ShardId, ShardRoute, StoreId, abbreviate_key},
     wire::{
-        DiskReport, Health, HealthNote, HotKey, LeaderlessReplica, LongHeldLock, Problem, ProblemCode, Severity,
+        DiskReport, Health, SelfReportedCondition, HotKey, LeaderlessReplica, LongHeldLock, Problem, ProblemCode, Severity,
         StoreInfo,
     },
 };
@@ -27,7 +27,7 @@ const UNABBREVIATED_KEY_BYTES_MAX: usize = 72;
 pub struct Diagnosis {
     pub(super) poll: HealthPoll,
     pub(super) shards: BTreeMap<ShardId, ObservedShard>,
-    long_locks: Vec<LongHeldLock>,
+    long_held_locks: Vec<LongHeldLock>,
     /// Keys that receive most of the requests to a busy shard, hottest first.
     pub hot_keys: Vec<HotKey>,
     /// When the last backup completed, in Unix seconds, if Prophet reported one.
@@ -44,7 +44,7 @@ impl HealthPoll {
         Diagnosis {
             shards: self.shards(),
             poll: self,
-            long_locks: Vec::new(),
+            long_held_locks: Vec::new(),
             hot_keys: Vec::new(),
             last_backup_unix_secs: None,
             last_restore_point_unix_secs: None,
@@ -67,7 +67,7 @@ impl Diagnosis {
     /// Merges in the responses of a repeated health poll. A key range counts as unhealthy only if it was unhealthy in
     /// every poll. Ranges are compared rather than shard ids, because a split or a merge may have moved the keys in
     /// between.
-    pub fn merge_repoll(&mut self, responses: impl IntoIterator<Item = (StoreInfo, PollResponse)>) {
+    pub fn merge_repeated_poll(&mut self, responses: impl IntoIterator<Item = (StoreInfo, PollResponse)>) {
         self.poll.stores.extend(responses.into_iter().map(|(info, response)| (info.id, (info, response))));
         let is_healthy = |observed: &ObservedShard| observed.has_leader && observed.unhealthy_stores.is_empty();
         let unhealthy =
@@ -87,8 +87,8 @@ impl Diagnosis {
     }
 
     /// Records the locks that transactions have held for too long.
-    pub fn add_long_locks(&mut self, locks: Vec<LongHeldLock>) {
-        self.long_locks = locks;
+    pub fn add_long_held_locks(&mut self, locks: Vec<LongHeldLock>) {
+        self.long_held_locks = locks;
     }
 
     /// Returns the cluster's health summary and its problems.
@@ -96,13 +96,13 @@ impl Diagnosis {
         let mut health = self.summarize_cluster().health_with_findings(self.poll.findings(&self.shards));
         // A node that is waiting for a restore talks to no other node. All other problems are symptoms of that
         // isolation and their advice would mislead, so report only the pending restore.
-        if let Some(reason) = self.poll.node_reports().iter().find_map(|node| node.note(HealthNote::RestorePending)) {
+        if let Some(reason) = self.poll.node_reports().iter().find_map(|node| node.note(SelfReportedCondition::RestorePending)) {
             health.problems = vec![Problem {
                 code: ProblemCode::RestoreWaits,
                 severity: Severity::Outage,
                 what: reason.into(),
                 since_ms: None,
-                action_under_way: String::new(),
+                under_way: String::new(),
                 remedy: "see docs/snapshots.md".into(),
             }];
             return health;
@@ -114,24 +114,24 @@ impl Diagnosis {
                 severity: Severity::Notice,
                 what: "this cluster is a single node, so its data have no second copy".into(),
                 since_ms: None,
-                action_under_way: String::new(),
+                under_way: String::new(),
                 remedy: "make backups, or start three nodes with --host and --peers, see docs/deployment.md".into(),
             });
         }
         let last = health.problems.partition_point(|problem| problem.severity == Severity::Outage);
-        health.problems.splice(last..last, self.long_locks_problem().into_iter().chain(self.orphaned_range_problems()));
+        health.problems.splice(last..last, self.long_held_locks_problem().into_iter().chain(self.orphaned_range_problems()));
         health.problems.extend(self.hot_keys.iter().map(hot_key_notice));
         health
     }
 
     fn is_standalone(&self) -> bool {
         self.poll.stores.len() == 1
-            && self.poll.node_reports().iter().any(|node| node.note(HealthNote::Standalone).is_some())
+            && self.poll.node_reports().iter().any(|node| node.note(SelfReportedCondition::Standalone).is_some())
     }
 
-    fn long_locks_problem(&self) -> Option<Problem> {
-        let oldest = self.long_locks.iter().max_by_key(|lock| lock.age)?;
-        let shards: BTreeSet<ShardId> = self.long_locks.iter().map(|lock| lock.shard).collect();
+    fn long_held_locks_problem(&self) -> Option<Problem> {
+        let oldest = self.long_held_locks.iter().max_by_key(|lock| lock.age)?;
+        let shards: BTreeSet<ShardId> = self.long_held_locks.iter().map(|lock| lock.shard).collect();
         let shards: Vec<_> = shards.iter().map(ShardId::to_string).collect();
         let shards = format_list(&shards);
         let store = oldest.txn_id.store;
@@ -140,7 +140,7 @@ impl Diagnosis {
             severity: Severity::Outage,
             what: format!("transactions have locked keys of {shards} for too long; {store} began the oldest"),
             since_ms: Some(oldest.age.as_millis() as u64),
-            action_under_way: "the keys are released when the shard of each transaction's first key answers".into(),
+            under_way: "the keys are released when the shard of each transaction's first key answers".into(),
             remedy: String::new(),
         })
     }
@@ -168,7 +168,7 @@ impl Diagnosis {
                     format_list(&ranges)
                 ),
                 since_ms: None,
-                action_under_way: "they stay until their shard serves again, or a recovery goes on with them".into(),
+                under_way: "they stay until their shard serves again, or a recovery goes on with them".into(),
                 remedy: "keep the data folder of that node, and keep it running; see docs/disasters.md".into(),
             });
         }
@@ -209,10 +209,10 @@ impl Diagnosis {
     }
 
     /// Returns the name and console HTTP address of each responding node, except the node with the store `own`.
-    pub fn other_consoles(&self, own: StoreId) -> Vec<(&str, &str)> {
+    pub fn other_console_addresses(&self, own: StoreId) -> Vec<(&str, &str)> {
         let others =
             self.poll.node_reports().into_iter().filter(|node| node.store.as_ref().is_none_or(|store| store.id != own));
-        others.filter_map(|node| Some((node.name.as_str(), node.note(HealthNote::ConsoleAddress)?))).collect()
+        others.filter_map(|node| Some((node.name.as_str(), node.note(SelfReportedCondition::ConsoleAddress)?))).collect()
     }
 
     /// Returns the disk reports of the stores.
@@ -237,7 +237,7 @@ impl Diagnosis {
 
     /// Whether `ctl recover` has ever recreated a shard that had lost its quorum.
     pub fn was_recovered_from_quorum_loss(&self) -> bool {
-        self.shards.values().any(|observed| observed.shard.epoch.follows_quorum_loss())
+        self.shards.values().any(|observed| observed.shard.epoch.was_recovered_from_quorum_loss())
     }
 
     /// Returns the size in bytes of the keys and values of each shard whose leader responded.
@@ -259,7 +259,7 @@ impl Diagnosis {
         }
         let mut blockers = Vec::new();
         let dependent_shards =
-            self.shards.values().filter(|observed| !observed.survives_without(&own_stores, &self.poll));
+            self.shards.values().filter(|observed| !observed.keeps_quorum_without(&own_stores, &self.poll));
         let dependent_shards: Vec<_> = dependent_shards.map(|observed| observed.shard.id.to_string()).collect();
         if !dependent_shards.is_empty() {
             blockers.push(format!(
@@ -268,7 +268,7 @@ impl Diagnosis {
             ));
         }
         let degraded_shards =
-            self.shards.values().filter(|observed| observed.may_need_for_replacement_voter(&own_stores, &self.poll));
+            self.shards.values().filter(|observed| observed.may_need_stores_for_repair(&own_stores, &self.poll));
         let degraded_shards: Vec<_> = degraded_shards.map(|observed| observed.shard.id.to_string()).collect();
         if dependent_shards.is_empty() && !degraded_shards.is_empty() {
             blockers.push(format!(
@@ -283,7 +283,7 @@ impl Diagnosis {
         // would show this, so use the connectivity between the stores on their nodes instead.
         let others =
             others.filter_map(|(member, ..)| stores().find(|info| info.node == member.node)).map(|info| info.id);
-        let remaining = self.poll.max_reachable_votes(&others.collect::<Vec<_>>(), false);
+        let remaining = self.poll.max_winnable_votes(&others.collect::<Vec<_>>(), false);
         let member_count = self.poll.prophet_members.len();
         if is_member && 2 * remaining <= member_count {
             blockers.push(format!(
@@ -293,7 +293,7 @@ impl Diagnosis {
         // A node that is shutting down still responds, so the quorum checks above count it as available. List its
         // shutdown as a separate reason not to stop another node.
         let leaving =
-            self.poll.node_reports().into_iter().filter(|other| other.note(HealthNote::ShuttingDown).is_some());
+            self.poll.node_reports().into_iter().filter(|other| other.note(SelfReportedCondition::ShuttingDown).is_some());
         blockers
             .extend(leaving.filter(|other| other.name != name).map(|other| format!("{} is shutting down", other.name)));
         Some(blockers)
@@ -329,8 +329,8 @@ impl Diagnosis {
                 } else {
                     Responsiveness::Unresponsive(silence)
                 },
-                replicas: replicas.get(id).copied().unwrap_or_default(),
-                quarantined: health_report.map_or(0, |health_report| health_report.quarantined.len()),
+                replica_count: replicas.get(id).copied().unwrap_or_default(),
+                quarantined_replica_count: health_report.map_or(0, |health_report| health_report.quarantined_shards.len()),
             };
             (*id, store)
         });
@@ -350,7 +350,7 @@ impl Diagnosis {
             stores: stores.collect(),
             members: members.collect(),
             shards,
-            down_time,
+            store_down_time_max: down_time,
         }
     }
 }
@@ -366,7 +366,7 @@ fn hot_key_notice(HotKey { key, shard, per_second }: &HotKey) -> Problem {
         severity: Severity::Notice,
         what: format!("the key {name} is hot: it gets about {per_second} requests a second, most of those to {shard}"),
         since_ms: None,
-        action_under_way: "nothing, since no split can spread the requests for one key".into(),
+        under_way: "nothing, since no split can spread the requests for one key".into(),
         remedy: "if it is slow, let clients spread its value over several keys, or watch it instead of polling".into(),
     }
 }

@@ -65,9 +65,9 @@ pub struct ObservedStore {
     /// Whether the store is responding.
     pub responsiveness: Responsiveness,
     /// The number of replicas assigned to the store.
-    pub replicas: u64,
+    pub replica_count: u64,
     /// The number of quarantined replicas on the store.
-    pub quarantined: usize,
+    pub quarantined_replica_count: usize,
 }
 
 /// The observed status of Prophet's leader.
@@ -97,12 +97,12 @@ pub struct ObservedCluster {
     /// The number of shards with each kind of problem.
     pub shards: ShardCounts,
     /// How long a store may be unresponsive before its replicas are replaced (`max-container-down-time`).
-    pub down_time: Duration,
+    pub store_down_time_max: Duration,
 }
 
 /// The connection errors and problems that only a [`HealthPoll`] of all nodes reveals, and Prophet's heartbeats do not.
 #[derive(Default)]
-struct PollFindings {
+struct HealthPollFindings {
     /// The connection error for each store that does not respond.
     connection_errors: BTreeMap<StoreId, String>,
     /// Stores whose node responds with a new data directory that has not registered as a store yet.
@@ -121,7 +121,7 @@ struct AffectedShards {
     /// The first affected shard, which messages give as an example.
     example_shard: Option<ShardId>,
     /// The stores on which these shards have a voter that is down or unhealthy.
-    missing_stores: BTreeSet<StoreId>,
+    stores_with_unhealthy_voters: BTreeSet<StoreId>,
 }
 
 /// Counts of shards by kind of problem.
@@ -178,22 +178,22 @@ impl ShardCounts {
         };
         affected.count += 1;
         affected.example_shard.get_or_insert(shard.id);
-        affected.missing_stores.extend(missing);
+        affected.stores_with_unhealthy_voters.extend(missing);
     }
 }
 
 impl ObservedCluster {
     /// Returns the cluster's health summary and its problems, most urgent first.
     pub fn health(&self) -> Health {
-        self.health_with_findings(PollFindings::default())
+        self.health_with_findings(HealthPollFindings::default())
     }
 
     fn health_with_findings(
         &self,
-        PollFindings { connection_errors, stores_with_new_data_dir: new_data_dirs, prophet_error, problems: more }: PollFindings,
+        HealthPollFindings { connection_errors, stores_with_new_data_dir: new_data_dirs, prophet_error, problems: more }: HealthPollFindings,
     ) -> Health {
         let shards = [
-            self.unavailable_problem(&new_data_dirs),
+            self.unavailable_shards_problem(&new_data_dirs),
             self.leaderless_problem(),
             self.prophet_problem(prophet_error),
             self.under_replicated_problem(),
@@ -245,7 +245,7 @@ impl ObservedCluster {
     }
 
     /// Returns the section of the manual to follow if the unresponsive nodes have lost their disks.
-    fn recovery_manual_section(&self) -> &'static str {
+    fn recovery_docs_section(&self) -> &'static str {
         let is_silent = |(_, responsiveness): &(String, Responsiveness)| *responsiveness != Responsiveness::Responsive;
         if matches!(self.prophet_leader, ProphetLeaderStatus::Unresponsive(_))
             && !self.members.is_empty()
@@ -257,8 +257,8 @@ impl ObservedCluster {
         }
     }
 
-    fn unavailable_problem(&self, new_data_dirs: &BTreeSet<StoreId>) -> Option<Problem> {
-        let AffectedShards { count, missing_stores, .. } = &self.shards.unavailable;
+    fn unavailable_shards_problem(&self, new_data_dirs: &BTreeSet<StoreId>) -> Option<Problem> {
+        let AffectedShards { count, stores_with_unhealthy_voters: missing_stores, .. } = &self.shards.unavailable;
         let what = format!(
             "{count} of {} shards can be neither read nor written: too few replicas are in service. Missing are those \
              on {}",
@@ -274,7 +274,7 @@ impl ObservedCluster {
         // `successor` would not find it.
         let has_new_data_dir =
             |store: &StoreId| self.replacement_store(*store).is_some() || new_data_dirs.contains(store);
-        let procedure = self.recovery_manual_section();
+        let procedure = self.recovery_docs_section();
         let recover;
         let (under_way, remedy) = if missing_stores.iter().any(is_declared_lost) {
             (
@@ -316,8 +316,8 @@ impl ObservedCluster {
             severity: Severity::Outage,
             what,
             // The quorum was lost when the last of the missing stores failed, so use the shortest downtime.
-            since_ms: self.downtimes_ms(missing_stores).min(),
-            action_under_way: under_way.into(),
+            since_ms: self.store_downtimes_ms(missing_stores).min(),
+            under_way: under_way.into(),
             remedy: remedy.into(),
         })
     }
@@ -329,7 +329,7 @@ impl ObservedCluster {
             severity: Severity::Outage,
             what: format!("{count} of {} shards have no leader", self.shards.total),
             since_ms: None,
-            action_under_way: "their replicas elect one, which takes seconds".into(),
+            under_way: "their replicas elect one, which takes seconds".into(),
             remedy: format!("if it lasts, `matrixkv ctl shard {} --explain` says more", first.0),
         })
     }
@@ -343,7 +343,7 @@ impl ObservedCluster {
                     severity: Severity::Notice,
                     what: "Prophet's leader is new, and still lacks heartbeats of some stores and shards".into(),
                     since_ms: None,
-                    action_under_way: "until then it repairs and moves nothing".into(),
+                    under_way: "until then it repairs and moves nothing".into(),
                     remedy: String::new(),
                 });
             }
@@ -357,7 +357,7 @@ impl ObservedCluster {
             let lost = silent.len();
             let all = self.members.len();
             let remedy =
-                format!("start these nodes again; if their disks are lost, follow {}", self.recovery_manual_section());
+                format!("start these nodes again; if their disks are lost, follow {}", self.recovery_docs_section());
             (format!(": {lost} of its {all} members do not answer: {}", format_list(&silent)), remedy)
         } else {
             (", although most of its members do".into(), "if it lasts, look into the logs of its members".into())
@@ -366,14 +366,14 @@ impl ObservedCluster {
             code: ProblemCode::NoProphet,
             severity: Severity::Risk,
             what: format!("Prophet does not answer{what}"),
-            since_ms: silence.map(millis),
-            action_under_way: "shards that have their majority are served, but none is repaired, moved or split".into(),
+            since_ms: silence.map(duration_to_millis),
+            under_way: "shards that have their majority are served, but none is repaired, moved or split".into(),
             remedy,
         })
     }
 
     fn under_replicated_problem(&self) -> Option<Problem> {
-        let AffectedShards { count, missing_stores, .. } = &self.shards.under_replicated;
+        let AffectedShards { count, stores_with_unhealthy_voters: missing_stores, .. } = &self.shards.under_replicated;
         let wanted = self.shards.wanted_replicas;
         let usable = self.usable_stores().count();
         let is_responsive = |store: &StoreId| {
@@ -393,7 +393,7 @@ impl ObservedCluster {
             }
             ProphetLeaderStatus::Active { .. } if usable < wanted => "too few stores are in use for new ones".into(),
             ProphetLeaderStatus::Active { .. } if missing_stores.iter().any(is_awaited) => {
-                format!("Prophet makes new ones once a store has been silent for {:.0?}", self.down_time)
+                format!("Prophet makes new ones once a store has been silent for {:.0?}", self.store_down_time_max)
             }
             ProphetLeaderStatus::Active { .. } => "Prophet is making new ones".into(),
             ProphetLeaderStatus::WarmingUp | ProphetLeaderStatus::Unresponsive(_) => NO_REPAIRS_MESSAGE.into(),
@@ -415,19 +415,19 @@ impl ObservedCluster {
             code,
             severity: Severity::Risk,
             what: format!("{count} of {} shards have fewer than {wanted} replicas in service{on}", self.shards.total),
-            since_ms: self.downtimes_ms(missing_stores).max(),
-            action_under_way: under_way,
+            since_ms: self.store_downtimes_ms(missing_stores).max(),
+            under_way,
             remedy,
         })
     }
 
     fn unresponsive_store_problem(&self, store: &ObservedStore, cause: Option<&String>) -> Option<Problem> {
         let Responsiveness::Unresponsive(silence) = store.responsiveness else { return None };
-        let replicas = store.replicas;
+        let replicas = store.replica_count;
         let name = store.info.full_name();
         let replaced = match self.prophet_leader {
             ProphetLeaderStatus::WarmingUp | ProphetLeaderStatus::Unresponsive(_) => NO_REPAIRS_MESSAGE.into(),
-            _ if self.shards.unavailable.missing_stores.contains(&store.info.id) => {
+            _ if self.shards.unavailable.stores_with_unhealthy_voters.contains(&store.info.id) => {
                 format!("its replicas are replaced only in shards that have a majority, with {replicas} left")
             }
             _ => format!("its replicas are being replaced, with {replicas} left"),
@@ -438,7 +438,7 @@ impl ObservedCluster {
                 severity: Severity::Risk,
                 what: format!("{name} is gone: its node runs with another data folder, as {}", new.info.id),
                 since_ms: None,
-                action_under_way: replaced,
+                under_way: replaced,
                 remedy: String::new(),
             });
         }
@@ -449,29 +449,29 @@ impl ObservedCluster {
             _ if replicas == 0 => (Severity::Notice, "no shard has a replica there".into()),
             (ProphetLeaderStatus::WarmingUp | ProphetLeaderStatus::Unresponsive(_), _)
             | (_, StoreState::Down | StoreState::Draining) => (Severity::Risk, replaced),
-            _ => (Severity::Risk, format!("its replicas ({replicas}) are replaced after {:.0?}", self.down_time)),
+            _ => (Severity::Risk, format!("its replicas ({replicas}) are replaced after {:.0?}", self.store_down_time_max)),
         };
         // Do not suggest a drain while one of the store's shards has no quorum, since it could never finish.
-        let removal_advice = if self.shards.unavailable.missing_stores.contains(&store.info.id) {
-            format!("follow {}", self.recovery_manual_section())
+        let removal_advice = if self.shards.unavailable.stores_with_unhealthy_voters.contains(&store.info.id) {
+            format!("follow {}", self.recovery_docs_section())
         } else {
-            format!("{}, as in \"A node is lost\" in docs/disasters.md", self.removal_steps(store))
+            format!("{}, as in \"A node is lost\" in docs/disasters.md", self.store_removal_instructions(store))
         };
         Some(Problem {
             code: ProblemCode::NodeSilent,
             severity,
             what: format!("{name} does not answer{}", cause.map_or_else(String::new, |reason| format!(" at {reason}"))),
-            since_ms: silence.map(millis),
-            action_under_way: under_way,
+            since_ms: silence.map(duration_to_millis),
+            under_way,
             remedy: format!("start it again, or repair its connections; if it is not to come back, {removal_advice}"),
         })
     }
 
     /// Returns the remaining steps for removing a dead store from the cluster, as text for the administrator.
-    fn removal_steps(&self, store: &ObservedStore) -> String {
+    fn store_removal_instructions(&self, store: &ObservedStore) -> String {
         let id = store.info.id.0;
         let remove = format!("`matrixkv ctl remove-store {id}`");
-        if store.replicas == 0 {
+        if store.replica_count == 0 {
             return remove;
         }
         // A drain waits until the store's replicas are replaced, and each replacement needs a store that has no replica
@@ -500,7 +500,7 @@ impl ObservedCluster {
                 severity: Severity::Risk,
                 what: format!("{name}, a member of Prophet, does not answer this node"),
                 since_ms: None,
-                action_under_way: "Prophet still has a leader".into(),
+                under_way: "Prophet still has a leader".into(),
                 remedy: "ask another node, since this one may be cut off".into(),
             });
         }
@@ -508,8 +508,8 @@ impl ObservedCluster {
             code: ProblemCode::MemberSilent,
             severity: Severity::Risk,
             what: format!("{name}, a member of Prophet, does not answer"),
-            since_ms: silence.map(millis),
-            action_under_way: format!("Prophet works with {responsive} of its {all} members, and needs {needed}"),
+            since_ms: silence.map(duration_to_millis),
+            under_way: format!("Prophet works with {responsive} of its {all} members, and needs {needed}"),
             remedy: format!(
                 "start it again, or repair its connections. Give it an empty folder only if its disk is lost and all \
                  shards serve without it; if it is not to come back, `matrixkv ctl prophet remove {name}`, as in \
@@ -536,7 +536,7 @@ let wanted = self.shards.wanted_replicas;
                 severity: Severity::Risk,
                 what: format!("{} takes no writes: only the reserve of its disk is left", info.full_name()),
                 since_ms: None,
-                action_under_way: format!("{leaders}; it serves reads, and deletions until half of that reserve is used"),
+                under_way: format!("{leaders}; it serves reads, and deletions until half of that reserve is used"),
                 remedy: format!("give its disk more space, delete keys (long values free it soonest), compact the history of etcd's API \
                      (`etcdctl compact`), or {drain}. A small disk needs a lower limits.disk-reserve; see \"A disk is full\" \
                      in docs/disasters.md"),
@@ -549,26 +549,26 @@ let wanted = self.shards.wanted_replicas;
         format_list(&stores.iter().map(name).collect::<Vec<_>>())
     }
 
-    fn downtimes_ms(&self, stores: &BTreeSet<StoreId>) -> impl Iterator<Item = u64> {
+    fn store_downtimes_ms(&self, stores: &BTreeSet<StoreId>) -> impl Iterator<Item = u64> {
         stores.iter().filter_map(|id| match self.stores.get(id)?.responsiveness {
-            Responsiveness::Unresponsive(silence) => silence.map(millis),
+            Responsiveness::Unresponsive(silence) => silence.map(duration_to_millis),
             Responsiveness::Responsive => None,
         })
     }
 }
 
-fn quarantined_replicas_problem(ObservedStore { info, quarantined, .. }: &ObservedStore) -> Option<Problem> {
+fn quarantined_replicas_problem(ObservedStore { info, quarantined_replica_count: quarantined, .. }: &ObservedStore) -> Option<Problem> {
     (*quarantined > 0).then(|| Problem {
         code: ProblemCode::Quarantined,
         severity: Severity::Risk,
         what: format!("replicas on {} are quarantined: {quarantined}", info.full_name()),
         since_ms: None,
-        action_under_way: "Prophet replaces them".into(),
+        under_way: "Prophet replaces them".into(),
         remedy: "the log of that node has the reason; its disk may be failing".into(),
     })
 }
 
-fn draining_problem(ObservedStore { info, replicas, responsiveness, .. }: &ObservedStore) -> Option<Problem> {
+fn draining_problem(ObservedStore { info, replica_count: replicas, responsiveness, .. }: &ObservedStore) -> Option<Problem> {
     let (under_way, remedy) = match replicas {
         0 if *responsiveness != Responsiveness::Responsive => {
             ("it is empty".into(), format!("`matrixkv ctl remove-store {}`", info.id.0))
@@ -583,12 +583,12 @@ fn draining_problem(ObservedStore { info, replicas, responsiveness, .. }: &Obser
         severity: Severity::Notice,
         what: format!("{} is being drained", info.full_name()),
         since_ms: None,
-        action_under_way: under_way,
+        under_way,
         remedy,
     })
 }
 
-fn millis(duration: Duration) -> u64 {
+fn duration_to_millis(duration: Duration) -> u64 {
     duration.as_millis() as u64
 }
 
@@ -628,7 +628,7 @@ mod tests {
             };
             shards.count_shard(&shard, true, |peer| stores[&peer.store].responsiveness == Responsiveness::Responsive);
         }
-        ObservedCluster { prophet_leader: leader, stores, members, shards, down_time: Duration::from_secs(60) }
+        ObservedCluster { prophet_leader: leader, stores, members, shards, store_down_time_max: Duration::from_secs(60) }
     }
 
     pub(super) fn store(node: u64, responsiveness: Responsiveness) -> ObservedStore {
@@ -639,8 +639,8 @@ mod tests {
             name: format!("node{node}"),
             raft_address: String::new(),
             client_address: String::new(),
-            supported_cluster_version: ClusterVersion::BUILD,
-            data_dir_version: ClusterVersion::BUILD,
+            supported_cluster_version: ClusterVersion::NEWEST_SUPPORTED,
+            data_dir_version: ClusterVersion::NEWEST_SUPPORTED,
             labels: Vec::new(),
             disk_capacity_bytes: 100,
             available_disk_bytes: 50,
@@ -651,7 +651,7 @@ mod tests {
             heartbeat_age_ms: None,
             ..StoreInfo::default()
         };
-        ObservedStore { info, responsiveness, replicas: if node < 3 { 2 } else { 0 }, quarantined: 0 }
+        ObservedStore { info, responsiveness, replica_count: if node < 3 { 2 } else { 0 }, quarantined_replica_count: 0 }
     }
 
     fn active_leader() -> ProphetLeaderStatus {
@@ -725,7 +725,7 @@ mod tests {
         }
         let problems = cluster.health().problems;
         assert!(problems[0].remedy.contains("`matrixkv ctl recover 1 2`"), "{problems:?}");
-        assert!(problems.iter().all(|problem| !problem.action_under_way.contains("being replaced")), "{problems:?}");
+        assert!(problems.iter().all(|problem| !problem.under_way.contains("being replaced")), "{problems:?}");
     }
 
     #[test]
@@ -736,7 +736,7 @@ mod tests {
         );
         let new_data_dirs = [1, 2].map(StoreId).into();
         let problems = cluster
-            .health_with_findings(PollFindings { stores_with_new_data_dir: new_data_dirs, ..PollFindings::default() })
+            .health_with_findings(HealthPollFindings { stores_with_new_data_dir: new_data_dirs, ..HealthPollFindings::default() })
             .problems;
         assert!(problems[0].remedy.contains("as damaged, `matrixkv ctl recover 1 2`"), "{problems:?}");
     }
@@ -745,7 +745,7 @@ mod tests {
     fn no_drain_is_advised_while_all_disks_are_full() {
         let mut cluster = observed_cluster([Responsiveness::Responsive; 4], active_leader());
         cluster.stores.values_mut().for_each(|store| store.info.available_disk_bytes = 0);
-        let Problem { action_under_way: under_way, remedy, .. } = &cluster.health().problems[0];
+        let Problem { under_way, remedy, .. } = &cluster.health().problems[0];
         assert!(under_way.starts_with("no store has space") && !remedy.contains("drain"));
     }
 
@@ -784,7 +784,7 @@ mod tests {
         assert_eq!(remedy(&cluster), "`matrixkv ctl drain 1`, and then `matrixkv ctl remove-store 1`");
         cluster.stores.remove(&StoreId(4));
         assert!(remedy(&cluster).starts_with("add a node"));
-        cluster.stores.get_mut(&StoreId(1)).unwrap().replicas = 0;
+        cluster.stores.get_mut(&StoreId(1)).unwrap().replica_count = 0;
         assert_eq!(remedy(&cluster), "`matrixkv ctl remove-store 1`");
     }
 
@@ -817,7 +817,7 @@ mod tests {
     fn nodes_with_an_older_build_are_reported() {
         let mut cluster = observed_cluster([Responsiveness::Responsive; 4], active_leader());
         cluster.stores.get_mut(&StoreId(2)).unwrap().info.supported_cluster_version =
-            ClusterVersion(ClusterVersion::BUILD.0 + 1);
+            ClusterVersion(ClusterVersion::NEWEST_SUPPORTED.0 + 1);
         let what = "the upgrade to a newer build waits for node0 (store-1), node2 (store-3) and node3 (store-4)";
         assert_eq!(findings(&cluster.health()), [(Severity::Notice, what)]);
     }

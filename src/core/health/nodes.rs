@@ -7,12 +7,12 @@ use std::{
 };
 
 use super::{
-    HealthPoll, IGNORED_NODE_HELP, MULTIPLE_CLUSTERS_HELP, MemberPollStatus, PollFindings, PollResponse,
+    HealthPoll, IGNORED_NODE_HELP, MULTIPLE_CLUSTERS_HELP, MemberPollStatus, HealthPollFindings, PollResponse,
     ProphetLeaderStatus, REDUNDANT_VOTERS_MIN, format_list, shards::ObservedShard,
 };
 use crate::{
     types::{ShardId, StoreId},
-    wire::{HealthNote, HealthReport, Problem, ProblemCode, Severity, StoreState},
+    wire::{SelfReportedCondition, HealthReport, Problem, ProblemCode, Severity, StoreState},
 };
 
 /// How long before its expiry a certificate is reported.
@@ -21,14 +21,14 @@ const CERTIFICATE_EXPIRY_WARNING_PERIOD: Duration = Duration::from_secs(14 * 86_
 const NETWORK_HELP: &str = "check its advertised addresses, its certificate and the network between these nodes";
 
 fn new_problem(code: ProblemCode, severity: Severity, what: String, remedy: &str) -> Problem {
-    Problem { code, severity, what, since_ms: None, action_under_way: String::new(), remedy: remedy.into() }
+    Problem { code, severity, what, since_ms: None, under_way: String::new(), remedy: remedy.into() }
 }
 
 impl HealthPoll {
     /// Collects the problems and connection errors that the nodes' health and disk reports reveal.
-    pub(super) fn findings(&self, shards: &BTreeMap<ShardId, ObservedShard>) -> PollFindings {
+    pub(super) fn findings(&self, shards: &BTreeMap<ShardId, ObservedShard>) -> HealthPollFindings {
         let nodes = self.node_reports();
-        let mut problems = self.unreachable_problems(&nodes);
+        let mut problems = self.unreachable_address_problems(&nodes);
         problems.extend(self.broken_link_problems(shards));
         problems.extend(self.member_problems(&nodes));
         problems.extend(nodes.iter().filter_map(|node| certificate_problem(node)));
@@ -44,7 +44,7 @@ impl HealthPoll {
         let replaced =
             self.stores.iter().filter(|(_, (info, _))| self.addresses_with_new_data_dir.contains(&info.client_address));
         let new_data_dirs = replaced.map(|(id, _)| *id).collect();
-        PollFindings {
+        HealthPollFindings {
             connection_errors: causes.collect(),
             stores_with_new_data_dir: new_data_dirs,
             prophet_error: self.prophet_error.clone(),
@@ -63,7 +63,7 @@ impl HealthPoll {
     }
 
     /// Reports the addresses of running nodes that other nodes cannot reach.
-    fn unreachable_problems(&self, nodes: &[&HealthReport]) -> Vec<Problem> {
+    fn unreachable_address_problems(&self, nodes: &[&HealthReport]) -> Vec<Problem> {
         let mut failed_callers: BTreeMap<&str, (BTreeSet<&str>, &str)> = BTreeMap::new();
         for (node, (address, reason)) in
             nodes.iter().flat_map(|node| node.unreachable.iter().map(move |link| (node, link)))
@@ -214,12 +214,12 @@ fn certificate_problem(HealthReport { name, certificate_expires_in, .. }: &Healt
 fn problems_from_health_notes(nodes: &[&HealthReport]) -> Vec<Problem> {
     let mut problems = Vec::new();
     for note in [
-        HealthNote::NoWritesYet,
-        HealthNote::ShuttingDown,
-        HealthNote::DataDirNotPersistent,
-        HealthNote::OtherClusters,
-        HealthNote::IgnoresOtherStores,
-        HealthNote::LikelyMisconfiguration,
+        SelfReportedCondition::NotAcceptingWritesYet,
+        SelfReportedCondition::ShuttingDown,
+        SelfReportedCondition::DataDirNotPersistent,
+        SelfReportedCondition::PeersInOtherClusters,
+        SelfReportedCondition::IgnoresOtherStores,
+        SelfReportedCondition::LikelyMisconfiguration,
     ] {
         let mut by_text: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
         for node in nodes {
@@ -230,42 +230,42 @@ fn problems_from_health_notes(nodes: &[&HealthReport]) -> Vec<Problem> {
         for (text, names) in by_text {
             let names = format_list(&Vec::from_iter(names));
             problems.push(match note {
-                HealthNote::NoWritesYet => new_problem(
+                SelfReportedCondition::NotAcceptingWritesYet => new_problem(
                     ProblemCode::NoWritesYet,
                     Severity::Risk,
                     format!("writes through {names} are refused: {text}"),
                     "if it lasts, start all peers, and see the other problems",
                 ),
-                HealthNote::ShuttingDown => {
+                SelfReportedCondition::ShuttingDown => {
                     new_problem(ProblemCode::Stopping, Severity::Risk, format!("a shutdown has begun on {names}"), "")
                 }
-                HealthNote::DataDirNotPersistent => new_problem(
+                SelfReportedCondition::DataDirNotPersistent => new_problem(
                     ProblemCode::VolatileData,
                     Severity::Notice,
                     format!("the data folder of {names} {text}"),
                     "to keep the data, give dir-data a disk or a named volume, one node after the other",
                 ),
-                HealthNote::OtherClusters => new_problem(
+                SelfReportedCondition::PeersInOtherClusters => new_problem(
                     ProblemCode::OtherClusters,
                     Severity::Risk,
                     format!("on {names}: {text}"),
                     MULTIPLE_CLUSTERS_HELP,
                 ),
-                HealthNote::IgnoresOtherStores => new_problem(
+                SelfReportedCondition::IgnoresOtherStores => new_problem(
                     ProblemCode::FolderIgnored,
                     Severity::Risk,
                     format!("ignored by {names}: {text}"),
                     IGNORED_NODE_HELP,
                 ),
-                HealthNote::LikelyMisconfiguration => {
+                SelfReportedCondition::LikelyMisconfiguration => {
                     new_problem(ProblemCode::Configuration, Severity::Notice, format!("on {names}: {text}"), "")
                 }
-                HealthNote::ProtectedMode
-                | HealthNote::NotRejoined
-                | HealthNote::NotReady
-                | HealthNote::Standalone
-                | HealthNote::ConsoleAddress
-                | HealthNote::RestorePending => continue,
+                SelfReportedCondition::ProtectedMode
+                | SelfReportedCondition::NotRejoined
+                | SelfReportedCondition::NotReady
+                | SelfReportedCondition::Standalone
+                | SelfReportedCondition::ConsoleAddress
+                | SelfReportedCondition::RestorePending => continue,
             });
         }
     }

@@ -9,10 +9,10 @@ use crate::{
     wire::{Problem, ProblemCode, Severity, SlowCause, SlowStore, StoreInfo, StoreState},
 };
 
-const ZONES_HELP: &str = "see location-labels in docs/reference/scheduling.md";
+const ZONE_PLACEMENT_HINT: &str = "see location-labels in docs/reference/scheduling.md";
 
 fn notice(code: ProblemCode, what: String, remedy: String) -> Problem {
-    Problem { code, severity: Severity::Notice, what, since_ms: None, action_under_way: String::new(), remedy }
+    Problem { code, severity: Severity::Notice, what, since_ms: None, under_way: String::new(), remedy }
 }
 
 impl HealthPoll {
@@ -40,7 +40,7 @@ impl HealthPoll {
         let probation = slow.remaining_probation.as_secs().max(1);
         Some(Problem {
             since_ms: Some(slow.slow_for.as_millis() as u64),
-            action_under_way: format!("leaders stay away from it until it has been quick for {probation} s more"),
+            under_way: format!("leaders stay away from it until it has been quick for {probation} s more"),
             ..notice(ProblemCode::SlowStore, format!("{name} has a {slow}"), remedy.into())
         })
     }
@@ -69,7 +69,7 @@ impl HealthPoll {
             let mut labels = self.stores.get(&store)?.0.labels.iter();
             labels.find(|(name, _)| name == label).map(|(_, value)| value.as_str())
         };
-        let relabel = format!("set `labels` in their files, in the same spelling, and restart them; {ZONES_HELP}");
+        let relabel = format!("set `labels` in their files, in the same spelling, and restart them; {ZONE_PLACEMENT_HINT}");
         let unlabelled: Vec<_> =
             self.up_stores().filter(|info| domain(info.id).is_none()).map(|info| &info.name).collect();
         if !unlabelled.is_empty() {
@@ -107,7 +107,7 @@ impl HealthPoll {
             notice(
                 ProblemCode::Zones,
                 what,
-                format!("keep stores in use with three or more values of the label {label:?}; {ZONES_HELP}"),
+                format!("keep stores in use with three or more values of the label {label:?}; {ZONE_PLACEMENT_HINT}"),
             )
         })
     }

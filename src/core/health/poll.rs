@@ -72,7 +72,7 @@ impl HealthPoll {
     ///
     /// If `share_a_shard` is set, two stores count as being in contact only if both have reported so. The absence of an
     /// error is not enough, because right after a replica move the stores have not tried to reach each other yet.
-    pub(super) fn max_reachable_votes(&self, stores: &[StoreId], share_a_shard: bool) -> usize {
+    pub(super) fn max_winnable_votes(&self, stores: &[StoreId], share_a_shard: bool) -> usize {
         let misses = |one: StoreId, other: StoreId| {
             let address = &self.stores[&other].0.raft_address;
             let Some((_, PollResponse::Report(node))) = self.stores.get(&one) else { return false };

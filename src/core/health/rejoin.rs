@@ -5,7 +5,7 @@ use super::{Diagnosis, MemberPollStatus, ProphetLeaderStatus, shards::ObservedSh
 use crate::{
     planted,
     types::{KeyRange, StoreId},
-    wire::{HealthNote, HealthReport, StoreInfo, StoreState},
+    wire::{SelfReportedCondition, HealthReport, StoreInfo, StoreState},
 };
 
 impl Diagnosis {
@@ -49,8 +49,8 @@ impl Diagnosis {
             let mut others = self.stores().filter(|info| info.name_and_address() != own.name_and_address());
             return others.all(|info| info.state == StoreState::Down);
         }
-        let is_unready = |node: &HealthReport| node.store.is_none() || node.note(HealthNote::NotReady).is_some();
-        let waits = |node: &HealthReport| node.note(HealthNote::NotRejoined).is_some() && own.node < node.node;
+        let is_unready = |node: &HealthReport| node.store.is_none() || node.note(SelfReportedCondition::NotReady).is_some();
+        let waits = |node: &HealthReport| node.note(SelfReportedCondition::NotRejoined).is_some() && own.node < node.node;
         others.into_iter().all(|node| is_unready(node) || waits(node))
     }
 
@@ -156,7 +156,7 @@ mod tests {
                 id,
                 led_shards,
                 leaderless_shards: leaderless,
-                quarantined,
+                quarantined_shards: quarantined,
                 neighbour_reachability: neighbours,
                 available_disk_bytes: None,
             });
@@ -205,7 +205,7 @@ mod tests {
 
     #[test]
     fn serves_before_rejoin_only_if_no_other_node_serves() {
-        let serves_early = |notes: &[HealthNote]| {
+        let serves_early = |notes: &[SelfReportedCondition]| {
             let mut poll = healthy_poll();
             for ((_, response), note) in poll.stores.values_mut().skip(1).zip(notes) {
                 let PollResponse::Report(node) = response else { unreachable!() };
@@ -213,8 +213,8 @@ mod tests {
             }
             poll.diagnose().must_serve_before_rejoin(OWN_STORE)
         };
-        assert!(!serves_early(&[HealthNote::NotRejoined]));
-        assert!(serves_early(&[HealthNote::NotRejoined, HealthNote::NotRejoined]));
-        assert!(serves_early(&[HealthNote::NotRejoined, HealthNote::NotReady]));
+        assert!(!serves_early(&[SelfReportedCondition::NotRejoined]));
+        assert!(serves_early(&[SelfReportedCondition::NotRejoined, SelfReportedCondition::NotRejoined]));
+        assert!(serves_early(&[SelfReportedCondition::NotRejoined, SelfReportedCondition::NotReady]));
     }
 }

@@ -49,20 +49,20 @@ impl ObservedShard {
 
     /// Whether the shard keeps a healthy quorum if `stores` stop. If the shard has a voter on one of them, the
     /// remaining voters must also be able to reach each other.
-    pub fn survives_without(&self, stores: &[StoreId], poll: &HealthPoll) -> bool {
+    pub fn keeps_quorum_without(&self, stores: &[StoreId], poll: &HealthPoll) -> bool {
         let others = || self.shard.voters().map(|peer| peer.store).filter(|store| !stores.contains(store));
         let remaining: Vec<StoreId> = others().filter(|store| !self.unhealthy_stores.contains(store)).collect();
         let voters = self.shard.voters().count();
         if others().count() == voters {
             return 2 * remaining.len() > voters;
         }
-        self.has_leader && 2 * poll.max_reachable_votes(&remaining, true) > voters
+        self.has_leader && 2 * poll.max_winnable_votes(&remaining, true) > voters
     }
 
     /// Returns whether the shard's quorum may come to depend on a replacement voter that a repair places on one of
     /// `stores`. A repair promotes the new voter before it removes the failed one, so the shard temporarily has an
     /// extra voter and may need a larger quorum.
-    pub fn may_need_for_replacement_voter(&self, stores: &[StoreId], poll: &HealthPoll) -> bool {
+    pub fn may_need_stores_for_repair(&self, stores: &[StoreId], poll: &HealthPoll) -> bool {
         let is_there = |peer: &Peer| stores.contains(&peer.store);
         let may_get_one = !self.unhealthy_stores.is_empty() && stores.iter().any(|store| poll.has_responded(*store));
         let may_vote = !self.shard.voters().any(is_there) && (may_get_one || self.shard.peers.iter().any(is_there));
@@ -122,7 +122,7 @@ impl HealthPoll {
             own.is_some_and(|own| own.leaderless_shards.binary_search_by_key(&shard.id, |shard| shard.id).is_ok())
         };
         let is_lost = |peer: &Peer| match self.store_report(peer.store) {
-            Some(own) => own.quarantined.binary_search(&shard.id).is_ok(),
+            Some(own) => own.quarantined_shards.binary_search(&shard.id).is_ok(),
             None => !self.has_responded(peer.store) && !reachable_stores.contains(&peer.store),
         };
         // The leader may be on a store that is running but returned no health report.
@@ -222,8 +222,8 @@ mod tests {
 
     #[test]
     fn no_store_may_stop_while_a_shard_lacks_quorum() {
-        assert!(observed_shard(&[1], &[]).survives_without(&[StoreId(4)], &empty_poll()));
-        assert!(!observed_shard(&[1, 2], &[]).survives_without(&[StoreId(4)], &empty_poll()));
+        assert!(observed_shard(&[1], &[]).keeps_quorum_without(&[StoreId(4)], &empty_poll()));
+        assert!(!observed_shard(&[1, 2], &[]).keeps_quorum_without(&[StoreId(4)], &empty_poll()));
     }
 
     /// Adds a health report from the store `id` with the given `neighbours` to the poll.
@@ -233,7 +233,7 @@ mod tests {
             id,
             led_shards: vec![],
             leaderless_shards: vec![],
-            quarantined: vec![],
+            quarantined_shards: vec![],
             neighbour_reachability: neighbours,
             available_disk_bytes: None,
         };
@@ -270,7 +270,7 @@ mod tests {
             for (id, other) in [(StoreId(2), StoreId(3)), (StoreId(3), StoreId(2))] {
                 add_report(&mut poll, id, if are_connected { vec![(other, true)] } else { vec![] });
             }
-            assert_eq!(observed_shard(&[], &[]).survives_without(&[StoreId(1)], &poll), are_connected);
+            assert_eq!(observed_shard(&[], &[]).keeps_quorum_without(&[StoreId(1)], &poll), are_connected);
         }
     }
 
@@ -278,7 +278,7 @@ mod tests {
     fn degraded_shard_needs_the_store_of_its_replacement_voter() {
         let mut poll = empty_poll();
         let needs_a_fourth =
-            |observed: ObservedShard, poll: &HealthPoll| observed.may_need_for_replacement_voter(&[StoreId(4)], poll);
+            |observed: ObservedShard, poll: &HealthPoll| observed.may_need_stores_for_repair(&[StoreId(4)], poll);
         assert!(needs_a_fourth(observed_shard(&[1], &[4]), &poll));
         assert!(!needs_a_fourth(observed_shard(&[1], &[]), &poll), "a silent store gets no replica");
         poll.stores.insert(StoreId(4), (store(3, Responsiveness::Responsive).info, PollResponse::NoReport));

@@ -27,7 +27,7 @@ impl ObservedCluster {
             severity: Severity::Notice,
             what: format!("the upgrade to a newer build waits for {behind}"),
             since_ms: None,
-            action_under_way: "all requests are served, but the newer build's features are off".into(),
+            under_way: "all requests are served, but the newer build's features are off".into(),
             remedy: "start these nodes with the newer build, or `matrixkv ctl remove-store` those that are gone".into(),
         })
     }
@@ -41,12 +41,12 @@ impl ObservedCluster {
             severity: Severity::Notice,
             what: format!("the upgrade to a newer build is held open by {}", self.store_names(&holding)),
             since_ms: None,
-            action_under_way: "all requests are served, but the newer build's features are off".into(),
+            under_way: "all requests are served, but the newer build's features are off".into(),
             remedy: "`matrixkv ctl upgrade --finish`, or roll the nodes back, see docs/upgrades.md".into(),
         })
     }
 }
 
 fn is_holding_back_upgrade(store: &ObservedStore) -> bool {
-    store.info.unreported_cluster_version.is_some()
+    store.info.held_back_cluster_version.is_some()
 }

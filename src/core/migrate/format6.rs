@@ -48,7 +48,7 @@ pub(crate) const MIGRATED_KEY_VERSION: u64 = 1;
 const ROW_HEADER: [u8; 2] = [0, MIGRATED_KEY_VERSION as u8];
 
 /// The key prefix of a marker row in Prophet's metadata, which exists while the members' cluster settings may differ.
-pub(crate) const UNSYNCED_SETTINGS_KEY_PREFIX: u8 = b'f';
+pub(crate) const UNSYNCED_SETTINGS_MARKER_PREFIX: u8 = b'f';
 
 /// The cluster version after converting from format 6. It is a fixed value, since Prophet members that are migrated by
 /// different builds must end up identical.
@@ -88,7 +88,7 @@ pub struct MigrationSourceFile {
     /// The file's name in the data directory.
     pub name: &'static str,
     /// The kind of data in the file.
-    pub content: FileKind,
+    pub kind: FileKind,
     /// The WAL segment size in bytes that the file has after the migration.
     pub segment_bytes: usize,
 }
@@ -103,7 +103,7 @@ pub fn needs_migration(error: &EngineError) -> bool {
 pub fn migrate(disk: &dyn Disk, data_dir: &Path, files: &[MigrationSourceFile]) -> Result<(), EngineError> {
     let parts = files.iter().map(|file| FileToMigrate {
         name: file.name,
-        converter: &file.content,
+        converter: &file.kind,
         wal_segment_bytes: file.segment_bytes,
     });
     old_layout::copy_files(disk, data_dir, &parts.collect::<Vec<_>>())
@@ -180,7 +180,7 @@ type OldGroupRow = ([u64; 7], Vec<u64>, Vec<u64>, Vec<u8>);
 
 /// A raft snapshot that is being installed: its raft message, its id, its staging number, and whether the replica's old
 /// rows have been deleted.
-type OldInstallation = (RaftMessage, SnapshotId, u64, bool);
+type OldSnapshotInstallRecord = (RaftMessage, SnapshotId, u64, bool);
 
 impl From<OldStoreState> for StoreState {
     fn from(old: OldStoreState) -> StoreState {
@@ -233,19 +233,19 @@ pub(crate) fn convert_prophet_command(old: &[u8]) -> Result<Vec<u8>, CodecError>
 
 impl RowConverter for FileKind {
     fn converted_rows<'a>(&'a self, old: &'a View, table: Table) -> Result<Rows<'a>, EngineError> {
-        Converter { old_file_view: old, file_kind: self }.rows(table)
+        Format6RowConverter { old_file_view: old, file_kind: self }.rows(table)
     }
 }
 
 /// Converts the rows of one file.
 #[derive(Clone, Copy)]
-struct Converter<'a> {
+struct Format6RowConverter<'a> {
     /// A view of the file in format 6.
     old_file_view: &'a View,
     file_kind: &'a FileKind,
 }
 
-impl<'a> Converter<'a> {
+impl<'a> Format6RowConverter<'a> {
     /// Returns the rows of `table`, converted to the current format.
     fn rows(self, table: Table) -> Result<Rows<'a>, EngineError> {
         let converted = self.old_file_view.scan(table, &[], &[])?.map(move |row| {
@@ -259,7 +259,7 @@ impl<'a> Converter<'a> {
             (Table::Data, FileKind::Prophet(_)) if self.has_prophet_metadata()? => Some(local_settings_row()),
             // Add a row with an empty user list to the migrated file. It tells the node that its cluster has no users,
             // so the node can serve clients before it has fetched the list from Prophet.
-            (Table::Meta, FileKind::Store) if self.is_registered()? => {
+            (Table::Meta, FileKind::Store) if self.is_registered_as_store()? => {
                 Some((b"users".to_vec(), encode(&Vec::<User>::new())))
             }
             _ => None,
@@ -269,7 +269,7 @@ impl<'a> Converter<'a> {
 
     /// Returns whether the node has registered as a store. Only a registered node can assume that its cluster has no
     /// users: an unregistered one may still join a cluster that has some.
-    fn is_registered(&self) -> Result<bool, EngineError> {
+    fn is_registered_as_store(&self) -> Result<bool, EngineError> {
         let row = self.old_file_view.get(Table::Meta, b"node")?;
         Ok(row.is_some_and(|row| decode(&row).is_ok_and(|(_, _, _, store, ..): OldNodeRecord| !store.is_none())))
     }
@@ -346,7 +346,7 @@ impl<'a> Converter<'a> {
     /// already have moved to the data table.
     fn convert_snapshot_install(
         &self,
-        (mut head, id, stage, is_cleared): OldInstallation,
+        (mut head, id, stage, is_cleared): OldSnapshotInstallRecord,
     ) -> Result<Vec<u8>, EngineError> {
         let corrupt_row = |error: protobuf::ProtobufError| EngineError::CorruptRow(error.to_string());
         let mut message = Message::parse_from_bytes(&head.message).map_err(corrupt_row)?;
@@ -381,7 +381,7 @@ fn hash(key: &[u8], row: &[u8]) -> u64 {
 }
 
 fn local_settings_row() -> Row {
-    ([&[UNSYNCED_SETTINGS_KEY_PREFIX][..], &0u64.to_be_bytes()].concat(), encode(&()))
+    ([&[UNSYNCED_SETTINGS_MARKER_PREFIX][..], &0u64.to_be_bytes()].concat(), encode(&()))
 }
 
 /// Converts the node record. The Prophet membership is encoded as an `Option`. The version history starts empty, since

@@ -29,15 +29,15 @@ use crate::{
     config::Config,
     engine::{Engine, EngineError},
     env::{Disk, ReadFault},
-    types::{ClusterVersion, FULL_STOP_ADVICE, ShardId},
+    types::{ClusterVersion, OFFLINE_UPGRADE_ADVICE, ShardId},
     wire::StoreInfo,
 };
 
 /// The first cluster version in which every change of Prophet's policy (users, settings and drains) allocates an id,
 /// which serves as the policy's version stamp.
-const POLICY_STAMP_VERSION_MIN: ClusterVersion = ClusterVersion(7);
+const POLICY_STAMP_CLUSTER_VERSION_MIN: ClusterVersion = ClusterVersion(7);
 /// The first cluster version whose data directories support a restore from volume snapshots.
-const VOLUME_RESTORE_VERSION_MIN: ClusterVersion = ClusterVersion(16);
+const VOLUME_RESTORE_CLUSTER_VERSION_MIN: ClusterVersion = ClusterVersion(16);
 
 /// The reason why a node refuses to migrate its data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -45,12 +45,12 @@ pub enum MigrationRefusal {
     /// `hold-upgrade` is set. It guarantees that a rollback is possible, but a migration is irreversible.
     #[error(
         "it has {0}, whose upgrade cannot be held open or done node by node. Its data are unchanged. Remove hold-upgrade, \
-         {FULL_STOP_ADVICE}"
+         {OFFLINE_UPGRADE_ADVICE}"
     )]
     UpgradeHeld(ClusterVersion),
     /// `restored` is set, but the data directory is too old for a restore from volume snapshots.
     #[error(
-        "it has {0}, and `restored` needs {VOLUME_RESTORE_VERSION_MIN}; remove the key. If the nodes were restored from snapshots of running \
+        "it has {0}, and `restored` needs {VOLUME_RESTORE_CLUSTER_VERSION_MIN}; remove the key. If the nodes were restored from snapshots of running \
          volumes, keep all of them: start only the newest snapshot of a member of Prophet, and give the others up with \
          `matrixkv ctl recover`, see docs/upgrades.md"
     )]
@@ -59,12 +59,12 @@ pub enum MigrationRefusal {
 
 /// Returns whether data at `version` must be migrated.
 pub fn is_pre_migration(version: ClusterVersion) -> bool {
-    version < ClusterVersion::OLDEST
+    version < ClusterVersion::OLDEST_SUPPORTED
 }
 
 /// Returns the version that data at `version` have after the migration.
 pub fn migrated_version(version: ClusterVersion) -> ClusterVersion {
-    version.max(ClusterVersion::OLDEST)
+    version.max(ClusterVersion::OLDEST_SUPPORTED)
 }
 
 /// Checks whether a registered store whose data directory is at `version` may start with `config`. `is_restore` is true
@@ -73,7 +73,7 @@ pub fn check_start(config: &Config, version: ClusterVersion, is_restore: bool) -
     if is_pre_migration(version) && config.hold_upgrade {
         return Err(MigrationRefusal::UpgradeHeld(version));
     }
-    if version < VOLUME_RESTORE_VERSION_MIN && is_restore {
+    if version < VOLUME_RESTORE_CLUSTER_VERSION_MIN && is_restore {
         return Err(MigrationRefusal::RestoreUnsupported(version));
     }
     Ok(())
@@ -103,14 +103,14 @@ pub fn migrated_stores<'a>(stores: impl IntoIterator<Item = &'a StoreInfo>) -> V
     let old = stores
         .into_iter()
         .filter(|store| !store.state.is_lost_or_removed() && is_pre_migration(store.data_dir_version));
-    old.map(|store| StoreInfo { data_dir_version: ClusterVersion::OLDEST, ..store.clone() }).collect()
+    old.map(|store| StoreInfo { data_dir_version: ClusterVersion::OLDEST_SUPPORTED, ..store.clone() }).collect()
 }
 
 /// Returns whether, at the cluster version `version`, a change of the policy (users, settings and drains) advances
 /// Prophet's id counter. One Prophet member may have applied such a change with its old build while another applies it
 /// with this one, and both must end up with the same counter.
 pub fn policy_changes_allocate_ids(version: ClusterVersion) -> bool {
-    version >= POLICY_STAMP_VERSION_MIN
+    version >= POLICY_STAMP_CLUSTER_VERSION_MIN
 }
 
 /// Parses a line that a release before 0.1.7 wrote to `store.damaged`, which contains only an error message. Returns

@@ -15,7 +15,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Command, MetaMachine, PendingRequest, Prophet, Ticket};
+use super::{Command, MetaMachine, PendingRequest, Prophet, ReplyTicket};
 use crate::{
     log, planted,
     probe::probe,
@@ -62,9 +62,9 @@ impl Prophet {
     }
 
     /// Adds or replaces a user. Returns `None` if the response is deferred until the proposal completes.
-    pub(super) fn put_user(&mut self, ticket: Ticket, user: User) -> Option<ProphetReply> {
-        let meta = self.meta()?;
-        if user.prefixes_apply && meta.version() < ClusterVersion::SAFE_DEFAULTS {
+    pub(super) fn put_user(&mut self, ticket: ReplyTicket, user: User) -> Option<ProphetReply> {
+        let meta = self.cluster_metadata()?;
+        if user.grants_restrict_etcd_keys && meta.version() < ClusterVersion::SAFE_DEFAULTS {
             return Some(ProphetReply::Refused(format!("this command needs {}", ClusterVersion::SAFE_DEFAULTS)));
         }
         if meta.users().is_empty() && !self.config.trusts_peers && user.name != User::RESTORE_ADMIN {
@@ -87,8 +87,8 @@ impl Prophet {
     }
 
     /// Removes a user. Returns `None` if the response is deferred until the proposal completes.
-    pub(super) fn remove_user(&mut self, ticket: Ticket, name: String) -> Option<ProphetReply> {
-        let users = self.meta()?.users();
+    pub(super) fn remove_user(&mut self, ticket: ReplyTicket, name: String) -> Option<ProphetReply> {
+        let users = self.cluster_metadata()?.users();
         // Refuse to remove the last user, because a cluster without users lets every client access all keys.
         //
         // The exception is the temporary user that a restore creates. Nobody has its token, so a restore that fails
@@ -113,7 +113,7 @@ impl Prophet {
     /// Proposes the first administrator if this member leads a cluster without users.
     pub(super) fn add_first_admin(&mut self) {
         let Some(token_hash) = self.config.first_admin_token_hash else { return };
-        let lacks_users = self.meta().is_some_and(|meta| meta.users().is_empty()) && !self.is_migrating();
+        let lacks_users = self.cluster_metadata().is_some_and(|meta| meta.users().is_empty()) && !self.is_migrating();
         if !lacks_users || !self.group.has_applied_own_term() || self.pending_user_changes() > 0 {
             return;
         }
@@ -124,7 +124,7 @@ impl Prophet {
         }
     }
 
-    fn change_users(&mut self, ticket: Ticket, command: &Command) -> Option<ProphetReply> {
+    fn change_users(&mut self, ticket: ReplyTicket, command: &Command) -> Option<ProphetReply> {
         self.propose_or_reply_retry(PendingRequest::UserChange(Some(ticket)), command)
     }
 

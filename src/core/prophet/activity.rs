@@ -16,7 +16,7 @@ const HOT_KEYS_MAX: usize = 16;
 #[derive(Clone, Debug, Default)]
 pub(super) struct ClusterRequestRates {
     /// The latest report of each store that has samples, with its arrival time.
-    pub reports: BTreeMap<StoreId, (StoreActivityReport, Instant)>,
+    pub activity_reports_by_store: BTreeMap<StoreId, (StoreActivityReport, Instant)>,
     /// When load-based scheduling next evaluates the stores' request samples.
     pub next_load_check_at: Instant,
     /// Requests per second of each busy shard, which is one whose rate reaches a fixed fraction of `split-load`.
@@ -61,7 +61,7 @@ impl ClusterRequestRates {
     /// Returns the estimated requests per second of each sampled key, grouped by shard.
     pub fn key_rates(&self) -> BTreeMap<ShardId, BTreeMap<Bytes, f64>> {
         let mut rates = BTreeMap::<ShardId, BTreeMap<Bytes, f64>>::new();
-        for (report, _) in self.reports.values() {
+        for (report, _) in self.activity_reports_by_store.values() {
             for (shard, key) in &report.sampled_keys {
                 *rates.entry(*shard).or_default().entry(key.clone()).or_default() += request_rate_per_sample(report);
             }
@@ -75,7 +75,7 @@ impl ClusterRequestRates {
         let mut left = 0.0_f64;
         let mut right = 0.0;
         for (report, _) in
-            self.reports.values().filter(|(report, at)| at.since(candidate.chosen_at) >= report.measurement_period)
+            self.activity_reports_by_store.values().filter(|(report, at)| at.since(candidate.chosen_at) >= report.measurement_period)
         {
             for (_, key) in report.sampled_keys.iter().filter(|(sampled, _)| *sampled == shard) {
                 let side = if *key < candidate.key { &mut left } else { &mut right };
@@ -100,7 +100,7 @@ pub(super) struct MergeTracker {
     /// holds the id of the right-hand shard and the time when the merge was requested.
     pub requested_merges: BTreeMap<ShardId, (ShardId, Instant)>,
     /// The merged shards that this leader has proposed to drop from the metadata, with the time of the proposal.
-    pub pending_metadata_drops: BTreeMap<ShardId, Instant>,
+    pub proposed_shard_drops: BTreeMap<ShardId, Instant>,
     /// Shards that were dropped from the metadata as merged, but whose leader still sends heartbeats. Each has its key
     /// range and the time of its last heartbeat.
     pub merged_shards_still_reporting: BTreeMap<ShardId, (KeyRange, Instant)>,

@@ -19,7 +19,7 @@ pub(super) type MemberAddressCache = BTreeMap<ReplicaId, (MemberInfo, Option<Mem
 
 impl Prophet {
     pub(super) fn record_member_addresses(&mut self, current: MemberInfo) {
-        let known = self.meta().and_then(|meta| meta.member(current.id)).cloned();
+        let known = self.cluster_metadata().and_then(|meta| meta.member(current.id)).cloned();
         self.address_cache.remove(&current.id);
         if known
             .as_ref()
@@ -35,15 +35,15 @@ impl Prophet {
 
     /// Returns the member `id` with its latest known addresses.
     pub(super) fn member(&self, id: ReplicaId) -> Option<&MemberInfo> {
-        let known = self.meta().and_then(|meta| meta.member(id));
+        let known = self.cluster_metadata().and_then(|meta| meta.member(id));
         let cached = self.address_cache.get(&id).filter(|(_, before)| before.as_ref() == known);
         planted!(IgnoreUnknownMember, let cached = cached.filter(|_| known.is_some()));
         cached.map(|(current, _)| current).or(known)
     }
 
     /// Returns this member with its configured addresses, or `None` if it has no metadata entry yet.
-    pub(super) fn own_info(&self) -> Option<MemberInfo> {
-        let mut own = self.meta()?.member(self.group.replica())?.clone();
+    pub(super) fn own_member_info(&self) -> Option<MemberInfo> {
+        let mut own = self.cluster_metadata()?.member(self.group.replica())?.clone();
         if let Some(addresses) = self.config.own_addresses.clone() {
             [own.peer_address, own.client_url, own.rpc_address] = addresses;
         }
@@ -52,8 +52,8 @@ impl Prophet {
 
     /// Proposes the new addresses of a member that has moved, one member per call. Runs on the leader.
     pub(super) fn save_addresses(&mut self) {
-        let own = self.own_info();
-        let members = self.meta().map(|meta| meta.members()).unwrap_or_default();
+        let own = self.own_member_info();
+        let members = self.cluster_metadata().map(|meta| meta.members()).unwrap_or_default();
         let moved = members.into_iter().find_map(|known| {
             let current = own.as_ref().filter(|own| own.id == known.id).or_else(|| self.member(known.id))?;
             let current = known.clone().with_addresses_of(current);
@@ -67,12 +67,12 @@ impl Prophet {
 
     /// Announces this member's addresses to the configured `join_addresses`, once per election timeout while it knows
     /// no leader.
-    pub(super) fn announce_if_leaderless(&mut self) {
+    pub(super) fn announce_addresses_if_leaderless(&mut self) {
         let is_due = self.ticks.is_multiple_of(self.config.raft_group.election_ticks as u64);
         if !is_due || !self.group.status().leader.is_none() {
             return;
         }
-        let Some(own) = self.own_info() else { return };
+        let Some(own) = self.own_member_info() else { return };
         let announcements = self.config.join_addresses.iter().map(|address| Send::AnnounceAddresses {
             address: address.clone(),
             from: Box::new(own.clone()),
@@ -83,10 +83,10 @@ impl Prophet {
 
     /// Handles an address announcement from a member that knows no leader. A follower forwards it once, so that the
     /// leader can contact that member.
-    pub(super) fn handle_announcement(&mut self, from: Box<MemberInfo>, is_forwarded: bool) {
+    pub(super) fn handle_address_announcement(&mut self, from: Box<MemberInfo>, is_forwarded: bool) {
         // Tell a removed member of its removal. A removed voter also learns of it when it requests votes, but a learner
         // sends nothing except these address announcements.
-        let removed = self.meta().and_then(|meta| meta.removed_member(from.id));
+        let removed = self.cluster_metadata().and_then(|meta| meta.removed_member(from.id));
         if removed.is_some_and(|removed| removed.node == from.node) {
             return self.notify_removed(from.peer_address, from.id);
         }

@@ -2,7 +2,7 @@
 //! and the administrator monitors its progress.
 
 use super::{
-    Command, Prophet, Ticket, checker::OperatorDraft, cluster::Cluster, guard::Liveness, operator::OperatorKind,
+    Command, Prophet, ReplyTicket, checker::OperatorDraft, cluster::Cluster, guard::Liveness, operator::OperatorKind,
     scheduler,
 };
 use crate::{
@@ -18,11 +18,11 @@ const SPLIT_IDS_MAX: usize = 1024;
 
 impl Prophet {
     /// Handles an admin request. Returns `None` if the response is deferred until a proposal completes.
-    pub(super) fn handle_admin(&mut self, ticket: Ticket, request: AdminRequest) -> Option<ProphetReply> {
+    pub(super) fn handle_admin(&mut self, ticket: ReplyTicket, request: AdminRequest) -> Option<ProphetReply> {
         if let AdminRequest::RemoveMember(member) = request {
             return self.remove_member(ticket, member);
         }
-        if !self.has_enough_heartbeats() {
+        if !self.has_enough_heartbeats_to_schedule() {
             // A new leader lacks heartbeats, so it would reject valid commands. Ask the client to retry.
             let later = || ProphetReply::RetryLater("Prophet's leader is new and waits for heartbeats".into());
             return Some(self.unallocated_id_error(request).map_or_else(later, ProphetReply::Refused));
@@ -53,7 +53,7 @@ impl Prophet {
             AdminRequest::Undrain(store) => self.check_undrain(store).map(|()| Some((store, StoreState::Up))),
             AdminRequest::RemoveStore(store) if self.known_store_state(store) == Ok(StoreState::Removed) => Ok(None),
             AdminRequest::RemoveStore(store) => self.check_removal(store).map(|()| Some((store, StoreState::Removed))),
-            AdminRequest::DeclareStoreLost(store) if self.is_store_gone(store) => Ok(None),
+            AdminRequest::DeclareStoreLost(store) if self.is_store_lost_or_removed(store) => Ok(None),
             AdminRequest::DeclareStoreLost(store) => {
                 self.check_may_declare_lost(store).map(|()| Some((store, StoreState::Lost)))
             }
@@ -128,7 +128,7 @@ impl Prophet {
     /// Returns a reason to retry later if `shard` exists or is being split off, but has not reported to this leader
     /// yet.
     pub(super) fn reason_to_await_heartbeat(&self, shard: ShardId) -> Option<String> {
-        let meta = self.meta()?;
+        let meta = self.cluster_metadata()?;
         if self.leader_state.view().shards.contains_key(&shard) || meta.start_key_of_dropped_shard(shard).is_some() {
             return None;
         }
@@ -159,7 +159,7 @@ impl Prophet {
     /// such a request valid.
     fn unallocated_id_error(&self, request: AdminRequest) -> Option<String> {
         use AdminRequest::*;
-        let next_id = self.meta().filter(|_| self.group.has_applied_own_term())?.next_id();
+        let next_id = self.cluster_metadata().filter(|_| self.group.has_applied_own_term())?.next_id();
         match request {
             TransferLeader(shard, _) | AddReplica(shard, _) | RemoveReplica(shard, _) if shard.0 >= next_id => {
                 Some(format!("there is no {shard}"))
@@ -176,7 +176,7 @@ impl Prophet {
     }
 
     fn last_heartbeat(&self, shard: ShardId) -> Result<&ShardHeartbeat, Rejection> {
-        let known = self.meta().is_some_and(|meta| meta.shards().contains_key(&shard));
+        let known = self.cluster_metadata().is_some_and(|meta| meta.shards().contains_key(&shard));
         match self.leader_state.view().shards.get(&shard) {
             Some(heartbeat) => Ok(heartbeat),
             None if known => Err(Rejection(format!("{shard} has no leader that Prophet knows of"))),
@@ -185,7 +185,7 @@ impl Prophet {
     }
 
     fn known_store_state(&self, store: StoreId) -> Result<StoreState, Rejection> {
-        let info = self.meta().and_then(|meta| meta.stores().get(&store));
+        let info = self.cluster_metadata().and_then(|meta| meta.stores().get(&store));
         info.map(|info| info.state).ok_or_else(|| Rejection(format!("there is no {store}")))
     }
 
@@ -233,7 +233,7 @@ impl Prophet {
             return Err(Rejection(format!("{store} takes no replica of {shard}: {reason}")));
         }
         let draft = OperatorDraft {
-            add: Some(store),
+            add_replica_on: Some(store),
             ..OperatorDraft::new(OperatorKind::Admin, "an administrator asked for it")
         };
         self.start_operator(shard, draft).map(|()| None)
@@ -315,7 +315,7 @@ impl Prophet {
 
     /// Whether the store may still be running: its heartbeat is not overdue, and no newer store has replaced it.
     fn may_be_running(&self, store: StoreId) -> bool {
-        self.store_responsiveness(store) == Responsiveness::Responsive && !self.successor_stores().contains_key(&store)
+        self.store_responsiveness(store) == Responsiveness::Responsive && !self.successors_by_replaced_store().contains_key(&store)
     }
 
     /// Checks that `store` may be declared lost. A store that still sends heartbeats has its data, so it is rejected.
@@ -337,8 +337,8 @@ impl Prophet {
             return vec![format!("it is not moved for balance or location: {reason}")];
         }
         let reasons = [
-            ("leadership", OperatorKind::BalanceLeaders, scheduler::leaders::explain_no_move(cluster, heartbeat)),
-            ("replica", OperatorKind::BalanceShards, scheduler::shards::explain_no_move(cluster, heartbeat)),
+            ("leadership", OperatorKind::BalanceLeaders, scheduler::leaders::explain_no_leader_transfer(cluster, heartbeat)),
+            ("replica", OperatorKind::BalanceShards, scheduler::shards::explain_no_replica_move(cluster, heartbeat)),
         ];
         let reasons = reasons.into_iter().map(|(what, kind, reason)| match cluster.exhausted_limit_name(kind) {
             Some(limit) => format!("no {what} is moved for balance: {limit} operators are under way"),
@@ -371,7 +371,7 @@ impl Prophet {
             lines.push(format!("{replica} has been silent for {silent:.1?}"));
         }
         let cluster = self.scheduling_view().ok_or("Prophet has no metadata yet")?;
-        if !self.has_enough_heartbeats() {
+        if !self.has_enough_heartbeats_to_schedule() {
             lines.push("Prophet's leader is new and waits for heartbeats".into());
         }
         lines.extend(self.explain_no_move(&cluster, heartbeat));

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use super::{ClusterView, locations::location, operator::OperatorKind, view::ReportedStore};
+use super::{ClusterView, locations::location, operator::OperatorKind, view::StoreHeartbeatState};
 use crate::{
     Rejection,
     config::ClusterSettings,
@@ -51,7 +51,7 @@ pub(super) enum LeaderPenalty {
     NotPreferred,
     Slow,
     /// The store is listed in `avoid-leaders`.
-    Avoided,
+    InAvoidLeadersList,
     /// The store has a corrupt file. A read that hits a corrupt page would make the node exit.
     Corrupt,
     /// The store's free space is down to its `disk-reserve`, so it rejects writes.
@@ -65,7 +65,7 @@ impl LeaderPenalty {
             LeaderPenalty::None => format!("{store} may lead"),
             LeaderPenalty::NotPreferred => format!("{store} lacks the labels of prefer-leaders"),
             LeaderPenalty::Slow => format!("{store} is slow"),
-            LeaderPenalty::Avoided => format!("{store} is named in avoid-leaders"),
+            LeaderPenalty::InAvoidLeadersList => format!("{store} is named in avoid-leaders"),
             LeaderPenalty::Corrupt => format!("{store} has a damaged file"),
             LeaderPenalty::DiskFull => format!("the disk of {store} is full"),
         }
@@ -127,7 +127,7 @@ impl Cluster<'_> {
 
     /// If the limit for `kind` is reached, returns a message that explains why the operator needed for `reason` cannot
     /// start.
-    pub fn blocked_by_limit(&self, kind: OperatorKind, reason: &str) -> Option<String> {
+    pub fn operator_limit_message(&self, kind: OperatorKind, reason: &str) -> Option<String> {
         self.exhausted_limit_name(kind).map(|limit| format!("{reason}; {limit} operators are under way"))
     }
 
@@ -153,7 +153,7 @@ impl Cluster<'_> {
     /// Classifies how full the disk of `store` would be with a different amount of free space. `free` computes that
     /// amount from the store's last report and its currently available bytes. A store that has not reported its
     /// capacity counts as having ample space.
-    fn space_level_with_free(&self, store: StoreId, free: impl FnOnce(&ReportedStore, u64) -> u64) -> SpaceLevel {
+    fn projected_space_level(&self, store: StoreId, free: impl FnOnce(&StoreHeartbeatState, u64) -> u64) -> SpaceLevel {
         let Some(report) = self.view.stores.get(&store).filter(|report| report.info.disk_capacity_bytes > 0) else {
             return SpaceLevel::Ample;
         };
@@ -167,13 +167,13 @@ impl Cluster<'_> {
 
     /// Returns the store's space level as of its last heartbeat.
     pub(super) fn space_level(&self, store: StoreId) -> SpaceLevel {
-        self.space_level_with_free(store, |_, available| available)
+        self.projected_space_level(store, |_, available| available)
     }
 
     /// Returns the space level that the store would have after receiving its in-flight replicas and a new one of
     /// `bytes`.
     pub(super) fn space_level_after_add(&self, store: StoreId, bytes: u64) -> SpaceLevel {
-        self.space_level_with_free(store, |report, available| {
+        self.projected_space_level(store, |report, available| {
             available.saturating_sub(required_disk_bytes(report, bytes))
         })
     }
@@ -181,23 +181,23 @@ impl Cluster<'_> {
     /// Whether the store will still be full after reclaiming the space of replicas that are being removed or were just
     /// removed.
     pub(super) fn must_shed_replicas(&self, store: StoreId) -> bool {
-        let free = |report: &ReportedStore, available: u64| {
+        let free = |report: &StoreHeartbeatState, available: u64| {
             let outgoing = self.view.operators.outgoing_shards(store).map(|shard| self.view.shard_size(shard));
             // Count the disk space used since the previous heartbeat as free. This delays moving replicas off a store
             // until one heartbeat after it becomes full. Several disks may fill up together, and the delay gives the
             // potential target stores time to report that they are full too.
             outgoing
-                .chain([report.reclaimable.bytes, report.disk_usage_growth_bytes])
+                .chain([report.reclaimable_space.bytes, report.disk_usage_growth_bytes])
                 .fold(available, u64::saturating_add)
         };
-        self.space_level_with_free(store, free) == SpaceLevel::Full
+        self.projected_space_level(store, free) == SpaceLevel::Full
     }
 
     /// Returns the store's load in average-sized replicas, divided by its [share](ClusterView::capacity_share) of the
     /// capacity. Replica count and bytes each make up half of the load. Incoming replicas are included, and outgoing
     /// ones excluded.
     pub fn load_score(&self, store: StoreId) -> f64 {
-        let load = self.view.load(store);
+        let load = self.view.store_load(store);
         let current = (load.replicas as f64 + load.replica_bytes as f64 / self.average_replica_bytes()) / 2.0;
         // Count a moving replica as at least average-sized, since a small one may grow before it arrives.
         let weight = |shard| self.replica_weight(self.view.shard_size(shard)).max(1.0);
@@ -218,7 +218,7 @@ impl Cluster<'_> {
     }
 
     fn average_replica_bytes(&self) -> f64 {
-        let total = self.view.total();
+        let total = self.view.total_store_load();
         (total.replica_bytes as f64 / total.replicas.max(1) as f64).max(1.0)
     }
 
@@ -304,7 +304,7 @@ impl Cluster<'_> {
         match self.view.stores.get(&store) {
             Some(report) => {
                 let is_receiving = self.move_target_blocker(store).is_some() && self.is_alive(store);
-                is_receiving && report.last_heartbeat_at.since(report.last_progress_at) <= STUCK_STORE_TIMEOUT
+                is_receiving && report.last_heartbeat_at.since(report.last_transfer_progress_at) <= STUCK_STORE_TIMEOUT
             }
             None => self.view.time_since_heartbeat(store, self.now) <= info.heartbeat_timeout(),
         }
@@ -338,7 +338,7 @@ impl Cluster<'_> {
         match self.stores.get(&store) {
             _ if !self.accepts_writes(store) => LeaderPenalty::DiskFull,
             _ if self.view.slow_detector.has_corrupt_file(store) => LeaderPenalty::Corrupt,
-            Some(info) if self.settings.avoid_leaders.contains(&info.name) => LeaderPenalty::Avoided,
+            Some(info) if self.settings.avoid_leaders.contains(&info.name) => LeaderPenalty::InAvoidLeadersList,
             _ if self.view.slow_detector.slow_store(store, self.now).is_some() => LeaderPenalty::Slow,
             Some(info) if !self.settings.is_preferred_for_leaders(&info.labels) => LeaderPenalty::NotPreferred,
             _ => LeaderPenalty::None,
@@ -369,7 +369,7 @@ impl Cluster<'_> {
             && voters < self.settings.max_replicas;
         planted!(RestoreOneReplica, let is_rebuilding = false);
         let fits = || {
-            let needed = |report: &ReportedStore| required_disk_bytes(report, self.view.shard_size(shard.id));
+            let needed = |report: &StoreHeartbeatState| required_disk_bytes(report, self.view.shard_size(shard.id));
             let report = self.view.stores.get(&store);
             report.is_some_and(|report| {
                 report.info.available_disk_bytes.saturating_sub(needed(report))
@@ -410,7 +410,7 @@ impl Cluster<'_> {
     }
 
     fn move_target_blocker_given_space(&self, has_space: bool, store: StoreId) -> Option<String> {
-        let pending = self.view.load(store).pending_learners;
+        let pending = self.view.store_load(store).pending_learners;
         let snapshots = self.count_incoming_snapshots(store, SMALL_SNAPSHOT_BYTES);
         let pending = pending.max(self.count_incoming_snapshots(store, 0));
         match self.store_state(store) {
@@ -429,8 +429,8 @@ impl Cluster<'_> {
 }
 
 /// Returns the disk space needed for a new replica of `bytes` plus the store's in-flight replicas.
-fn required_disk_bytes(report: &ReportedStore, bytes: u64) -> u64 {
-    report.incoming_bytes.saturating_add(bytes).saturating_mul(SPACE_AMPLIFICATION)
+fn required_disk_bytes(report: &StoreHeartbeatState, bytes: u64) -> u64 {
+    report.incoming_replica_bytes.saturating_add(bytes).saturating_mul(SPACE_AMPLIFICATION)
 }
 
 fn join_reasons(reasons: &BTreeSet<String>) -> String {

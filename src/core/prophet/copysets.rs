@@ -11,14 +11,14 @@ use crate::types::{Shard, StoreId};
 pub(super) struct SharedShardCounts(BTreeMap<(StoreId, StoreId), u64>);
 
 impl SharedShardCounts {
-    pub fn add(&mut self, shard: &Shard) {
+    pub fn add_shard(&mut self, shard: &Shard) {
         for pair in store_pairs(shard) {
             *self.0.entry(pair).or_default() += 1;
         }
     }
 
     /// Undoes [`Self::add`]. `shard` must have the same peers as when it was added.
-    pub fn remove(&mut self, shard: &Shard) {
+    pub fn remove_shard(&mut self, shard: &Shard) {
         for pair in store_pairs(shard) {
             let count = self.0.get_mut(&pair).expect("the shard was added with these peers");
             *count -= 1;

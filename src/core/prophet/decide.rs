@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// Fraction of stores and shards from which a new leader needs a heartbeat before it schedules anything.
-const WARMUP_HEARTBEAT_FRACTION: f64 = 0.8;
+const WARMUP_HEARTBEAT_COVERAGE_MIN: f64 = 0.8;
 /// Minimum time that a new replica gets to catch up. Long enough to send the snapshot of a large shard over a slow
 /// link.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(600);
@@ -36,7 +36,7 @@ const RECENT_DECISIONS_MAX: usize = 64;
 
 impl Prophet {
     pub(super) fn scheduling_view(&self) -> Option<Cluster<'_>> {
-        let meta = self.meta()?;
+        let meta = self.cluster_metadata()?;
         let settings = meta.settings();
         let stores = meta.stores();
         let location_counts = meta.location_counts_by_depth();
@@ -53,11 +53,11 @@ impl Prophet {
     }
 
     /// Whether this leader has heartbeats from most stores and shards, or has timed out waiting for them.
-    pub(super) fn has_enough_heartbeats(&self) -> bool {
-        let Some(meta) = self.meta() else { return false };
+    pub(super) fn has_enough_heartbeats_to_schedule(&self) -> bool {
+        let Some(meta) = self.cluster_metadata() else { return false };
         let is_expected = |store: &&StoreInfo| !store.state.is_lost_or_removed() && store.state != StoreState::Down;
         let stores = || meta.stores().values().filter(is_expected).count();
-        let most = |reported: usize, all: usize| reported as f64 >= all as f64 * WARMUP_HEARTBEAT_FRACTION;
+        let most = |reported: usize, all: usize| reported as f64 >= all as f64 * WARMUP_HEARTBEAT_COVERAGE_MIN;
         // Evaluate `stores()` last. It iterates over all stores, which is costly because this function runs for every
         // shard heartbeat.
         self.now.since(self.leader_state.view().leader_since) > self.warmup_timeout()
@@ -82,7 +82,7 @@ impl Prophet {
                 self.replan_admin_command(shard, goal);
             }
         }
-        if self.has_enough_heartbeats() {
+        if self.has_enough_heartbeats_to_schedule() {
             self.run_checkers(shard);
         }
         self.take_operator_command(shard)
@@ -93,7 +93,7 @@ impl Prophet {
     fn take_operator_command(&mut self, shard: ShardId) -> Option<OperatorCommand> {
         let order = self.next_safe_operator_command(shard);
         let is_withheld = order.is_none() && self.leader_state.view().operators.get(shard).is_some();
-        self.leader_state.get_mut().set_has_unsent_step(shard, is_withheld);
+        self.leader_state.get_mut().set_has_unsent_operator_step(shard, is_withheld);
         order
     }
 
@@ -102,7 +102,7 @@ impl Prophet {
     fn next_safe_operator_command(&self, shard: ShardId) -> Option<OperatorCommand> {
         let operator = self.leader_state.view().operators.get(shard)?;
         let order = operator.current_command(shard);
-        (self.is_order_safe(&order) && !self.removes_live_voter_first(shard, operator)).then_some(order)
+        (self.is_operator_command_safe(&order) && !self.removes_live_voter_first(shard, operator)).then_some(order)
     }
 
     /// Whether the operator's next step would remove a live voter while keeping one whose store is down. Always false
@@ -114,7 +114,7 @@ impl Prophet {
             return false;
         };
         let is_down =
-            |peer: &Peer| cluster.store_state(peer.store) == StoreState::Down || self.is_store_gone(peer.store);
+            |peer: &Peer| cluster.store_state(peer.store) == StoreState::Down || self.is_store_lost_or_removed(peer.store);
         planted!(RemoveNeededVoter | RemoveHealthyVoter, return false);
         operator.kind != OperatorKind::Admin
             && leaving.role == PeerRole::Voter
@@ -142,7 +142,7 @@ impl Prophet {
         let blocked = match result {
             CheckResult::Healthy => None,
             CheckResult::Blocked(reason) => Some(reason),
-            CheckResult::NeedsOperator(draft) => match cluster.blocked_by_limit(draft.kind, &draft.reason) {
+            CheckResult::NeedsOperator(draft) => match cluster.operator_limit_message(draft.kind, &draft.reason) {
                 Some(reason) => Some(reason),
                 None => self.start_operator(shard, draft).err().map(|reason| reason.0),
             },
@@ -169,8 +169,8 @@ impl Prophet {
     /// Runs the checkers again on some shards whose repair is blocked. Called after an operator has advanced, which may
     /// have freed a target store, so that these shards need not wait for the next [periodic check of all
     /// shards](Self::patrol).
-    pub(super) fn recheck_blocked(&mut self) {
-        if self.has_enough_heartbeats() {
+    pub(super) fn recheck_blocked_repairs(&mut self) {
+        if self.has_enough_heartbeats_to_schedule() {
             let blocked: Vec<_> =
                 self.leader_state.view().blocked_repairs.keys().copied().take(BLOCKED_REPAIR_RECHECKS_MAX).collect();
             blocked.into_iter().for_each(|shard| self.run_checkers(shard));
@@ -195,12 +195,12 @@ impl Prophet {
         let known = heartbeat.route.shard.clone();
         let size = heartbeat.size_bytes;
         let reason = draft.reason.clone();
-        let new = match draft.add {
+        let new = match draft.add_replica_on {
             Some(store) => {
                 let replica =
                     ReplicaId(self.leader_state.get_mut().allocate_ids(1).ok_or("Prophet is allocating ids")?);
                 if let Some(report) = self.leader_state.view_mut().stores.get_mut(&store) {
-                    report.incoming_bytes += size;
+                    report.incoming_replica_bytes += size;
                 }
                 Some(Peer { replica, store, role: PeerRole::Learner })
             }
@@ -211,7 +211,7 @@ impl Prophet {
         let mut steps = Vec::new();
         steps.extend(new.map(ShardStep::PutPeer));
         steps.extend(new.map(voter));
-        steps.extend(peer(draft.promote).map(voter));
+        steps.extend(peer(draft.learner_to_promote).map(voter));
         steps.extend(peer(draft.transfer_to).map(ShardStep::TransferLeader));
         steps.extend(peer(draft.replica_to_remove).map(ShardStep::Remove));
         if steps.is_empty() {
@@ -232,7 +232,7 @@ impl Prophet {
         };
         self.leader_state.view_mut().blocked_repairs.remove(&shard);
         self.leader_state.view_mut().operators.start(shard, operator, self.now);
-        self.leader_state.get_mut().set_has_unsent_step(shard, true);
+        self.leader_state.get_mut().set_has_unsent_operator_step(shard, true);
         Ok(())
     }
 
@@ -246,7 +246,7 @@ impl Prophet {
 
     /// Formats a store for messages, including its node's name if known.
     pub(super) fn store_name(&self, store: StoreId) -> String {
-        let known = self.meta().and_then(|meta| meta.stores().get(&store));
+        let known = self.cluster_metadata().and_then(|meta| meta.stores().get(&store));
         known.map_or_else(|| store.to_string(), StoreInfo::full_name)
     }
 
@@ -261,7 +261,7 @@ impl Prophet {
             let leader = self.leader_state.view().shards.get(shard).and_then(|heartbeat| heartbeat.route.leader);
             leader.is_some_and(|leader| leader.store == store)
         };
-        let shards: Vec<_> = self.leader_state.get().shards_with_unsent_step().filter(leads).collect();
+        let shards: Vec<_> = self.leader_state.get().shards_with_unsent_operator_step().filter(leads).collect();
         shards.into_iter().filter_map(|shard| self.take_operator_command(shard)).collect()
     }
 
@@ -291,7 +291,7 @@ impl Prophet {
             peer if !in_use(peer.store) => Some("the target store is not in use any more"),
             // Match the quarantined replica by its exact id. A report without a readable id may concern an older
             // replica of the shard on the same store, and must not cancel the operator.
-            peer if self.leader_state.view().is_quarantined_by_id(shard, peer) => {
+            peer if self.leader_state.view().is_replica_id_quarantined(shard, peer) => {
                 Some("its new replica is quarantined")
             }
             // The target store has stopped sending heartbeats. The new replica holds nothing of value yet, so choose
@@ -303,7 +303,7 @@ impl Prophet {
             _ => None,
         });
         self.leader_state.view_mut().operators = operators;
-        if !self.has_enough_heartbeats() {
+        if !self.has_enough_heartbeats_to_schedule() {
             return;
         }
         self.patrol();
@@ -313,7 +313,7 @@ impl Prophet {
     /// Starts operators until the `nth` scheduler finds no more, or a limit is reached.
     fn run_scheduler(&mut self, nth: usize) {
         let (kind, schedule) = scheduler::SCHEDULERS[nth];
-        let mut scan = std::mem::take(self.leader_state.get_mut().scheduler_scan(nth));
+        let mut scan = std::mem::take(self.leader_state.get_mut().scheduler_scan_progress(nth));
         scan.begin_round();
         for _ in 0..OPERATORS_PER_CYCLE.get() {
             let cluster = self.scheduling_view().filter(|cluster| cluster.exhausted_limit_name(kind).is_none());
@@ -322,7 +322,7 @@ impl Prophet {
                 break;
             }
         }
-        *self.leader_state.get_mut().scheduler_scan(nth) = scan;
+        *self.leader_state.get_mut().scheduler_scan_progress(nth) = scan;
     }
 
     /// Whether the shard's leader has had no response from `replica` for at least `max-peer-down-time`.
@@ -330,15 +330,15 @@ impl Prophet {
         planted!(WaitForSilentReplica, return false);
         let silent =
             self.leader_state.view().shards.get(&shard).and_then(|heartbeat| heartbeat.unresponsive_duration(replica));
-        let down_time_max = self.meta().map(|meta| meta.settings().max_peer_down_time);
+        let down_time_max = self.cluster_metadata().map(|meta| meta.settings().max_peer_down_time);
         silent.zip(down_time_max).is_some_and(|(silent, down_time_max)| silent >= down_time_max)
     }
 
     /// Proposes to mark stores Down when their heartbeats time out, and Up when their heartbeats resume.
     pub(super) fn update_store_states(&mut self) {
-        let successors = self.successor_stores();
+        let successors = self.successors_by_replaced_store();
         successors.iter().for_each(|(old, new)| self.retire_replaced_store(*old, *new));
-        let Some(meta) = self.meta() else { return };
+        let Some(meta) = self.cluster_metadata() else { return };
         let transitions = meta.stores().values().filter(|store| !successors.contains_key(&store.id)).filter_map(|store| {
             let silence = self.leader_state.view().time_since_heartbeat(store.id, self.now);
             let is_down = silence > self.store_down_time(meta, store);

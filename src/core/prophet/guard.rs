@@ -63,8 +63,8 @@ impl Cluster<'_> {
 impl Prophet {
     /// Whether the operator step in `order` is safe to send now. A removal must leave a live quorum, and a learner is
     /// promoted only once the replicated metadata lists it.
-    pub(super) fn is_order_safe(&self, order: &OperatorCommand) -> bool {
-        let (Some(meta), Some(cluster)) = (self.meta(), self.scheduling_view()) else { return false };
+    pub(super) fn is_operator_command_safe(&self, order: &OperatorCommand) -> bool {
+        let (Some(meta), Some(cluster)) = (self.cluster_metadata(), self.scheduling_view()) else { return false };
         match order.step {
             ShardStep::Remove(peer) => {
                 let heartbeat = self.leader_state.view().shards.get(&order.shard);
@@ -75,7 +75,7 @@ impl Prophet {
                 planted!(RemoveNeededStore, let is_saved = true);
                 // Never add or promote a replica on a lost or removed store. Such an operator is cancelled, but only at
                 // the next tick.
-                let is_gone = self.is_store_gone(peer.store);
+                let is_gone = self.is_store_lost_or_removed(peer.store);
                 planted!(PromoteOnRemovedStore, let is_gone = false);
                 !is_gone && (peer.role == PeerRole::Learner || is_saved)
             }
@@ -86,9 +86,9 @@ impl Prophet {
     /// Rejects the removal of a store that may still have a replica, or whose node Prophet needs for its own quorum.
     /// Removal is permanent, and makes the store's node exit.
     pub(super) fn check_store_removal(&self, store: StoreId) -> Result<(), Rejection> {
-        let meta = self.meta().ok_or("Prophet has no metadata yet")?;
+        let meta = self.cluster_metadata().ok_or("Prophet has no metadata yet")?;
         let known = meta.shards().values().filter(|shard| shard.peer_on(store).is_some()).count() as u64;
-        let replicas = known.max(self.leader_state.view().load(store).replicas);
+        let replicas = known.max(self.leader_state.view().store_load(store).replicas);
         if replicas > 0 {
             return Err(Rejection(format!("{store} holds {replicas} replicas; drain it first")));
         }

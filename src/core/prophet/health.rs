@@ -13,7 +13,7 @@ use crate::{
 
 impl Prophet {
     pub(super) fn health_view(&self) -> ProphetHealthView {
-        let meta = self.meta().expect("a leader that serves requests has metadata");
+        let meta = self.cluster_metadata().expect("a leader that serves requests has metadata");
         ProphetHealthView {
             routes: self.routes(),
             stores: self.stores(),
@@ -21,7 +21,7 @@ impl Prophet {
             silent_members: self.group.status().unresponsive_replicas,
             settings: meta.settings().clone(),
             repairs_in_progress: self
-                .has_enough_heartbeats()
+                .has_enough_heartbeats_to_schedule()
                 .then(|| self.leader_state.view().operators.count(OperatorKind::Repair)),
             first_unrepairable_shard: self.first_unrepairable_shard(),
         }
@@ -61,7 +61,7 @@ impl Prophet {
     /// the election.
     pub(super) fn store_responsiveness(&self, store: StoreId) -> Responsiveness {
         let silence = self.leader_state.view().time_since_heartbeat(store, self.now);
-        let known = self.meta().and_then(|meta| meta.stores().get(&store));
+        let known = self.cluster_metadata().and_then(|meta| meta.stores().get(&store));
         let is_silent = known.is_none_or(|known| silence > known.heartbeat_timeout());
         if is_silent { Responsiveness::Unresponsive(Some(silence)) } else { Responsiveness::Responsive }
     }

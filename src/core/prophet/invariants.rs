@@ -5,7 +5,7 @@ use crate::types::Role;
 
 impl Prophet {
     pub(super) fn assert_invariants(&self) {
-        let Some(meta) = self.meta() else { return };
+        let Some(meta) = self.cluster_metadata() else { return };
         let has_admin = meta.users().iter().any(|user| user.role == Role::Admin);
         assert!(has_admin || meta.users().is_empty(), "users exist, but none is an administrator");
         if !self.leader_state.is_leader() {

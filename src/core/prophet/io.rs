@@ -11,7 +11,7 @@ use crate::{
 
 /// An opaque handle for the sender of a request. The driver uses it to route the response.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash)]
-pub struct Ticket(pub u64);
+pub struct ReplyTicket(pub u64);
 
 /// An input to the Prophet state machine.
 #[derive(Debug)]
@@ -30,7 +30,7 @@ pub enum Input {
     /// A request from a store or a router.
     Request {
         /// The handle for routing the response.
-        ticket: Ticket,
+        ticket: ReplyTicket,
         /// Identifies the sender's data directory. Taken from the connection handshake.
         node: NodeToken,
         /// The request body.
@@ -39,12 +39,12 @@ pub enum Input {
     /// A node's request to become a member of Prophet.
     Join {
         /// The handle for routing the response.
-        ticket: Ticket,
+        ticket: ReplyTicket,
         /// The join request.
         request: JoinRequest,
     },
     /// An address announcement from a member that knows no leader.
-    Announcement {
+    AddressAnnouncement {
         /// The announcing member, with its current addresses.
         from: Box<MemberInfo>,
         /// Whether another member forwarded the announcement.
@@ -56,7 +56,7 @@ pub enum Input {
     MemberReplacedNotice(ReplicaId),
     /// A node of another cluster sent a raft message to this member's peer address, which means that the other cluster
     /// counts this node as a member.
-    ForeignCluster(ClusterId),
+    MessageFromForeignCluster(ClusterId),
     /// Transfers the leadership away because the node is shutting down.
     TransferLeader,
     /// Retries the leadership transfer during shutdown, unless one is in progress. Retries at most twice.
@@ -112,14 +112,14 @@ pub enum Send {
     /// The response to a request.
     Reply {
         /// The handle that identifies the request, with which the node routes the response to its sender.
-        ticket: Ticket,
+        ticket: ReplyTicket,
         /// The response body.
         reply: ProphetReply,
     },
     /// The response to a join request.
     JoinReply {
         /// The sender of the request.
-        ticket: Ticket,
+        ticket: ReplyTicket,
         /// The response body.
         reply: JoinReply,
     },

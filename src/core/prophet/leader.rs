@@ -54,7 +54,7 @@ impl LeaderSlot {
 pub(super) struct LeaderState {
     view: ClusterView,
     /// Shards whose operator's current step has not been sent to the shard's leader in a heartbeat response yet.
-    shards_with_unsent_step: BTreeSet<ShardId>,
+    shards_with_unsent_operator_step: BTreeSet<ShardId>,
     /// Ids that this leader has reserved from the replicated counter and not allocated yet.
     reserved_ids: Range<u64>,
     /// Whether a proposal to reserve more ids is in flight.
@@ -77,7 +77,7 @@ impl LeaderState {
     pub fn new(now: Instant, next_heartbeat_save: Instant) -> LeaderState {
         LeaderState {
             view: ClusterView::new(now),
-            shards_with_unsent_step: BTreeSet::new(),
+            shards_with_unsent_operator_step: BTreeSet::new(),
             reserved_ids: 0..0,
             is_reserving_ids: false,
             next_heartbeat_save,
@@ -125,7 +125,7 @@ impl LeaderState {
 
     /// Returns whether the store heartbeats are due to be persisted, and if so schedules the next save after
     /// `interval`.
-    pub fn take_due_heartbeat_save(&mut self, now: Instant, interval: Duration) -> bool {
+    pub fn start_heartbeat_save_if_due(&mut self, now: Instant, interval: Duration) -> bool {
         let is_due = now >= self.next_heartbeat_save;
         if is_due {
             self.next_heartbeat_save = now + interval;
@@ -133,15 +133,15 @@ impl LeaderState {
         is_due
     }
 
-    pub fn shards_with_unsent_step(&self) -> impl Iterator<Item = ShardId> {
-        self.shards_with_unsent_step.iter().copied()
+    pub fn shards_with_unsent_operator_step(&self) -> impl Iterator<Item = ShardId> {
+        self.shards_with_unsent_operator_step.iter().copied()
     }
 
-    pub fn set_has_unsent_step(&mut self, shard: ShardId, is_unsent: bool) {
+    pub fn set_has_unsent_operator_step(&mut self, shard: ShardId, is_unsent: bool) {
         if is_unsent {
-            self.shards_with_unsent_step.insert(shard);
+            self.shards_with_unsent_operator_step.insert(shard);
         } else {
-            self.shards_with_unsent_step.remove(&shard);
+            self.shards_with_unsent_operator_step.remove(&shard);
         }
     }
 
@@ -169,7 +169,7 @@ impl LeaderState {
     }
 
     /// Returns how far the `nth` scheduler in [`scheduler::ALL`] has got in its scan of the stores.
-    pub fn scheduler_scan(&mut self, nth: usize) -> &mut scheduler::StoreScanProgress {
+    pub fn scheduler_scan_progress(&mut self, nth: usize) -> &mut scheduler::StoreScanProgress {
         &mut self.scheduler_scans[nth]
     }
 }

@@ -21,14 +21,14 @@ use crate::{
 const HOT_ROUNDS_BEFORE_SPLIT: u32 = 5;
 /// Fraction of `split-load` at which a shard counts as busy. A busy shard is not merged, and its leader is placed by
 /// load.
-const BUSY_SPLIT_LOAD_FRACTION: f64 = 0.25;
+const BUSY_SHARD_LOAD_FRACTION: f64 = 0.25;
 /// A shard is split only if its request rate exceeds this multiple of the average rate per store.
 const HOT_SHARD_FACTOR: f64 = 1.5;
 /// Minimum fraction of a shard's requests that each half of a split must receive.
-const SPLIT_HALF_LOAD_FRACTION_MIN: f64 = 0.25;
+const SPLIT_SIDE_LOAD_FRACTION_MIN: f64 = 0.25;
 /// After a leader transfer, the target's request rate must be at most this fraction of the source's rate before it. The
 /// margin allows for sampling error.
-const TARGET_LOAD_RATIO_MAX: f64 = 0.8;
+const TARGET_SOURCE_LOAD_RATIO_MAX: f64 = 0.8;
 
 /// Returns the key that divides the requests most evenly, or `None` if one side would get less than
 /// `SPLIT_HALF_LOAD_FRACTION_MIN` of `rate`.
@@ -39,7 +39,7 @@ fn median_split_key(keys: &BTreeMap<Bytes, f64>, rate: f64) -> Option<Bytes> {
         Some((smaller, key))
     });
     let (smaller, key) = smaller_halves.max_by(|a, b| a.0.total_cmp(&b.0))?;
-    (smaller >= rate * SPLIT_HALF_LOAD_FRACTION_MIN).then(|| key.clone())
+    (smaller >= rate * SPLIT_SIDE_LOAD_FRACTION_MIN).then(|| key.clone())
 }
 
 impl Prophet {
@@ -50,10 +50,10 @@ impl Prophet {
         if !self.leader_state.view().stores.contains_key(&store) {
             return Vec::new();
         }
-        let mut orders = self.order_merges(store, &std::mem::take(&mut activity.idle_shards));
+        let mut orders = self.schedule_merges(store, &std::mem::take(&mut activity.idle_shards));
         match activity.sampled_keys.is_empty() {
-            true => drop(self.leader_state.view_mut().request_rates.reports.remove(&store)),
-            false => drop(self.leader_state.view_mut().request_rates.reports.insert(store, (activity, self.now))),
+            true => drop(self.leader_state.view_mut().request_rates.activity_reports_by_store.remove(&store)),
+            false => drop(self.leader_state.view_mut().request_rates.activity_reports_by_store.insert(store, (activity, self.now))),
         }
         let view = self.leader_state.view_mut();
         let leader = |shard| view.shards.get(&shard).and_then(|heartbeat| heartbeat.route.leader);
@@ -91,7 +91,7 @@ impl Prophet {
         let view = self.leader_state.view_mut();
         let traffic = &mut view.request_rates;
         traffic.next_load_check_at = now + interval;
-        traffic.reports.retain(|_, (report, at)| split_load > 0.0 && now.since(*at) <= report.measurement_period * 2);
+        traffic.activity_reports_by_store.retain(|_, (report, at)| split_load > 0.0 && now.since(*at) <= report.measurement_period * 2);
         traffic.last_busy_at.retain(|_, at| now.since(*at) <= merge_after + interval * HOT_ROUNDS_BEFORE_SPLIT);
         let rates = traffic.key_rates();
         let mut was_hot = std::mem::take(&mut traffic.split_candidates);
@@ -99,7 +99,7 @@ impl Prophet {
         (traffic.busy_shard_request_rates, traffic.hot_keys, traffic.pending_splits) = Default::default();
         for (shard, keys) in rates {
             let rate: f64 = keys.values().sum();
-            let Some(heartbeat) = view.shards.get(&shard).filter(|_| rate >= split_load * BUSY_SPLIT_LOAD_FRACTION)
+            let Some(heartbeat) = view.shards.get(&shard).filter(|_| rate >= split_load * BUSY_SHARD_LOAD_FRACTION)
             else {
                 continue;
             };
@@ -130,7 +130,7 @@ impl Prophet {
                 && rate * stores > total * HOT_SHARD_FACTOR
                 && let Some(fraction) = traffic.lighter_side_load_fraction(shard, &candidate)
             {
-                if fraction < SPLIT_HALF_LOAD_FRACTION_MIN {
+                if fraction < SPLIT_SIDE_LOAD_FRACTION_MIN {
                     // The candidate split key no longer divides the load evenly enough, so drop it. The next round
                     // chooses a new one.
                     continue;
@@ -144,7 +144,7 @@ impl Prophet {
             traffic.split_candidates.insert(shard, candidate);
         }
         traffic.hot_keys.sort_by_key(|hot| std::cmp::Reverse(hot.per_second));
-        if let Some((shard, draft)) = self.busy_leader_to_move().filter(|_| self.has_enough_heartbeats()) {
+        if let Some((shard, draft)) = self.plan_hot_leader_transfer().filter(|_| self.has_enough_heartbeats_to_schedule()) {
             probe!(SplitsAndMerges, "Prophet moves the leader of a busy shard");
             let _ = self.start_operator(shard, draft);
         }
@@ -152,7 +152,7 @@ impl Prophet {
 
     /// Returns the leader transfer that relieves the busiest store most. Only one runs at a time, because samples
     /// reflect a move with a delay.
-    fn busy_leader_to_move(&self) -> Option<(ShardId, OperatorDraft)> {
+    fn plan_hot_leader_transfer(&self) -> Option<(ShardId, OperatorDraft)> {
         let cluster = self
             .scheduling_view()
             .filter(|cluster| cluster.exhausted_limit_name(OperatorKind::BalanceLeaders).is_none())?;
@@ -178,7 +178,7 @@ impl Prophet {
                 Some((led[source], led.get(&peer.store)? + *rate, heartbeat.route.shard.id, *source, peer))
             })
         });
-        let gains = moves.filter(|(before, after, ..)| *after <= before * TARGET_LOAD_RATIO_MAX);
+        let gains = moves.filter(|(before, after, ..)| *after <= before * TARGET_SOURCE_LOAD_RATIO_MAX);
         let (before, _, shard, source, target) = gains.max_by(|a, b| a.0.total_cmp(&b.0).then(b.1.total_cmp(&a.1)))?;
         let reason =
             format!("{source} leads {before:.0} requests a second, {} leads {:.0}", target.store, led[&target.store]);

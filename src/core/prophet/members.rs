@@ -7,7 +7,7 @@
 //! two never both vote.
 
 use super::{
-    MetaMachine, PendingRequest, Prophet, Send, Ticket,
+    MetaMachine, PendingRequest, Prophet, Send, ReplyTicket,
     access::JoinDecision,
     meta::{Command, build_too_old_error},
 };
@@ -22,7 +22,7 @@ use crate::{
 const PROPHET_MEMBERS_MAX: usize = 64;
 
 impl Prophet {
-    pub(super) fn handle_join(&mut self, ticket: Ticket, request: JoinRequest) {
+    pub(super) fn handle_join(&mut self, ticket: ReplyTicket, request: JoinRequest) {
         let reply = match self.check_join(&request) {
             Some(reply) => reply,
             None => match self.propose_member(ticket, request.member) {
@@ -38,7 +38,7 @@ impl Prophet {
         &mut self,
         JoinRequest { member, supported_cluster_version: build }: &JoinRequest,
     ) -> Option<JoinReply> {
-        let Some(meta) = self.meta().filter(|_| self.group.is_leader()) else {
+        let Some(meta) = self.cluster_metadata().filter(|_| self.group.is_leader()) else {
             return Some(JoinReply::NotLeader(self.leader_peer_address()));
         };
         if self.is_migrating() {
@@ -72,7 +72,7 @@ impl Prophet {
         }
         let members = meta.members();
         if let Some(known) = members.iter().find(|known| known.name == member.name) {
-            planted!(ReviveMember, return Some(self.joined_reply(self.meta()?, known.id)));
+            planted!(ReviveMember, return Some(self.joined_reply(self.cluster_metadata()?, known.id)));
             return Some(self.replace_lost_member(known, &member.peer_address));
         }
         if let Some(known) = members.iter().find(|known| known.peer_address == member.peer_address) {
@@ -85,9 +85,9 @@ impl Prophet {
         is_full.then(|| JoinReply::Refused(format!("Prophet has {PROPHET_MEMBERS_MAX} members, which is the maximum")))
     }
 
-    fn propose_member(&mut self, ticket: Ticket, member: MemberInfo) -> Result<(), Rejection> {
+    fn propose_member(&mut self, ticket: ReplyTicket, member: MemberInfo) -> Result<(), Rejection> {
         if self.leader_state.get().reserved_ids().is_empty() {
-            self.refill_ids();
+            self.reserve_ids_if_needed();
             return Err("Prophet is allocating ids".into());
         }
         let member = MemberInfo { id: ReplicaId(self.leader_state.get().reserved_ids().start), voter: false, ..member };
@@ -107,7 +107,7 @@ impl Prophet {
     /// Promotes one caught-up learner per call, since raft-rs allows only one pending membership change.
     pub(super) fn promote_members(&mut self) {
         let caught_up = self.group.status().caught_up_replicas;
-        let Some(meta) = self.meta() else { return };
+        let Some(meta) = self.cluster_metadata() else { return };
         let learner = meta.members().into_iter().find(|member| !member.voter && caught_up.contains(&member.id));
         if let Some(learner) = learner {
             self.propose(PendingRequest::InternalProposal, &Command::PutMember(MemberInfo { voter: true, ..learner }));

@@ -37,7 +37,7 @@ fn has_absorbed(newer: &Shard, older: &Shard) -> bool {
 impl Prophet {
     /// Returns the known shards that the descriptor `shard` proves to have been merged away.
     pub(super) fn shards_merged_into(&self, shard: &Shard) -> Vec<MergedAwayShard> {
-        let Some(meta) = self.meta() else { return Vec::new() };
+        let Some(meta) = self.cluster_metadata() else { return Vec::new() };
         let merged = |other: &Shard| has_absorbed(shard, other).then(|| (other.id, other.range.start.clone()));
         let within = meta.shards_starting_in(&shard.range);
         planted!(
@@ -49,8 +49,8 @@ impl Prophet {
 
     /// Whether a reported shard was merged away. If the metadata does not record that yet, also appends the shard to
     /// `merged`.
-    pub(super) fn detect_merged(&mut self, shard: &Shard, merged: &mut Vec<MergedAwayShard>) -> bool {
-        let Some(meta) = self.meta() else { return false };
+    pub(super) fn detect_merged_away_shard(&mut self, shard: &Shard, merged: &mut Vec<MergedAwayShard>) -> bool {
+        let Some(meta) = self.cluster_metadata() else { return false };
         if meta.start_key_of_dropped_shard(shard.id).is_some() {
             let now = self.now;
             let retention = self.warmup_timeout() * 10;
@@ -67,7 +67,7 @@ impl Prophet {
             return true;
         }
         let is_new = !meta.shards().contains_key(&shard.id);
-        let is_merged = is_new && self.is_absorbed(shard);
+        let is_merged = is_new && self.is_merged_away(shard);
         if is_merged {
             merged.push((shard.id, shard.range.start.clone()));
         }
@@ -77,8 +77,8 @@ impl Prophet {
     /// Returns whether Prophet's metadata proves that `shard` was merged into the shard that now owns its first key.
     /// The owner's descriptor is no proof while the owner is being recovered from quorum loss, because it is only a
     /// plan until a leader reports it.
-    fn is_absorbed(&self, shard: &Shard) -> bool {
-        let owner = self.meta().and_then(|meta| meta.shard_of(&shard.range.start));
+    fn is_merged_away(&self, shard: &Shard) -> bool {
+        let owner = self.cluster_metadata().and_then(|meta| meta.shard_of(&shard.range.start));
         owner.is_some_and(|owner| has_absorbed(owner, shard) && !self.is_being_recovered(owner.id))
             && self.is_allocated(shard.id.0)
     }
@@ -86,14 +86,14 @@ impl Prophet {
     /// Detects merges from a store's leaderless replicas. Such a replica may have absorbed its neighbour before any
     /// leader reported the merge, or may belong to a shard that was itself merged away.
     pub(super) fn detect_leaderless_merges(&mut self, replicas: &[LeaderlessReplica]) {
-        let Some(meta) = self.meta() else { return };
+        let Some(meta) = self.cluster_metadata() else { return };
         let mut absorbers = Vec::new();
         let mut merged = Vec::new();
         for LeaderlessReplica { shard, .. } in
             replicas.iter().filter(|replica| meta.start_key_of_dropped_shard(replica.shard.id).is_none())
         {
             let absorbed = self.shards_merged_into(shard);
-            if !meta.shards().contains_key(&shard.id) && self.is_absorbed(shard) {
+            if !meta.shards().contains_key(&shard.id) && self.is_merged_away(shard) {
                 merged.push((shard.id, shard.range.start.clone()));
             } else if !absorbed.is_empty() && self.is_allocated(shard.id.0) {
                 absorbers.push(shard.clone());
@@ -111,7 +111,7 @@ impl Prophet {
             self.leader_state
                 .view_mut()
                 .merges
-                .pending_metadata_drops
+                .proposed_shard_drops
                 .extend(merged.iter().map(|(shard, _)| (*shard, self.now)));
             self.propose(PendingRequest::InternalProposal, &Command::DropShards(merged));
         }
@@ -123,11 +123,11 @@ impl Prophet {
         let Some(meta) = self.group.machine() else { return };
         let is_outdated = self.leader_state.view().shards.len() > meta.shards().len();
         let reported = is_outdated.then(|| self.leader_state.view().shards.keys()).into_iter().flatten();
-        let candidates = self.leader_state.view().merges.pending_metadata_drops.keys().chain(reported).copied();
+        let candidates = self.leader_state.view().merges.proposed_shard_drops.keys().chain(reported).copied();
         for shard in candidates.filter(|shard| meta.start_key_of_dropped_shard(*shard).is_some()).collect::<Vec<_>>() {
             probe!(SplitsAndMerges, "Prophet drops a shard that was merged");
             self.leader_state.view_mut().forget_shard(shard, self.now);
-            self.leader_state.view_mut().merges.pending_metadata_drops.remove(&shard);
+            self.leader_state.view_mut().merges.proposed_shard_drops.remove(&shard);
             self.leader_state.view_mut().merges.requested_merges.retain(|_, (right, _)| *right != shard);
         }
     }
@@ -135,7 +135,7 @@ impl Prophet {
     /// Returns the heartbeats of `right`'s left neighbour and of `right`, or the reason why the two cannot be merged
     /// now.
     fn merge_pair_heartbeats(&self, right: &Shard) -> Result<(&ShardHeartbeat, &ShardHeartbeat), Rejection> {
-        let (meta, cluster) = self.meta().zip(self.scheduling_view()).ok_or("Prophet has not started")?;
+        let (meta, cluster) = self.cluster_metadata().zip(self.scheduling_view()).ok_or("Prophet has not started")?;
         if !self.shards_queried_for_recovery().is_empty() {
             return Err("a recovery from lost stores is under way".into());
         }
@@ -158,8 +158,8 @@ impl Prophet {
     /// Checks whether an administrator may merge the shard that starts at `key` into its left neighbour. The shard's
     /// leader enforces the limit on the shard's own size.
     pub(super) fn check_merge(&self, key: &[u8]) -> ProphetReply {
-        let meta = self.meta().expect("a leader that serves requests has metadata");
-        let Some(right) = meta.shard_of(key).filter(|_| self.has_enough_heartbeats()) else {
+        let meta = self.cluster_metadata().expect("a leader that serves requests has metadata");
+        let Some(right) = meta.shard_of(key).filter(|_| self.has_enough_heartbeats_to_schedule()) else {
             return ProphetReply::RetryLater("Prophet waits for the heartbeats of shards".into());
         };
         if right.range.start != key || key.is_empty() {
@@ -180,14 +180,14 @@ impl Prophet {
 
     /// Returns the merges that `store` must start for the eligible `idle` shards that it leads. No shard takes part in
     /// two merges at once.
-    pub(super) fn order_merges(&mut self, store: StoreId, idle: &[(ShardId, u64)]) -> Vec<SplitOrMergeCommand> {
+    pub(super) fn schedule_merges(&mut self, store: StoreId, idle: &[(ShardId, u64)]) -> Vec<SplitOrMergeCommand> {
         let now = self.now;
         let interval = self.shard_heartbeat_interval();
         let timeout = interval * MERGE_TIMEOUT_HEARTBEATS;
         self.leader_state.view_mut().merges.requested_merges.retain(|_, (_, since)| now.since(*since) < timeout);
-        self.leader_state.view_mut().merges.pending_metadata_drops.retain(|_, since| now.since(*since) < timeout * 10);
+        self.leader_state.view_mut().merges.proposed_shard_drops.retain(|_, since| now.since(*since) < timeout * 10);
         // A new Prophet leader merges nothing at first, because it does not know yet which shards are busy.
-        if !self.has_enough_heartbeats() || now.since(self.leader_state.view().leader_since) < timeout {
+        if !self.has_enough_heartbeats_to_schedule() || now.since(self.leader_state.view().leader_since) < timeout {
             return Vec::new();
         }
         let mut orders = Vec::new();
@@ -209,7 +209,7 @@ impl Prophet {
 
     /// Returns the left neighbour into which the idle `shard` should be merged now, if any.
     fn merge_target(&self, store: StoreId, shard: ShardId, version: u64, timeout: Duration) -> Option<ShardId> {
-        let meta = self.meta()?;
+        let meta = self.cluster_metadata()?;
         let ordered = &self.leader_state.view().merges.requested_merges;
         let settings = meta.settings();
         let known = meta.shards().get(&shard).filter(|known| known.epoch.version == version)?;

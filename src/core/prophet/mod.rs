@@ -54,11 +54,11 @@ use std::{
     time::Duration,
 };
 
-pub use io::{Input, MemberExit, ProphetConfig, ProphetReady, ProphetStatus, Send, Ticket};
+pub use io::{Input, MemberExit, ProphetConfig, ProphetReady, ProphetStatus, Send, ReplyTicket};
 pub use meta::{Command, MetaMachine, Reply};
 #[doc(hidden)]
 pub use removal::ESTABLISHED_CLUSTER_STORES_MIN;
-pub use view::{ClusterView, ReportedStore, StoreLoad};
+pub use view::{ClusterView, StoreHeartbeatState, StoreLoad};
 
 use self::leader::{LeaderSlot, LeaderState};
 use crate::{
@@ -66,7 +66,7 @@ use crate::{
     engine::{Batch, EngineError, View},
     log, planted,
     probe::probe,
-    raft::{Group, Outcome, Outgoing},
+    raft::{Group, ProposalOutcome, OutgoingRaftMessage},
     threshold::{Threshold, threshold},
     types::{ClusterId, ClusterVersion, Incarnation, Instant, NodeToken, ReplicaId, Rng, ShardId, TraceEvent},
     wire::{JoinReply, LeaderlessReplica, MemberInfo, ProphetReply, RaftMessage, StoreHeartbeat},
@@ -76,25 +76,25 @@ use crate::{
 /// steps down are discarded.
 const ID_BATCH_SIZE: Threshold<u64> = threshold!("reserved-ids", 1024);
 /// How often the leader persists the latest store heartbeats, in store heartbeat intervals.
-const HEARTBEAT_INTERVALS_PER_SAVE: u32 = 6;
+const STORE_HEARTBEAT_INTERVALS_PER_SAVE: u32 = 6;
 /// How often the leader runs the schedulers and checks for unresponsive stores.
 const SCHEDULE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A request that is waiting for a proposal to be applied, or for a quorum to confirm the leadership.
 enum PendingRequest {
-    Register(Ticket),
+    Register(ReplyTicket),
     /// A heartbeat from an unknown store. A rejected store exits, so the rejection waits until a quorum has confirmed
     /// that this member still leads.
-    UnknownStore(Ticket, NodeToken, StoreHeartbeat, Vec<LeaderlessReplica>),
-    PolicyRead(Ticket, policy::PolicyQuery),
-    Join(Ticket, MemberInfo),
+    UnknownStore(ReplyTicket, NodeToken, StoreHeartbeat, Vec<LeaderlessReplica>),
+    PolicyRead(ReplyTicket, policy::PolicyQuery),
+    Join(ReplyTicket, MemberInfo),
     /// A reservation of more ids from the replicated counter.
     ReserveIds,
-    Admin(Ticket),
+    Admin(ReplyTicket),
     /// Adds, replaces or removes a user. The ticket is `None` when Prophet itself adds the first administrator.
-    UserChange(Option<Ticket>),
+    UserChange(Option<ReplyTicket>),
     /// Removes a member. The ticket is `Some` if an administrator requested the removal.
-    RemoveMember(Option<Ticket>, MemberInfo),
+    RemoveMember(Option<ReplyTicket>, MemberInfo),
     /// A proposal made by Prophet itself, which needs no response.
     InternalProposal,
 }
@@ -117,7 +117,7 @@ pub struct Prophet {
     next_shard_patrol_at: Instant,
     /// Set while this member is rebuilding the group with itself as the only member, after a quorum loss or a restore.
     sole_member_recovery: Option<survivor::SoleMemberRecovery>,
-    heartbeat_senders: survivor::HeartbeatSenders,
+    heartbeat_senders: survivor::LeaderlessHeartbeatLog,
     exit_reason: Option<MemberExit>,
     /// The messages and trace events collected for the next [`Self::ready`].
     next_ready: ProphetReady,
@@ -188,7 +188,7 @@ impl Prophet {
             next_scheduling_at: Instant::default(),
             next_shard_patrol_at: Instant::default(),
             sole_member_recovery: None,
-            heartbeat_senders: survivor::HeartbeatSenders::new(now),
+            heartbeat_senders: survivor::LeaderlessHeartbeatLog::new(now),
             exit_reason: None,
             next_ready: ProphetReady::default(),
             needs_raft_advance: false,
@@ -209,10 +209,10 @@ impl Prophet {
             Input::Raft { cluster, from, message } => self.step_raft(cluster, from, message),
             Input::Request { ticket, node, request } => self.handle_request(ticket, node, request),
             Input::Join { ticket, request } => self.handle_join(ticket, request),
-            Input::Announcement { from, is_forwarded } => self.handle_announcement(from, is_forwarded),
+            Input::AddressAnnouncement { from, is_forwarded } => self.handle_address_announcement(from, is_forwarded),
             Input::Removed(replica) => self.handle_removal_notice(replica, MemberExit::Removed),
             Input::MemberReplacedNotice(replica) => self.handle_removal_notice(replica, MemberExit::Replaced),
-            Input::ForeignCluster(other) => self.handle_foreign_cluster(other),
+            Input::MessageFromForeignCluster(other) => self.handle_foreign_cluster(other),
             Input::TransferLeader => self.group.transfer_to_best_voter(),
             Input::RetryLeaderTransfer => _ = self.group.transfer_for_shutdown(),
         }
@@ -221,7 +221,7 @@ impl Prophet {
 
     fn step_raft(&mut self, cluster: ClusterId, from: Option<Box<MemberInfo>>, message: RaftMessage) {
         let sender = message.from.replica;
-        if let Some(meta) = self.meta() {
+        if let Some(meta) = self.cluster_metadata() {
             // Drop a message from another cluster. The transport checks this too, but may have accepted the message
             // before this node knew its own cluster id.
             if !cluster.is_none() && cluster != meta.cluster() {
@@ -242,12 +242,12 @@ impl Prophet {
         self.ticks += 1;
         self.group.tick(self.now, self.ticks, &BTreeSet::new());
         self.sync_leader_state();
-        self.announce_if_leaderless();
+        self.announce_addresses_if_leaderless();
         if self.group.is_leader() && self.is_migrating() {
             self.finish_migration();
         } else if self.group.is_leader() {
             self.promote_members();
-            self.refill_ids();
+            self.reserve_ids_if_needed();
             self.save_heartbeats();
             if self.now >= self.next_scheduling_at {
                 self.next_scheduling_at = self.now + SCHEDULE_INTERVAL;
@@ -281,15 +281,15 @@ impl Prophet {
         }
         self.leader_state.begin_leadership(LeaderState::new(self.now, self.now + self.heartbeat_save_interval()));
         planted!(GiveIdTwice, {
-            let next = self.meta().map(MetaMachine::next_id);
+            let next = self.cluster_metadata().map(MetaMachine::next_id);
             self.leader_state
                 .get_mut()
                 .finish_id_reservation(next.map(|next| next.saturating_sub(ID_BATCH_SIZE.get()).max(1)..next));
         });
-        self.refill_ids();
+        self.reserve_ids_if_needed();
     }
 
-    fn refill_ids(&mut self) {
+    fn reserve_ids_if_needed(&mut self) {
         let needs_ids = self.leader_state.is_leader() && self.leader_state.get().needs_ids(ID_BATCH_SIZE.get() / 2);
         if self.group.is_leader()
             && needs_ids
@@ -300,13 +300,13 @@ impl Prophet {
     }
 
     fn heartbeat_save_interval(&self) -> Duration {
-        self.store_heartbeat_interval() * HEARTBEAT_INTERVALS_PER_SAVE
+        self.store_heartbeat_interval() * STORE_HEARTBEAT_INTERVALS_PER_SAVE
     }
 
     /// Periodically persists the latest store heartbeats in the replicated metadata.
     fn save_heartbeats(&mut self) {
         let interval = self.heartbeat_save_interval();
-        if !self.leader_state.get_mut().take_due_heartbeat_save(self.now, interval) {
+        if !self.leader_state.get_mut().start_heartbeat_save_if_due(self.now, interval) {
             return;
         }
         let heartbeats = self.leader_state.view_mut().take_unsaved_heartbeats();
@@ -335,7 +335,7 @@ impl Prophet {
         is_accepted
     }
 
-    fn meta(&self) -> Option<&MetaMachine> {
+    fn cluster_metadata(&self) -> Option<&MetaMachine> {
         self.group.machine()
     }
 
@@ -350,9 +350,9 @@ impl Prophet {
     /// Adds the writes of all inputs since the last call to `batch`, and returns the outgoing messages. The caller must
     /// commit the batch and call [`Self::advance`] before the next input.
     pub fn ready(&mut self, batch: &mut Batch) -> Result<ProphetReady, EngineError> {
-        self.open_new_group(batch.view())?;
+        self.open_single_member_group(batch.view())?;
         let mut out = std::mem::take(&mut self.next_ready);
-        let had_metadata = self.meta().is_some();
+        let had_metadata = self.cluster_metadata().is_some();
         let ready = self.group.ready(batch)?;
         if !had_metadata && self.is_migrating() {
             // The first raft snapshot shows that this member has joined a cluster that runs an older release. Discard
@@ -365,9 +365,9 @@ impl Prophet {
         self.write_single_member_group(batch)?;
         self.needs_raft_advance = true;
         out.send_before_commit
-            .extend(ready.send_before_commit.into_iter().filter_map(|message| self.address_message(message)));
+            .extend(ready.send_before_commit.into_iter().filter_map(|message| self.with_member_addresses(message)));
         out.send_after_commit
-            .extend(ready.send_after_commit.into_iter().filter_map(|message| self.address_message(message)));
+            .extend(ready.send_after_commit.into_iter().filter_map(|message| self.with_member_addresses(message)));
         for (token, outcome) in ready.outcomes {
             out.send_after_commit.extend(self.on_proposal_outcome(token, outcome));
         }
@@ -393,18 +393,18 @@ impl Prophet {
         let messages = self.group.advance();
         self.sync_leader_state();
         self.assert_invariants();
-        messages.into_iter().filter_map(|message| self.address_message(message)).collect()
+        messages.into_iter().filter_map(|message| self.with_member_addresses(message)).collect()
     }
 
     /// Adds the recipient's and the sender's addresses to a raft message. Returns `None` if the recipient is unknown.
-    fn address_message(&self, outgoing: Outgoing) -> Option<Send> {
+    fn with_member_addresses(&self, outgoing: OutgoingRaftMessage) -> Option<Send> {
         let to = outgoing.message.to.replica;
         let address = self.member(to)?.peer_address.clone();
-        let from = self.own_info().map(Box::new);
+        let from = self.own_member_info().map(Box::new);
         Some(Send::Raft { address, from, message: outgoing.message })
     }
 
-    fn on_proposal_outcome(&mut self, token: u64, outcome: Outcome<Reply>) -> Option<Send> {
+    fn on_proposal_outcome(&mut self, token: u64, outcome: ProposalOutcome<Reply>) -> Option<Send> {
         let request = self.pending_requests.remove(&token)?;
         match request {
             PendingRequest::InternalProposal
@@ -413,20 +413,20 @@ impl Prophet {
             | PendingRequest::PolicyRead(..) => None,
             PendingRequest::Admin(ticket) | PendingRequest::UserChange(Some(ticket)) => {
                 let reply = match outcome {
-                    Outcome::Applied(Reply::Done) => {
-                        let stamp = self.meta()?.next_id();
+                    ProposalOutcome::Applied(Reply::Done) => {
+                        let stamp = self.cluster_metadata()?.next_id();
                         self.next_ready.trace_events.push(TraceEvent::AdminCommandAcknowledged { stamp });
                         ProphetReply::Accepted
                     }
-                    Outcome::Applied(Reply::Refused(reason)) => ProphetReply::Refused(reason),
-                    Outcome::Applied(_) => ProphetReply::Refused("the store's state was changed concurrently".into()),
-                    Outcome::Refused(reason) => ProphetReply::RetryLater(reason.to_string()),
-                    Outcome::Unknown => ProphetReply::Unknown("Prophet's leadership changed meanwhile".into()),
+                    ProposalOutcome::Applied(Reply::Refused(reason)) => ProphetReply::Refused(reason),
+                    ProposalOutcome::Applied(_) => ProphetReply::Refused("the store's state was changed concurrently".into()),
+                    ProposalOutcome::Refused(reason) => ProphetReply::RetryLater(reason.to_string()),
+                    ProposalOutcome::Unknown => ProphetReply::OutcomeUnknown("Prophet's leadership changed meanwhile".into()),
                 };
                 Some(Send::Reply { ticket, reply })
             }
             PendingRequest::ReserveIds => {
-                let ids = if let Outcome::Applied(Reply::Ids(ids)) = outcome { Some(ids) } else { None };
+                let ids = if let ProposalOutcome::Applied(Reply::Ids(ids)) = outcome { Some(ids) } else { None };
                 self.leader_state.try_get_mut()?.finish_id_reservation(ids);
                 None
             }
@@ -436,12 +436,12 @@ impl Prophet {
                     // discard the rest of that block. Ids must keep increasing, because stores recognise a stale
                     // replica by its id.
                     leader.discard_reserved_ids();
-                    self.refill_ids();
-                    if let Outcome::Applied(Reply::StoreRegistered(store)) = outcome {
+                    self.reserve_ids_if_needed();
+                    if let ProposalOutcome::Applied(Reply::StoreRegistered(store)) = outcome {
                         self.leader_state.view_mut().registered_at.insert(store, self.now);
                     }
                 }
-                Some(Send::Reply { ticket, reply: self.register_reply(outcome) })
+                Some(Send::Reply { ticket, reply: self.store_registration_reply(outcome) })
             }
             PendingRequest::Join(ticket, member) => {
                 Some(Send::JoinReply { ticket, reply: self.join_reply(&member, outcome) })
@@ -477,19 +477,19 @@ impl Prophet {
         Some(Send::Reply { ticket, reply: ProphetReply::NotLeader(self.leader_rpc_address()) })
     }
 
-    fn register_reply(&self, outcome: Outcome<Reply>) -> ProphetReply {
-        match (outcome, self.meta()) {
-            (Outcome::Applied(Reply::StoreRegistered(store)), Some(meta)) if !self.is_migrating() => {
+    fn store_registration_reply(&self, outcome: ProposalOutcome<Reply>) -> ProphetReply {
+        match (outcome, self.cluster_metadata()) {
+            (ProposalOutcome::Applied(Reply::StoreRegistered(store)), Some(meta)) if !self.is_migrating() => {
                 ProphetReply::Registered { cluster: meta.cluster(), store, version: meta.version() }
             }
-            (Outcome::Applied(Reply::Refused(reason)), _) => ProphetReply::Refused(reason),
+            (ProposalOutcome::Applied(Reply::Refused(reason)), _) => ProphetReply::Refused(reason),
             _ => ProphetReply::NotLeader(self.leader_rpc_address()),
         }
     }
 
-    fn join_reply(&self, member: &MemberInfo, outcome: Outcome<Reply>) -> JoinReply {
-        match (outcome, self.meta()) {
-            (Outcome::Applied(Reply::Member { .. }), Some(meta)) => match meta.member_of(member.node) {
+    fn join_reply(&self, member: &MemberInfo, outcome: ProposalOutcome<Reply>) -> JoinReply {
+        match (outcome, self.cluster_metadata()) {
+            (ProposalOutcome::Applied(Reply::Member { .. }), Some(meta)) => match meta.member_of(member.node) {
                 Some(member) => self.joined_reply(meta, member.id),
                 None => JoinReply::RetryLater("a concurrent membership change was applied first".into()),
             },
@@ -518,9 +518,9 @@ impl Prophet {
     pub fn status(&self) -> ProphetStatus {
         let status = self.group.status();
         ProphetStatus {
-            cluster: self.meta().map(MetaMachine::cluster).unwrap_or_default(),
+            cluster: self.cluster_metadata().map(MetaMachine::cluster).unwrap_or_default(),
             leader: status.leader,
-            members: self.meta().map(MetaMachine::members).unwrap_or_default(),
+            members: self.cluster_metadata().map(MetaMachine::members).unwrap_or_default(),
         }
     }
 }

@@ -97,7 +97,7 @@ impl Operator {
     }
 
     /// Advances past the steps that `heartbeat` shows as done, and returns the operator's progress.
-    pub fn observe(&mut self, heartbeat: &ShardHeartbeat, now: Instant) -> OperatorProgress {
+    pub fn advance_on_heartbeat(&mut self, heartbeat: &ShardHeartbeat, now: Instant) -> OperatorProgress {
         let conf_ver = heartbeat.route.shard.epoch.conf_ver;
         while let Some(step) = self.steps.get(self.steps_done).filter(|step| is_step_done(step, heartbeat)) {
             self.conf_ver += u64::from(!matches!(step, ShardStep::TransferLeader(_)));
@@ -179,7 +179,7 @@ pub struct Operators {
     running: BTreeMap<ShardId, Operator>,
     /// Index of the running operators' shards by the stores involved in their steps.
     by_store: ShardsByStore,
-    counts: BTreeMap<OperatorKind, u64>,
+    running_count_by_kind: BTreeMap<OperatorKind, u64>,
     /// The finished operators with their end times, newest first.
     recently_finished: VecDeque<(OperatorInfo, Instant)>,
     total_started: u64,
@@ -205,7 +205,7 @@ impl Operators {
 
     /// Returns the number of running operators of the given kind.
     pub fn count(&self, kind: OperatorKind) -> u64 {
-        self.counts.get(&kind).copied().unwrap_or_default()
+        self.running_count_by_kind.get(&kind).copied().unwrap_or_default()
     }
 
     /// Returns the shards for which an operator has yet to add a replica on `store`.
@@ -238,7 +238,7 @@ impl Operators {
         assert!(!operator.steps.is_empty(), "an operator must have at least one step");
         self.end(shard, OperatorOutcome::Replaced, None, now);
         self.by_store.add(shard, operator.stores());
-        *self.counts.entry(operator.kind).or_default() += 1;
+        *self.running_count_by_kind.entry(operator.kind).or_default() += 1;
         self.running.insert(shard, operator);
         self.total_started += 1;
     }
@@ -246,7 +246,7 @@ impl Operators {
     /// Advances the shard's operator according to `heartbeat`. Returns the outcome if the operator has ended.
     pub fn observe(&mut self, heartbeat: &ShardHeartbeat, now: Instant) -> Option<OperatorOutcome> {
         let shard = heartbeat.route.shard.id;
-        let outcome = match self.running.get_mut(&shard)?.observe(heartbeat, now) {
+        let outcome = match self.running.get_mut(&shard)?.advance_on_heartbeat(heartbeat, now) {
             OperatorProgress::Running => return None,
             OperatorProgress::Finished => OperatorOutcome::Done,
             OperatorProgress::Superseded => OperatorOutcome::Overtaken,
@@ -263,7 +263,7 @@ impl Operators {
     fn end(&mut self, shard: ShardId, outcome: OperatorOutcome, reason: Option<&str>, now: Instant) {
         let Some(operator) = self.running.remove(&shard) else { return };
         self.by_store.remove(shard, operator.stores());
-        *self.counts.entry(operator.kind).or_default() -= 1;
+        *self.running_count_by_kind.entry(operator.kind).or_default() -= 1;
         let is_done = outcome == OperatorOutcome::Done;
         probe!(Membership, !is_done && operator.steps_done > 0, "an operator is cancelled between two of its steps");
         self.end_events.push(TraceEvent::OperatorEnded { kind: operator.kind.name(), is_done });

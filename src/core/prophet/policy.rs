@@ -3,7 +3,7 @@
 //! A deposed leader would return stale data, which could resurrect a removed user. The leader therefore confirms its
 //! leadership with a quorum first, unless the requester's copy already matches.
 
-use super::{PendingRequest, Prophet, Ticket};
+use super::{PendingRequest, Prophet, ReplyTicket};
 use crate::{
     probe::probe,
     raft::ReplicaStatus,
@@ -17,7 +17,7 @@ pub(super) enum PolicyQuery {
     Settings,
     Users,
     /// A read of the whole policy (users, settings and drains) by the node with the given data directory.
-    Policy(NodeToken),
+    FullPolicy(NodeToken),
 }
 
 impl Prophet {
@@ -25,18 +25,18 @@ impl Prophet {
     /// leadership.
     pub(super) fn handle_policy_read(
         &mut self,
-        ticket: Ticket,
+        ticket: ReplyTicket,
         node: NodeToken,
         request: &ProphetRequest,
     ) -> Option<ProphetReply> {
-        let meta = self.meta().expect("a leader that serves requests has metadata");
+        let meta = self.cluster_metadata().expect("a leader that serves requests has metadata");
         let query = match *request {
             ProphetRequest::Users { known } if known == Some(User::hash_all(meta.users())) => {
                 return Some(ProphetReply::Users(None));
             }
             ProphetRequest::Policy { known } if known == meta.next_id() => return Some(ProphetReply::Policy(None)),
             ProphetRequest::Users { .. } => PolicyQuery::Users,
-            ProphetRequest::Policy { .. } => PolicyQuery::Policy(node),
+            ProphetRequest::Policy { .. } => PolicyQuery::FullPolicy(node),
             _ => PolicyQuery::Settings,
         };
         probe!(
@@ -50,19 +50,19 @@ impl Prophet {
 
     /// Builds the response to a read of users or settings, after a quorum has confirmed the leadership.
     pub(super) fn policy_reply(&mut self, query: PolicyQuery) -> ProphetReply {
-        let meta = self.meta().expect("a leader has metadata");
+        let meta = self.cluster_metadata().expect("a leader has metadata");
         let reply = match query {
             PolicyQuery::Settings => return ProphetReply::Settings(Box::new(meta.settings().clone())),
             PolicyQuery::Users => ProphetReply::Users(Some(meta.users().to_vec())),
             // Send no policy to an unknown store. If that store was absent while Prophet recovered from a quorum loss,
             // its cached users may be newer than Prophet's, and must not be overwritten.
-            PolicyQuery::Policy(node) if meta.store_of(node).is_none_or(|store| store.state.is_lost_or_removed()) => {
+            PolicyQuery::FullPolicy(node) if meta.store_of(node).is_none_or(|store| store.state.is_lost_or_removed()) => {
                 return ProphetReply::Refused("this data directory has no active store".into());
             }
-            PolicyQuery::Policy(_) => ProphetReply::Policy(Some(Box::new(meta.policy()))),
+            PolicyQuery::FullPolicy(_) => ProphetReply::Policy(Some(Box::new(meta.policy()))),
         };
         let (ReplicaStatus { term, applied, .. }, hash) = (self.group.status(), User::hash_all(meta.users()));
-        self.next_ready.trace_events.push(TraceEvent::UsersSent { term, applied, hash });
+        self.next_ready.trace_events.push(TraceEvent::UserListSent { term, applied, hash });
         reply
     }
 }

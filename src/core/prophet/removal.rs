@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use super::{Command, MemberExit, Outcome, PendingRequest, Prophet, Reply, Send, Ticket};
+use super::{Command, MemberExit, ProposalOutcome, PendingRequest, Prophet, Reply, Send, ReplyTicket};
 use crate::{
     Rejection,
     probe::probe,
@@ -17,7 +17,7 @@ use crate::{
 
 /// Number of election timeouts that a member must be unresponsive before a new data directory with the same name may
 /// replace it. One timeout is enough if the address is the same too.
-const REPLACE_AFTER_ELECTION_TIMEOUTS: u32 = 3;
+const MEMBER_REPLACEMENT_ELECTION_TIMEOUTS: u32 = 3;
 /// Number of election timeouts after which a new leader has had a response from every running member.
 const LEADER_WARMUP_ELECTION_TIMEOUTS: u32 = 2;
 
@@ -32,8 +32,8 @@ pub const ESTABLISHED_CLUSTER_STORES_MIN: usize = 3;
 impl Prophet {
     /// Removes a member at an administrator's request. Returns `None` if the response is deferred until the proposal
     /// completes.
-    pub(super) fn remove_member(&mut self, ticket: Ticket, id: ReplicaId) -> Option<ProphetReply> {
-        let Some(member) = self.meta().and_then(|meta| meta.member(id)).cloned() else {
+    pub(super) fn remove_member(&mut self, ticket: ReplyTicket, id: ReplicaId) -> Option<ProphetReply> {
+        let Some(member) = self.cluster_metadata().and_then(|meta| meta.member(id)).cloned() else {
             return Some(ProphetReply::Refused(format!("Prophet has no member {}", id.0)));
         };
         if !self.group.may_remove(id) {
@@ -62,7 +62,7 @@ impl Prophet {
         let silence = silent.iter().find(|(id, _)| *id == known.id).map_or(Duration::ZERO, |(_, silence)| *silence);
         // If the joining node listens on the old member's address, the old member cannot just be slow: it is no longer
         // reachable there. Then one election timeout of silence is enough to replace it.
-        let lost_after = if peer_address == known.peer_address { 1 } else { REPLACE_AFTER_ELECTION_TIMEOUTS };
+        let lost_after = if peer_address == known.peer_address { 1 } else { MEMBER_REPLACEMENT_ELECTION_TIMEOUTS };
         if silence < self.election_timeout() * lost_after || !self.group.may_remove(known.id) {
             return JoinReply::RetryLater(format!(
                 "the member {} has another data folder and answered lately; names are unique, and a new folder takes \
@@ -89,7 +89,7 @@ impl Prophet {
 
     /// Returns how the member `id` left the group, if the local metadata records its removal.
     pub(super) fn exit_reason_of(&self, id: ReplicaId) -> Option<MemberExit> {
-        let meta = self.meta()?;
+        let meta = self.cluster_metadata()?;
         Some(if meta.is_data_dir_removed(meta.removed_member(id)?.node) {
             MemberExit::Removed
         } else {
@@ -105,7 +105,7 @@ impl Prophet {
         });
     }
 
-    fn propose_removal(&mut self, ticket: Option<Ticket>, member: MemberInfo, reason: String) -> Result<(), Rejection> {
+    fn propose_removal(&mut self, ticket: Option<ReplyTicket>, member: MemberInfo, reason: String) -> Result<(), Rejection> {
         // There is a ticket only if an administrator requested the removal, and only such a removal is permanent.
         // Without a ticket, Prophet is replacing the member on its own, and the member's data directory may rejoin
         // later.
@@ -118,18 +118,18 @@ impl Prophet {
         Ok(())
     }
 
-    pub(super) fn on_removal_outcome(&mut self, member: MemberInfo, outcome: Outcome<Reply>) -> ProphetReply {
+    pub(super) fn on_removal_outcome(&mut self, member: MemberInfo, outcome: ProposalOutcome<Reply>) -> ProphetReply {
         match outcome {
-            Outcome::Applied(Reply::Member { changed: true }) => {
+            ProposalOutcome::Applied(Reply::Member { changed: true }) => {
                 probe!(Membership, self.group.voters().len() >= 4, "a member is removed from a Prophet of five");
                 self.notify_removed(member.peer_address, member.id);
                 ProphetReply::Accepted
             }
-            Outcome::Applied(_) => {
+            ProposalOutcome::Applied(_) => {
                 ProphetReply::Refused(format!("{} is not a member of Prophet, or is its only voter", member.name))
             }
-            Outcome::Refused(reason) => ProphetReply::RetryLater(reason.to_string()),
-            Outcome::Unknown => ProphetReply::Unknown("Prophet's leadership changed meanwhile".into()),
+            ProposalOutcome::Refused(reason) => ProphetReply::RetryLater(reason.to_string()),
+            ProposalOutcome::Unknown => ProphetReply::OutcomeUnknown("Prophet's leadership changed meanwhile".into()),
         }
     }
 
@@ -142,7 +142,7 @@ impl Prophet {
     /// rejoining, so the member stops. An established cluster ignores the message, since the sender is more likely a
     /// leftover of an earlier cluster at the same addresses.
     pub(super) fn handle_foreign_cluster(&mut self, other: ClusterId) {
-        let Some(meta) = self.meta() else { return };
+        let Some(meta) = self.cluster_metadata() else { return };
         let is_other = !other.is_none() && other != meta.cluster();
         if is_other && meta.stores().len() < ESTABLISHED_CLUSTER_STORES_MIN {
             self.exit_reason = Some(MemberExit::BootstrappedSecondCluster(other));

@@ -11,7 +11,7 @@
 //!   a store that has just died still counts as alive for a few heartbeats (test
 //!   `a_remnant_goes_as_far_as_leaders_report_its_keys`).
 
-use super::{Prophet, ReportedStore};
+use super::{Prophet, StoreHeartbeatState};
 use crate::{
     planted,
     probe::probe,
@@ -22,8 +22,8 @@ use crate::{
 impl Prophet {
     /// Returns the parts of `range` that are served by a shard whose leader is alive and has reported since `since`,
     /// and whose data supersedes that of a replica at `epoch`.
-    fn served_ranges(&self, range: &KeyRange, epoch: Epoch, since: Instant) -> Vec<KeyRange> {
-        let (Some(meta), view) = (self.meta(), self.leader_state.view()) else { return Vec::new() };
+    fn ranges_superseded_by_live_shards(&self, range: &KeyRange, epoch: Epoch, since: Instant) -> Vec<KeyRange> {
+        let (Some(meta), view) = (self.cluster_metadata(), self.leader_state.view()) else { return Vec::new() };
         let first = meta.shard_of(&range.start).filter(|first| first.range.start < range.start);
         let served = first.into_iter().chain(meta.shards_starting_in(range)).filter_map(|owner| {
             let route = &view.shards.get(&owner.id)?.route;
@@ -37,14 +37,14 @@ impl Prophet {
     /// Returns the key ranges that `store` may delete from its orphaned ranges (rows kept from former replicas),
     /// because live shards serve those keys.
     pub(super) fn deletable_orphaned_ranges(&self, store: StoreId) -> Vec<OrphanedKeysServedElsewhere> {
-        let Some(ReportedStore { orphaned_ranges, last_heartbeat_at: received_at, .. }) =
+        let Some(StoreHeartbeatState { orphaned_ranges, last_heartbeat_at: received_at, .. }) =
             self.leader_state.view().stores.get(&store)
         else {
             return Vec::new();
         };
         let mut served = Vec::new();
         for LeaderlessReplica { replica, shard, .. } in orphaned_ranges {
-            let parts = self.served_ranges(&shard.range, shard.epoch, *received_at);
+            let parts = self.ranges_superseded_by_live_shards(&shard.range, shard.epoch, *received_at);
             served.extend(parts.into_iter().map(|range| OrphanedKeysServedElsewhere { replica: *replica, range }));
         }
         served
@@ -53,7 +53,7 @@ impl Prophet {
     /// Returns the replicas in `queries` that a newer membership excludes and that are safe to destroy. Replicas of
     /// unknown shards are never reported as removed.
     pub(super) fn removed_replicas(&self, node: NodeToken, queries: &[MembershipQuery]) -> Vec<RemovalNotice> {
-        let store = self.meta().and_then(|meta| meta.store_of(node)).map(|store| store.id);
+        let store = self.cluster_metadata().and_then(|meta| meta.store_of(node)).map(|store| store.id);
         let report = store.and_then(|store| self.leader_state.view().stores.get(&store));
         let removal_for = |query: &MembershipQuery| {
             let MembershipQuery { shard, replica, conf_ver } = *query;
@@ -63,7 +63,7 @@ impl Prophet {
                 // this replica's data.
                 return None;
             }
-            let dropped = self.meta()?.start_key_of_dropped_shard(shard);
+            let dropped = self.cluster_metadata()?.start_key_of_dropped_shard(shard);
             planted!(SkipMergedShardRemoval, let dropped = None);
             if let Some(start) = dropped {
                 probe!(Prophet, "a replica of a merged shard asks Prophet");
@@ -74,10 +74,10 @@ impl Prophet {
             if replica.is_none() {
                 return self.unknown_replica_removal(store?, led?);
             }
-            planted!(DestroyIfUnknownToProphet if led.is_none() && !self.meta()?.shards().contains_key(&shard), {
+            planted!(DestroyIfUnknownToProphet if led.is_none() && !self.cluster_metadata()?.shards().contains_key(&shard), {
                 return Some(RemovalNotice { shard, replica, epoch: Epoch { conf_ver: 1 << 40, version: 1 << 40 } });
             });
-            let known = led.or_else(|| self.meta()?.shards().get(&shard))?;
+            let known = led.or_else(|| self.cluster_metadata()?.shards().get(&shard))?;
             let is_removed = known.peer(replica).is_none()
                 && known.epoch.conf_ver > conf_ver
                 && self.may_destroy(replica, report, &known.range);
@@ -91,12 +91,12 @@ impl Prophet {
     /// live shards serve the keys in its range. That range is taken from `report`, the last report of the replica's
     /// store. If the report does not list the replica, the range `known`, which the replica is known to hold, is used
     /// instead.
-    fn may_destroy(&self, replica: ReplicaId, report: Option<&ReportedStore>, known: &KeyRange) -> bool {
+    fn may_destroy(&self, replica: ReplicaId, report: Option<&StoreHeartbeatState>, known: &KeyRange) -> bool {
         let reported = report.and_then(|report| report.leaderless_replicas.iter().find(|own| own.replica == replica));
         // When a store destroys a replica, it keeps the rows that no shard serves, but discards the unapplied log
         // entries. A restore must preserve the writes in those entries, so it keeps the replica until all of its keys
         // are served.
-        let needs_log = self.is_restoring() && self.meta().is_some_and(|meta| meta.predates_restore(replica));
+        let needs_log = self.is_restoring() && self.cluster_metadata().is_some_and(|meta| meta.predates_restore(replica));
         planted!(RestoreDestroysMergedReplica, let needs_log = false);
         let (range, epoch) = match reported {
             Some(own) => (&own.shard.range, own.shard.epoch),
@@ -104,7 +104,7 @@ impl Prophet {
             None => (known, Epoch::NONE),
         };
         planted!(DeleteRowsOfMissedSplit, let range = known);
-        let served = self.served_ranges(range, epoch, Instant::default());
+        let served = self.ranges_superseded_by_live_shards(range, epoch, Instant::default());
         if !needs_log {
             return !served.is_empty();
         }

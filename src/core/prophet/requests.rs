@@ -1,7 +1,7 @@
 //! Handles requests from stores and routers. Only the leader serves them, and other members redirect to it.
 
 use super::{
-    Command, PendingRequest, Prophet, Send, Ticket, access::JoinDecision, meta::build_too_old_error,
+    Command, PendingRequest, Prophet, Send, ReplyTicket, access::JoinDecision, meta::build_too_old_error,
     recovery::lost_store_message,
 };
 use crate::{
@@ -10,7 +10,7 @@ use crate::{
     probe::probe,
     types::{ClusterVersion, NodeToken, Peer, ReplicaId, Shard, ShardId, ShardRoute, StoreId},
     wire::{
-        Decision, LeaderlessReplica, OperatorCommand, ProphetReply, ProphetRequest, ShardHeartbeat, StoreHeartbeat,
+        SchedulingDecision, LeaderlessReplica, OperatorCommand, ProphetReply, ProphetRequest, ShardHeartbeat, StoreHeartbeat,
         StoreHeartbeatResponse, StoreInfo, StoreState,
     },
 };
@@ -22,7 +22,7 @@ const SPLIT_REPLICAS_MAX: u32 = 64;
 pub(super) const STORES_MAX: usize = 1024;
 
 impl Prophet {
-    pub(super) fn handle_request(&mut self, ticket: Ticket, node: NodeToken, request: ProphetRequest) {
+    pub(super) fn handle_request(&mut self, ticket: ReplyTicket, node: NodeToken, request: ProphetRequest) {
         let reply = match request {
             ProphetRequest::LastLogPosition => Some(self.last_log_position_reply()),
             ProphetRequest::ContinueAlone(_) | ProphetRequest::Health => {
@@ -43,7 +43,7 @@ impl Prophet {
 
     /// Handles a request on the leader. Returns `None` if the response is deferred until a proposal or a quorum check
     /// completes.
-    fn serve_as_leader(&mut self, ticket: Ticket, node: NodeToken, request: ProphetRequest) -> Option<ProphetReply> {
+    fn serve_as_leader(&mut self, ticket: ReplyTicket, node: NodeToken, request: ProphetRequest) -> Option<ProphetReply> {
         Some(match request {
             ProphetRequest::Register(info) => return self.register(ticket, node, *info),
             ProphetRequest::StoreHeartbeat(heartbeat) => {
@@ -54,14 +54,14 @@ impl Prophet {
             }
             ProphetRequest::Admin(request) => return self.handle_admin(ticket, request),
             ProphetRequest::SetSetting { key, value } => return self.set_setting(ticket, key, value),
-            ProphetRequest::ShardHeartbeats { store, .. } if self.is_store_gone(store) => {
+            ProphetRequest::ShardHeartbeats { store, .. } if self.is_store_lost_or_removed(store) => {
                 ProphetReply::Refused(format!("{store} is not in use any more"))
             }
             ProphetRequest::ShardHeartbeats { store, heartbeats } => {
                 let orders = self.handle_shard_heartbeats(store, heartbeats);
                 ProphetReply::Shards {
                     orders,
-                    report_all: !self.has_enough_heartbeats() || self.leader_state.get().recovery_round().is_some(),
+                    report_all: !self.has_enough_heartbeats_to_schedule() || self.leader_state.get().recovery_round().is_some(),
                 }
             }
             ProphetRequest::ReportStoreActivity(activity) => {
@@ -71,15 +71,15 @@ impl Prophet {
             ProphetRequest::HotKeys => ProphetReply::HotKeys(self.leader_state.view().request_rates.hot_keys()),
             ProphetRequest::SlowStores(condition) => self.handle_latency_report(condition),
             ProphetRequest::Cluster => self.cluster_reply(),
-            ProphetRequest::SplitIds { shard, replicas } => self.allocate_split_ids(shard, replicas),
-            ProphetRequest::Membership(queries) => ProphetReply::RemovedReplicas(self.removed_replicas(node, &queries)),
+            ProphetRequest::AllocateSplitIds { shard, replicas } => self.allocate_split_ids(shard, replicas),
+            ProphetRequest::CheckShardMembership(queries) => ProphetReply::RemovedReplicas(self.removed_replicas(node, &queries)),
             ProphetRequest::Settings | ProphetRequest::Users { .. } | ProphetRequest::Policy { .. } => {
                 return self.handle_policy_read(ticket, node, &request);
             }
             ProphetRequest::Operators => {
                 let (running, recent) = self.leader_state.view().operators.describe(self.now);
                 let decisions = self.leader_state.view().recent_scheduling_decisions.iter();
-                let decisions = decisions.map(|(at, what)| Decision {
+                let decisions = decisions.map(|(at, what)| SchedulingDecision {
                     description: what.clone(),
                     age_ms: self.now.since(*at).as_millis() as u64,
                 });
@@ -108,8 +108,8 @@ impl Prophet {
                 let command = Command::RaiseGeneration(generation);
                 return self.propose_if_supported(ClusterVersion::SAFE_DEFAULTS, ticket, &command);
             }
-            ProphetRequest::LastRestorePoint => ProphetReply::LastBackup(self.meta()?.last_restore_point_unix_secs()),
-            ProphetRequest::LastBackup => ProphetReply::LastBackup(self.meta()?.last_backup_unix_secs()),
+            ProphetRequest::LastRestorePoint => ProphetReply::LastBackup(self.cluster_metadata()?.last_restore_point_unix_secs()),
+            ProphetRequest::LastBackup => ProphetReply::LastBackup(self.cluster_metadata()?.last_backup_unix_secs()),
             ProphetRequest::HealthView => ProphetReply::HealthView(Box::new(self.health_view())),
             ProphetRequest::LastLogPosition
             | ProphetRequest::ContinueAlone(_)
@@ -124,17 +124,17 @@ impl Prophet {
     fn propose_if_supported(
         &mut self,
         version: ClusterVersion,
-        ticket: Ticket,
+        ticket: ReplyTicket,
         command: &Command,
     ) -> Option<ProphetReply> {
-        if self.meta()?.version() < version {
+        if self.cluster_metadata()?.version() < version {
             return Some(ProphetReply::Refused(format!("this command needs {version}")));
         }
         self.propose_for_admin(ticket, command)
     }
 
     /// Proposes an admin command. Returns `None` if the response is deferred until the proposal completes.
-    pub(super) fn propose_for_admin(&mut self, ticket: Ticket, command: &Command) -> Option<ProphetReply> {
+    pub(super) fn propose_for_admin(&mut self, ticket: ReplyTicket, command: &Command) -> Option<ProphetReply> {
         self.propose_or_reply_retry(PendingRequest::Admin(ticket), command)
     }
 
@@ -150,8 +150,8 @@ impl Prophet {
     }
 
     /// Registers a new store. Returns `None` if the response is deferred until the proposal completes.
-    fn register(&mut self, ticket: Ticket, node: NodeToken, info: StoreInfo) -> Option<ProphetReply> {
-        let meta = self.meta().expect("a leader that serves requests has metadata");
+    fn register(&mut self, ticket: ReplyTicket, node: NodeToken, info: StoreInfo) -> Option<ProphetReply> {
+        let meta = self.cluster_metadata().expect("a leader that serves requests has metadata");
         if info.node != node {
             return Some(ProphetReply::Refused(
                 "the store's data directory differs from that of the connection".into(),
@@ -191,7 +191,7 @@ impl Prophet {
         }
         let info = StoreInfo { state, ..info };
         let split_keys = self.config.initial_split_keys.clone();
-        let is_accepted = self.propose(PendingRequest::Register(ticket), &Command::Register { info, split_keys });
+        let is_accepted = self.propose(PendingRequest::Register(ticket), &Command::RegisterStore { info, split_keys });
         (!is_accepted).then(|| ProphetReply::NotLeader(self.leader_rpc_address()))
     }
 
@@ -201,7 +201,7 @@ impl Prophet {
     /// this member might be deposed, or might not have applied a registration that a previous leader acknowledged.
     fn handle_store_heartbeat(
         &mut self,
-        ticket: Ticket,
+        ticket: ReplyTicket,
         node: NodeToken,
         heartbeat: StoreHeartbeat,
         orphaned_ranges: Vec<LeaderlessReplica>,
@@ -240,7 +240,7 @@ impl Prophet {
 
     /// Returns the store's metadata, if the store is registered to the data directory `node` that sent the request.
     fn registered_store(&self, node: NodeToken, info: &StoreInfo) -> Option<StoreInfo> {
-        let known = self.meta()?.stores().get(&info.id)?;
+        let known = self.cluster_metadata()?.stores().get(&info.id)?;
         (known.node == node && info.node == node).then(|| known.clone())
     }
 
@@ -257,14 +257,14 @@ impl Prophet {
             .stores
             .get(&info.id)
             .map_or(known.incarnation, |report| report.info.incarnation.max(known.incarnation));
-        if !info.incarnation.may_follow(last_incarnation) {
+        if !info.incarnation.is_same_or_successor_of(last_incarnation) {
             return ProphetReply::Refused(format!(
                 "{} has sent heartbeats as {last_incarnation}; this is {}, an old copy of its data folder. If it is the \
                  original, see disown-incarnation in docs/reference/copies.md",
                 info.id, info.incarnation
             ));
         }
-        let version = self.meta().expect("a leader that serves requests has metadata").version();
+        let version = self.cluster_metadata().expect("a leader that serves requests has metadata").version();
         match known.state {
             StoreState::Removed => return ProphetReply::store_removed(info.id),
             StoreState::Lost => return ProphetReply::Refused(lost_store_message(&info)),
@@ -324,7 +324,7 @@ impl Prophet {
     /// Returns the initial shards that `store` must create: those whose only replica belongs there, and that have not
     /// reported yet.
     fn shards_to_create(&self, store: StoreId) -> Vec<Shard> {
-        let new = self.meta().into_iter().flat_map(|meta| meta.initial_shards_on(store));
+        let new = self.cluster_metadata().into_iter().flat_map(|meta| meta.initial_shards_on(store));
         new.filter(|shard| !self.leader_state.view().shards.contains_key(&shard.id)).cloned().collect()
     }
 
@@ -340,10 +340,10 @@ impl Prophet {
             // Ignore a shard leader whose replica predates the restore in progress. The restore recreates every shard
             // with new replicas, so this leader runs on a data directory that was not restored.
             let is_fenced = heartbeat.route.leader.is_some_and(|leader| self.predates_restore(&leader));
-            if is_fenced || self.detect_merged(&heartbeat.route.shard, &mut merged) {
+            if is_fenced || self.detect_merged_away_shard(&heartbeat.route.shard, &mut merged) {
                 continue;
             }
-            let known = self.meta().and_then(|meta| meta.shards().get(&id)).map(|shard| shard.epoch);
+            let known = self.cluster_metadata().and_then(|meta| meta.shards().get(&id)).map(|shard| shard.epoch);
             // Ignore a heartbeat with a stale epoch, or from an unknown shard whose id was never allocated for a split.
             // If a new Prophet leader has merely not applied the allocation yet, it will accept a later heartbeat.
             let is_invalid = known.map_or(!self.is_allocated(id.0), |known| epoch.is_older_than(known));
@@ -363,7 +363,7 @@ impl Prophet {
         }
         self.drop_shards(merged);
         if may_free_a_store {
-            self.recheck_blocked();
+            self.recheck_blocked_repairs();
         }
         orders.extend(self.unsent_operator_commands(store));
         orders
@@ -372,7 +372,7 @@ impl Prophet {
     /// Whether `id` has been allocated: it is below the replicated counter, and not in this leader's unused
     /// reservation.
     pub(super) fn is_allocated(&self, id: u64) -> bool {
-        let next = self.meta().map_or(0, |meta| meta.next_id());
+        let next = self.cluster_metadata().map_or(0, |meta| meta.next_id());
         let ids = self.leader_state.get().reserved_ids();
         id < if ids.is_empty() { next } else { ids.start }
     }
@@ -385,25 +385,25 @@ impl Prophet {
             ));
         }
         let Some(first) = self.leader_state.get_mut().allocate_ids(wanted) else {
-            self.refill_ids();
+            self.reserve_ids_if_needed();
             return ProphetReply::RetryLater("Prophet is allocating ids".into());
         };
         self.record_split_shard_id(ShardId(first));
-        self.refill_ids();
+        self.reserve_ids_if_needed();
         let replicas = (first + 1..first + wanted).map(ReplicaId).collect();
         ProphetReply::SplitIds { shard: ShardId(first), replicas }
     }
 
     fn settings(&self) -> Box<ClusterSettings> {
-        Box::new(self.meta().expect("a leader that serves requests has metadata").settings().clone())
+        Box::new(self.cluster_metadata().expect("a leader that serves requests has metadata").settings().clone())
     }
 
     fn members(&self) -> Vec<crate::wire::MemberInfo> {
-        self.meta().map(|meta| meta.members()).unwrap_or_default()
+        self.cluster_metadata().map(|meta| meta.members()).unwrap_or_default()
     }
 
     pub(super) fn stores(&self) -> Vec<StoreInfo> {
-        let known = self.meta().into_iter().flat_map(|meta| meta.stores().values());
+        let known = self.cluster_metadata().into_iter().flat_map(|meta| meta.stores().values());
         known
             .map(|store| match self.leader_state.view().stores.get(&store.id) {
                 Some(report) => {
@@ -416,7 +416,7 @@ impl Prophet {
     }
 
     pub(super) fn routes(&self) -> Vec<ShardRoute> {
-        let meta = self.meta().expect("a leader that serves requests has metadata");
+        let meta = self.cluster_metadata().expect("a leader that serves requests has metadata");
         // Hide leaders on dead stores, which cannot report that they have lost the leadership.
         let is_alive = |leader: &Peer| self.leader_state.view().is_alive(leader.store, self.now);
         let routes = meta.shards().values().map(|shard| match self.leader_state.view().shards.get(&shard.id) {
@@ -429,7 +429,7 @@ impl Prophet {
     }
 
     fn cluster_reply(&self) -> ProphetReply {
-        let meta = self.meta().expect("a leader that serves requests has metadata");
+        let meta = self.cluster_metadata().expect("a leader that serves requests has metadata");
         ProphetReply::Cluster {
             cluster: meta.cluster(),
             routes: self.routes(),
@@ -447,7 +447,7 @@ impl Prophet {
             .view()
             .stores
             .iter()
-            .flat_map(|(store, report)| report.quarantined.iter().map(|(id, _)| (*store, *id)));
+            .flat_map(|(store, report)| report.quarantined_replicas.iter().map(|(id, _)| (*store, *id)));
         let peers = reasons.filter_map(|(store, id)| {
             let peer = self.leader_state.view().shards.get(&id)?.route.shard.peer_on(store)?;
             self.leader_state.view().is_quarantined(id, peer).then_some(peer.replica)

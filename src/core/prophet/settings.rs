@@ -9,7 +9,7 @@
 
 use std::time::Duration;
 
-use super::{Command, MetaMachine, PendingRequest, Prophet, Ticket};
+use super::{Command, MetaMachine, PendingRequest, Prophet, ReplyTicket};
 use crate::{
     config::HEARTBEATS_PER_DOWN_TIME_MIN,
     planted,
@@ -19,11 +19,11 @@ use crate::{
 
 impl Prophet {
     /// Changes one cluster setting. Returns `None` if the response is deferred until the proposal completes.
-    pub(super) fn set_setting(&mut self, ticket: Ticket, key: String, value: String) -> Option<ProphetReply> {
-        if self.meta()?.uses_config_file_settings() {
+    pub(super) fn set_setting(&mut self, ticket: ReplyTicket, key: String, value: String) -> Option<ProphetReply> {
+        if self.cluster_metadata()?.uses_config_file_settings() {
             return Some(ProphetReply::RetryLater("Prophet's members have not shared their settings yet".into()));
         }
-        let settings = self.meta()?.settings();
+        let settings = self.cluster_metadata()?.settings();
         let mut changed = settings.clone();
         let proposed = match changed.set(&key, &value).and_then(|()| settings.normalize_for_proposal(&key, &value)) {
             Ok(proposed) => proposed,
@@ -40,7 +40,7 @@ impl Prophet {
 
     /// After a migration from data format 6, replicates the first leader's settings as the cluster settings.
     pub(super) fn replicate_migrated_settings(&mut self) {
-        let Some(meta) = self.meta().filter(|meta| meta.uses_config_file_settings()) else { return };
+        let Some(meta) = self.cluster_metadata().filter(|meta| meta.uses_config_file_settings()) else { return };
         self.propose(
             PendingRequest::InternalProposal,
             &Command::InitializeSharedSettings(Box::new(meta.settings().clone())),
@@ -50,7 +50,7 @@ impl Prophet {
     /// Returns a store that may be alive but has not sent this new leader a heartbeat yet, if any.
     fn store_awaiting_first_heartbeat(&self) -> Option<StoreId> {
         let meta =
-            self.meta().filter(|_| self.now.since(self.leader_state.view().leader_since) <= self.warmup_timeout())?;
+            self.cluster_metadata().filter(|_| self.now.since(self.leader_state.view().leader_since) <= self.warmup_timeout())?;
         let mut used =
             meta.stores().values().filter(|store| store.state != StoreState::Down && !store.state.is_lost_or_removed());
         used.find(|store| !self.leader_state.view().stores.contains_key(&store.id)).map(|store| store.id)
@@ -84,6 +84,6 @@ impl Prophet {
     }
 
     fn heartbeat_interval(&self, configured: Duration) -> Duration {
-        self.meta().map_or(configured, |meta| meta.settings().heartbeat_interval(configured))
+        self.cluster_metadata().map_or(configured, |meta| meta.settings().heartbeat_interval(configured))
     }
 }

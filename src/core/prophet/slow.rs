@@ -16,7 +16,7 @@ const LEADER_TRANSFER_INTERVAL: Duration = Duration::from_secs(10);
 impl Prophet {
     /// Records a store's latency report, and responds with all stores that are marked slow.
     pub(super) fn handle_latency_report(&mut self, condition: Option<NodeCondition>) -> ProphetReply {
-        let is_known = |own: &NodeCondition| self.meta().is_some_and(|meta| meta.stores().contains_key(&own.store));
+        let is_known = |own: &NodeCondition| self.cluster_metadata().is_some_and(|meta| meta.stores().contains_key(&own.store));
         planted!(IgnoreSlowStores, let condition = None);
         if let Some(condition) = condition.filter(is_known) {
             self.leader_state.view_mut().slow_detector.record_report(condition, self.now);
@@ -40,7 +40,7 @@ impl Prophet {
             let preference = if settings.avoid_leaders.contains(&info.name) {
                 LeaderPreference::Avoided
             } else if is_preference_met || has_preference && settings.is_preferred_for_leaders(&info.labels) {
-                LeaderPreference::SetByPreferLeaders
+                LeaderPreference::ExplicitlyConfigured
             } else {
                 LeaderPreference::Neutral
             };
@@ -54,34 +54,34 @@ impl Prophet {
                 None => format!("{name} no longer counts as slow"),
             });
         }
-        self.transfer_leadership_if_unfit();
+        self.transfer_leadership_if_penalised();
     }
 
     /// Transfers Prophet's own leadership to a fitter member if this node is slow or listed in `avoid-leaders`.
-    fn transfer_leadership_if_unfit(&mut self) {
-        let Some((cluster, meta)) = self.scheduling_view().zip(self.meta()) else { return };
+    fn transfer_leadership_if_penalised(&mut self) {
+        let Some((cluster, meta)) = self.scheduling_view().zip(self.cluster_metadata()) else { return };
         let penalty_of = |replica| {
             let store = meta.store_of(meta.member(replica)?.node)?.id;
             Some((cluster.leader_penalty(store), cluster.view.slow_detector.is_suspect(store), replica))
         };
         let own = penalty_of(self.group.replica())
-            .filter(|(own, ..)| matches!(own, LeaderPenalty::Slow | LeaderPenalty::Avoided));
+            .filter(|(own, ..)| matches!(own, LeaderPenalty::Slow | LeaderPenalty::InAvoidLeadersList));
         // Do not transfer right after an election. The previous leader may have stepped down so that it can be removed
         // from the group, and must not get the leadership back before that removal.
         let earliest_transfer = self
             .leader_state
             .view()
             .slow_detector
-            .next_transfer_at
+            .next_prophet_transfer_at
             .max(self.leader_state.view().leader_since + LEADER_TRANSFER_INTERVAL / 2);
-        planted!(TransferProphetLeaderAtOnce, let earliest_transfer = self.leader_state.view().slow_detector.next_transfer_at);
+        planted!(TransferProphetLeaderAtOnce, let earliest_transfer = self.leader_state.view().slow_detector.next_prophet_transfer_at);
         let Some((own, ..)) = own.filter(|_| self.now >= earliest_transfer) else { return };
         let voters = self.group.voters();
         let fit = self.group.status().caught_up_replicas;
         let best = fit.into_iter().filter(|replica| voters.contains(replica)).filter_map(penalty_of).min();
         if let Some((_, _, successor)) = best.filter(|(other, ..)| *other < own && cluster.settings.leader_limit > 0) {
             probe!(Prophet, "Prophet's leader leaves a node that should not lead");
-            self.leader_state.view_mut().slow_detector.next_transfer_at = self.now + LEADER_TRANSFER_INTERVAL;
+            self.leader_state.view_mut().slow_detector.next_prophet_transfer_at = self.now + LEADER_TRANSFER_INTERVAL;
             self.group.transfer_leadership(successor);
         }
     }

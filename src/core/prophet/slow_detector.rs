@@ -40,21 +40,21 @@ pub(super) enum LeaderPreference {
     Neutral,
     /// The `prefer-leaders` setting decides whether the store gets leaders, so the store is not marked slow for a
     /// moderate network latency.
-    SetByPreferLeaders,
+    ExplicitlyConfigured,
     /// The store is listed in `avoid-leaders`.
     Avoided,
 }
 
 /// The Up stores, each with the leader preference that applies to it.
-type StorePreferences = [(StoreId, LeaderPreference)];
+type LeaderPreferencesByStore = [(StoreId, LeaderPreference)];
 
 /// The cause of a store's slowness, with the store's latency and the cluster's median latency.
-type SlowCauseAndLatencies = (SlowCause, (Duration, Duration));
+type SlownessEvidence = (SlowCause, (Duration, Duration));
 
 /// A store whose latency has exceeded the limit, and that is marked slow or may be marked soon.
 #[derive(Clone, Debug)]
 struct SuspectedSlowStore {
-    slowness: SlowCauseAndLatencies,
+    evidence: SlownessEvidence,
     first_exceeded_at: Instant,
     last_exceeded_at: Instant,
     /// When the store was marked slow, or `None` while it is only suspected.
@@ -69,7 +69,7 @@ pub(super) struct SlowStoreDetector {
     /// For each store, how often it was marked slow before, and when the last mark was cleared.
     slow_marking_history: BTreeMap<StoreId, (u32, Instant)>,
     /// The earliest time of the next attempt to transfer Prophet's own leadership.
-    pub next_transfer_at: Instant,
+    pub next_prophet_transfer_at: Instant,
 }
 
 impl SlowStoreDetector {
@@ -87,7 +87,7 @@ impl SlowStoreDetector {
     }
 
     pub fn slow_store(&self, store: StoreId, now: Instant) -> Option<SlowStore> {
-        let SuspectedSlowStore { slowness: (cause, delays), last_exceeded_at, slow_since, .. } =
+        let SuspectedSlowStore { evidence: (cause, delays), last_exceeded_at, slow_since, .. } =
             *self.suspects.get(&store)?;
         let doublings =
             self.slow_marking_history.get(&store).map_or(0, |(count, _)| PROBATION_DOUBLINGS_MAX.min(*count));
@@ -106,7 +106,7 @@ impl SlowStoreDetector {
     }
 
     /// Returns the stores whose latency currently exceeds the limit, each with the first cause found.
-    fn stores_over_latency_limit(&self, stores: &StorePreferences) -> BTreeMap<StoreId, SlowCauseAndLatencies> {
+    fn stores_over_latency_limit(&self, stores: &LeaderPreferencesByStore) -> BTreeMap<StoreId, SlownessEvidence> {
         let mut found = BTreeMap::new();
         for (nth, cause) in SlowCause::ALL.into_iter().enumerate() {
             let delay =
@@ -122,8 +122,8 @@ impl SlowStoreDetector {
             for (store, preference) in stores {
                 let floor = match (cause, preference) {
                     (SlowCause::Network, LeaderPreference::Avoided) => continue,
-                    (SlowCause::Network, LeaderPreference::SetByPreferLeaders) => PREFERRED_LEADER_RTT_MAX,
-                    _ => cause.min_delay(),
+                    (SlowCause::Network, LeaderPreference::ExplicitlyConfigured) => PREFERRED_LEADER_RTT_MAX,
+                    _ => cause.slow_delay_threshold(),
                 };
                 let limit = floor.max(median_delay * NodeCondition::SLOW_LATENCY_FACTOR);
                 // Hysteresis: halve the limit for a slow store, so that a latency near the limit does not cause
@@ -139,16 +139,16 @@ impl SlowStoreDetector {
 
     /// Re-evaluates `stores`, which must be all Up stores. Returns the changes: `Some` for a store newly marked slow,
     /// and `None` for one whose mark was cleared.
-    pub fn evaluate(&mut self, stores: &StorePreferences, now: Instant) -> Vec<(StoreId, Option<SlowStore>)> {
+    pub fn evaluate(&mut self, stores: &LeaderPreferencesByStore, now: Instant) -> Vec<(StoreId, Option<SlowStore>)> {
         self.reports.retain(|_, (_, at)| now.since(*at) <= LATENCY_REPORT_TTL);
         let found = self.stores_over_latency_limit(stores);
         self.suspects.retain(|store, suspect| suspect.slow_since.is_some() || found.contains_key(store));
         self.slow_marking_history
             .retain(|store, (_, at)| self.suspects.contains_key(store) || now.since(*at) < SLOW_HISTORY_RESET_AFTER);
         for (&store, &slowness) in &found {
-            let new = SuspectedSlowStore { slowness, first_exceeded_at: now, last_exceeded_at: now, slow_since: None };
+            let new = SuspectedSlowStore { evidence: slowness, first_exceeded_at: now, last_exceeded_at: now, slow_since: None };
             let suspect = self.suspects.entry(store).or_insert(new);
-            (suspect.slowness, suspect.last_exceeded_at) = (slowness, now);
+            (suspect.evidence, suspect.last_exceeded_at) = (slowness, now);
         }
         let is_avoided = |store| stores.contains(&(store, LeaderPreference::Avoided));
         let mut changes = Vec::new();
@@ -208,18 +208,18 @@ fn median(delays: impl Iterator<Item = Duration>) -> Duration {
 
 #[cfg(test)]
 mod tests {
-    use LeaderPreference::{Avoided, Neutral, SetByPreferLeaders};
+    use LeaderPreference::{Avoided, Neutral, ExplicitlyConfigured};
 
     use super::*;
 
     /// A test store: its leader preference, sync latency in ms, and round-trip time in ms.
-    type Store = (LeaderPreference, u64, u64);
+    type StorePreferenceAndLatencies = (LeaderPreference, u64, u64);
 
     /// Simulates `seconds` seconds of reports from `stores`, and returns the ids of the stores marked slow at the end.
     fn simulate_reports(
         detector: &mut SlowStoreDetector,
         now: &mut Instant,
-        stores: &[Store],
+        stores: &[StorePreferenceAndLatencies],
         seconds: u32,
     ) -> Vec<u64> {
         let placed: Vec<_> = (0..).map(StoreId).zip(stores.iter().map(|(preference, ..)| *preference)).collect();
@@ -248,16 +248,16 @@ mod tests {
         simulate_reports(detector, now, &Vec::from_iter(syncs.iter().map(|sync| (Neutral, *sync, 0))), seconds)
     }
 
-    const FAST: Store = (Neutral, 1, 1);
+    const FAST: StorePreferenceAndLatencies = (Neutral, 1, 1);
 
     #[test]
     fn expected_network_latency_is_not_slow() {
         let slow =
-            |stores: &[Store]| simulate_reports(&mut SlowStoreDetector::default(), &mut Instant::default(), stores, 10);
+            |stores: &[StorePreferenceAndLatencies]| simulate_reports(&mut SlowStoreDetector::default(), &mut Instant::default(), stores, 10);
         assert_eq!(slow(&[FAST, FAST, (Neutral, 1, 30)]), [2]);
         assert!(slow(&[FAST, FAST, (Avoided, 1, 300)]).is_empty());
-        assert!(slow(&[FAST, FAST, (SetByPreferLeaders, 1, 30)]).is_empty());
-        assert_eq!(slow(&[FAST, FAST, (SetByPreferLeaders, 1, 300)]), [2]);
+        assert!(slow(&[FAST, FAST, (ExplicitlyConfigured, 1, 30)]).is_empty());
+        assert_eq!(slow(&[FAST, FAST, (ExplicitlyConfigured, 1, 300)]), [2]);
         assert!(
             slow(&[(Neutral, 1, 30), (Avoided, 1, 1), (Avoided, 1, 1)]).is_empty(),
             "the avoided stores share a remote site"

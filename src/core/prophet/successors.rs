@@ -9,7 +9,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Command, PendingRequest, Prophet, ReportedStore};
+use super::{Command, PendingRequest, Prophet, StoreHeartbeatState};
 use crate::{
     health::Responsiveness,
     planted,
@@ -20,11 +20,11 @@ use crate::{
 
 impl Prophet {
     /// Maps each store whose node has restarted with another data directory to the store that the node now runs.
-    pub(super) fn successor_stores(&self) -> BTreeMap<StoreId, StoreId> {
+    pub(super) fn successors_by_replaced_store(&self) -> BTreeMap<StoreId, StoreId> {
         let in_use = || {
-            self.meta().into_iter().flat_map(|meta| meta.stores().values()).filter(|s| !s.state.is_lost_or_removed())
+            self.cluster_metadata().into_iter().flat_map(|meta| meta.stores().values()).filter(|s| !s.state.is_lost_or_removed())
         };
-        let mut latest: BTreeMap<_, &ReportedStore> = BTreeMap::new();
+        let mut latest: BTreeMap<_, &StoreHeartbeatState> = BTreeMap::new();
         for report in in_use().filter_map(|store| self.leader_state.view().stores.get(&store.id)) {
             let known = latest.entry(report.info.name_and_address()).or_insert(report);
             *known = if known.last_heartbeat_at < report.last_heartbeat_at { report } else { known };
@@ -54,10 +54,10 @@ impl Prophet {
     /// applied yet. The state is set by the registration itself, so there is no moment at which a store that should be
     /// draining could receive a replica.
     pub(super) fn initial_store_state(&self, new: &StoreInfo) -> Option<StoreState> {
-        let stores = self.meta()?.stores().values();
+        let stores = self.cluster_metadata()?.stores().values();
         let earlier =
             stores.filter(|old| !old.state.is_lost_or_removed() && old.name_and_address() == new.name_and_address());
-        let successors = self.successor_stores();
+        let successors = self.successors_by_replaced_store();
         // If the node has had stores before, the new store inherits the draining state of the most recent one, since
         // the administrator's last `drain` or `undrain` applied to that store.
         let Some(old) = earlier.max_by_key(|old| (!successors.contains_key(&old.id), old.id)) else {
@@ -75,7 +75,7 @@ impl Prophet {
 
     /// Declares `old` Down, and removes it once it is empty.
     pub(super) fn retire_replaced_store(&mut self, old: StoreId, new: StoreId) {
-        let Some(meta) = self.meta() else { return };
+        let Some(meta) = self.cluster_metadata() else { return };
         let may_remove = || {
             self.store_responsiveness(old) != Responsiveness::Responsive
                 && self.leader_state.get().recovery_round().is_none()

@@ -8,7 +8,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use super::{MemberExit, Prophet, Send, Ticket, requests::STORES_MAX};
+use super::{MemberExit, Prophet, Send, ReplyTicket, requests::STORES_MAX};
 use crate::{
     engine::{Batch, EngineError, View},
     log, planted,
@@ -25,26 +25,26 @@ const HEARTBEAT_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// The progress of a member that is forming a new single-member group.
 pub(super) enum SoleMemberRecovery {
     /// Recovering from a quorum loss: the member applies its log, then merges in what the other nodes know.
-    Recovering(Ticket, Box<ClusterKnowledge>),
+    Recovering(ReplyTicket, Box<ClusterKnowledge>),
     /// Restoring from volume snapshots: the member applies its log, then follows the restore plan.
-    Restoring(Box<RestorePlan>),
+    RestoringFromSnapshots(Box<RestorePlan>),
     /// The last write batch has replaced Prophet's raft group with a new one in which this is the only member. The next
     /// [`Prophet::ready`] opens that group. Holds the handle for responding to the recovery request, if any.
-    NewGroupWritten(Option<Ticket>),
+    NewGroupWritten(Option<ReplyTicket>),
 }
 
 /// The stores that sent heartbeats to this member while it knew no leader. A recovery of Prophet after a quorum loss
 /// needs them, because possibly no other node knows these stores.
-pub(super) struct HeartbeatSenders {
+pub(super) struct LeaderlessHeartbeatLog {
     /// When this member started.
-    started_at: Instant,
+    member_started_at: Instant,
     /// Each store's last heartbeat, with its arrival time.
     stores: BTreeMap<StoreId, (StoreInfo, Instant)>,
 }
 
-impl HeartbeatSenders {
-    pub fn new(now: Instant) -> HeartbeatSenders {
-        HeartbeatSenders { started_at: now, stores: BTreeMap::new() }
+impl LeaderlessHeartbeatLog {
+    pub fn new(now: Instant) -> LeaderlessHeartbeatLog {
+        LeaderlessHeartbeatLog { member_started_at: now, stores: BTreeMap::new() }
     }
 }
 
@@ -78,10 +78,10 @@ impl Prophet {
     /// Responds with what this member knows about the cluster, for rebuilding Prophet after a quorum loss: its metadata
     /// and, while it has no leader, the stores that sent it heartbeats.
     pub(super) fn cluster_knowledge_reply(&self) -> ProphetReply {
-        let Some((meta, own)) = self.meta().zip(self.own_info()) else { return ProphetReply::NotLeader(None) };
+        let Some((meta, own)) = self.cluster_metadata().zip(self.own_member_info()) else { return ProphetReply::NotLeader(None) };
         let mut knowledge = meta.export_cluster_knowledge();
         if self.group.leadership().0.is_none() {
-            if self.now.since(self.heartbeat_senders.started_at) < self.store_discovery_time() {
+            if self.now.since(self.heartbeat_senders.member_started_at) < self.store_discovery_time() {
                 return ProphetReply::RetryLater(format!(
                     "{} has just started, and is waiting for store heartbeats",
                     own.name
@@ -112,14 +112,14 @@ impl Prophet {
     /// `None` if the response is deferred until this member leads the new group.
     pub(super) fn recover_as_sole_member(
         &mut self,
-        ticket: Ticket,
+        ticket: ReplyTicket,
         lost: &[String],
         knowledge: Box<ClusterKnowledge>,
     ) -> Option<ProphetReply> {
         if self.sole_member_recovery.is_some() || !self.group.leadership().0.is_none() {
             return Some(ProphetReply::RetryLater("this member has a leader, or is already rebuilding Prophet".into()));
         }
-        let members = self.meta().map(|meta| meta.members()).unwrap_or_default();
+        let members = self.cluster_metadata().map(|meta| meta.members()).unwrap_or_default();
         let voters = || members.iter().filter(|member| member.voter);
         // The request may be stale: a new member may have joined under the name of a lost node since it was sent. Such
         // a member has a higher id than any in the request, and does not count as lost.
@@ -131,7 +131,7 @@ impl Prophet {
                 "this member knows of a surviving quorum, or has no metadata".into(),
             ));
         }
-        self.group.leave_and_commit_whole_log();
+        self.group.leave_group_and_force_commit();
         self.sole_member_recovery = Some(SoleMemberRecovery::Recovering(ticket, knowledge));
         None
     }
@@ -139,7 +139,7 @@ impl Prophet {
     /// Adds this member's state to the restore `report` of its data directory, if it has metadata. `own` has the
     /// member's current addresses.
     pub fn add_to_restore_report(&self, own: MemberInfo, report: &mut RestoreReport) {
-        let Some(meta) = self.meta() else { return };
+        let Some(meta) = self.cluster_metadata() else { return };
         report.prophet_member = Some((MemberInfo { id: self.replica(), ..own }, self.group.last_log_position()));
         report.cluster_knowledge.merge(ClusterKnowledge {
             shards: Vec::new(),
@@ -155,15 +155,15 @@ impl Prophet {
         match plan.filter(|plan| self.replica().0 < plan.first_allocated_id()) {
             None => self.group.campaign_if_sole_voter(),
             Some(plan) if plan.survivor.node == node => {
-                self.group.leave_and_commit_whole_log();
-                self.sole_member_recovery = Some(SoleMemberRecovery::Restoring(Box::new(plan.clone())));
+                self.group.leave_group_and_force_commit();
+                self.sole_member_recovery = Some(SoleMemberRecovery::RestoringFromSnapshots(Box::new(plan.clone())));
             }
             Some(_) => self.exit_reason = Some(MemberExit::Replaced),
         }
     }
 
     /// Opens the new single-member group, if the previous batch wrote one.
-    pub(super) fn open_new_group(&mut self, view: &View) -> Result<(), EngineError> {
+    pub(super) fn open_single_member_group(&mut self, view: &View) -> Result<(), EngineError> {
         let Some(SoleMemberRecovery::NewGroupWritten(ticket)) = self.sole_member_recovery else { return Ok(()) };
         self.sole_member_recovery = None;
         let config = self.config.raft_group.clone();
@@ -180,17 +180,17 @@ impl Prophet {
     /// While this member rebuilds Prophet's group with itself as the only member, writes that new group to `batch`.
     /// Does nothing until the old group's log is fully applied.
     pub(super) fn write_single_member_group(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
-        let Some(survivor) = self.sole_member_recovery.take_if(|_| self.group.has_applied_all()) else { return Ok(()) };
-        let Some(mut machine) = self.meta().cloned() else { return Ok(()) };
+        let Some(survivor) = self.sole_member_recovery.take_if(|_| self.group.has_applied_whole_log()) else { return Ok(()) };
+        let Some(mut machine) = self.cluster_metadata().cloned() else { return Ok(()) };
         let (own, ticket) = match survivor {
             SoleMemberRecovery::Recovering(ticket, knowledge) => {
                 // The member has no metadata entry if the log that it has just applied contained its own removal.
-                let Some(own) = self.own_info() else { return Ok(()) };
+                let Some(own) = self.own_member_info() else { return Ok(()) };
                 planted!(RecoverAlone, let knowledge = Box::<ClusterKnowledge>::default());
                 machine.merge_cluster_knowledge(*knowledge, batch)?;
                 (MemberInfo { voter: true, ..own }, Some(ticket))
             }
-            SoleMemberRecovery::Restoring(plan) => {
+            SoleMemberRecovery::RestoringFromSnapshots(plan) => {
                 machine.begin_restore(&plan, batch)?;
                 (plan.survivor, None)
             }

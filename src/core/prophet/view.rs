@@ -19,15 +19,15 @@ use crate::{
 };
 
 /// Time within which a store is expected to delete the rows of a removed replica and report the space as free.
-const SPACE_RECLAIM_TIME: Duration = Duration::from_secs(15);
+const REMOVED_REPLICA_RECLAIM_TIME: Duration = Duration::from_secs(15);
 
 /// The latest heartbeat of a store, and the state that the leader derives from it.
 #[derive(Clone, Debug)]
-pub struct ReportedStore {
+pub struct StoreHeartbeatState {
     /// The store's own report of its addresses, labels and disk space.
     pub info: StoreInfo,
     /// The store's quarantined replicas, sorted. The replica id is zero if the store cannot read it.
-    pub quarantined: Vec<(ShardId, ReplicaId)>,
+    pub quarantined_replicas: Vec<(ShardId, ReplicaId)>,
     /// The store's replicas that have data but know no leader, sorted.
     pub leaderless_replicas: Vec<LeaderlessReplica>,
     /// The orphaned ranges (rows kept from former replicas) of the store, sorted by key.
@@ -36,12 +36,12 @@ pub struct ReportedStore {
     pub shards_without_data: Vec<ShardId>,
     /// Total bytes of the replicas that operators were adding to the store when its heartbeat arrived, or have begun to
     /// add since.
-    pub(super) incoming_bytes: u64,
+    pub(super) incoming_replica_bytes: u64,
     /// When the store last made progress in receiving new replicas. This is the arrival time of its latest heartbeat
     /// for which either no replica was being added to the store, or one that was being added has since become a voter.
-    pub(super) last_progress_at: Instant,
+    pub(super) last_transfer_progress_at: Instant,
     /// The disk space that replicas removed from the store will free, and that its heartbeats do not show as free yet.
-    pub(super) reclaimable: ReclaimableSpace,
+    pub(super) reclaimable_space: ReclaimableSpace,
     /// The decrease in free bytes since the previous heartbeat.
     pub(super) disk_usage_growth_bytes: u64,
     /// When the heartbeat arrived.
@@ -61,14 +61,14 @@ pub(super) struct ReclaimableSpace {
     estimate_expires_at: Instant,
 }
 
-impl ReportedStore {
+impl StoreHeartbeatState {
     /// Returns the disk space that the store is still expected to free. Any growth of its free space, which a new
     /// heartbeat reports as `available` bytes, counts as already freed.
-    fn still_reclaimable(&self, available: u64, now: Instant) -> ReclaimableSpace {
+    fn remaining_reclaimable_space(&self, available: u64, now: Instant) -> ReclaimableSpace {
         let freed = available.saturating_sub(self.info.available_disk_bytes);
         let bytes =
-            if now < self.reclaimable.estimate_expires_at { self.reclaimable.bytes.saturating_sub(freed) } else { 0 };
-        ReclaimableSpace { bytes, ..self.reclaimable }
+            if now < self.reclaimable_space.estimate_expires_at { self.reclaimable_space.bytes.saturating_sub(freed) } else { 0 };
+        ReclaimableSpace { bytes, ..self.reclaimable_space }
     }
 }
 
@@ -106,7 +106,7 @@ pub struct ClusterView {
     /// When this member became the leader.
     pub leader_since: Instant,
     /// The latest heartbeat of each store.
-    pub stores: BTreeMap<StoreId, ReportedStore>,
+    pub stores: BTreeMap<StoreId, StoreHeartbeatState>,
     /// The latest heartbeat of each shard.
     pub shards: BTreeMap<ShardId, ShardHeartbeat>,
     /// When the latest heartbeat of each shard arrived.
@@ -163,45 +163,45 @@ impl ClusterView {
             .filter(|(_, operator)| operator.incoming_peer().is_some_and(|peer| peer.store == id));
         let incoming: Vec<u64> = incoming.map(|(shard, _)| self.shard_size(shard)).collect();
         let last = self.stores.get(&id);
-        let is_receiving = !incoming.is_empty() || self.load(id).pending_learners > 0;
-        let last_progress_at = last.filter(|_| is_receiving).map_or(now, |last| last.last_progress_at);
-        let reclaimable = last.map(|last| last.still_reclaimable(info.available_disk_bytes, now)).unwrap_or_default();
+        let is_receiving = !incoming.is_empty() || self.store_load(id).pending_learners > 0;
+        let last_progress_at = last.filter(|_| is_receiving).map_or(now, |last| last.last_transfer_progress_at);
+        let reclaimable = last.map(|last| last.remaining_reclaimable_space(info.available_disk_bytes, now)).unwrap_or_default();
         let newly_used_bytes =
             last.map_or(0, |last| last.info.available_disk_bytes.saturating_sub(info.available_disk_bytes));
         self.capacity_totals
             .update_store_capacity(last.map_or(0, |last| last.info.disk_capacity_bytes), info.disk_capacity_bytes);
-        let report = ReportedStore {
+        let report = StoreHeartbeatState {
             info,
-            quarantined,
+            quarantined_replicas: quarantined,
             leaderless_replicas: leaderless,
             orphaned_ranges: Vec::new(),
             shards_without_data: missing_shards,
-            incoming_bytes: incoming.into_iter().fold(0, u64::saturating_add),
-            last_progress_at,
-            reclaimable,
+            incoming_replica_bytes: incoming.into_iter().fold(0, u64::saturating_add),
+            last_transfer_progress_at: last_progress_at,
+            reclaimable_space: reclaimable,
             disk_usage_growth_bytes: newly_used_bytes,
             last_heartbeat_at: now,
             first_heartbeat_at: first_received_at,
             is_persisted: false,
         };
         let before = self.stores.insert(id, report);
-        before.map(|report| report.quarantined).unwrap_or_default() != new_quarantined
+        before.map(|report| report.quarantined_replicas).unwrap_or_default() != new_quarantined
     }
 
     /// Whether the store has reported that its replica of the shard is quarantined.
     pub fn is_quarantined(&self, shard: ShardId, peer: &Peer) -> bool {
-        let report = self.stores.get(&peer.store).filter(|report| !report.quarantined.is_empty());
+        let report = self.stores.get(&peer.store).filter(|report| !report.quarantined_replicas.is_empty());
         let is_listed =
-            |replica| report.is_some_and(|report| report.quarantined.binary_search(&(shard, replica)).is_ok());
+            |replica| report.is_some_and(|report| report.quarantined_replicas.binary_search(&(shard, replica)).is_ok());
         is_listed(peer.replica) || is_listed(ReplicaId::NONE)
     }
 
     /// Whether the store has reported the replica id of `peer` as quarantined. A store that cannot read the id of a
     /// quarantined replica reports it without an id. [`Self::is_quarantined`] counts such a report, but this method
     /// does not.
-    pub fn is_quarantined_by_id(&self, shard: ShardId, peer: &Peer) -> bool {
+    pub fn is_replica_id_quarantined(&self, shard: ShardId, peer: &Peer) -> bool {
         let report = self.stores.get(&peer.store);
-        report.is_some_and(|report| report.quarantined.binary_search(&(shard, peer.replica)).is_ok())
+        report.is_some_and(|report| report.quarantined_replicas.binary_search(&(shard, peer.replica)).is_ok())
     }
 
     /// Records a shard heartbeat. Returns false, and ignores the heartbeat, if its epoch or term is stale.
@@ -219,20 +219,20 @@ impl ClusterView {
             self.shards_by_leader_store.add(id, route.leader.map(|leader| leader.store));
         }
         if known.is_none_or(|known| known.shard.peers != route.shard.peers) {
-            self.shared_shard_counts.add(&route.shard);
+            self.shared_shard_counts.add_shard(&route.shard);
             if let Some(known) = known {
-                self.shared_shard_counts.remove(&known.shard);
+                self.shared_shard_counts.remove_shard(&known.shard);
                 record_voter_moves(&mut self.stores, &known.shard, &heartbeat);
             }
         }
-        self.update_loads(&heartbeat, u64::wrapping_add);
+        self.update_store_loads(&heartbeat, u64::wrapping_add);
         if let Some(before) = self.shards.insert(id, heartbeat) {
             planted!(CountLoadOfRemovedReplica, let before = {
                 let mut before = before;
                 before.route.shard.peers.retain(|peer| self.shards[&id].route.shard.peer(peer.replica).is_some());
                 before
             });
-            self.update_loads(&before, u64::wrapping_sub);
+            self.update_store_loads(&before, u64::wrapping_sub);
         }
         true
     }
@@ -245,12 +245,12 @@ impl ClusterView {
         let Some(last) = self.shards.remove(&shard) else { return };
         self.shards_by_replica_store.remove(shard, stores(&last.route));
         self.shards_by_leader_store.remove(shard, last.route.leader.map(|leader| leader.store));
-        self.shared_shard_counts.remove(&last.route.shard);
-        self.update_loads(&last, u64::wrapping_sub);
+        self.shared_shard_counts.remove_shard(&last.route.shard);
+        self.update_store_loads(&last, u64::wrapping_sub);
     }
 
     /// Adds the shard's replicas to the loads of their stores, or subtracts them, depending on `change`.
-    fn update_loads(&mut self, heartbeat: &ShardHeartbeat, change: impl Fn(u64, u64) -> u64) {
+    fn update_store_loads(&mut self, heartbeat: &ShardHeartbeat, change: impl Fn(u64, u64) -> u64) {
         for peer in &heartbeat.route.shard.peers {
             let leads = heartbeat.route.leader.is_some_and(|leader| leader.replica == peer.replica);
             let lags = peer.role == PeerRole::Learner && !heartbeat.caught_up_replicas.contains(&peer.replica);
@@ -268,7 +268,7 @@ impl ClusterView {
     }
 
     /// Returns the replica totals for `store`.
-    pub fn load(&self, store: StoreId) -> StoreLoad {
+    pub fn store_load(&self, store: StoreId) -> StoreLoad {
         self.loads.get(&store).copied().unwrap_or_default()
     }
 
@@ -288,7 +288,7 @@ impl ClusterView {
     }
 
     /// Returns the replica totals across all stores.
-    pub fn total(&self) -> StoreLoad {
+    pub fn total_store_load(&self) -> StoreLoad {
         self.total_store_load
     }
 
@@ -344,20 +344,20 @@ impl ClusterView {
 
 /// Records the voters that a shard has gained and lost since the descriptor `before`, updating each store's progress
 /// time and the space it is about to free.
-fn record_voter_moves(stores: &mut BTreeMap<StoreId, ReportedStore>, before: &Shard, heartbeat: &ShardHeartbeat) {
+fn record_voter_moves(stores: &mut BTreeMap<StoreId, StoreHeartbeatState>, before: &Shard, heartbeat: &ShardHeartbeat) {
     let after = &heartbeat.route.shard;
     for arrived in after.voters().filter(|peer| !before.peers.contains(peer)) {
         if let Some(report) = stores.get_mut(&arrived.store) {
-            report.last_progress_at = report.last_heartbeat_at;
+            report.last_transfer_progress_at = report.last_heartbeat_at;
         }
     }
     for removed in before.voters().filter(|peer| after.peer(peer.replica).is_none()) {
         if let Some(report) = stores.get_mut(&removed.store) {
             // Expect the removed replica's disk space to be reclaimed within `SPACE_RECLAIM_TIME`. Add one heartbeat
             // interval, since the replica may have been removed that long after the store's last heartbeat.
-            let until = report.last_heartbeat_at + report.info.heartbeat_interval().saturating_add(SPACE_RECLAIM_TIME);
-            report.reclaimable = ReclaimableSpace {
-                bytes: report.reclaimable.bytes.saturating_add(heartbeat.size_bytes),
+            let until = report.last_heartbeat_at + report.info.heartbeat_interval().saturating_add(REMOVED_REPLICA_RECLAIM_TIME);
+            report.reclaimable_space = ReclaimableSpace {
+                bytes: report.reclaimable_space.bytes.saturating_add(heartbeat.size_bytes),
                 estimate_expires_at: until,
             };
         }

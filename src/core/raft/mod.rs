@@ -25,7 +25,7 @@ mod windows;
 
 use std::{fmt::Debug, time::Duration};
 
-pub use group::{Group, GroupReady, LogDivergence, Outgoing, ReplicaStatus, SnapshotVerdict, TimestampedEntry};
+pub use group::{Group, GroupReady, LogDivergence, OutgoingRaftMessage, ReplicaStatus, SnapshotVerdict, TimestampedEntry};
 pub(crate) use group::{PrefetchOutcome, keeps_live_majority};
 pub use log::unapplied_commands;
 pub use row::ApplyState;
@@ -148,7 +148,7 @@ pub enum RowAccess {
     ReplacesRow,
     /// The command reads the row but may leave it unchanged, so several commands of one raft entry may each read the
     /// same row.
-    Reads,
+    ReadsRow,
     /// The command may copy the old value into the batch or its result, where it stays in memory until the ready cycle
     /// ends.
     CopiesOldValue,
@@ -161,25 +161,25 @@ pub enum RowAccess {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MemberChange {
     /// Adds the peer, or changes the role of an existing member.
-    AddOrUpdate(Peer),
+    AddOrChangeRole(Peer),
     /// Removes the replica from the group.
     Remove(ReplicaId),
 }
 
 /// The result of a proposal.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Outcome<R> {
+pub enum ProposalOutcome<R> {
     /// The command was applied, and is durable on a quorum.
     Applied(R),
     /// The command was not applied and never will be, so it is safe to retry.
-    Refused(Refused),
+    Refused(RejectionReason),
     /// Leadership was lost after the command was appended to the log. The next leader may or may not commit it.
     Unknown,
 }
 
 /// The reason why a raft group rejected a proposal or a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Refused {
+pub enum RejectionReason {
     /// This replica is not the leader.
     #[error("not the leader")]
     NotLeader,

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use super::{Outcome, Refused, RowAccess};
+use super::{ProposalOutcome, RejectionReason, RowAccess};
 use crate::{
     probe::probe,
     types::{Instant, ReplicaId},
@@ -23,12 +23,12 @@ pub(super) struct Proposals {
     /// Appended proposals by log index: the term of the entry, and the tokens of its commands in order.
     appended_by_log_index: BTreeMap<u64, (u64, Vec<Token>)>,
     /// The total number of tokens in `appended_by_log_index`.
-    in_log_count: usize,
+    appended_proposal_count: usize,
 }
 
 impl Proposals {
     pub fn len(&self) -> usize {
-        self.awaiting_append.len() + self.in_log_count
+        self.awaiting_append.len() + self.appended_proposal_count
     }
 
     /// Returns the lowest log index that has a pending proposal.
@@ -37,7 +37,7 @@ impl Proposals {
     }
 
     pub fn record_appended(&mut self, index: u64, term: u64, tokens: Vec<Token>) {
-        self.in_log_count += tokens.len();
+        self.appended_proposal_count += tokens.len();
         let before = self.appended_by_log_index.insert(index, (term, tokens));
         assert!(before.is_none(), "two proposals at index {index}");
     }
@@ -52,30 +52,30 @@ impl Proposals {
 
     /// Stops tracking the proposals at `index`, whose entry has been applied. If the applied entry has a different
     /// term, it overwrote the proposed one. That entry can then never commit, so its proposals are rejected.
-    pub fn finish_entry<R>(&mut self, index: u64, term: u64, outcomes: &mut Vec<(Token, Outcome<R>)>) {
+    pub fn finish_entry<R>(&mut self, index: u64, term: u64, outcomes: &mut Vec<(Token, ProposalOutcome<R>)>) {
         let Some((proposed, tokens)) = self.appended_by_log_index.remove(&index) else { return };
-        self.in_log_count -= tokens.len();
+        self.appended_proposal_count -= tokens.len();
         if proposed != term {
-            outcomes.extend(tokens.into_iter().map(|token| (token, Outcome::Refused(Refused::NotLeader))));
+            outcomes.extend(tokens.into_iter().map(|token| (token, ProposalOutcome::Refused(RejectionReason::NotLeader))));
         }
     }
 
     /// Fails all pending proposals when leadership ends. Those in the log get an unknown outcome, because the next
     /// leader may still commit them. Queued ones are rejected.
-    pub fn abort_all<R>(&mut self, outcomes: &mut Vec<(Token, Outcome<R>)>) {
+    pub fn abort_all<R>(&mut self, outcomes: &mut Vec<(Token, ProposalOutcome<R>)>) {
         let queued = std::mem::take(&mut self.awaiting_append);
-        outcomes.extend(queued.into_iter().map(|(token, ..)| (token, Outcome::Refused(Refused::NotLeader))));
+        outcomes.extend(queued.into_iter().map(|(token, ..)| (token, ProposalOutcome::Refused(RejectionReason::NotLeader))));
         for (_, (_, tokens)) in std::mem::take(&mut self.appended_by_log_index) {
-            outcomes.extend(tokens.into_iter().map(|token| (token, Outcome::Unknown)));
+            outcomes.extend(tokens.into_iter().map(|token| (token, ProposalOutcome::Unknown)));
         }
-        self.in_log_count = 0;
+        self.appended_proposal_count = 0;
     }
 }
 
 /// One round of confirming the leader for linearizable reads, in which the stores exchange their own messages instead
 /// of running ReadIndex through raft-rs.
 pub(super) struct DirectReadRound {
-    pub number: u64,
+    pub round_number: u64,
     /// The raft group's tick count when this round of leader confirmation began.
     pub start_tick: u64,
     pub tokens: Vec<Token>,
@@ -89,16 +89,16 @@ pub(super) struct PendingReads {
     /// Reads for which no confirmation round has started yet.
     pub queued: Vec<Token>,
     /// In-flight ReadIndex rounds by context, oldest first. Each has its start time and its reads.
-    pub in_flight: BTreeMap<Vec<u8>, (Instant, Vec<Token>)>,
+    pub read_index_rounds_in_flight: BTreeMap<Vec<u8>, (Instant, Vec<Token>)>,
     /// Reads that a quorum has confirmed, by the read index that must be applied first. Each index also has the start
     /// time of the oldest round that confirmed it.
     confirmed_by_read_index: BTreeMap<u64, (Instant, Vec<Token>)>,
     /// Confirmed reads that are waiting for their rows to be read from disk.
     pub waiting_for_disk: BTreeSet<Token>,
     /// The in-flight rounds that confirm reads with messages between stores, bypassing raft-rs. Oldest first.
-    direct_rounds: Vec<DirectReadRound>,
+    direct_read_rounds: Vec<DirectReadRound>,
     /// Whether reads may be confirmed directly between stores, bypassing raft-rs.
-    pub allows_direct_confirmation: bool,
+    pub allows_read_index_bypass: bool,
     /// Whether confirming some of the queued reads with messages between stores has failed, so that they need a
     /// ReadIndex round of raft-rs.
     needs_read_index_fallback: bool,
@@ -109,19 +109,19 @@ pub(super) struct PendingReads {
 impl PendingReads {
     /// Returns whether the queued reads may be confirmed with messages between stores, bypassing raft-rs. They may not
     /// while any read depends on a ReadIndex round of raft-rs.
-    pub fn can_confirm_directly(&self) -> bool {
-        self.allows_direct_confirmation
+    pub fn can_bypass_read_index(&self) -> bool {
+        self.allows_read_index_bypass
             && !self.needs_read_index_fallback
-            && self.in_flight.values().all(|(_, tokens)| tokens.is_empty())
+            && self.read_index_rounds_in_flight.values().all(|(_, tokens)| tokens.is_empty())
     }
 
     /// Starts a round that confirms all queued reads with messages between stores, bypassing raft-rs. Returns the
     /// round's sequence number.
-    pub fn start_direct_confirmation_round(&mut self, start_tick: u64) -> u64 {
+    pub fn start_direct_read_round(&mut self, start_tick: u64) -> u64 {
         self.last_confirmation_round += 1;
         let tokens = std::mem::take(&mut self.queued);
-        self.direct_rounds.push(DirectReadRound {
-            number: self.last_confirmation_round,
+        self.direct_read_rounds.push(DirectReadRound {
+            round_number: self.last_confirmation_round,
             start_tick,
             tokens,
             confirmed_by: SmallVec::new(),
@@ -129,12 +129,12 @@ impl PendingReads {
         self.last_confirmation_round
     }
 
-    pub fn direct_round_mut(&mut self, number: u64) -> Option<&mut DirectReadRound> {
-        self.direct_rounds.iter_mut().find(|round| round.number == number)
+    pub fn direct_read_round_mut(&mut self, number: u64) -> Option<&mut DirectReadRound> {
+        self.direct_read_rounds.iter_mut().find(|round| round.round_number == number)
     }
 
     pub fn confirm_direct_read_round(&mut self, number: u64, index: u64, now: Instant) {
-        for round in self.direct_rounds.extract_if(.., |round| round.number == number) {
+        for round in self.direct_read_rounds.extract_if(.., |round| round.round_number == number) {
             match self.confirmed_by_read_index.entry(index) {
                 Entry::Vacant(new) => drop(new.insert((now, round.tokens))),
                 Entry::Occupied(known) => known.into_mut().1.extend(round.tokens),
@@ -146,7 +146,7 @@ impl PendingReads {
     /// round of raft-rs. Returns whether any read was requeued.
     pub fn fall_back_to_read_index(&mut self, mut is_over: impl FnMut(&DirectReadRound) -> bool) -> bool {
         let before = self.queued.len();
-        self.queued.extend(self.direct_rounds.extract_if(.., |round| is_over(round)).flat_map(|round| round.tokens));
+        self.queued.extend(self.direct_read_rounds.extract_if(.., |round| is_over(round)).flat_map(|round| round.tokens));
         self.needs_read_index_fallback |= self.queued.len() > before;
         self.queued.len() > before
     }
@@ -155,42 +155,42 @@ impl PendingReads {
     /// bypassing raft-rs, do not. Neither do confirmed reads whose read index is at most `committed`.
     pub fn need_ticks(&self, committed: u64) -> bool {
         let lacks_entries = self.confirmed_by_read_index.last_key_value().is_some_and(|(index, _)| *index > committed);
-        lacks_entries || !self.queued.is_empty() || self.in_flight.values().any(|(_, tokens)| !tokens.is_empty())
+        lacks_entries || !self.queued.is_empty() || self.read_index_rounds_in_flight.values().any(|(_, tokens)| !tokens.is_empty())
     }
 
     /// Returns the number of reads that are being confirmed with messages between stores, bypassing raft-rs.
     pub fn direct_read_count(&self) -> usize {
-        self.direct_rounds.iter().map(|round| round.tokens.len()).sum()
+        self.direct_read_rounds.iter().map(|round| round.tokens.len()).sum()
     }
 
     pub fn len(&self) -> usize {
         self.queued.len()
             + self.waiting_for_disk.len()
             + self.direct_read_count()
-            + self.in_flight.values().map(|(_, tokens)| tokens.len()).sum::<usize>()
+            + self.read_index_rounds_in_flight.values().map(|(_, tokens)| tokens.len()).sum::<usize>()
             + self.confirmed_by_read_index.values().map(|(_, tokens)| tokens.len()).sum::<usize>()
     }
 
     /// Starts a ReadIndex round for all queued reads, and returns its context. The context consists of the replica id,
     /// the node's incarnation (which differs after each restart), a counter and the start time. It is never reused,
     /// because raft-rs matches late responses by context alone.
-    pub fn start_round(&mut self, replica: u64, incarnation: u64, now: Instant) -> Vec<u8> {
+    pub fn start_read_index_round(&mut self, replica: u64, incarnation: u64, now: Instant) -> Vec<u8> {
         (self.last_confirmation_round, self.needs_read_index_fallback) = (self.last_confirmation_round + 1, false);
         let context = [replica, incarnation, self.last_confirmation_round, now.0].map(u64::to_be_bytes).concat();
-        self.in_flight.insert(context.clone(), (now, std::mem::take(&mut self.queued)));
+        self.read_index_rounds_in_flight.insert(context.clone(), (now, std::mem::take(&mut self.queued)));
         context
     }
 
     /// Extends a follower's ReadIndex context with a counter, to make it unique on the leader. The network may
     /// duplicate the follower's request. If the context were reused, late responses to the first round would confirm
     /// all reads that have arrived since.
-    pub fn unique_follower_context(&mut self, context: &[u8]) -> Bytes {
+    pub fn unique_read_index_context(&mut self, context: &[u8]) -> Bytes {
         self.last_confirmation_round += 1;
         [context, &self.last_confirmation_round.to_be_bytes()].concat().into()
     }
 
     /// Recovers the follower's original context from one that [`Self::unique_follower_context`] returned.
-    pub fn original_follower_context(round: &Bytes) -> Bytes {
+    pub fn original_read_index_context(round: &Bytes) -> Bytes {
         round.slice(..round.len() - size_of::<u64>())
     }
 
@@ -211,27 +211,27 @@ impl PendingReads {
 
     /// Returns the reads of the unconfirmed round with this context.
     pub fn reads_in_round(&self, context: &[u8]) -> &[Token] {
-        self.in_flight.get(context).map_or(&[], |(_, tokens)| tokens)
+        self.read_index_rounds_in_flight.get(context).map_or(&[], |(_, tokens)| tokens)
     }
 
     /// Returns the start time of the oldest unconfirmed ReadIndex round.
     pub fn oldest_round_started_at(&self) -> Option<Instant> {
-        self.in_flight.first_key_value().map(|(_, (at, _))| *at)
+        self.read_index_rounds_in_flight.first_key_value().map(|(_, (at, _))| *at)
     }
 
     /// Returns the start time of the oldest round whose reads are still unconfirmed or waiting for their read index.
     pub fn oldest_pending_started_at(&self) -> Option<Instant> {
-        self.in_flight.values().chain(self.confirmed_by_read_index.values()).map(|(at, _)| *at).min()
+        self.read_index_rounds_in_flight.values().chain(self.confirmed_by_read_index.values()).map(|(at, _)| *at).min()
     }
 
     /// Resets the start time of all unconfirmed rounds to `now`.
     pub fn reset_timers(&mut self, now: Instant) {
-        self.in_flight.values_mut().for_each(|(at, _)| *at = now);
+        self.read_index_rounds_in_flight.values_mut().for_each(|(at, _)| *at = now);
     }
 
     pub fn confirm(&mut self, context: &[u8], index: u64) {
-        probe!(Raft, !self.in_flight.contains_key(context), "a read index arrives for a round that is over");
-        if let Some((at, tokens)) = self.in_flight.remove(context).filter(|(_, tokens)| !tokens.is_empty()) {
+        probe!(Raft, !self.read_index_rounds_in_flight.contains_key(context), "a read index arrives for a round that is over");
+        if let Some((at, tokens)) = self.read_index_rounds_in_flight.remove(context).filter(|(_, tokens)| !tokens.is_empty()) {
             self.confirmed_by_read_index.entry(index).or_insert((at, Vec::new())).1.extend(tokens);
         }
     }
@@ -240,12 +240,12 @@ impl PendingReads {
     /// applied. Does nothing if the read was aborted in the meantime.
     pub fn resume_after_disk_read(&mut self, token: Token, index: u64, now: Instant) {
         if self.waiting_for_disk.remove(&token) {
-            self.confirm_one(token, index, now);
+            self.add_confirmed_read(token, index, now);
         }
     }
 
     /// Adds a read that needs no confirmation round, and that becomes ready once `index` is applied.
-    pub fn confirm_one(&mut self, token: Token, index: u64, now: Instant) {
+    pub fn add_confirmed_read(&mut self, token: Token, index: u64, now: Instant) {
         self.confirmed_by_read_index.entry(index).or_insert((now, Vec::new())).1.push(token);
     }
 
@@ -274,7 +274,7 @@ impl PendingReads {
     pub fn abort_all_but_direct(&mut self) -> Vec<Token> {
         self.needs_read_index_fallback = false;
         let queued = std::mem::take(&mut self.queued).into_iter();
-        let in_flight = std::mem::take(&mut self.in_flight).into_values().flat_map(|(_, tokens)| tokens);
+        let in_flight = std::mem::take(&mut self.read_index_rounds_in_flight).into_values().flat_map(|(_, tokens)| tokens);
         let confirmed = std::mem::take(&mut self.confirmed_by_read_index).into_values().flat_map(|(_, tokens)| tokens);
         queued.chain(in_flight).chain(confirmed).chain(std::mem::take(&mut self.waiting_for_disk)).collect()
     }

@@ -46,7 +46,7 @@ impl SendWindows {
 
     /// Records the bytes that one follower on `store` has acknowledged in this tick, and whether it lags. Returns that
     /// follower's share, in bytes, of the send window that all followers on `store` divide among themselves.
-    pub(super) fn allot_window_share(&mut self, store: StoreId, acknowledged: u64, is_behind: bool) -> u64 {
+    pub(super) fn allot_follower_send_window(&mut self, store: StoreId, acknowledged: u64, is_behind: bool) -> u64 {
         let window = self.window_for(store);
         let link = self.0.entry(store).or_default();
         link.acknowledged_bytes += acknowledged;
@@ -74,7 +74,7 @@ mod tests {
         let store = StoreId(1);
         let mut shares = [0; 4];
         for _ in 0..100 {
-            shares = shares.map(|_| windows.allot_window_share(store, 25_000, true));
+            shares = shares.map(|_| windows.allot_follower_send_window(store, 25_000, true));
             windows.end_tick(10);
         }
         assert!((850_000..=1_000_000).contains(&windows.window_for(store)), "{}", windows.window_for(store));

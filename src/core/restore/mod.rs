@@ -22,7 +22,7 @@ mod losses;
 mod wait;
 
 use serde::{Deserialize, Serialize};
-pub use wait::{RestoreWait, RestoreWaitOutcome};
+pub use wait::{RestorePlanWaiter, RestoreWaitOutcome};
 
 use crate::{
     types::StoreId,
@@ -45,7 +45,7 @@ pub struct NodeRestoreState {
     /// The restore record, as stored on disk.
     pub persisted_record: RestoreRecord,
     /// The state of the wait for a restore plan. `None` unless the node is waiting.
-    pub wait: Option<RestoreWait>,
+    pub wait_for_plan: Option<RestorePlanWaiter>,
     /// Whether the last restore was already complete when the node started, meaning that no replica from before it was
     /// left. If so, the setting `restored` had no effect on this start, even if the volumes were rolled back to
     /// snapshots again.
@@ -55,11 +55,11 @@ pub struct NodeRestoreState {
 impl NodeRestoreState {
     /// Returns the response of the store `own` to another node's query about a restore.
     pub fn respond(&mut self, own: StoreId, RestoreQuery { name, from }: RestoreQuery) -> RestoreQueryReply {
-        match (&mut self.wait, &self.persisted_record.plan) {
+        match (&mut self.wait_for_plan, &self.persisted_record.plan) {
             (Some(wait), _) if wait.restore_name() == name => {
-                RestoreQueryReply::Waiting(Box::new(wait.handle_restore_query(from)))
+                RestoreQueryReply::WaitingForSameRestore(Box::new(wait.handle_restore_query(from)))
             }
-            (_, Some(plan)) if plan.name == name => RestoreQueryReply::PlanDecided(own, Box::new(plan.clone())),
+            (_, Some(plan)) if plan.restore_name == name => RestoreQueryReply::PlanDecided(own, Box::new(plan.clone())),
             _ if self.persisted_record.used_restore_names.contains(&name) => RestoreQueryReply::NameAlreadyUsed(own),
             _ => RestoreQueryReply::NotWaiting(own),
         }

@@ -35,11 +35,11 @@ pub enum RestoreWaitOutcome {
 }
 
 /// The state of a node that polls its peers until a restore plan is decided.
-pub struct RestoreWait {
+pub struct RestorePlanWaiter {
     restore_name: String,
     own_report: RestoreReport,
     /// The ids of all runs of a node on this data directory.
-    incarnations: Vec<Incarnation>,
+    data_dir_incarnations: Vec<Incarnation>,
     /// The reports of the other nodes that were waiting for this restore in the last round of polling.
     peer_reports: BTreeMap<StoreId, RestoreReport>,
     /// The stores that responded in the last round of polling, but whose `restored` setting was absent or different.
@@ -47,18 +47,18 @@ pub struct RestoreWait {
     stores_not_restoring: Option<BTreeSet<StoreId>>,
 }
 
-impl RestoreWait {
+impl RestorePlanWaiter {
     /// Starts waiting for the restore `name`. `own_report` describes this data directory, and `incarnations` lists all
     /// runs of a node on it.
-    pub fn new(name: String, own_report: RestoreReport, incarnations: Vec<Incarnation>) -> RestoreWait {
+    pub fn new(name: String, own_report: RestoreReport, incarnations: Vec<Incarnation>) -> RestorePlanWaiter {
         assert!(
             incarnations.contains(&own_report.store.incarnation) && !own_report.store.id.is_none(),
             "only a registered store can wait for a restore"
         );
-        RestoreWait {
+        RestorePlanWaiter {
             restore_name: name,
             own_report,
-            incarnations,
+            data_dir_incarnations: incarnations,
             peer_reports: BTreeMap::new(),
             stores_not_restoring: None,
         }
@@ -126,7 +126,7 @@ impl RestoreWait {
     }
 
     /// Returns the reports of the waiting stores that were neither removed nor declared lost.
-    fn participants(&self) -> Vec<&RestoreReport> {
+    fn participating_store_reports(&self) -> Vec<&RestoreReport> {
         let gone: BTreeSet<_> = self
             .merged_cluster_knowledge()
             .stores
@@ -161,7 +161,7 @@ impl RestoreWait {
     /// Returns the key ranges that may lack writes from before the oldest volume snapshot. The result is empty while
     /// any store is missing, because the losses are not known yet.
     pub fn possible_data_losses(&self) -> Vec<RestoreLoss> {
-        if self.missing_stores().is_empty() { find_losses(&self.participants()) } else { Vec::new() }
+        if self.missing_stores().is_empty() { find_losses(&self.participating_store_reports()) } else { Vec::new() }
     }
 
     fn is_running_without_restore(&self, store: StoreId) -> bool {
@@ -186,7 +186,7 @@ impl RestoreWait {
                 Vec::from_iter(missing.iter().map(StoreInfo::full_name)).join(", ")
             )));
         }
-        let participants = self.participants();
+        let participants = self.participating_store_reports();
         let members = participants.iter().filter_map(|report| Some((report.prophet_member.as_ref()?, report.store.id)));
         let Some(((survivor, _), _)) = members.max_by_key(|((_, log_end), store)| (*log_end, Reverse(*store))) else {
             return Err(
@@ -232,8 +232,8 @@ impl RestoreWait {
         for response in responses {
             match response {
                 RestoreQueryReply::NotWaiting(store) => _ = not_waiting.insert(store),
-                RestoreQueryReply::Waiting(report) if report.store.id == self.own_report.store.id => {}
-                RestoreQueryReply::Waiting(report) => self.record_report(*report),
+                RestoreQueryReply::WaitingForSameRestore(report) if report.store.id == self.own_report.store.id => {}
+                RestoreQueryReply::WaitingForSameRestore(report) => self.record_report(*report),
                 RestoreQueryReply::PlanDecided(store, plan) => plans.push((store, plan)),
                 RestoreQueryReply::NameAlreadyUsed(store) => used_by.push(store),
             }
@@ -243,7 +243,7 @@ impl RestoreWait {
             plans.into_iter().find(|(store, _)| !self.own_report.stores_declared_lost.contains(store))
         {
             let is_own_run = |store: &StoreInfo| {
-                store.node == self.own_report.store.node && self.incarnations.contains(&store.incarnation)
+                store.node == self.own_report.store.node && self.data_dir_incarnations.contains(&store.incarnation)
             };
             let takes_part = plan
                 .cluster_knowledge
@@ -264,16 +264,16 @@ impl RestoreWait {
         }
         let survivor =
             self.most_up_to_date_member().ok().filter(|survivor| survivor.node == self.own_report.store.node)?;
-        Some(RestoreWaitOutcome::Participate(Box::new(self.plan(survivor))))
+        Some(RestoreWaitOutcome::Participate(Box::new(self.build_restore_plan(survivor))))
     }
 
     fn record_report(&mut self, report: RestoreReport) {
         self.own_report.stores_declared_lost.extend(&report.stores_declared_lost);
-        self.accept_losses(&report.accepted_losses);
+        self.record_accepted_losses(&report.accepted_losses);
         self.peer_reports.insert(report.store.id, report);
     }
 
-    fn accept_losses(&mut self, losses: &[RestoreLoss]) {
+    fn record_accepted_losses(&mut self, losses: &[RestoreLoss]) {
         for loss in losses {
             if !self.own_report.accepted_losses.contains(loss) {
                 self.own_report.accepted_losses.push(loss.clone());
@@ -281,8 +281,8 @@ impl RestoreWait {
         }
     }
 
-    fn plan(&self, survivor: &MemberInfo) -> RestorePlan {
-        let participants = self.participants();
+    fn build_restore_plan(&self, survivor: &MemberInfo) -> RestorePlan {
+        let participants = self.participating_store_reports();
         let mut knowledge = self.merged_cluster_knowledge();
         // Derive the shards only from the replicas in the restored data directories. Prophet's metadata may include
         // splits and merges that none of those replicas has applied.
@@ -296,11 +296,11 @@ impl RestoreWait {
             .fold(knowledge.policy_version(), u64::max)
             + IDS_SKIPPED_ON_RESTORE;
         for store in &mut knowledge.stores {
-            store.restore_first_id = Some(first_id);
+            store.first_id_after_restore = Some(first_id);
         }
         let survivor = MemberInfo { id: ReplicaId(first_id), voter: true, ..survivor.clone() };
         RestorePlan {
-            name: self.restore_name.clone(),
+            restore_name: self.restore_name.clone(),
             survivor,
             cluster_knowledge: knowledge,
             losses: find_losses(&participants),
@@ -309,7 +309,7 @@ impl RestoreWait {
 
     /// Handles an administrator's confirmation. Declares the missing stores whose names or ids are in `without` lost,
     /// and accepts the remaining losses if `accepts_loss` is set. Changes nothing on error.
-    pub fn confirm(&mut self, without: &[String], accepts_loss: bool) -> Result<(), Rejection> {
+    pub fn confirm_losses(&mut self, without: &[String], accepts_loss: bool) -> Result<(), Rejection> {
         if self.stores_not_restoring.is_none() {
             return Err("this node has not queried the other nodes yet; try again".into());
         }
@@ -341,7 +341,7 @@ impl RestoreWait {
         }
         self.own_report.stores_declared_lost.extend(lost.iter().map(|store| store.id));
         if accepts_loss {
-            self.accept_losses(&self.possible_data_losses());
+            self.record_accepted_losses(&self.possible_data_losses());
         }
         Ok(())
     }

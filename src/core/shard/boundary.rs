@@ -17,7 +17,7 @@ use crate::{
 /// keyspace](is_etcd_head_row_key), which must stay with the row before it because every etcd commit writes both.
 pub(crate) fn valid_split_key(view: &View, range: &KeyRange, wanted: &[u8]) -> Result<Option<Vec<u8>>, EngineError> {
     let is_legal = |key: &Vec<u8>| *key > range.start && range.contains(key) && !is_etcd_head_row_key(key);
-    for key in WriteId::keys_split_from_buckets(wanted).filter(|key| range.contains(key)) {
+    for key in WriteId::keys_split_from_overflow_buckets(wanted).filter(|key| range.contains(key)) {
         // A shard boundary should not separate a key from its overflow buckets, the rows just after the key that store
         // the ids of its recent writes. If the key has buckets, move the boundary. If it has none yet, it may get some
         // later, but then move the boundary only if it is the key followed by zero bytes, which is the form in which
@@ -25,7 +25,7 @@ pub(crate) fn valid_split_key(view: &View, range: &KeyRange, wanted: &[u8]) -> R
         // unsplittable, since clients may store any number of keys there.
         let is_position = wanted[key.len()..].iter().all(|byte| *byte == 0) && RowHeader::read(view, wanted)?.is_none();
         let needs_buckets =
-            |header: RowHeader| is_position || header.row_without_value.recent_writes.has_overflow_buckets();
+            |header: RowHeader| is_position || header.row_without_value.recent_writes.has_write_ids_in_overflow();
         if WriteId::is_overflow_bucket_key(wanted) || RowHeader::read(view, key)?.is_some_and(needs_buckets) {
             probe!(SplitsAndMerges, "a boundary is moved, since it would part a key from its buckets");
             return Ok([key.to_vec(), [key, &[1]].concat()].into_iter().find(is_legal));
@@ -53,8 +53,8 @@ mod tests {
         let mut batch = Batch::new(engine.view());
         for (number, key) in (0_u64..).zip(["a", "a\0", "c"].into_iter().chain(["busy"; 100])) {
             let mut write =
-                Write::plain(key.into(), Edit::Put("v".into())).with_deduplication_id(&number.to_be_bytes());
-            write.id = write.id.map(|id| id.with_overflow_allowed(true));
+                Write::unconditional(key.into(), Edit::Put("v".into())).with_deduplication_id(&number.to_be_bytes());
+            write.id = write.id.map(|id| id.with_overflow_bucket_allowed(true));
             machine
                 .write(write, ProposalContext::without_time_or_size_limit(Epoch::FIRST.version), &mut batch)
                 .unwrap();
@@ -88,7 +88,7 @@ mod tests {
     fn scan_page_never_ends_at_an_internal_write_id_row() {
         let (engine, machine) = shard();
         let view = engine.view();
-        let rows = ShardView::new(&view, ShardId(1)).with_machine(0, &machine).unwrap();
+        let rows = ShardView::new(&view, ShardId(1)).with_preloaded_machine(0, &machine).unwrap();
         let range = KeyRange { start: b"a\0".to_vec(), end: Vec::new() };
         for (order, expected) in [(Order::Ascending, "c"), (Order::Descending, "a\0\0")] {
             let mut count = 0;

@@ -18,8 +18,8 @@ use crate::{
     engine::{Batch, EngineError},
     probe::probe,
     threshold::{Threshold, threshold},
-    types::ChangeCause,
-    wire::{BusyKey, ConditionResult, WriteId},
+    types::RowChangeCause,
+    wire::{BusyKey, ConditionalWriteResult, WriteId},
 };
 
 /// The number of write ids that a key's own row holds before further ids spill into buckets (separate overflow rows).
@@ -59,15 +59,15 @@ impl KvMachine {
         id: WriteId,
         writes: &RecentWrites,
         batch: &mut Batch,
-    ) -> Result<Result<Option<(WriteId, ConditionResult)>, Reply>, EngineError> {
+    ) -> Result<Result<Option<(WriteId, ConditionalWriteResult)>, Reply>, EngineError> {
         let time = self.time_excluding_outages();
         if let Some(found) = writes.find_earlier_attempt(id, time) {
             return Ok(Ok(Some(found)));
         }
-        let mut has_conflict = writes.has_conflict(id, time);
+        let mut has_conflict = writes.has_idempotency_key_conflict(id, time);
         let mut wait = writes.millis_until_free_slot(time);
         let mut wait_for_lookup = None;
-        let own_selector = OverflowBucketSelector::for_id(id);
+        let own_selector = OverflowBucketSelector::for_write_id(id);
         // Write ids that do not fit into the key's own row are stored in overflow rows. Search two of them: the one
         // selected by the idempotency key, and the one selected by the request hash. An attempt from before the upgrade
         // to cluster version 18 is in the latter, since its id did not include the idempotency key.
@@ -80,7 +80,7 @@ impl KvMachine {
             if spilled_for.is_none() && !spills {
                 continue;
             }
-            if OverflowBucketSelector::for_id(form) != selector {
+            if OverflowBucketSelector::for_write_id(form) != selector {
                 // This write id lacks the idempotency key that is needed to find its bucket (the overflow row that
                 // would record the id). The sending node omits that key until it learns of the upgrade to cluster
                 // version 18, which it soon will, so tell it to retry.
@@ -96,7 +96,7 @@ impl KvMachine {
                 probe!(Retries, "a retry finds its first try in a bucket");
                 return Ok(Ok(Some(found)));
             }
-            has_conflict |= bucket.row.recent_writes.has_conflict(id, time);
+            has_conflict |= bucket.row.recent_writes.has_idempotency_key_conflict(id, time);
             if spills {
                 // The write may be retried as soon as either the key's own row or this bucket (an overflow row) has
                 // room for its id, so take the shorter wait. `None` means that there is room now, and `min` prefers it
@@ -133,7 +133,7 @@ impl KvMachine {
     ) -> (Bytes, u64) {
         probe!(Retries, "a busy key spills an id into a bucket");
         let stored = RowSummary::with_stats(stats, row.content.as_ref());
-        self.replace_row(key.clone(), stored, &row, ChangeCause::Write { id: None, is_done: false }, batch);
+        self.replace_row(key.clone(), stored, &row, RowChangeCause::Write { id: None, is_done: false }, batch);
         (key, row.next_expiry(self.outage_millis()).expect("the bucket holds a write id, which expires"))
     }
 
@@ -165,7 +165,7 @@ pub(super) fn record_write_id(
     writes: &mut RecentWrites,
     bucket: Option<&mut OverflowBucket>,
     id: WriteId,
-    result: ConditionResult,
+    result: ConditionalWriteResult,
     time: u64,
 ) {
     let Some(OverflowBucket { row, .. }) = bucket else { return writes.add(id, result, time) };
@@ -209,9 +209,9 @@ mod tests {
         /// Writes the key `k` with a write id derived from `number`. Returns the key's new version, or the reason why
         /// the write was rejected.
         fn write(&mut self, number: u64, may_spill: bool) -> Result<u64, BusyKey> {
-            let put = Write { detail: WriteReplyDetail::Version, ..Write::plain("k".into(), Edit::Put("v".into())) };
+            let put = Write { reply_detail: WriteReplyDetail::Version, ..Write::unconditional("k".into(), Edit::Put("v".into())) };
             let mut write = put.with_deduplication_id(&number.to_be_bytes());
-            write.id = write.id.map(|id| id.with_overflow_allowed(may_spill));
+            write.id = write.id.map(|id| id.with_overflow_bucket_allowed(may_spill));
             match self
                 .machine
                 .write(write, ProposalContext::without_time_or_size_limit(Epoch::FIRST.version), &mut self.batch)
@@ -228,9 +228,9 @@ mod tests {
         /// Writes `k` with the idempotency key `number`, as a node at cluster version 18 does. Returns the write's
         /// version, or `None` if the idempotency key is rejected as reused.
         fn write_with_idempotency_key(&mut self, number: u64, value: &'static str) -> Option<u64> {
-            let put = Write { detail: WriteReplyDetail::Version, ..Write::plain("k".into(), Edit::Put(value.into())) };
+            let put = Write { reply_detail: WriteReplyDetail::Version, ..Write::unconditional("k".into(), Edit::Put(value.into())) };
             let mut write = put.with_idempotency_key(&number.to_be_bytes());
-            write.id = write.id.map(|id| id.with_overflow_allowed(true));
+            write.id = write.id.map(|id| id.with_overflow_bucket_allowed(true));
             match self
                 .machine
                 .write(write, ProposalContext::without_time_or_size_limit(Epoch::FIRST.version), &mut self.batch)

@@ -9,7 +9,7 @@
 
 use super::{
     KvMachine, Reply,
-    offsets::{ClockState, OFFSET_TOLERANCE_MILLIS, WallClockBounds, wall_clock_offset_millis},
+    offsets::{ReplicatedClockState, CLOCK_OFFSET_TOLERANCE_MILLIS, WallClockBounds, wall_clock_offset_millis},
 };
 use crate::planted;
 
@@ -38,20 +38,20 @@ impl KvMachine {
 
     /// Returns whether the offsets between the shard's TTL clock and Unix time that this state machine has recorded are
     /// still accurate. `wall` is what the voters' wall clocks show when the shard's clock shows `time`.
-    pub(crate) fn wall_clock_offsets_match(&self, time: u64, wall: WallClockBounds) -> bool {
-        let Some(ClockState { wall_clock_offset_lower_bound: Some(low), latest_wall_clock_offset: Some(high), .. }) =
+    pub(crate) fn are_wall_clock_offsets_accurate(&self, time: u64, wall: WallClockBounds) -> bool {
+        let Some(ReplicatedClockState { wall_clock_offset_lower_bound: Some(low), latest_wall_clock_offset: Some(high), .. }) =
             self.clock
         else {
             return false;
         };
-        wall_clock_offset_millis(wall.earliest_unix_millis, time) <= low + OFFSET_TOLERANCE_MILLIS
-            && (wall_clock_offset_millis(wall.latest_unix_millis, time) - high).abs() <= OFFSET_TOLERANCE_MILLIS
+        wall_clock_offset_millis(wall.earliest_unix_millis, time) <= low + CLOCK_OFFSET_TOLERANCE_MILLIS
+            && (wall_clock_offset_millis(wall.latest_unix_millis, time) - high).abs() <= CLOCK_OFFSET_TOLERANCE_MILLIS
     }
 
     /// Returns an upper bound for the offset from shard time to Unix time, or `None` if the offsets are unknown.
     fn wall_clock_offset_max(&self) -> Option<i64> {
         let clock = self.clock?;
-        Some(clock.wall_clock_offset_lower_bound?.max(clock.latest_wall_clock_offset?) + OFFSET_TOLERANCE_MILLIS)
+        Some(clock.wall_clock_offset_lower_bound?.max(clock.latest_wall_clock_offset?) + CLOCK_OFFSET_TOLERANCE_MILLIS)
     }
 
     /// Returns whether the offsets between shard time and Unix time are known. A new leader needs them to measure how
@@ -124,7 +124,7 @@ impl KvMachine {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tagged::Tagged;
+    use crate::tagged::HasTaggedFields;
 
     const SAMPLE_UNIX_MILLIS: u64 = 1_800_000_000_000;
 
@@ -147,7 +147,7 @@ mod tests {
 
     #[test]
     fn wall_clock_correction_during_shutdown_is_not_counted_as_downtime() {
-        let mut machine = KvMachine::blank();
+        let mut machine = KvMachine::with_default_fields();
         machine.set_clock(5000, true, Some(exact_wall_time(SAMPLE_UNIX_MILLIS)));
         machine.set_clock(9000, true, Some(exact_wall_time(0)));
         assert_eq!(machine.shard_time_at(exact_wall_time(SAMPLE_UNIX_MILLIS + 60_000)), 64_000);
@@ -162,7 +162,7 @@ mod tests {
             },
             WallClockBounds { earliest_unix_millis: 0, latest_unix_millis: SAMPLE_UNIX_MILLIS },
         ] {
-            let mut machine = KvMachine::blank();
+            let mut machine = KvMachine::with_default_fields();
             machine.set_clock(5000, true, Some(exact_wall_time(SAMPLE_UNIX_MILLIS - 4000)));
             machine.set_clock(9000, false, Some(wall));
             assert_eq!(machine.unix_millis(9000), Some(SAMPLE_UNIX_MILLIS));
@@ -171,7 +171,7 @@ mod tests {
 
     #[test]
     fn shard_time_cannot_be_converted_after_a_term_without_wall_clock_readings() {
-        let mut machine = KvMachine::blank();
+        let mut machine = KvMachine::with_default_fields();
         machine.set_clock(5000, true, Some(exact_wall_time(SAMPLE_UNIX_MILLIS)));
         machine.set_clock(6000, true, None);
         assert_eq!(
@@ -181,6 +181,6 @@ mod tests {
             ),
             (0, None)
         );
-        assert!(!machine.wall_clock_offsets_match(6000, exact_wall_time(SAMPLE_UNIX_MILLIS + 1000)));
+        assert!(!machine.are_wall_clock_offsets_accurate(6000, exact_wall_time(SAMPLE_UNIX_MILLIS + 1000)));
     }
 }

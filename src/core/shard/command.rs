@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::{ShardStats, WallClockBounds};
 use crate::{
     types::{Epoch, KeyRange, Peer, ReplicaId, Shard, ShardId},
-    wire::{BusyKey, FrozenShard, LockOwner, RangeReply, StaleSequenceNumber, TxnOp, TxnReply, Write, Written},
+    wire::{BusyKey, FrozenShard, LockOwner, RangeReply, StaleSequenceNumber, TxnOp, TxnReply, Write, WriteResult},
 };
 
 /// A replicated command. Its encoding starts with a version byte. A replica stops at an unknown version instead of
@@ -90,7 +90,7 @@ pub enum Command {
         time: u64,
     },
     /// Pin the boundary at the shard's start key, so that no automatic merge removes it.
-    PinBoundary {
+    PinStartBoundary {
         /// The shard's epoch version at proposal time.
         epoch_version: u64,
     },
@@ -145,7 +145,7 @@ pub enum Reply {
     /// The result of a single-key write. The second field is the shard time at which something in the row expires, if
     /// ever. The third is the key and expiry time of the overflow row that stores the write's id, if the id did not fit
     /// into the key's own row.
-    Written(Written, Option<u64>, Option<Box<(Bytes, u64)>>),
+    Written(WriteResult, Option<u64>, Option<Box<(Bytes, u64)>>),
     /// The split was prepared.
     SplitPrepared,
     /// Expired values and write ids were removed. Lists the keys that remain and expire later, each with its expiry in
@@ -169,7 +169,7 @@ pub enum Reply {
     /// Nothing changed, because the given key is locked by the given transaction.
     Locked(Bytes, LockOwner),
     /// The result of a step of a transaction.
-    Transacted(Box<TxnCommandResult>),
+    TxnResult(Box<TxnCommandResult>),
     /// Nothing changed, because earlier transactions in the same log entry have reached the limit on the bytes of rows
     /// that one entry may read and rewrite.
     EntryBudgetExceeded,
@@ -181,7 +181,7 @@ pub enum Reply {
         is_at_boundary: bool,
     },
     /// The result of an `Absorb` or a `RaiseKeyVersionGeneration`.
-    Range(RangeReply),
+    RangeOpResult(RangeReply),
     /// Nothing changed, for the given temporary reason. The request can be retried later.
     RetryLater(String),
     /// A command without a result, such as `SweepTombstones` or `SetClock`, was applied.

@@ -27,7 +27,7 @@ const RECENT_BITMAPS_SEARCHED_MAX: Threshold<usize> = threshold!("commit-blocks-
 pub(super) struct RecentCommits {
     /// Which transactions have recently committed, as bitmaps that each cover 64 consecutive transaction ids of one
     /// coordinator. Oldest first.
-    bitmaps: VecDeque<CommittedTxnBitmap>,
+    committed_txn_bitmaps: VecDeque<CommittedTxnBitmap>,
     /// This list may lack transactions that committed at or before this shard revision. It contains all that committed
     /// later.
     untracked_up_to_revision: u64,
@@ -64,7 +64,7 @@ fn bitmap_position(id: TxnId) -> (TxnId, u64) {
 impl RecentCommits {
     /// Creates an empty record of recent commits. It knows nothing about the commits up to and including `revision`.
     pub fn starting_after(revision: u64) -> RecentCommits {
-        RecentCommits { bitmaps: VecDeque::new(), untracked_up_to_revision: revision }
+        RecentCommits { committed_txn_bitmaps: VecDeque::new(), untracked_up_to_revision: revision }
     }
 
     /// Notes that transactions which committed at or before `revision` may be missing from this list of recent commits.
@@ -75,7 +75,7 @@ impl RecentCommits {
     pub fn add(&mut self, id: TxnId, revision: u64, time: u64) {
         let (first, bit) = bitmap_position(id);
         if let Some(bitmap) = self
-            .bitmaps
+            .committed_txn_bitmaps
             .iter_mut()
             .rev()
             .take(RECENT_BITMAPS_SEARCHED_MAX.get())
@@ -89,20 +89,20 @@ impl RecentCommits {
             };
             return;
         }
-        while let Some(oldest) = self.bitmaps.front()
-            && (self.bitmaps.len() >= COMMIT_BITMAPS_MAX.get()
+        while let Some(oldest) = self.committed_txn_bitmaps.front()
+            && (self.committed_txn_bitmaps.len() >= COMMIT_BITMAPS_MAX.get()
                 || time.saturating_sub(oldest.last_commit_time) > COMMIT_RECORD_RETENTION_MILLIS)
         {
             self.mark_untracked_up_to(oldest.last_commit_revision);
-            self.bitmaps.pop_front();
+            self.committed_txn_bitmaps.pop_front();
         }
-        self.bitmaps.push_back(CommittedTxnBitmap {
+        self.committed_txn_bitmaps.push_back(CommittedTxnBitmap {
             first_txn_id: first,
             committed_txn_bits: bit,
             last_commit_revision: revision,
             last_commit_time: time,
         });
-        self.bitmaps.shrink_to(4 * self.bitmaps.len());
+        self.committed_txn_bitmaps.shrink_to(4 * self.committed_txn_bitmaps.len());
     }
 
     /// Returns whether transaction `id` has committed, given that its commit would have left the shard at `revision` or
@@ -110,7 +110,7 @@ impl RecentCommits {
     pub fn has_txn_committed(&self, id: TxnId, revision: u64) -> Option<bool> {
         let (first, bit) = bitmap_position(id);
         let is_found = self
-            .bitmaps
+            .committed_txn_bitmaps
             .iter()
             .rev()
             .any(|bitmap| bitmap.first_txn_id == first && bitmap.committed_txn_bits & bit != 0);
@@ -134,7 +134,7 @@ mod tests {
         assert_eq!([1, 2].map(|number| commits.has_txn_committed(id(number), number)), [Some(false), Some(true)]);
         assert_eq!(commits.has_txn_committed(TxnId { incarnation: Incarnation(2), ..id(2) }, 2), Some(false));
         (100_000..200_000).for_each(|number| commits.add(id(number), number, 0));
-        assert_eq!((commits.has_txn_committed(id(2), 2), commits.bitmaps.len()), (None, COMMIT_BITMAPS_MAX.get()));
+        assert_eq!((commits.has_txn_committed(id(2), 2), commits.committed_txn_bitmaps.len()), (None, COMMIT_BITMAPS_MAX.get()));
         commits.add(id(300_000), 200_000, COMMIT_RECORD_RETENTION_MILLIS + 1);
         assert_eq!([199_999, 200_000].map(|number| commits.has_txn_committed(id(number), number)), [None, Some(false)]);
     }

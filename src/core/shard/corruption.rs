@@ -7,7 +7,7 @@ use super::{KvMachine, Row, RowHeader, ShardStats, VersionedValue, kv::RowSummar
 use crate::{
     engine::{Batch, CorruptValue, EngineError, Table, View, row_hash},
     log, planted,
-    types::{ChangeCause, KeyRange, abbreviate_key},
+    types::{RowChangeCause, KeyRange, abbreviate_key},
 };
 
 impl KvMachine {
@@ -18,7 +18,7 @@ impl KvMachine {
         planted!(KeepHalfAnEntry, return);
         let mut watch_events = std::mem::take(&mut self.watch_events);
         watch_events.retain(|changed| changed.revision <= earlier.revision);
-        let undone = std::mem::replace(self, KvMachine { watch_events, ..earlier.reset_removals_and_commits() });
+        let undone = std::mem::replace(self, KvMachine { watch_events, ..earlier.clear_recent_history() });
         // If the entry will be applied again, keep the in-memory records of recent key removals and transaction
         // commits. An entry is rolled back and retried whenever it needs a row that is not cached. Losing the records
         // each time would fail the transactions that rely on them: those that watch a missing key, and those that query
@@ -37,7 +37,7 @@ impl KvMachine {
         // and the real value is unreadable.
         let old = VersionedValue { version: self.revision - 1, expiry: None, value: Bytes::new() };
         let old = RowSummary::with_stats(ShardStats::default(), Some(&old));
-        let cause = ChangeCause::Write { id: None, is_done: true };
+        let cause = RowChangeCause::Write { id: None, is_done: true };
         self.replace_row(Bytes::copy_from_slice(key), old, &Row::default(), cause, batch);
         // The discarded row's contribution to the shard stats is unknown, so recompute them. Abandon any prepared split
         // too, since it tracks the stats of its left half incrementally.
@@ -65,8 +65,8 @@ impl KvMachine {
 /// copy. Returns `None` if the row's header is longer than that copy. In that case a plain write cannot replace the
 /// corrupt value, since the write would have to read the header.
 pub fn version_of_corrupt_value(corrupt: &CorruptValue) -> Option<u64> {
-    let summary = corrupt.visible_summary();
-    let (row, _) = Row::decode_header(&summary.prefix[..summary.prefix.len().min(summary.bytes)]).ok()?;
+    let summary = corrupt.summary_seen_by_reads();
+    let (row, _) = Row::decode_header(&summary.prefix[..summary.prefix.len().min(summary.value_bytes)]).ok()?;
     Some(row.content?.version)
 }
 

@@ -14,7 +14,7 @@ use crate::{
     planted,
     probe::probe,
     threshold::{Threshold, threshold},
-    types::{ChangeCause, KeyRange},
+    types::{RowChangeCause, KeyRange},
     wire::{ChangeEvent, ChangeKind},
 };
 
@@ -22,7 +22,7 @@ use crate::{
 /// rewritten whenever entries are applied and must stay small.
 const TOMBSTONES_MAX: Threshold<usize> = threshold!("unswept-ranges", 16);
 /// The maximum number of rows, and of bytes, that one `SweepTombstones` command processes.
-const SWEEP_LIMITS: (Threshold<usize>, usize) = (threshold!("sweep-rows", 2048), 1 << 20);
+const TOMBSTONE_SWEEP_LIMITS: (Threshold<usize>, usize) = (threshold!("sweep-rows", 2048), 1 << 20);
 /// The row and byte limits for the deleted rows that `DeleteRange` itself removes, so that a small range needs no
 /// `SweepTombstones` command.
 const DELETE_RANGE_SWEEP_LIMITS: (Threshold<usize>, usize) = (threshold!("first-sweep-rows", 4), 16 << 10);
@@ -73,7 +73,7 @@ impl KvMachine {
         if let Some(revision) = self.deleted_at(&key, &row) {
             self.recent_key_removals.add(&key, revision);
             let before = RowSummary::with_stats(stats, row.content.as_ref());
-            self.replace_row(key, before, &Row { content: None, ..row }, ChangeCause::RangeTombstoneSweep, batch);
+            self.replace_row(key, before, &Row { content: None, ..row }, RowChangeCause::RangeTombstoneSweep, batch);
         }
         Ok(())
     }
@@ -112,7 +112,7 @@ impl KvMachine {
     /// Applies `SweepTombstones`: removes the next batch of rows that a range tombstone hides.
     pub(super) fn sweep_range_tombstone(&mut self, batch: &mut Batch) -> Result<Reply, EngineError> {
         probe!(RangeDeletions, self.has_deleted_ranges(), "the rows of a deleted range are swept in slices");
-        self.sweep_newest_tombstone(SWEEP_LIMITS, batch).map(|()| Reply::Done)
+        self.sweep_newest_tombstone(TOMBSTONE_SWEEP_LIMITS, batch).map(|()| Reply::Done)
     }
 
     /// Physically deletes up to `rows_max` rows, or about `bytes_max` bytes, in the range of the newest range
@@ -137,7 +137,7 @@ impl KvMachine {
                 next = Some(key);
                 break;
             }
-            bytes += key.len() + row.bytes();
+            bytes += key.len() + row.full_row_bytes();
             rows.push((key, row));
         }
         rows.into_iter().try_for_each(|(key, row)| self.sweep_row(key.into(), row, batch))?;

@@ -10,7 +10,7 @@ use crate::{
     types::{Epoch, KeyRange, Peer, ReplicaId, ShardId},
     wire::{
         FrozenShard, TxnOp,
-        encoding::{ConditionalWrite, Delete, EncodedGeneralWrite, EncodedWrite, Idempotent, Set},
+        encoding::{ConditionalWrite, Delete, EncodedGeneralWrite, EncodedWrite, EncodedIdempotentWrite, Set},
     },
 };
 
@@ -26,10 +26,10 @@ enum LoggedCommand<'a> {
     Conditional { epoch_version: u64, form: ConditionalWrite<'a> },
     Update { epoch_version: u64, form: EncodedGeneralWrite<'a>, value_bytes_max: u64, time: u64 },
     Expire { epoch_version: u64, time: u64, keys: Cow<'a, [Bytes]> },
-    IdempotentWrite { epoch_version: u64, form: Idempotent<'a>, time: u64 },
+    IdempotentWrite { epoch_version: u64, form: EncodedIdempotentWrite<'a>, time: u64 },
     Txn { epoch_version: u64, op: Cow<'a, TxnOp>, value_bytes_max: u64, time: u64 },
-    Absorb { right: Cow<'a, Box<FrozenShard>>, time: u64 },
-    PinnedSplit { epoch: Epoch, shard: ShardId, replicas: Cow<'a, [ReplicaId]>, left: ShardStats },
+    AbsorbRightNeighbour { right: Cow<'a, Box<FrozenShard>>, time: u64 },
+    SplitWithPinnedBoundary { epoch: Epoch, shard: ShardId, replicas: Cow<'a, [ReplicaId]>, left: ShardStats },
     DeleteRange { epoch_version: u64, range: Cow<'a, KeyRange> },
     Sweep,
     Freeze { epoch_version: u64, stats: ShardStats },
@@ -54,7 +54,7 @@ impl LoggedCommand<'_> {
                     EncodedWrite::Set(form) => LoggedCommand::Set { epoch_version, form },
                     EncodedWrite::Delete(form) => LoggedCommand::Delete { epoch_version, form },
                     EncodedWrite::Conditional(form) => LoggedCommand::Conditional { epoch_version, form },
-                    EncodedWrite::Update(form) => LoggedCommand::Update { epoch_version, form, value_bytes_max, time },
+                    EncodedWrite::General(form) => LoggedCommand::Update { epoch_version, form, value_bytes_max, time },
                     EncodedWrite::Idempotent(form) => LoggedCommand::IdempotentWrite { epoch_version, form, time },
                 }
             }
@@ -65,19 +65,19 @@ impl LoggedCommand<'_> {
             }
             Command::Split { epoch, shard, ref replicas, left, is_pinned } => match is_pinned {
                 false => LoggedCommand::Split { epoch, shard, replicas: Borrowed(replicas), left },
-                true => LoggedCommand::PinnedSplit { epoch, shard, replicas: Borrowed(replicas), left },
+                true => LoggedCommand::SplitWithPinnedBoundary { epoch, shard, replicas: Borrowed(replicas), left },
             },
             Command::DeleteRange { epoch_version, ref range } => {
                 LoggedCommand::DeleteRange { epoch_version, range: Borrowed(range) }
             }
             Command::SweepTombstones => LoggedCommand::Sweep,
             Command::SetClock { time, ends_outage, wall } => LoggedCommand::SetClock { time, ends_outage, wall },
-            Command::PinBoundary { epoch_version } => LoggedCommand::PinBoundary { epoch_version },
+            Command::PinStartBoundary { epoch_version } => LoggedCommand::PinBoundary { epoch_version },
             Command::RaiseKeyVersionGeneration { epoch_version, generation } => {
                 LoggedCommand::RaiseGeneration { epoch_version, generation }
             }
             Command::Freeze { epoch_version, stats } => LoggedCommand::Freeze { epoch_version, stats },
-            Command::Absorb { ref right, time } => LoggedCommand::Absorb { right: Borrowed(right), time },
+            Command::Absorb { ref right, time } => LoggedCommand::AbsorbRightNeighbour { right: Borrowed(right), time },
             Command::ConfirmMerge { epoch_version } => LoggedCommand::ConfirmMerge { epoch_version },
             Command::RemoveExpired { epoch_version, time, ref keys } => {
                 LoggedCommand::Expire { epoch_version, time, keys: Borrowed(keys) }
@@ -102,7 +102,7 @@ impl LoggedCommand<'_> {
                 Command::Write(EncodedWrite::Conditional(form).into_write(), plain(epoch_version))
             }
             LoggedCommand::Update { epoch_version, form, value_bytes_max, time } => Command::Write(
-                EncodedWrite::Update(form).into_write(),
+                EncodedWrite::General(form).into_write(),
                 ProposalContext { epoch_version, value_bytes_max, shard_time_millis: time },
             ),
             LoggedCommand::IdempotentWrite { epoch_version, form, time } => Command::Write(
@@ -117,7 +117,7 @@ impl LoggedCommand<'_> {
             LoggedCommand::Split { epoch, shard, replicas, left } => {
                 Command::Split { epoch, shard, replicas: replicas.into_owned(), left, is_pinned: false }
             }
-            LoggedCommand::PinnedSplit { epoch, shard, replicas, left } => {
+            LoggedCommand::SplitWithPinnedBoundary { epoch, shard, replicas, left } => {
                 Command::Split { epoch, shard, replicas: replicas.into_owned(), left, is_pinned: true }
             }
             LoggedCommand::DeleteRange { epoch_version, range } => {
@@ -125,12 +125,12 @@ impl LoggedCommand<'_> {
             }
             LoggedCommand::Sweep => Command::SweepTombstones,
             LoggedCommand::SetClock { time, ends_outage, wall } => Command::SetClock { time, ends_outage, wall },
-            LoggedCommand::PinBoundary { epoch_version } => Command::PinBoundary { epoch_version },
+            LoggedCommand::PinBoundary { epoch_version } => Command::PinStartBoundary { epoch_version },
             LoggedCommand::RaiseGeneration { epoch_version, generation } => {
                 Command::RaiseKeyVersionGeneration { epoch_version, generation }
             }
             LoggedCommand::Freeze { epoch_version, stats } => Command::Freeze { epoch_version, stats },
-            LoggedCommand::Absorb { right, time } => Command::Absorb { right: right.into_owned(), time },
+            LoggedCommand::AbsorbRightNeighbour { right, time } => Command::Absorb { right: right.into_owned(), time },
             LoggedCommand::ConfirmMerge { epoch_version } => Command::ConfirmMerge { epoch_version },
             LoggedCommand::Expire { epoch_version, time, keys } => {
                 Command::RemoveExpired { epoch_version, time, keys: keys.into_owned() }
@@ -174,14 +174,14 @@ mod tests {
         let epoch = Epoch { conf_ver, version: epoch_version };
         let left = ShardStats { bytes: 8, checksum: 9 };
         let plain = ProposalContext::without_time_or_size_limit(epoch_version);
-        let put = Write::plain("k".into(), Edit::Put("v".into()));
-        let conditional = Write { when: When::Version(8), detail: WriteReplyDetail::Version, ..put.clone() };
-        let timed = Write { ttl: Ttl::Millis(9), detail: WriteReplyDetail::OldValue, ..put.clone() };
-        let once = Write { detail: WriteReplyDetail::NumericResult, ..put.clone() }.with_deduplication_id(b"id");
+        let put = Write::unconditional("k".into(), Edit::Put("v".into()));
+        let conditional = Write { when: When::Version(8), reply_detail: WriteReplyDetail::Version, ..put.clone() };
+        let timed = Write { ttl: Ttl::Millis(9), reply_detail: WriteReplyDetail::OldValue, ..put.clone() };
+        let once = Write { reply_detail: WriteReplyDetail::NumericResult, ..put.clone() }.with_deduplication_id(b"id");
         let once_bytes = [b"\x09\x04\x01k\x00\x00\x01v\x01", &once.id.unwrap().bytes()[..], b"\x03"].concat();
         let commands: [(Command, &[u8]); 10] = [
             (Command::Write(put, plain), b"\x00\x04\x01k\x01v"),
-            (Command::Write(Write::plain("k".into(), Edit::Remove), plain), b"\x01\x04\x01k"),
+            (Command::Write(Write::unconditional("k".into(), Edit::Remove), plain), b"\x01\x04\x01k"),
             (Command::ChangePeer { conf_ver, peer }, b"\x02\x05\x06\x02\x01"),
             (Command::RemovePeer { conf_ver, replica }, b"\x03\x05\x06"),
             (Command::PrepareSplit { epoch_version, key: "k".into(), shard }, b"\x04\x04\x01k\x07"),

@@ -61,22 +61,22 @@ pub struct ShardView<'a> {
     /// from the view. Takes precedence over `machine`.
     preloaded_machine: Option<(u64, &'a KvMachine)>,
     /// Whether a raft snapshot is replacing the replica's rows in this view. Loaded on first use.
-    pub(crate) is_installing: OnceCell<bool>,
+    pub(crate) is_installing_snapshot: OnceCell<bool>,
 }
 
 impl<'a> ShardView<'a> {
     /// Creates a reader for `shard` in `view`.
     pub fn new(view: &View, shard: ShardId) -> ShardView<'_> {
-        ShardView { view, shard, machine: OnceCell::new(), preloaded_machine: None, is_installing: OnceCell::new() }
+        ShardView { view, shard, machine: OnceCell::new(), preloaded_machine: None, is_installing_snapshot: OnceCell::new() }
     }
 
     /// Returns a copy of this view that uses the caller's `machine` instead of loading it. The machine must be at the
     /// view's `applied` index.
-    pub(crate) fn with_machine(&self, applied: u64, machine: &'a KvMachine) -> Result<ShardView<'a>, EngineError> {
-        let is_installing = self.is_installing()?.into();
+    pub(crate) fn with_preloaded_machine(&self, applied: u64, machine: &'a KvMachine) -> Result<ShardView<'a>, EngineError> {
+        let is_installing = self.is_installing_snapshot()?.into();
         Ok(ShardView {
             preloaded_machine: Some((applied, machine)),
-            is_installing,
+            is_installing_snapshot: is_installing,
             ..ShardView::new(self.view, self.shard)
         })
     }
@@ -86,7 +86,7 @@ impl<'a> ShardView<'a> {
     /// snapshot.
     #[inline]
     pub(super) fn machine_if_serving(&self, key: &[u8]) -> Result<Option<&KvMachine>, EngineError> {
-        if self.is_installing()? {
+        if self.is_installing_snapshot()? {
             probe!(Snapshots, "a read is refused since a snapshot replaces its rows");
             return Ok(None);
         }
@@ -97,13 +97,13 @@ impl<'a> ShardView<'a> {
     /// Returns whether a raft snapshot is being installed. The record of the installation is committed together with
     /// the snapshot's rows, so any view that contains some of those rows contains the record too.
     #[inline]
-    fn is_installing(&self) -> Result<bool, EngineError> {
+    fn is_installing_snapshot(&self) -> Result<bool, EngineError> {
         planted!(ReadDuringInstall, return Ok(false));
-        if let Some(is_installing) = self.is_installing.get() {
+        if let Some(is_installing) = self.is_installing_snapshot.get() {
             return Ok(*is_installing);
         }
         let has_record = self.view.get(Table::Install, &group_key_array(self.shard))?.is_some();
-        Ok(*self.is_installing.get_or_init(|| has_record))
+        Ok(*self.is_installing_snapshot.get_or_init(|| has_record))
     }
 
     pub(crate) fn is_frozen(&self) -> bool {
@@ -133,12 +133,12 @@ impl<'a> ShardView<'a> {
 
     /// Reads the row of `key`, if the shard serves that key in this view.
     #[inline]
-    pub(crate) fn row(&self, key: &[u8]) -> Result<Result<GuardedRow, NotOwned>, EngineError> {
+    pub(crate) fn row(&self, key: &[u8]) -> Result<Result<ReadCheckedRow, NotOwned>, EngineError> {
         planted!(DropRangeCheck | ReadAcrossSplit, {
             let row = self.view.get(Table::Data, key)?.map(|row| Row::decode(&row)).transpose()?.unwrap_or_default();
             return Ok(Ok(match self.applied_index_and_machine()? {
-                Some((_, machine)) if machine.is_serving() => GuardedRow::new(machine, key, row),
-                _ => GuardedRow { row, deleted_at: 0, last_applied_timestamp: 0 },
+                Some((_, machine)) if machine.is_serving() => ReadCheckedRow::new(machine, key, row),
+                _ => ReadCheckedRow { row, tombstone_revision: 0, last_applied_timestamp: 0 },
             }));
         });
         let Some(machine) = self.machine_if_serving(key)? else {
@@ -146,7 +146,7 @@ impl<'a> ShardView<'a> {
             return Ok(Err(NotOwned));
         };
         let row = self.view.get(Table::Data, key)?.map(|row| Row::decode(&row)).transpose()?;
-        let row = GuardedRow::new(machine, key, row.unwrap_or_default());
+        let row = ReadCheckedRow::new(machine, key, row.unwrap_or_default());
         read_trace::report_read_trace(|| {
             ReadTrace::Read(
                 self.read_position(machine),
@@ -171,7 +171,7 @@ impl<'a> ShardView<'a> {
         range: &KeyRange,
         order: Order,
         bytes_max: usize,
-        take: impl FnMut(&Bytes, GuardedRow) -> bool,
+        take: impl FnMut(&Bytes, ReadCheckedRow) -> bool,
     ) -> Result<Result<(Option<Bytes>, Bytes), NotOwned>, EngineError> {
         self.scan_with_detail(ScanDetail::Values, range, order, bytes_max, take)
     }
@@ -184,7 +184,7 @@ impl<'a> ShardView<'a> {
         range: &KeyRange,
         order: Order,
         bytes_max: usize,
-        take: impl FnMut(&Bytes, GuardedRow) -> bool,
+        take: impl FnMut(&Bytes, ReadCheckedRow) -> bool,
     ) -> Result<Result<(Option<Bytes>, Bytes), NotOwned>, EngineError> {
         if detail.has_values() {
             let decode = |(key, stored): (_, Bytes)| Ok((key, Row::decode(&stored)?, stored.len()));
@@ -237,7 +237,7 @@ impl<'a> ShardView<'a> {
         if !self.machine_if_serving(&range.start)?.is_some_and(|machine| machine.shard().range.covers(range)) {
             return Ok(Err(NotOwned));
         }
-        let flagged = self.view.keys_with_metadata(&range.start, &range.end, rows_max)?;
+        let flagged = self.view.keys_with_row_metadata(&range.start, &range.end, rows_max)?;
         let mut keys = Vec::new();
         for key in flagged.keys {
             if RowHeader::read(self.view, &key)?.is_some_and(|header| {
@@ -247,7 +247,7 @@ impl<'a> ShardView<'a> {
                 keys.push(key.into());
             }
         }
-        Ok(Ok((keys, flagged.next_key.map(Bytes::from))))
+        Ok(Ok((keys, flagged.search_resume_key.map(Bytes::from))))
     }
 
     /// Implements all scans. `rows_in` yields the key, row and stored length of each row between a start and an end
@@ -258,7 +258,7 @@ impl<'a> ShardView<'a> {
         order: Order,
         bytes_max: usize,
         rows_in: impl Fn(&[u8], &[u8]) -> Result<I, EngineError>,
-        mut take: impl FnMut(&Bytes, GuardedRow) -> bool,
+        mut take: impl FnMut(&Bytes, ReadCheckedRow) -> bool,
     ) -> Result<Result<(Option<Bytes>, Bytes), NotOwned>, EngineError> {
         planted!(PanicOverScan, panic!("a scan panics on purpose"));
         let Some(machine) = self.machine_if_serving(&range.start)? else { return Ok(Err(NotOwned)) };
@@ -299,8 +299,8 @@ impl<'a> ShardView<'a> {
                 "{}: scan returned a key out of order or outside the shard's range",
                 self.shard
             );
-            gaps.record_row(&key, row.content.is_none() && row.lock.is_none());
-            let guarded = GuardedRow::new(machine, &key, row);
+            gaps.record_scanned_row(&key, row.content.is_none() && row.lock.is_none());
+            let guarded = ReadCheckedRow::new(machine, &key, row);
             let row = &guarded.row;
             // Rows without a value also count towards the limit, so that a page ends even in a long run of them.
             let length = key.len() + row.content.as_ref().map_or(stored_bytes, |content| content.value.len());
@@ -351,7 +351,7 @@ pub(crate) struct LinearizableReadBounds {
 }
 
 /// The state of a key, as seen by a linearizable read.
-pub(crate) enum CurrentValue {
+pub(crate) enum LinearizableKeyState {
     /// The key's current content. No lock blocks the read.
     NotLocked(Option<VersionedValue>),
     /// The key's content as it was before a transaction locked it for writing, where the lock was taken after the read
@@ -373,23 +373,23 @@ pub(crate) struct PointInTimeValue {
 
 /// A row that has passed the checks for all reads: the shard serves its key, and its value is omitted if a range
 /// tombstone hides it. The value is accessible only through methods that also check locks and TTLs.
-pub(crate) struct GuardedRow {
+pub(crate) struct ReadCheckedRow {
     row: Row,
     /// The revision of the range tombstone that hides the value, or zero if there is none.
-    deleted_at: u64,
+    tombstone_revision: u64,
     /// The latest timestamp in the shard's applied log.
     last_applied_timestamp: u64,
 }
 
-impl GuardedRow {
+impl ReadCheckedRow {
     #[inline]
-    fn new(machine: &KvMachine, key: &[u8], mut row: Row) -> GuardedRow {
+    fn new(machine: &KvMachine, key: &[u8], mut row: Row) -> ReadCheckedRow {
         let deleted_at = machine.deleted_at(key, &row);
         planted!(ReadDeleted, let deleted_at = None);
         if deleted_at.is_some() {
             row.content = None;
         }
-        GuardedRow { row, deleted_at: deleted_at.unwrap_or(0), last_applied_timestamp: machine.shard_time_millis() }
+        ReadCheckedRow { row, tombstone_revision: deleted_at.unwrap_or(0), last_applied_timestamp: machine.shard_time_millis() }
     }
 
     fn state(&self) -> KeyState {
@@ -412,13 +412,13 @@ impl GuardedRow {
 
     /// Returns the key's state for a linearizable read: a get, a scan or a watch's list.
     #[inline]
-    pub fn linearizable_value(self, start_of_read: LinearizableReadBounds) -> CurrentValue {
+    pub fn linearizable_value(self, start_of_read: LinearizableReadBounds) -> LinearizableKeyState {
         let expired = self.expiry_if_before(start_of_read.expiry_cutoff);
         let Row { content, lock, .. } = self.row;
         let Some(lock) = lock else {
             return match expired {
-                Some(expiry) => CurrentValue::ExpiredAt(expiry),
-                None => CurrentValue::NotLocked(content),
+                Some(expiry) => LinearizableKeyState::ExpiredAt(expiry),
+                None => LinearizableKeyState::NotLocked(content),
             };
         };
         let may_write = lock.reserved_version.is_some();
@@ -430,11 +430,11 @@ impl GuardedRow {
         // An expired key cannot be removed while it is locked, even by a read lock. A read of an expired key must
         // therefore wait until the lock is released.
         if may_write && !is_later || expired.is_some() {
-            CurrentValue::Locked(lock.owner)
+            LinearizableKeyState::Locked(lock.owner)
         } else if may_write {
-            CurrentValue::ValueBeforeLock(content)
+            LinearizableKeyState::ValueBeforeLock(content)
         } else {
-            CurrentValue::NotLocked(content)
+            LinearizableKeyState::NotLocked(content)
         }
     }
 
@@ -463,10 +463,10 @@ impl GuardedRow {
         let is_in_doubt = is_overdue || self.row.write_lock().is_some();
         planted!(ReadOnlyTxnIgnoresLocks, let is_in_doubt = is_overdue);
         ObservedKey {
-            found: self.row.content.as_ref().map(|content| content.to_read_result(time, needs_value)),
+            found_value: self.row.content.as_ref().map(|content| content.to_read_result(time, needs_value)),
             expires_at_ms: self.row.unix_expiry(),
             revision,
-            last_removal_revision: last_removal.max(self.deleted_at),
+            last_removal_revision: last_removal.max(self.tombstone_revision),
             may_be_stale: is_in_doubt,
             unix_time: None,
         }

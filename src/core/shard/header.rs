@@ -33,7 +33,7 @@ impl RowHeader {
     ) -> Result<RowHeader, EngineError> {
         let row = match preview {
             RowPreview::Whole(row) => row,
-            RowPreview::Summary(ValueSummary { prefix, bytes, hash }) => {
+            RowPreview::Summary(ValueSummary { prefix, value_bytes: bytes, hash }) => {
                 match Row::decode_header(&prefix[..prefix.len().min(bytes)]) {
                     Ok((row, header_bytes)) => {
                         planted!(CountRowHeaderAsValue, let header_bytes = 0);
@@ -58,7 +58,7 @@ impl RowHeader {
     /// Returns whether the header has a lock, write ids or an absolute TTL deadline. Such a header may not fit into the
     /// row's preview (its first bytes), in which case decoding it reads the whole value. A header that is long only
     /// because it contains large numbers is not detected.
-    pub fn may_exceed_preview(&self) -> bool {
+    pub fn may_exceed_row_preview(&self) -> bool {
         self.row_without_value.lock.is_some()
             || !self.row_without_value.recent_writes.is_empty()
             || self.row_without_value.absolute_expiry.is_some()

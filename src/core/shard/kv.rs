@@ -8,9 +8,9 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::{
     Reply, Row, RowHeader, ShardStats, VersionedValue,
     commits::RecentCommits,
-    offsets::ClockState,
+    offsets::ReplicatedClockState,
     range_state::MergeAndTombstoneState,
-    removals::RecentRemovals,
+    removals::RecentKeyRemovals,
     replays::{StoredResultsSummary, StoredResultsTable},
     row::extract_value,
     sessions::{SessionSummary, SessionTable},
@@ -19,9 +19,9 @@ use crate::{
     engine::{Batch, EngineError, LONG_LIVED_HEADER_VALUE_BYTES_MIN, Table, View},
     planted,
     probe::{self, probe},
-    tagged::Tagged,
+    tagged::HasTaggedFields,
     threshold::{Threshold, threshold},
-    types::{ChangeCause, KeyRange, Peer, RowChange, RowState, Shard, ShardId},
+    types::{RowChangeCause, KeyRange, Peer, RowChange, TracedRowSummary, Shard, ShardId},
     wire::{ChangeEvent, ChangeKind, RangeReply},
 };
 
@@ -66,10 +66,10 @@ pub struct KvMachine {
     pub(super) packed_txn_results: StoredResultsTable,
     /// The offsets from `time` to wall clocks, and the total outage time. `None` until a leader logs them, which
     /// requires cluster version 18.
-    pub(super) clock: Option<ClockState>,
+    pub(super) clock: Option<ReplicatedClockState>,
 
     // The remaining fields exist only in memory, and are not persisted.
-    pub(super) recent_key_removals: RecentRemovals,
+    pub(super) recent_key_removals: RecentKeyRemovals,
     pub(super) recent_commits: RecentCommits,
     /// Whether a command with a timestamp was applied since the last call of `take_has_applied_timestamp`.
     pub(super) has_applied_timestamp: bool,
@@ -80,7 +80,7 @@ pub struct KvMachine {
     /// each entry.
     pub(super) txn_bytes_read_in_entry: u64,
     /// The events emitted since the last call of `take_events`.
-    pub(super) events: Vec<Event>,
+    pub(super) events: Vec<ApplySideEffect>,
     /// The row changes since the last call of `take_changes`.
     pub(super) row_changes: Vec<RowChange>,
     /// The range that a command has deleted since the last call of `take_deleted_range`.
@@ -118,7 +118,7 @@ crate::tagged_fields!(KvMachine {
 /// The parts of a row that are needed to update the shard stats and to report a change.
 pub(super) struct RowSummary {
     stats: ShardStats,
-    state: RowState,
+    state: TracedRowSummary,
     /// The row's value, if it was read and is long. If a write keeps this value and changes only the row's header (the
     /// metadata before the value), the long value does not have to be written again.
     long_value: Option<Bytes>,
@@ -136,7 +136,7 @@ impl RowSummary {
         let expiry = content.and_then(|content| content.expiry);
         let value = content.map(|content| &content.value);
         let long_value = value.filter(|value| value.len() >= LONG_LIVED_HEADER_VALUE_BYTES_MIN.get()).cloned();
-        RowSummary { stats, state: RowState { hash: stats.checksum, bytes: stats.bytes, version, expiry }, long_value }
+        RowSummary { stats, state: TracedRowSummary { hash: stats.checksum, bytes: stats.bytes, version, expiry }, long_value }
     }
 }
 
@@ -146,14 +146,14 @@ pub struct PreparedSplit {
     /// The first key of the right half.
     pub key: Bytes,
     /// The id of the new shard.
-    pub shard: ShardId,
+    pub new_shard_id: ShardId,
     /// The net change in size and checksum of the rows left of the split key, since the split was prepared.
-    pub left_delta: ShardStats,
+    pub left_half_stats_delta: ShardStats,
 }
 
 /// A side effect of an applied command that the store must handle.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Event {
+pub enum ApplySideEffect {
     /// A membership change or a raft snapshot changed the shard descriptor.
     DescriptorChanged {
         /// The new descriptor.
@@ -187,14 +187,14 @@ impl KvMachine {
         // Put the number of quorum losses into the high bits of the revision. A recovery from such a loss may drop
         // writes, but their versions must never be reused.
         let revision = shard.epoch.quorum_losses() << GENERATION_SHIFT;
-        KvMachine { shard, stats, revision, ..KvMachine::blank() }.reset_removals_and_commits()
+        KvMachine { shard, stats, revision, ..KvMachine::with_default_fields() }.clear_recent_history()
     }
 
     /// Empties the in-memory records of recent key removals and transaction commits, and marks everything up to the
     /// current revision as unknown. Used for a newly loaded machine, which has not seen that history.
-    pub(super) fn reset_removals_and_commits(self) -> KvMachine {
+    pub(super) fn clear_recent_history(self) -> KvMachine {
         KvMachine {
-            recent_key_removals: RecentRemovals::tracking_after_revision(self.revision),
+            recent_key_removals: RecentKeyRemovals::starting_after_revision(self.revision),
             recent_commits: RecentCommits::starting_after(self.revision),
             ..self
         }
@@ -208,7 +208,7 @@ impl KvMachine {
         planted!(RestoreRepeatsVersions, let generation = 0);
         self.revision = self.revision.max(generation << GENERATION_SHIFT);
         let end = &self.shard.range.end;
-        Reply::Range(if end.is_empty() { RangeReply::Done } else { RangeReply::ContinueAt(end.clone().into()) })
+        Reply::RangeOpResult(if end.is_empty() { RangeReply::Done } else { RangeReply::ContinueAt(end.clone().into()) })
     }
 
     /// Returns an upper bound for the revision at which `key` was last removed.
@@ -232,7 +232,7 @@ impl KvMachine {
     pub(crate) fn bootstrap(shard: Shard) -> KvMachine {
         let age = SIMULATED_INITIAL_SHARD_AGE.get() * (shard.id.0 % 7);
         let machine = KvMachine::empty(shard);
-        KvMachine { revision: machine.revision + age, shard_time_millis: age, ..machine }.reset_removals_and_commits()
+        KvMachine { revision: machine.revision + age, shard_time_millis: age, ..machine }.clear_recent_history()
     }
 
     /// Returns the shard descriptor.
@@ -330,13 +330,13 @@ impl KvMachine {
         key: Bytes,
         old: RowSummary,
         new: &Row,
-        cause: ChangeCause,
+        cause: RowChangeCause,
         batch: &mut Batch,
     ) -> ShardStats {
         let bytes = new.encode();
         let is_locked = new.lock.is_some();
         if new.content.as_ref().map(|content| content.version) != old.state.version
-            && cause != ChangeCause::RangeTombstoneSweep
+            && cause != RowChangeCause::RangeTombstoneSweep
         {
             self.emit_watch_event(&key, new.content.as_ref().zip(bytes.as_ref()), cause);
         }
@@ -351,14 +351,14 @@ impl KvMachine {
             // A lock is creating this row, so tell the engine that the row is new. A transaction's primary lock is
             // usually deleted again before the next flush, and the engine can then skip both the write and the
             // deletion.
-            Some(bytes) if cause == ChangeCause::Lock && old.stats == ShardStats::default() => {
+            Some(bytes) if cause == RowChangeCause::Lock && old.stats == ShardStats::default() => {
                 batch.put_new(Table::Data, &key, bytes)
             }
-            Some(bytes) if cause == ChangeCause::Lock && is_locked => batch.put_header(&key, bytes, value_bytes),
+            Some(bytes) if cause == RowChangeCause::Lock && is_locked => batch.update_row_header(&key, bytes, value_bytes),
             Some(bytes) if old.long_value.is_some() && old.long_value == new.long_value => {
                 batch.put_long_lived_header(&key, bytes, value_bytes)
             }
-            Some(bytes) if cause == ChangeCause::Lock => batch.put_or_revert_header(&key, bytes),
+            Some(bytes) if cause == RowChangeCause::Lock => batch.put_skipping_unchanged_value(&key, bytes),
             bytes => batch.write(Table::Data, &key, bytes),
         }
         let epoch = self.shard.epoch;
@@ -380,7 +380,7 @@ impl KvMachine {
 
     /// Records a change of the value of `key`, to be reported to watches. `content` is the new value together with the
     /// encoded row that contains it, or `None` if the key was removed.
-    fn emit_watch_event(&mut self, key: &[u8], content: Option<(&VersionedValue, &Bytes)>, cause: ChangeCause) {
+    fn emit_watch_event(&mut self, key: &[u8], content: Option<(&VersionedValue, &Bytes)>, cause: RowChangeCause) {
         if content.is_none() {
             self.recent_key_removals.add(key, self.revision);
         }
@@ -392,7 +392,7 @@ impl KvMachine {
                 version: *version,
                 millis_left: expiry.map(|expiry| expiry.saturating_sub(self.shard_time_millis).max(1)),
             },
-            None if cause == ChangeCause::Expiry => ChangeKind::Expire,
+            None if cause == RowChangeCause::Expiry => ChangeKind::Expire,
             None => ChangeKind::Delete,
         };
         self.watch_events.push(ChangeEvent { revision: self.revision, key: Bytes::copy_from_slice(key), kind });
@@ -408,7 +408,7 @@ impl KvMachine {
         probe!(SplitsAndMerges, is_left, "a key left of a prepared split is written");
         probe!(SplitsAndMerges, key == &preparation.key[..], "the key of a prepared split is written");
         if is_left {
-            preparation.left_delta = change(preparation.left_delta);
+            preparation.left_half_stats_delta = change(preparation.left_half_stats_delta);
         }
     }
 }

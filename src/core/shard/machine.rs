@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Command, Event, KvMachine, Reply, ShardStats, encoding};
+use super::{Command, ApplySideEffect, KvMachine, Reply, ShardStats, encoding};
 use crate::{
     engine::{Batch, EngineError, Table, View},
     migrate::format6,
@@ -17,10 +17,10 @@ use crate::{
 impl Machine for KvMachine {
     type Command = Command;
     type Reply = Reply;
-    type Event = Event;
+    type Event = ApplySideEffect;
 
     fn open(row: &[u8], _view: &View) -> Result<KvMachine, EngineError> {
-        Ok(KvMachine::decode(row)?.reset_removals_and_commits())
+        Ok(KvMachine::decode(row)?.clear_recent_history())
     }
 
     fn encode_metadata(&self) -> Vec<u8> {
@@ -43,7 +43,7 @@ impl Machine for KvMachine {
                 self.split(epoch, shard, &replicas, left, is_pinned, tables)
             }
             Command::DeleteRange { epoch_version, range } => self.delete_range(epoch_version, &range, batch),
-            Command::PinBoundary { epoch_version } => Ok(self.pin_boundary(epoch_version)),
+            Command::PinStartBoundary { epoch_version } => Ok(self.pin_start_boundary(epoch_version)),
             Command::RaiseKeyVersionGeneration { epoch_version, generation } => {
                 Ok(self.raise_key_version_generation(epoch_version, generation))
             }
@@ -51,7 +51,7 @@ impl Machine for KvMachine {
             Command::SweepTombstones => self.sweep_range_tombstone(batch),
             Command::Freeze { epoch_version, stats } => Ok(self.freeze(epoch_version, stats)),
             Command::Absorb { right, time } => self.absorb(*right, time, batch),
-            Command::ConfirmMerge { epoch_version } => Ok(self.confirm_merge(epoch_version)),
+            Command::ConfirmMerge { epoch_version } => Ok(self.record_merge_applied_everywhere(epoch_version)),
         }
     }
 
@@ -72,7 +72,7 @@ impl Machine for KvMachine {
         let Command::Absorb { right, .. } = decode(command).ok()? else { return None };
         let right = KvMachine::decode(&right.encoded_state_machine).ok()?.shard;
         planted!(NoOpMergeDestroysReplicas, return Some(right));
-        self.may_absorb(&right).then_some(right)
+        self.can_absorb_right_neighbour(&right).then_some(right)
     }
 
     fn apply_format6(&mut self, command: &[u8], batch: &mut Batch) -> Result<Reply, EngineError> {
@@ -91,13 +91,13 @@ impl Machine for KvMachine {
         let reply = self.apply(command, batch);
         self.revision = format6::MIGRATED_KEY_VERSION;
         self.watch_events.clear();
-        self.prepared_split.iter_mut().for_each(|prepared| prepared.left_delta = ShardStats::default());
+        self.prepared_split.iter_mut().for_each(|prepared| prepared.left_half_stats_delta = ShardStats::default());
         reply
     }
 
     fn membership_change(command: &Command) -> Option<MemberChange> {
         match command {
-            Command::ChangePeer { peer, .. } => Some(MemberChange::AddOrUpdate(*peer)),
+            Command::ChangePeer { peer, .. } => Some(MemberChange::AddOrChangeRole(*peer)),
             Command::RemovePeer { replica, .. } => Some(MemberChange::Remove(*replica)),
             _ => None,
         }
@@ -112,10 +112,10 @@ impl Machine for KvMachine {
                 RowAccess::CopiesOldValue
             }
             Command::Absorb { .. } => RowAccess::ImportsShardRows,
-            Command::Txn(op, _) if op.may_amplify_bytes() => RowAccess::CopiesOldValue,
+            Command::Txn(op, _) if op.may_copy_many_values() => RowAccess::CopiesOldValue,
             // All other transaction commands enforce their own limit on the bytes of rows that they rewrite, see
             // `Reply::EntryBudgetExceeded`.
-            Command::Txn(..) => RowAccess::Reads,
+            Command::Txn(..) => RowAccess::ReadsRow,
             _ => RowAccess::ReplacesRow,
         }
     }
@@ -141,7 +141,7 @@ impl Machine for KvMachine {
         Some(&self.shard.range)
     }
 
-    fn take_events(&mut self) -> Vec<Event> {
+    fn take_events(&mut self) -> Vec<ApplySideEffect> {
         std::mem::take(&mut self.events)
     }
 
@@ -159,13 +159,13 @@ impl Machine for KvMachine {
 
     /// Encodes the machine's row together with its client sessions. Keys and values are sent separately, in chunks.
     fn snapshot(row: &[u8], view: &View) -> Result<Vec<u8>, EngineError> {
-        Ok(KvMachine::decode(row)?.pack_sessions(view)?.encode_metadata())
+        Ok(KvMachine::decode(row)?.pack_deduplication_state(view)?.encode_metadata())
     }
 
     fn install_snapshot(snapshot: &[u8], batch: &mut Batch) -> Result<KvMachine, EngineError> {
-        let mut machine = KvMachine::decode(snapshot)?.reset_removals_and_commits();
-        machine.unpack_sessions(batch)?;
-        machine.events.push(Event::DescriptorChanged { shard: machine.shard.clone(), removed: None });
+        let mut machine = KvMachine::decode(snapshot)?.clear_recent_history();
+        machine.unpack_deduplication_state(batch)?;
+        machine.events.push(ApplySideEffect::DescriptorChanged { shard: machine.shard.clone(), removed: None });
         Ok(machine)
     }
 
@@ -176,11 +176,11 @@ impl Machine for KvMachine {
 
 fn row_access_of_write(write: &Write) -> RowAccess {
     match (write.id.filter(|id| id.is_stored_in_key_row()), write.when, &write.edit) {
-        (Some(_), When::Always, _) => RowAccess::Reads,
+        (Some(_), When::Always, _) => RowAccess::ReadsRow,
         // Storing the write id rewrites the whole row, even if the condition fails and the value is unchanged.
         (Some(_), ..) => RowAccess::CopiesOldValue,
-        _ if write.detail == WriteReplyDetail::OldValue || write.edit.may_copy_old_value() => RowAccess::CopiesOldValue,
+        _ if write.reply_detail == WriteReplyDetail::OldValue || write.edit.may_copy_old_value() => RowAccess::CopiesOldValue,
         (_, When::Always, Edit::Put(_) | Edit::Remove) | (_, When::Present, Edit::Remove) => RowAccess::ReplacesRow,
-        _ => RowAccess::Reads,
+        _ => RowAccess::ReadsRow,
     }
 }

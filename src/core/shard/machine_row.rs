@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     stored::shard_row::{ShardRow, TrailingField},
-    tagged::Tagged,
+    tagged::HasTaggedFields,
     wire::CodecError,
 };
 
@@ -18,10 +18,10 @@ impl Serialize for KvMachine {
         let row = ShardRow {
             original_fields: (&self.shard, self.stats, &self.prepared_split, self.revision),
             shard_time_millis: self.shard_time_millis,
-            fenced_txn_number: self.fenced_txn_number_max,
+            highest_rejected_txn_number: self.fenced_txn_number_max,
             range_state: &self.merge_and_tombstone_state,
-            sessions: &self.session_summary,
-            sessions_in_transfer: &self.packed_sessions,
+            client_sessions_summary: &self.session_summary,
+            client_sessions_in_transfer: &self.packed_sessions,
             stored_results_summary: &self.stored_results_summary,
             stored_results_in_transfer: &self.packed_txn_results,
             tagged_fields: self.tagged_fields(),
@@ -37,10 +37,10 @@ impl KvMachine {
         let ShardRow {
             original_fields: first,
             shard_time_millis: time,
-            fenced_txn_number: txn_fence,
+            highest_rejected_txn_number: txn_fence,
             range_state,
-            sessions,
-            sessions_in_transfer: packed_sessions,
+            client_sessions_summary: sessions,
+            client_sessions_in_transfer: packed_sessions,
             stored_results_summary: replays,
             stored_results_in_transfer: packed_replays,
             tagged_fields: tagged,
@@ -58,9 +58,9 @@ impl KvMachine {
             packed_sessions,
             stored_results_summary: replays,
             packed_txn_results: packed_replays,
-            ..KvMachine::blank()
+            ..KvMachine::with_default_fields()
         };
-        machine.with_fields(tagged).map_err(|field| CodecError::Malformed(field.to_string()))
+        machine.with_tagged_fields(tagged).map_err(|field| CodecError::Malformed(field.to_string()))
     }
 }
 

@@ -1,7 +1,7 @@
 //! Applies membership changes. A replica joins as a learner, is promoted to a voter on the same store, and is
 //! eventually removed. A change that is based on a stale `conf_ver` is a no-op.
 
-use super::{Event, KvMachine, Reply};
+use super::{ApplySideEffect, KvMachine, Reply};
 use crate::types::{Peer, PeerRole, ReplicaId};
 
 impl KvMachine {
@@ -28,7 +28,7 @@ impl KvMachine {
 
     fn finish_membership_change(&mut self, removed: Option<Peer>) -> Reply {
         self.shard.epoch.conf_ver += 1;
-        self.events.push(Event::DescriptorChanged { shard: self.shard.clone(), removed });
+        self.events.push(ApplySideEffect::DescriptorChanged { shard: self.shard.clone(), removed });
         Reply::DescriptorChanged(self.shard.clone())
     }
 

@@ -7,12 +7,12 @@
 //! - a shard is absorbed only once, even if `Absorb` is duplicated or delayed;
 //! - no counter of either shard decreases, and no TTL is shortened.
 
-use super::{Event, KvMachine, Reply, Row, ShardStats, VersionedValue, kv::RowSummary, removals::RecentRemovals};
+use super::{ApplySideEffect, KvMachine, Reply, Row, ShardStats, VersionedValue, kv::RowSummary, removals::RecentKeyRemovals};
 use crate::{
     engine::{Batch, EngineError},
     planted,
     probe::probe,
-    types::{ChangeCause, Epoch, Shard},
+    types::{RowChangeCause, Epoch, Shard},
     wire::{FrozenShard, RangeReply},
 };
 
@@ -41,7 +41,7 @@ impl KvMachine {
             return Reply::StaleEpoch(self.shard.clone());
         }
         if !std::mem::replace(&mut self.range_state_mut().is_frozen, true) {
-            self.events.push(Event::Frozen(self.shard.clone()));
+            self.events.push(ApplySideEffect::Frozen(self.shard.clone()));
         }
         Reply::Done
     }
@@ -66,7 +66,7 @@ impl KvMachine {
     }
 
     /// Returns whether an `Absorb` command would merge `right` into this shard in the current state.
-    pub(super) fn may_absorb(&self, right: &Shard) -> bool {
+    pub(super) fn can_absorb_right_neighbour(&self, right: &Shard) -> bool {
         let is_frozen = self.is_frozen();
         planted!(FrozenShardAbsorbsNeighbour, let is_frozen = false);
         let is_next = self.shard.range.end == right.range.start && !right.range.start.is_empty();
@@ -77,14 +77,14 @@ impl KvMachine {
     /// proposal. The store has already ensured that no other local replica owns the neighbour's key range.
     pub(super) fn absorb(&mut self, frozen: FrozenShard, time: u64, batch: &mut Batch) -> Result<Reply, EngineError> {
         let right = KvMachine::decode(&frozen.encoded_state_machine)?;
-        if !self.may_absorb(&right.shard) {
+        if !self.can_absorb_right_neighbour(&right.shard) {
             // This `Absorb` cannot be applied, possibly because the merge has already happened. That is the case if
             // this shard contains the first key of `right`. `has_absorbed` alone cannot tell, because it also compares
             // epoch versions, and so returns false if `right` was recreated with a higher version after a quorum loss.
             let has_key = self.shard.range.contains(&right.shard.range.start);
             let is_done = !self.is_frozen() && (has_key || self.has_absorbed(&right.shard));
             return Ok(if is_done {
-                Reply::Range(self.merge_status_response())
+                Reply::RangeOpResult(self.merge_status_response())
             } else {
                 Reply::StaleEpoch(self.shard.clone())
             });
@@ -108,7 +108,7 @@ impl KvMachine {
         planted!(MergeLosesRevision, self.revision = before.0);
         planted!(MergeForgetsAbortedTxns, self.fenced_txn_number_max = before.1);
         (self.recent_key_removals, self.prepared_split) =
-            (RecentRemovals::tracking_after_revision(self.revision), None);
+            (RecentKeyRemovals::starting_after_revision(self.revision), None);
         self.recent_commits.mark_untracked_up_to(right.revision);
         let state = self.range_state_mut();
         state.has_unconfirmed_merge = true;
@@ -142,14 +142,14 @@ impl KvMachine {
             }
             row.recent_writes.map_expiries(|until| until.saturating_add(service_time).saturating_sub(old_service_time));
             planted!(MergeKeepsExpiries, let row = Row::decode(&bytes)?);
-            self.replace_row(key, before, &row, ChangeCause::Merge, batch);
+            self.replace_row(key, before, &row, RowChangeCause::Merge, batch);
         }
-        self.events.push(Event::Absorbed { left: self.shard.clone(), right: right.shard, revision: right.revision });
-        Ok(Reply::Range(self.merge_status_response()))
+        self.events.push(ApplySideEffect::Absorbed { left: self.shard.clone(), right: right.shard, revision: right.revision });
+        Ok(Reply::RangeOpResult(self.merge_status_response()))
     }
 
     /// Applies `ConfirmMerge`: records that all members have applied the merge that produced `epoch_version`.
-    pub(super) fn confirm_merge(&mut self, epoch_version: u64) -> Reply {
+    pub(super) fn record_merge_applied_everywhere(&mut self, epoch_version: u64) -> Reply {
         planted!(ReuseMergeConfirmation, let epoch_version = self.shard.epoch.version);
         if epoch_version == self.shard.epoch.version {
             self.range_state_mut().has_unconfirmed_merge = false;

@@ -7,7 +7,7 @@ use crate::planted;
 /// The drift in milliseconds between shard time and wall clocks above which the leader replicates new offsets between
 /// the two. The logged offsets can be off by this much, so time conversions add the same margin, in the direction that
 /// makes keys expire later.
-pub(super) const OFFSET_TOLERANCE_MILLIS: i64 = 1000;
+pub(super) const CLOCK_OFFSET_TOLERANCE_MILLIS: i64 = 1000;
 
 /// Lower and upper bounds for the current Unix time in milliseconds, from the wall clocks of a shard's voters. If a
 /// majority of the clocks is correct, the true time lies between the bounds.
@@ -34,14 +34,14 @@ impl WallClockBounds {
     /// Returns whether the bounds on the current time, `earliest` and `latest`, are so close together that the wall
     /// clocks of further voters would barely narrow them.
     pub(crate) fn are_bounds_tight(self) -> bool {
-        wall_clock_offset_millis(self.latest_unix_millis, self.earliest_unix_millis) <= OFFSET_TOLERANCE_MILLIS
+        wall_clock_offset_millis(self.latest_unix_millis, self.earliest_unix_millis) <= CLOCK_OFFSET_TOLERANCE_MILLIS
     }
 }
 
 /// The replicated clock state that [`super::Command::SetClock`] maintains. Each offset is Unix time minus shard time,
 /// in milliseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct ClockState {
+pub(super) struct ReplicatedClockState {
     /// The total shard time in milliseconds during which the shard could not accept writes.
     pub outage_millis: u64,
     /// The highest value so far of the wall-clock time ([`WallClockBounds::earliest_unix_millis`]) minus the shard time. It never

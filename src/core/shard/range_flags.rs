@@ -20,7 +20,7 @@ impl KvMachine {
 
     /// Returns whether an administrator created the boundary at the shard's start key. Automatic merges never remove
     /// such a boundary.
-    pub fn is_start_key_pinned(&self) -> bool {
+    pub fn is_start_boundary_pinned(&self) -> bool {
         self.merge_and_tombstone_state.as_ref().is_some_and(|state| state.is_start_boundary_pinned)
     }
 
@@ -30,13 +30,13 @@ impl KvMachine {
     }
 
     /// Returns whether the shard's leader still has to finish a merge or a range deletion.
-    pub(crate) fn has_pending_range_work(&self) -> bool {
+    pub(crate) fn has_pending_merge_or_deletion(&self) -> bool {
         self.is_frozen() || self.has_unconfirmed_merge() || self.has_deleted_ranges()
     }
 
     /// Returns this state machine with the shard's start key marked as a boundary that an administrator created, so
     /// that no automatic merge removes it.
-    pub(crate) fn with_pinned_boundary(mut self) -> KvMachine {
+    pub(crate) fn with_start_boundary_pinned(mut self) -> KvMachine {
         self.range_state_mut().is_start_boundary_pinned = true;
         self
     }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::{
     KvMachine, VersionedValue,
-    guard::{CurrentValue, LinearizableReadBounds, NotOwned, ShardView},
+    guard::{LinearizableKeyState, LinearizableReadBounds, NotOwned, ShardView},
     txn::READ_BYTES_PER_COMMAND_MAX,
 };
 use crate::{
@@ -32,7 +32,7 @@ pub(crate) struct Page<T = Bytes> {
 
 /// How a locked key ended a page of a scan.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum PageEndAtLock {
+enum LockedKeyScanOutcome {
     /// The page ends before the locked key.
     BeforeLockedKey,
     /// The page contains only the locked key, with the value that it had before it was locked.
@@ -148,7 +148,7 @@ pub(crate) fn scan(
         }
         match detail {
             ScanDetail::Values | ScanDetail::Keys | ScanDetail::ValuesWithTtls if is_verifiable => {
-                let revision = revision.filter(|_| lock != Some(PageEndAtLock::ReadPastLock));
+                let revision = revision.filter(|_| lock != Some(LockedKeyScanOutcome::ReadPastLock));
                 OpResult::Range(RangeReply::ScanPageWithRevision { rows, next, revision, ends_at_lock: lock.is_some() })
             }
             ScanDetail::Values | ScanDetail::Keys | ScanDetail::ValuesWithTtls => OpResult::Rows { rows, next },
@@ -170,7 +170,7 @@ pub(crate) fn list_for_watch(
     let Some(machine) = shard.machine_if_serving(&range.start)? else { return Ok(Err(ReadBlocker::KeyNotInShard)) };
     let revision = machine.revision;
     planted!(WatchListingReportsLaterRevision, let revision = revision + 1);
-    let listed = |rows, next: Option<Bytes>| RangeReply::Listed {
+    let listed = |rows, next: Option<Bytes>| RangeReply::ListedRows {
         rows,
         next: next.filter(|next| range.contains(next)),
         revision,
@@ -218,7 +218,7 @@ pub(crate) fn is_span_unchanged(
     Ok(Ok(locked.is_empty()))
 }
 
-type PageAndLock<T> = (Page<T>, Option<PageEndAtLock>);
+type PageAndLock<T> = (Page<T>, Option<LockedKeyScanOutcome>);
 
 /// Reads one page for a linearizable scan, and reports whether a lock ended it. `convert` turns each value into its
 /// form in the page.
@@ -244,20 +244,20 @@ fn read_linearizable_page<T>(
             waited_for_txn: since.waited_for_txn.filter(|_| is_first()),
             ..since
         }) {
-            CurrentValue::NotLocked(content) => content,
-            CurrentValue::ValueBeforeLock(content) => {
+            LinearizableKeyState::NotLocked(content) => content,
+            LinearizableKeyState::ValueBeforeLock(content) => {
                 key_past_lock = Some(key.clone());
-                lock = Some(PageEndAtLock::ReadPastLock);
+                lock = Some(LockedKeyScanOutcome::ReadPastLock);
                 content
             }
-            current @ (CurrentValue::Locked(_) | CurrentValue::ExpiredAt(_)) => {
+            current @ (LinearizableKeyState::Locked(_) | LinearizableKeyState::ExpiredAt(_)) => {
                 probe!(
                     Reads,
-                    !is_first() && matches!(current, CurrentValue::Locked(_)),
+                    !is_first() && matches!(current, LinearizableKeyState::Locked(_)),
                     "a page of a scan ends before a held key"
                 );
-                if matches!(current, CurrentValue::Locked(_)) {
-                    lock = Some(PageEndAtLock::BeforeLockedKey);
+                if matches!(current, LinearizableKeyState::Locked(_)) {
+                    lock = Some(LockedKeyScanOutcome::BeforeLockedKey);
                 }
                 obstacle = is_first().then(|| (key.clone(), current));
                 return false;
@@ -268,14 +268,14 @@ fn read_linearizable_page<T>(
     })?;
     let Ok((next, end)) = scanned else { return Ok(Err(ReadBlocker::KeyNotInShard)) };
     Ok(match obstacle {
-        Some((key, CurrentValue::Locked(owner))) => Err(ReadBlocker::Locked(Box::new(BlockingLock(key, owner)))),
+        Some((key, LinearizableKeyState::Locked(owner))) => Err(ReadBlocker::Locked(Box::new(BlockingLock(key, owner)))),
         Some(_) => Err(expired_keys(shard, range, order, bytes_max, since, detail)?),
         // If the page's only key was locked after the scan began, the page has that key's value from before the lock,
         // which may be older than the rest of the view. In that case always set `next`, the position of the following
         // page. A page without `next` counts as an atomic read of the whole range, but this one combines the old value
         // with later deletions of other keys.
         None => {
-            let next = next.or_else(|| key_past_lock.map(|key| position_after_only_row(key, range, order)));
+            let next = next.or_else(|| key_past_lock.map(|key| resume_key_after_single_row(key, range, order)));
             Ok((Page { rows, next_page_start: next, shard_end_key: end }, lock))
         }
     })
@@ -293,7 +293,7 @@ fn expired_keys(
     let mut keys = Vec::new();
     let mut rows = 0;
     let scanned = shard.scan_with_detail(detail, range, order, bytes_max, |key, row| {
-        if let CurrentValue::ExpiredAt(expiry) = row.linearizable_value(since) {
+        if let LinearizableKeyState::ExpiredAt(expiry) = row.linearizable_value(since) {
             keys.push((key.clone(), expiry));
         }
         rows += 1;
@@ -305,7 +305,7 @@ fn expired_keys(
 /// Returns the position from which a scan continues after it has returned `key`, the only row in the scanned range. A
 /// short position is chosen. It may leave nothing of the range to scan, in which case the router tells the client that
 /// the scan is complete.
-fn position_after_only_row(key: Bytes, KeyRange { start, end }: &KeyRange, order: Order) -> Bytes {
+fn resume_key_after_single_row(key: Bytes, KeyRange { start, end }: &KeyRange, order: Order) -> Bytes {
     match start.iter().position(|byte| *byte < u8::MAX) {
         _ if order == Order::Descending => key,
         _ if !end.is_empty() => end.clone().into(),

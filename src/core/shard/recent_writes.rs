@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     planted,
-    wire::{ConditionResult, RecentWrite, WriteId},
+    wire::{ConditionalWriteResult, RecentWrite, WriteId},
 };
 
 /// How long a write id is retained, in milliseconds of the shard's service time, which excludes outages (see
@@ -35,7 +35,7 @@ pub(super) enum OverflowBucketSelector {
 }
 
 impl OverflowBucketSelector {
-    pub fn for_id(id: WriteId) -> OverflowBucketSelector {
+    pub fn for_write_id(id: WriteId) -> OverflowBucketSelector {
         if id.has_idempotency_key_hash() {
             OverflowBucketSelector::IdempotencyKey
         } else {
@@ -51,11 +51,11 @@ impl ExpiringWriteRecord {
     /// is recognised by its `may_use_overflow_bucket` flag, which is cleared in all other stored ids.
     fn overflow_bucket_selector(&self) -> Option<OverflowBucketSelector> {
         match self.write {
-            RecentWrite::OverflowedToBucket => Some(OverflowBucketSelector::RequestHash),
-            RecentWrite::Id(id, _) if id.has_idempotency_key_hash() && id.may_use_overflow_bucket() => {
+            RecentWrite::IdInOverflowBucket => Some(OverflowBucketSelector::RequestHash),
+            RecentWrite::IdAndResult(id, _) if id.has_idempotency_key_hash() && id.may_use_overflow_bucket() => {
                 Some(OverflowBucketSelector::IdempotencyKey)
             }
-            RecentWrite::Id(..) => None,
+            RecentWrite::IdAndResult(..) => None,
         }
     }
 }
@@ -83,20 +83,20 @@ impl RecentWrites {
 
     /// Looks up an earlier attempt of the write `id` that has not expired at `time`, and returns its id and result. The
     /// returned id differs from `id` if one attempt was authenticated and the other anonymous.
-    pub fn find_earlier_attempt(&self, id: WriteId, time: u64) -> Option<(WriteId, ConditionResult)> {
+    pub fn find_earlier_attempt(&self, id: WriteId, time: u64) -> Option<(WriteId, ConditionalWriteResult)> {
         // Search the newest entries first. An attempt without a user may match the recorded writes of several users,
         // and is most likely a retry of the latest one.
         planted!(ForgetWriteIds, return None);
         self.unexpired(time).rev().find_map(|entry| match entry.write {
-            RecentWrite::Id(known, result) if known.is_same_write(id) => Some((known, result)),
+            RecentWrite::IdAndResult(known, result) if known.is_same_write(id) => Some((known, result)),
             _ => None,
         })
     }
 
     /// Returns whether a different request with the same `Idempotency-Key` as `id` is still retained at `time`.
-    pub fn has_conflict(&self, id: WriteId, time: u64) -> bool {
+    pub fn has_idempotency_key_conflict(&self, id: WriteId, time: u64) -> bool {
         planted!(AcceptChangedRetry, return false);
-        self.unexpired(time).any(|entry| matches!(entry.write, RecentWrite::Id(known, _) if known.conflicts_with(id)))
+        self.unexpired(time).any(|entry| matches!(entry.write, RecentWrite::IdAndResult(known, _) if known.conflicts_with(id)))
     }
 
     /// Returns the number of entries that have not expired at `time`.
@@ -119,18 +119,18 @@ impl RecentWrites {
     }
 
     /// Returns whether the key may have write ids in buckets (overflow rows), besides those in its own row.
-    pub fn has_overflow_buckets(&self) -> bool {
+    pub fn has_write_ids_in_overflow(&self) -> bool {
         self.0.iter().any(|entry| entry.overflow_bucket_selector().is_some())
     }
 
     /// Records that the write `id` was stored in one of the key's buckets (overflow rows) at `time`, so that retries
     /// search there too.
-    pub fn mark_stored_in_overflow_bucket(&mut self, id: WriteId, result: ConditionResult, time: u64) {
-        let selector = OverflowBucketSelector::for_id(id);
+    pub fn mark_stored_in_overflow_bucket(&mut self, id: WriteId, result: ConditionalWriteResult, time: u64) {
+        let selector = OverflowBucketSelector::for_write_id(id);
         self.0.retain(|entry| entry.overflow_bucket_selector() != Some(selector));
         let marker = match selector {
-            OverflowBucketSelector::RequestHash => RecentWrite::OverflowedToBucket,
-            OverflowBucketSelector::IdempotencyKey => RecentWrite::Id(id.with_overflow_allowed(true), result),
+            OverflowBucketSelector::RequestHash => RecentWrite::IdInOverflowBucket,
+            OverflowBucketSelector::IdempotencyKey => RecentWrite::IdAndResult(id.with_overflow_bucket_allowed(true), result),
         };
         self.push(marker, time);
     }
@@ -140,8 +140,8 @@ impl RecentWrites {
     }
 
     /// Records the id and result of a write that is applied at `time`.
-    pub fn add(&mut self, id: WriteId, result: ConditionResult, time: u64) {
-        self.push(RecentWrite::Id(id.with_overflow_allowed(false), result), time);
+    pub fn add(&mut self, id: WriteId, result: ConditionalWriteResult, time: u64) {
+        self.push(RecentWrite::IdAndResult(id.with_overflow_bucket_allowed(false), result), time);
     }
 
     fn push(&mut self, write: RecentWrite, time: u64) {
@@ -158,9 +158,9 @@ mod tests {
     fn write_id_is_kept_for_ten_minutes_and_never_evicted() {
         let mut writes = RecentWrites::default();
         let id = |number: usize| {
-            Write::plain("key".into(), Edit::Remove).with_deduplication_id(&number.to_be_bytes()).id.unwrap()
+            Write::unconditional("key".into(), Edit::Remove).with_deduplication_id(&number.to_be_bytes()).id.unwrap()
         };
-        let result = |version| ConditionResult { is_applied: true, version: Some(version) };
+        let result = |version| ConditionalWriteResult { is_applied: true, version: Some(version) };
         (0..WRITE_IDS_PER_ROW_MAX).for_each(|number| writes.add(id(number), result(number as u64), number as u64));
         assert_eq!(writes.millis_until_free_slot(300), Some(WRITE_ID_RETENTION_MILLIS - 299));
         assert_eq!(writes.find_earlier_attempt(id(7), 0), Some((id(7), result(7))));

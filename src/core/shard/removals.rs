@@ -15,7 +15,7 @@ const TRACKED_KEY_REMOVALS_MAX: Threshold<usize> = threshold!("remembered-remova
 
 /// The most recent key removals in a shard, with their revisions.
 #[derive(Clone, Debug, Default)]
-pub(super) struct RecentRemovals {
+pub(super) struct RecentKeyRemovals {
     /// The hash of each removed key and the revision of its removal. Keys under a range tombstone are added when their
     /// rows are physically removed.
     key_hashes_and_revisions: VecDeque<(u64, u64)>,
@@ -24,19 +24,19 @@ pub(super) struct RecentRemovals {
 }
 
 /// Always equal, so that comparing two state machines considers only their replicated state.
-impl PartialEq for RecentRemovals {
-    fn eq(&self, _: &RecentRemovals) -> bool {
+impl PartialEq for RecentKeyRemovals {
+    fn eq(&self, _: &RecentKeyRemovals) -> bool {
         true
     }
 }
 
-impl Eq for RecentRemovals {}
+impl Eq for RecentKeyRemovals {}
 
-impl RecentRemovals {
+impl RecentKeyRemovals {
     /// Creates an empty record of recently removed keys. It knows nothing about the removals up to and including
     /// `revision`.
-    pub fn tracking_after_revision(revision: u64) -> RecentRemovals {
-        RecentRemovals { key_hashes_and_revisions: VecDeque::new(), untracked_up_to_revision: revision }
+    pub fn starting_after_revision(revision: u64) -> RecentKeyRemovals {
+        RecentKeyRemovals { key_hashes_and_revisions: VecDeque::new(), untracked_up_to_revision: revision }
     }
 
     pub fn add(&mut self, key: &[u8], revision: u64) {
@@ -49,9 +49,9 @@ impl RecentRemovals {
     }
 
     /// Drops the removals after `revision`, for a rollback.
-    pub fn truncate_after(mut self, revision: u64) -> RecentRemovals {
+    pub fn truncate_after(mut self, revision: u64) -> RecentKeyRemovals {
         self.key_hashes_and_revisions.retain(|(_, removed)| *removed <= revision);
-        RecentRemovals { untracked_up_to_revision: self.untracked_up_to_revision.min(revision), ..self }
+        RecentKeyRemovals { untracked_up_to_revision: self.untracked_up_to_revision.min(revision), ..self }
     }
 
     /// Returns an upper bound for the revision at which `key` was last removed.
@@ -71,7 +71,7 @@ mod tests {
 
     #[test]
     fn last_removal_revision_rises_only_when_entries_are_evicted() {
-        let mut removals = RecentRemovals::tracking_after_revision(7);
+        let mut removals = RecentKeyRemovals::starting_after_revision(7);
         removals.add(b"gone", 8);
         assert_eq!((removals.last_removal_revision(b"gone"), removals.last_removal_revision(b"other")), (8, 7));
         (0..=TRACKED_KEY_REMOVALS_MAX.get() as u64).for_each(|number| removals.add(&number.to_be_bytes(), 9 + number));

@@ -21,7 +21,7 @@ use crate::{
 /// id at least as long, so stored results never belong to an earlier use of the same id.
 const STORED_RESULTS_RETENTION_MILLIS: u64 = 10 * 60_000;
 /// The minimum interval in milliseconds at which transactions trigger a search for expired results.
-const PRUNE_INTERVAL_MILLIS: u64 = 60_000;
+const RESULT_PRUNE_INTERVAL_MILLIS: u64 = 60_000;
 /// The maximum bytes of transaction results that a shard keeps for retries. A merge sends them in one message with the
 /// shard's sessions and rows, and that message must fit into a network frame.
 const STORED_RESULTS_BYTES_MAX: Threshold<u64> = threshold!("replay-bytes", 512 << 10);
@@ -40,7 +40,7 @@ fn stored_results_key(hash: [u8; 16], user: u64) -> StoredResultsKey {
     entry_key
 }
 
-fn user_of(id: WriteId) -> u64 {
+fn user_hash_of(id: WriteId) -> u64 {
     id.session_sequence().map(|sequence| sequence.user).or(id.user_hash()).unwrap_or(0)
 }
 
@@ -57,13 +57,13 @@ fn result_row_key_range(shard: ShardId, first: &StoredResultsKey, last: &StoredR
 /// The results of one committed transaction with the time of its commit. A shard stores them in order to return them
 /// again to a retry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct TimedTxnResults {
+struct TimestampedTxnResults {
     /// The shard's service time (its clock minus outages) when the transaction committed.
     committed_at_millis: u64,
     results: StoredTxnResults,
 }
 
-impl TimedTxnResults {
+impl TimestampedTxnResults {
     /// Returns the approximate size in bytes of these stored transaction results, including their timestamp and the key
     /// under which they are stored.
     fn bytes(&self) -> u64 {
@@ -81,7 +81,7 @@ impl TimedTxnResults {
 
 /// All stored transaction results of a shard in one in-memory table, for pruning, splits, merges and raft snapshots.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct StoredResultsTable(BTreeMap<StoredResultsKey, TimedTxnResults>);
+pub(super) struct StoredResultsTable(BTreeMap<StoredResultsKey, TimestampedTxnResults>);
 
 impl StoredResultsTable {
     pub fn is_empty(&self) -> bool {
@@ -117,7 +117,7 @@ pub(super) struct StoredResultsSummary {
     /// The sum of the entries' hashes, which makes the entries part of the state that replicas compare.
     entry_hash_sum: u64,
     /// The shard's service time (its clock minus outages) when expired results were last removed.
-    pruned_at: u64,
+    last_pruned_at: u64,
 }
 
 impl StoredResultsSummary {
@@ -147,19 +147,19 @@ impl StoredResultsSummary {
         // The first attempt of a write in a client session may have been made without authentication, so also look for
         // results stored under the anonymous user. A write with an `Idempotency-Key` needs no such fallback: its `id`
         // was read from the row of the written key, and already names the user of the first attempt.
-        let anonymous = id.session_sequence().map(|sequence| sequence.anonymous().user);
-        let own = [user_of(id)]
+        let anonymous = id.session_sequence().map(|sequence| sequence.with_anonymous_user().user);
+        let own = [user_hash_of(id)]
             .into_iter()
             .chain(anonymous)
             .find_map(|user| found.remove(&stored_results_key(id.bytes(), user)));
         // An anonymous retry may repeat an authenticated attempt, so it accepts the results stored for any user.
-        let entry = own.or_else(|| found.into_values().next().filter(|_| Some(user_of(id)) == anonymous));
+        let entry = own.or_else(|| found.into_values().next().filter(|_| Some(user_hash_of(id)) == anonymous));
         Ok(entry.filter(|entry| !entry.is_expired(time)).map(|entry| entry.results))
     }
 
     /// Drops the stored results of the write with this `hash`. The client session has moved on to `next_write`, so it
     /// will not retry the earlier one.
-    pub fn remove_acknowledged(
+    pub fn remove_acknowledged_results(
         &mut self,
         shard: ShardId,
         hash: [u8; 16],
@@ -169,12 +169,12 @@ impl StoredResultsSummary {
         if self.stored_result_bytes == 0 {
             Ok(())
         } else {
-            self.put(shard, &stored_results_key(hash, user_of(next_write)), None, batch)
+            self.put(shard, &stored_results_key(hash, user_hash_of(next_write)), None, batch)
         }
     }
 
     /// Stores the results of transaction `id`, and prunes the table if needed.
-    pub fn record(
+    pub fn record_txn_results(
         &mut self,
         shard: ShardId,
         id: WriteId,
@@ -184,12 +184,12 @@ impl StoredResultsSummary {
     ) -> Result<(), EngineError> {
         self.put(
             shard,
-            &stored_results_key(id.bytes(), user_of(id)),
-            Some(TimedTxnResults { committed_at_millis: time, results: replay }),
+            &stored_results_key(id.bytes(), user_hash_of(id)),
+            Some(TimestampedTxnResults { committed_at_millis: time, results: replay }),
             batch,
         )?;
         if self.stored_result_bytes > STORED_RESULTS_BYTES_MAX.get()
-            || time >= self.pruned_at.saturating_add(PRUNE_INTERVAL_MILLIS)
+            || time >= self.last_pruned_at.saturating_add(RESULT_PRUNE_INTERVAL_MILLIS)
         {
             self.prune(shard, time, batch)?;
         }
@@ -211,7 +211,7 @@ impl StoredResultsSummary {
         probe!(Retries, "a merge carries the results of transactions");
         let own = self.load_stored_results(shard, batch)?;
         for (entry_key, entry) in table.0.into_iter().filter(|(_, entry)| !entry.is_expired(from)) {
-            let entry = TimedTxnResults {
+            let entry = TimestampedTxnResults {
                 committed_at_millis: entry.committed_at_millis.saturating_add(time).saturating_sub(from),
                 ..entry
             };
@@ -228,7 +228,7 @@ impl StoredResultsSummary {
     pub fn matches_table(&self, table: &StoredResultsTable) -> bool {
         let hash = table.0.iter().map(|(entry_key, entry)| entry.entry_hash(entry_key)).fold(0, u64::wrapping_add);
         hash == self.entry_hash_sum
-            && table.0.values().map(TimedTxnResults::bytes).sum::<u64>() == self.stored_result_bytes
+            && table.0.values().map(TimestampedTxnResults::bytes).sum::<u64>() == self.stored_result_bytes
     }
 
     /// Reads all transaction results that the shard keeps for retries, and verifies them against the hash and size in
@@ -244,7 +244,7 @@ impl StoredResultsSummary {
 
     /// Writes the transaction results in `table`, which arrived with a raft snapshot or a split, as the replica's rows.
     /// Fails if they do not match this summary.
-    pub fn install(&self, shard: ShardId, table: StoredResultsTable, batch: &mut Batch) -> Result<(), EngineError> {
+    pub fn install_results_table(&self, shard: ShardId, table: StoredResultsTable, batch: &mut Batch) -> Result<(), EngineError> {
         self.verify_table_checksum(shard, &table)?;
         probe!(Retries, !table.is_empty(), "a split or a snapshot carries the results of transactions");
         delete_stored_results(shard, batch)?;
@@ -274,14 +274,14 @@ impl StoredResultsSummary {
         // Evict by size times age, so that a few long results do not displace short ones, such as counters or fencing
         // tokens.
         let cost =
-            |entry: &TimedTxnResults| entry.bytes().saturating_mul(time.saturating_sub(entry.committed_at_millis) + 1);
+            |entry: &TimestampedTxnResults| entry.bytes().saturating_mul(time.saturating_sub(entry.committed_at_millis) + 1);
         entries.sort_by_key(|(_, entry)| Reverse((entry.is_expired(time), cost(entry))));
         for (entry_key, entry) in entries {
             if entry.is_expired(time) || self.stored_result_bytes > bytes_kept {
                 self.put(shard, &entry_key, None, batch)?;
             }
         }
-        self.pruned_at = time;
+        self.last_pruned_at = time;
         assert!(
             self.stored_result_bytes <= STORED_RESULTS_BYTES_MAX.get(),
             "transaction results still take {} bytes after pruning",
@@ -294,15 +294,15 @@ impl StoredResultsSummary {
         &mut self,
         shard: ShardId,
         entry_key: &StoredResultsKey,
-        new: Option<TimedTxnResults>,
+        new: Option<TimestampedTxnResults>,
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
         let key = result_row_key(shard, entry_key);
-        let old: Option<TimedTxnResults> = batch.get(Table::Meta, &key)?.map(|row| decode(&row)).transpose()?;
+        let old: Option<TimestampedTxnResults> = batch.get(Table::Meta, &key)?.map(|row| decode(&row)).transpose()?;
         if old == new {
             return Ok(());
         }
-        let size_and_hash = |entry: &Option<TimedTxnResults>| {
+        let size_and_hash = |entry: &Option<TimestampedTxnResults>| {
             entry.as_ref().map_or((0, 0), |entry| (entry.bytes(), entry.entry_hash(entry_key)))
         };
         let ((old_bytes, old_hash), (new_bytes, new_hash)) = (size_and_hash(&old), size_and_hash(&new));
@@ -358,9 +358,9 @@ mod tests {
         let mut replays = StoredResultsSummary::default();
         let batch = &mut Batch::new(engine.view());
         let id = |number: u64| Program::default().deduplication_id(&number.to_be_bytes());
-        replays.record(SHARD, id(0), replay(1), 1, batch).unwrap();
+        replays.record_txn_results(SHARD, id(0), replay(1), 1, batch).unwrap();
         for time in 1..1000 {
-            replays.record(SHARD, id(time), replay(16_000), time, batch).unwrap();
+            replays.record_txn_results(SHARD, id(time), replay(16_000), time, batch).unwrap();
             assert!(replays.stored_result_bytes <= STORED_RESULTS_BYTES_MAX.get());
         }
         let find = |number, time| replays.find(SHARD, id(number), time, batch).unwrap();
@@ -377,11 +377,11 @@ mod tests {
         let mut replays = StoredResultsSummary::default();
         let batch = &mut Batch::new(engine.view());
         let id = |user, number| WriteId::in_session(SessionSequence::new(user, b"session", number), &());
-        replays.record(SHARD, id("ann", 1), replay(1), 1, batch).unwrap();
+        replays.record_txn_results(SHARD, id("ann", 1), replay(1), 1, batch).unwrap();
         assert_eq!(replays.find(SHARD, id("bob", 1), 1, batch).unwrap(), None);
-        replays.record(SHARD, id("bob", 1), replay(2), 1, batch).unwrap();
-        replays.remove_acknowledged(SHARD, id("ann", 1).bytes(), id("ann", 2), batch).unwrap();
-        replays.record(SHARD, id("ann", 2), replay(3), 1, batch).unwrap();
+        replays.record_txn_results(SHARD, id("bob", 1), replay(2), 1, batch).unwrap();
+        replays.remove_acknowledged_results(SHARD, id("ann", 1).bytes(), id("ann", 2), batch).unwrap();
+        replays.record_txn_results(SHARD, id("ann", 2), replay(3), 1, batch).unwrap();
         let found = [("ann", 1), ("bob", 1), ("", 2)].map(|(user, at)| replays.find(SHARD, id(user, at), 1, batch));
         assert_eq!(found.map(Result::unwrap), [None, Some(replay(2)), Some(replay(3))]);
     }

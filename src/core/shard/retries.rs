@@ -11,7 +11,7 @@ use crate::{
     planted,
     probe::probe,
     types::ShardId,
-    wire::{ConditionResult, StoredTxnResults, WriteId},
+    wire::{ConditionalWriteResult, StoredTxnResults, WriteId},
 };
 
 impl KvMachine {
@@ -23,7 +23,7 @@ impl KvMachine {
         id: Option<WriteId>,
         writes: &RecentWrites,
         batch: &mut Batch,
-    ) -> Result<Result<Option<(WriteId, ConditionResult)>, Reply>, EngineError> {
+    ) -> Result<Result<Option<(WriteId, ConditionalWriteResult)>, Reply>, EngineError> {
         let Some(id) = id else { return Ok(Ok(None)) };
         let Some(sequence) = id.session_sequence() else { return self.find_write(key, id, writes, batch) };
         let found = self.session_summary.find_earlier_result(self.shard.id, sequence, id.bytes(), batch)?;
@@ -47,14 +47,14 @@ impl KvMachine {
     pub(super) fn record_attempt(
         &mut self,
         id: WriteId,
-        result: ConditionResult,
+        result: ConditionalWriteResult,
         replay: Option<StoredTxnResults>,
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
         let shard = self.shard.id;
         let mut acknowledged = None;
         if let Some(sequence) = id.session_sequence() {
-            acknowledged = self.session_summary.record(
+            acknowledged = self.session_summary.record_write_result(
                 shard,
                 sequence,
                 (id.bytes(), result),
@@ -64,10 +64,10 @@ impl KvMachine {
         }
         planted!(ForgetResults, let replay = None);
         if let Some(hash) = acknowledged {
-            self.stored_results_summary.remove_acknowledged(shard, hash, id, batch)?;
+            self.stored_results_summary.remove_acknowledged_results(shard, hash, id, batch)?;
         }
         replay.map_or(Ok(()), |replay| {
-            self.stored_results_summary.record(shard, id, replay, self.time_excluding_outages(), batch)
+            self.stored_results_summary.record_txn_results(shard, id, replay, self.time_excluding_outages(), batch)
         })
     }
 
@@ -78,7 +78,7 @@ impl KvMachine {
 
     /// Returns this machine with its sessions and transaction results embedded, for transfer in a raft snapshot or a
     /// merge.
-    pub(crate) fn pack_sessions(self, view: &View) -> Result<KvMachine, EngineError> {
+    pub(crate) fn pack_deduplication_state(self, view: &View) -> Result<KvMachine, EngineError> {
         let shard = self.shard.id;
         let batch = &Batch::new(view.clone());
         let packed_sessions = self.session_summary.load_sessions(shard, batch)?;
@@ -87,9 +87,9 @@ impl KvMachine {
     }
 
     /// Moves the sessions and transaction results that arrived with a raft snapshot or a split into their own rows.
-    pub(crate) fn unpack_sessions(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
-        self.session_summary.install(self.shard.id, std::mem::take(&mut self.packed_sessions), batch)?;
-        self.stored_results_summary.install(self.shard.id, std::mem::take(&mut self.packed_txn_results), batch)
+    pub(crate) fn unpack_deduplication_state(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
+        self.session_summary.install_session_table(self.shard.id, std::mem::take(&mut self.packed_sessions), batch)?;
+        self.stored_results_summary.install_results_table(self.shard.id, std::mem::take(&mut self.packed_txn_results), batch)
     }
 
     /// Returns this machine, which replaces `source` after a quorum loss, with all client sessions of `source` expired.

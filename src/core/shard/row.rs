@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// The header kind that contains only the version.
-const HEADER_PLAIN: u8 = 0;
+const HEADER_VERSION_ONLY: u8 = 0;
 /// The header kind that contains the version and the expiry.
 const HEADER_WITH_EXPIRY: u8 = 1;
 /// The header kind that contains the version and expiry, if there is a value, and then the recent write ids.
@@ -74,7 +74,7 @@ impl VersionedValue {
 }
 
 /// The fields of a row header: version and expiry, recent writes, lock, and absolute TTL deadline.
-type HeaderFields = (Option<(u64, Option<u64>)>, RecentWrites, Option<Box<RowLock>>, Option<u64>);
+type RowHeaderFields = (Option<(u64, Option<u64>)>, RecentWrites, Option<Box<RowLock>>, Option<u64>);
 
 impl Row {
     /// Returns the absolute deadline that a client specified for the TTL, in Unix milliseconds, if the key has a TTL.
@@ -100,7 +100,7 @@ impl Row {
     /// Encodes the row. Returns `None` if it has nothing to store.
     pub fn encode(&self) -> Option<Bytes> {
         if self.lock.is_some() || self.unix_expiry().is_some() {
-            return Some(self.encode_with(HEADER_WITH_LOCK_OR_DEADLINE, &(&self.lock, self.unix_expiry())));
+            return Some(self.encode_with_extra_header_fields(HEADER_WITH_LOCK_OR_DEADLINE, &(&self.lock, self.unix_expiry())));
         }
         planted!(ForgetIdsOfDeleted if self.content.is_none(), return None);
         if self.content.is_none() && self.recent_writes.is_empty() {
@@ -109,9 +109,9 @@ impl Row {
         let Some(VersionedValue { version, expiry, value }) =
             self.content.as_ref().filter(|_| self.recent_writes.is_empty())
         else {
-            return Some(self.encode_with(HEADER_WITH_WRITE_IDS, &()));
+            return Some(self.encode_with_extra_header_fields(HEADER_WITH_WRITE_IDS, &()));
         };
-        let mut header = [HEADER_PLAIN; PLAIN_HEADER_BYTES_MAX];
+        let mut header = [HEADER_VERSION_ONLY; PLAIN_HEADER_BYTES_MAX];
         let mut length = 1 + put_varint(&mut header[1..], *version);
         if let Some(expiry) = *expiry {
             header[0] = HEADER_WITH_EXPIRY;
@@ -120,7 +120,7 @@ impl Row {
         Some([&header[..length], value].concat().into())
     }
 
-    fn encode_with(&self, kind: u8, extra_fields: &impl Serialize) -> Bytes {
+    fn encode_with_extra_header_fields(&self, kind: u8, extra_fields: &impl Serialize) -> Bytes {
         let version_and_expiry = self.content.as_ref().map(|content| (content.version, content.expiry));
         let value = self.content.as_ref().map_or(&[][..], |content| &content.value);
         let header = (kind, version_and_expiry, &self.recent_writes, extra_fields);
@@ -169,10 +169,10 @@ pub(super) fn value_bytes(row: &[u8]) -> usize {
     split_header(row).map_or(0, |(_, value)| value.len())
 }
 
-fn split_header(row: &[u8]) -> Result<(HeaderFields, &[u8]), EngineError> {
+fn split_header(row: &[u8]) -> Result<(RowHeaderFields, &[u8]), EngineError> {
     let plain = |version, expiry| (Some((version, expiry)), RecentWrites::default(), None, None);
     let parts = match row.split_first() {
-        Some((&HEADER_PLAIN, rest)) => {
+        Some((&HEADER_VERSION_ONLY, rest)) => {
             postcard::take_from_bytes(rest).map(|(version, value)| (plain(version, None), value))
         }
         Some((&HEADER_WITH_EXPIRY, rest)) => {
@@ -195,7 +195,7 @@ mod tests {
     use super::*;
     use crate::{
         types::{Incarnation, StoreId},
-        wire::{ConditionResult, Edit, TxnId, Write},
+        wire::{ConditionalWriteResult, Edit, TxnId, Write},
     };
 
     fn lock() -> Option<Box<RowLock>> {
@@ -216,8 +216,8 @@ mod tests {
     #[test]
     fn rows_round_trip_with_any_value() {
         let mut writes = RecentWrites::default();
-        let id = Write::plain("key".into(), Edit::Remove).with_deduplication_id(b"id").id.unwrap();
-        writes.add(id, ConditionResult { is_applied: true, version: None }, 5);
+        let id = Write::unconditional("key".into(), Edit::Remove).with_deduplication_id(b"id").id.unwrap();
+        writes.add(id, ConditionalWriteResult { is_applied: true, version: None }, 5);
         for (version, value) in [(0, &b""[..]), (127, b"\0"), (128, b"\x01value"), (u64::MAX, b"\xff")] {
             for expiry in [None, Some(0), Some(300), Some(u64::MAX)] {
                 let plain = row(version, expiry, value);

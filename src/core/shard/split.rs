@@ -9,7 +9,7 @@
 use bytes::Bytes;
 
 use super::{
-    Event, KvMachine, PreparedSplit, Reply, ShardStats, range_state::MergeAndTombstoneState,
+    ApplySideEffect, KvMachine, PreparedSplit, Reply, ShardStats, range_state::MergeAndTombstoneState,
     replays::StoredResultsTable, sessions::SessionTable,
 };
 use crate::{
@@ -27,7 +27,7 @@ impl KvMachine {
             return Reply::StaleEpoch(self.shard.clone());
         }
         probe!(SplitsAndMerges, self.prepared_split.is_some(), "a split is prepared over one that was abandoned");
-        self.prepared_split = Some(PreparedSplit { key, shard, left_delta: ShardStats::default() });
+        self.prepared_split = Some(PreparedSplit { key, new_shard_id: shard, left_half_stats_delta: ShardStats::default() });
         Reply::SplitPrepared
     }
 
@@ -42,13 +42,13 @@ impl KvMachine {
     ) -> Result<Reply, EngineError> {
         let is_stale = epoch != self.shard.epoch;
         planted!(DropEpochCheck, let is_stale = false);
-        let is_prepared = self.prepared_split.as_ref().is_some_and(|preparation| preparation.shard == shard);
+        let is_prepared = self.prepared_split.as_ref().is_some_and(|preparation| preparation.new_shard_id == shard);
         let is_merging = self.is_frozen() || self.has_unconfirmed_merge();
         planted!(SplitBeforeMergeIsConfirmed, let is_merging = self.is_frozen());
         if is_stale || is_merging || !is_prepared || replicas.len() != self.shard.peers.len() {
             return Ok(Reply::StaleEpoch(self.shard.clone()));
         }
-        let PreparedSplit { key, left_delta, .. } = self.prepared_split.take().expect("checked above");
+        let PreparedSplit { key, left_half_stats_delta: left_delta, .. } = self.prepared_split.take().expect("checked above");
         let left = left.plus(left_delta);
         if left.bytes > self.stats.bytes {
             let part = left.bytes;
@@ -72,8 +72,8 @@ impl KvMachine {
             packed_txn_results: packed_replays,
             ..KvMachine::new(self.right_half_descriptor(&key, shard, replicas), self.stats.minus(left))
         }
-        .reset_removals_and_commits();
-        planted!(LoseRevision, right = KvMachine { revision: 0, ..right }.reset_removals_and_commits());
+        .clear_recent_history();
+        planted!(LoseRevision, right = KvMachine { revision: 0, ..right }.clear_recent_history());
         planted!(SplitForgetsAbortedTxns, right.fenced_txn_number_max = 0);
         self.stats = left;
         self.shard.range.end = key.to_vec();
@@ -90,12 +90,12 @@ impl KvMachine {
             right.merge_and_tombstone_state =
                 Some(Box::new(MergeAndTombstoneState { right_neighbour: state.right_neighbour, ..deleted }));
         }
-        let right = if is_pinned { right.with_pinned_boundary() } else { right };
-        self.events.push(Event::Split { left: self.shard.clone(), right: Box::new(right) });
+        let right = if is_pinned { right.with_start_boundary_pinned() } else { right };
+        self.events.push(ApplySideEffect::Split { left: self.shard.clone(), right: Box::new(right) });
         Ok(Reply::DescriptorChanged(self.shard.clone()))
     }
 
-    pub(super) fn pin_boundary(&mut self, epoch_version: u64) -> Reply {
+    pub(super) fn pin_start_boundary(&mut self, epoch_version: u64) -> Reply {
         if epoch_version != self.shard.epoch.version || self.is_frozen() {
             return Reply::StaleEpoch(self.shard.clone());
         }
@@ -158,7 +158,7 @@ mod tests {
             machine.split(epoch, ShardId(2), &[], ShardStats::default(), false, Default::default()),
             Ok(Reply::DescriptorChanged(_))
         ));
-        let [Event::Split { left, right }] = &machine.events[..] else { panic!() };
+        let [ApplySideEffect::Split { left, right }] = &machine.events[..] else { panic!() };
         let right = &right.shard;
         assert_eq!(
             (&left.range.end, &right.range.start, &right.range.end),

@@ -24,9 +24,9 @@ use crate::{
     planted,
     probe::probe,
     threshold::{Threshold, threshold},
-    types::ChangeCause,
+    types::RowChangeCause,
     wire::{
-        Change, CommittedKeyChange, ConditionResult, FoundValue, KeyEvaluationState, KeysToUnlock, LockOwner,
+        Change, CommittedKeyChange, ConditionalWriteResult, FoundValue, KeyEvaluationState, KeysToUnlock, LockOwner,
         LockRequest, ObservedKey, Program, ProgramResult, RetryRecord, StoredTxnResults, Ttl, TxnId, TxnOp, TxnReply,
         WriteId, encoded_bytes,
     },
@@ -63,7 +63,7 @@ struct TxnApplier<'a> {
     /// The total bytes of the rows that the command has read with their values.
     bytes_read: u64,
     /// The encoded size in bytes of the steps of a [`TxnOp::RunSteps`] that have not run yet.
-    remaining_step_bytes: usize,
+    remaining_txn_step_bytes: usize,
     /// The keys whose locks the command has released.
     released_keys: Vec<Bytes>,
     /// The written keys whose rows contain something that expires, each with the expiry in shard time.
@@ -89,25 +89,25 @@ impl KvMachine {
             machine: self,
             batch,
             bytes_read: 0,
-            remaining_step_bytes: 0,
+            remaining_txn_step_bytes: 0,
             released_keys: Vec::new(),
             expiries: Vec::new(),
         };
         let outcome = match op {
-            TxnOp::Run(program, id) => applier.run_program(&program, id, &[], proposal.value_bytes_max)?,
-            TxnOp::RunSteps(program) => applier.run_steps(program, proposal.value_bytes_max)?,
+            TxnOp::Run(program, id) => applier.run_txn_program(&program, id, &[], proposal.value_bytes_max)?,
+            TxnOp::RunSteps(program) => applier.run_steps_as_separate_writes(program, proposal.value_bytes_max)?,
             TxnOp::Commit(owner, program, locked) => {
                 applier.commit(owner, &program, &locked, proposal.value_bytes_max)?
             }
             TxnOp::Lock(request) => applier.lock(request)?,
-            TxnOp::Decide(owner, settlements) => Ok(applier.commit_at_primary(owner, settlements)?),
-            TxnOp::Settle(id, settlements) => {
+            TxnOp::CommitPrimary(owner, settlements) => Ok(applier.commit_at_primary(owner, settlements)?),
+            TxnOp::ApplyAndUnlock(id, settlements) => {
                 Ok(TxnReply::KeysSettled(applier.apply_and_unlock(&settlements, |effect| (id, effect.as_ref()))?))
             }
             TxnOp::SettleMany(keys) => {
                 Ok(TxnReply::KeysSettled(applier.apply_and_unlock(&keys, |(id, effect)| (*id, effect.as_ref()))?))
             }
-            TxnOp::Resolve(owner) => Ok(applier.resolve(owner)?),
+            TxnOp::Resolve(owner) => Ok(applier.resolve_primary_lock(owner)?),
             TxnOp::QueryOutcomeOrAbort(owner, revision) => Ok(applier.resolve_txn_outcome(owner, revision)?),
             TxnOp::RemovePrimaryLocks(primaries) => {
                 Ok(TxnReply::KeysSettled(applier.apply_and_unlock(&primaries, |id| (*id, None))?))
@@ -120,14 +120,14 @@ impl KvMachine {
         self.txn_bytes_read_in_entry += bytes_read;
         Ok(outcome.map_or_else(
             |reply| reply,
-            |response| Reply::Transacted(Box::new(TxnCommandResult { response, released_keys, expiries })),
+            |response| Reply::TxnResult(Box::new(TxnCommandResult { response, released_keys, expiries })),
         ))
     }
 }
 
 impl TxnApplier<'_> {
     /// Returns whether the command may process `key`: the key is in this shard, and the read budget is not used up.
-    fn can_process(&self, key: &[u8]) -> bool {
+    fn can_process_key(&self, key: &[u8]) -> bool {
         self.bytes_read < READ_BYTES_PER_COMMAND_MAX.get() && self.machine.shard.range.contains(key)
     }
 
@@ -139,7 +139,7 @@ impl TxnApplier<'_> {
         Ok(LoadedRow { key, row, stats })
     }
 
-    fn update_row(&mut self, loaded: &mut LoadedRow, cause: ChangeCause, change: impl FnOnce(&mut Row)) {
+    fn update_row(&mut self, loaded: &mut LoadedRow, cause: RowChangeCause, change: impl FnOnce(&mut Row)) {
         let before = RowSummary::with_stats(loaded.stats, loaded.row.content.as_ref());
         change(&mut loaded.row);
         loaded.stats = self.machine.replace_row(loaded.key.clone(), before, &loaded.row, cause, self.batch);
@@ -152,7 +152,7 @@ impl TxnApplier<'_> {
         if expiry.is_some_and(|expiry| expiry < self.machine.shard_time_millis) {
             probe!(Transactions, "a transaction removes a value that has expired");
             self.machine.revision += 1;
-            self.update_row(loaded, ChangeCause::Expiry, |row| row.content = None);
+            self.update_row(loaded, RowChangeCause::Expiry, |row| row.content = None);
         }
     }
 
@@ -162,7 +162,7 @@ impl TxnApplier<'_> {
 
     /// Evaluates a transaction's conditions and steps (its program) and applies its writes, except to the keys in
     /// `locked`, which the transaction has already locked and read.
-    fn run_program(
+    fn run_txn_program(
         &mut self,
         program: &Program,
         id: Option<WriteId>,
@@ -183,9 +183,9 @@ impl TxnApplier<'_> {
             .zip(Program::write_id_key_index(&keys).map(|index| keys[index].0));
         let mut rows = PerKeyVec::with_capacity(keys.len());
         for &(key, key_use) in &keys {
-            if !self.can_process(key) {
+            if !self.can_process_key(key) {
                 probe!(Transactions, "a program does not fit the shard of its first key");
-                return Ok(Ok(TxnReply::NeedsMultipleCommands));
+                return Ok(Ok(TxnReply::NeedsMultipleRaftCommands));
             }
             let loaded = self.load_row(
                 key,
@@ -202,7 +202,7 @@ impl TxnApplier<'_> {
                 Ok(Some((id, result))) => {
                     let results =
                         self.machine.find_earlier_results(id, self.batch)?.and_then(|replay| replay.results(program));
-                    return Ok(Ok(TxnReply::Evaluated(ProgramResult { conditions_held: result.is_applied, results })));
+                    return Ok(Ok(TxnReply::ProgramEvaluated(ProgramResult { conditions_held: result.is_applied, results })));
                 }
                 Err(rejection) => return Ok(Err(rejection)),
             }
@@ -211,7 +211,7 @@ impl TxnApplier<'_> {
         let version = self.machine.revision + 1;
         let slots = rows.iter().zip(&keys).map(|(loaded, &(key, key_use))| KeyEvaluationState {
             key: key.clone(),
-            found: self.read_result(loaded, key_use.needs_value),
+            current_value: self.read_result(loaded, key_use.needs_value),
             next_version: version,
             change: None,
         });
@@ -227,13 +227,13 @@ impl TxnApplier<'_> {
             let replay = if keeps_results { StoredTxnResults::new(program, &evaluated) } else { None };
             self.machine.record_attempt(
                 id,
-                ConditionResult { is_applied: evaluated.conditions_held, version: None },
+                ConditionalWriteResult { is_applied: evaluated.conditions_held, version: None },
                 replay,
                 self.batch,
             )?;
         }
         let own_slots = slots.drain(before.len()..before.len() + rows.len());
-        let bytes_after = program.encoded_bytes_after_writes(evaluated.conditions_held, &keys);
+        let bytes_after = program.last_write_offsets_from_end(evaluated.conditions_held, &keys);
         let locked_bytes = locked.iter().map(encoded_bytes).sum::<usize>();
         for ((loaded, later_bytes), KeyEvaluationState { change, .. }) in
             rows.iter_mut().zip(bytes_after).zip(own_slots)
@@ -241,8 +241,8 @@ impl TxnApplier<'_> {
             let own_id = id.filter(|(_, id_key)| *id_key == loaded.key).map(|(id, _)| id);
             if change.is_some() || own_id.is_some_and(WriteId::is_stored_in_key_row) {
                 let retry_record = own_id
-                    .map_or(RetryRecord::Nothing, |id| RetryRecord::ConditionOutcome(id, evaluated.conditions_held));
-                self.batch.set_remaining_command_bytes(later_bytes + locked_bytes + self.remaining_step_bytes);
+                    .map_or(RetryRecord::NoRecord, |id| RetryRecord::ConditionOutcome(id, evaluated.conditions_held));
+                self.batch.set_remaining_command_bytes(later_bytes + locked_bytes + self.remaining_txn_step_bytes);
                 self.write(loaded, Some(CommittedKeyChange { reserved_version: version, change, retry_record }))?;
             }
         }
@@ -250,32 +250,32 @@ impl TxnApplier<'_> {
             (key, change.map(|change| CommittedKeyChange::from_change(next_version, change)))
         };
         Ok(Ok(if locked.is_empty() {
-            TxnReply::Evaluated(evaluated)
+            TxnReply::ProgramEvaluated(evaluated)
         } else {
             TxnReply::EvaluatedAndCommitted(evaluated, slots.into_iter().map(settlement).collect())
         }))
     }
 
     /// Runs each step of a program as a separate write. Each step gets its own revision, so that watches see every one.
-    fn run_steps(&mut self, program: Program, value_bytes_max: u64) -> Result<Result<TxnReply, Reply>, EngineError> {
+    fn run_steps_as_separate_writes(&mut self, program: Program, value_bytes_max: u64) -> Result<Result<TxnReply, Reply>, EngineError> {
         let Program { conditions, then: steps, .. } = program;
         if !conditions.is_empty() {
-            let tested = self.run_program(&Program { conditions, ..Program::default() }, None, &[], value_bytes_max)?;
-            if !matches!(tested, Ok(TxnReply::Evaluated(ProgramResult { conditions_held: true, .. }))) {
+            let tested = self.run_txn_program(&Program { conditions, ..Program::default() }, None, &[], value_bytes_max)?;
+            if !matches!(tested, Ok(TxnReply::ProgramEvaluated(ProgramResult { conditions_held: true, .. }))) {
                 return Ok(tested);
             }
         }
         let mut results = Vec::with_capacity(steps.len());
-        self.remaining_step_bytes = steps.iter().map(encoded_bytes).sum();
+        self.remaining_txn_step_bytes = steps.iter().map(encoded_bytes).sum();
         for step in steps {
-            self.remaining_step_bytes -= encoded_bytes(&step);
-            match self.run_program(&Program { then: vec![step], ..Program::default() }, None, &[], value_bytes_max)? {
-                Ok(TxnReply::Evaluated(evaluated)) => results.extend(evaluated.results.into_iter().flatten()),
+            self.remaining_txn_step_bytes -= encoded_bytes(&step);
+            match self.run_txn_program(&Program { then: vec![step], ..Program::default() }, None, &[], value_bytes_max)? {
+                Ok(TxnReply::ProgramEvaluated(evaluated)) => results.extend(evaluated.results.into_iter().flatten()),
                 refused if results.is_empty() => return Ok(refused),
                 _ => break,
             }
         }
-        Ok(Ok(TxnReply::Evaluated(ProgramResult { conditions_held: true, results: Some(results) })))
+        Ok(Ok(TxnReply::ProgramEvaluated(ProgramResult { conditions_held: true, results: Some(results) })))
     }
 
     /// Applies [`TxnOp::Commit`], which does the work of [`Self::lock`] and [`Self::commit_at_primary`] in one command. `locked`
@@ -294,20 +294,20 @@ impl TxnApplier<'_> {
         // client's key. Make the coordinator fall back to an explicit lock request: the leader must know of a lock on
         // such a key in advance, or a range deletion could cover the locked key.
         if primary.row != Row::default() {
-            return Ok(Ok(TxnReply::NeedsMultipleCommands));
+            return Ok(Ok(TxnReply::NeedsMultipleRaftCommands));
         }
-        if self.is_fenced(owner.id) {
+        if self.must_deny_primary_lock(owner.id) {
             return Ok(Ok(TxnReply::TxnNumberTooLow(self.machine.fenced_txn_number_max)));
         }
-        let outcome = self.run_program(program, None, locked, value_bytes_max)?;
-        if let Ok(TxnReply::Evaluated(ProgramResult { conditions_held: true, .. })) = outcome {
+        let outcome = self.run_txn_program(program, None, locked, value_bytes_max)?;
+        if let Ok(TxnReply::ProgramEvaluated(ProgramResult { conditions_held: true, .. })) = outcome {
             self.record_commit(owner.id);
         }
         if let Ok(TxnReply::EvaluatedAndCommitted(_, settlements)) = &outcome {
             let effects: KeysToUnlock = settlements.iter().filter(|(_, effect)| effect.is_some()).cloned().collect();
             if !effects.is_empty() {
                 let lock = RowLock { owner: owner.clone(), reserved_version: None, unapplied_writes: Some(effects) };
-                self.update_row(&mut primary, ChangeCause::Lock, |row| row.lock = Some(Box::new(lock)));
+                self.update_row(&mut primary, RowChangeCause::Lock, |row| row.lock = Some(Box::new(lock)));
             }
         }
         Ok(outcome)
@@ -315,7 +315,7 @@ impl TxnApplier<'_> {
 
     /// Returns whether the transaction must be denied a primary lock, because another node may have aborted it while
     /// resolving its locks.
-    fn is_fenced(&self, id: TxnId) -> bool {
+    fn must_deny_primary_lock(&self, id: TxnId) -> bool {
         let is_fenced = id.number <= self.machine.fenced_txn_number_max;
         planted!(RelockAbortedTxn, let is_fenced = false);
         probe!(Transactions, is_fenced, "an anchor is refused by the fence of its shard");
@@ -328,7 +328,7 @@ impl TxnApplier<'_> {
     ) -> Result<Result<TxnReply, Reply>, EngineError> {
         let mut rows = PerKeyVec::with_capacity(keys.len());
         for (key, _) in &keys {
-            if !self.can_process(key) {
+            if !self.can_process_key(key) {
                 break;
             }
             let loaded = self.load_row(key, true)?;
@@ -339,7 +339,7 @@ impl TxnApplier<'_> {
                     break;
                 }
                 return Ok(Err(locked));
-            } else if *key == owner.primary && self.is_fenced(owner.id) {
+            } else if *key == owner.primary && self.must_deny_primary_lock(owner.id) {
                 return Ok(Ok(TxnReply::TxnNumberTooLow(self.machine.fenced_txn_number_max)));
             }
             let own_id = write_id.iter().find(|(id_key, _)| id_key == key).map(|(_, id)| *id);
@@ -368,10 +368,10 @@ impl TxnApplier<'_> {
                     reserved_version: key_use.may_write.then_some(revision),
                     unapplied_writes: None,
                 };
-                self.update_row(loaded, ChangeCause::Lock, |row| row.lock = Some(Box::new(lock)));
+                self.update_row(loaded, RowChangeCause::Lock, |row| row.lock = Some(Box::new(lock)));
             }
             observed.push(ObservedKey {
-                found: self.read_result(loaded, key_use.needs_value),
+                found_value: self.read_result(loaded, key_use.needs_value),
                 expires_at_ms: loaded.row.unix_expiry(),
                 revision: loaded.row.lock.as_ref().and_then(|lock| lock.reserved_version).unwrap_or(revision),
                 last_removal_revision: self.machine.last_removal_revision(loaded.key),
@@ -379,7 +379,7 @@ impl TxnApplier<'_> {
                 unix_time: None,
             });
         }
-        Ok(Ok(TxnReply::Observed(observed)))
+        Ok(Ok(TxnReply::ObservedKeys(observed)))
     }
 
     fn commit_at_primary(&mut self, owner: LockOwner, settlements: KeysToUnlock) -> Result<TxnReply, EngineError> {
@@ -392,7 +392,7 @@ impl TxnApplier<'_> {
         }
         if primary.row.lock.as_ref().is_some_and(|lock| lock.unapplied_writes.is_some()) {
             probe!(Transactions, "a copy of a decision meets the first one");
-            return Ok(TxnReply::Decided { settled: 0..0, has_primary: true });
+            return Ok(TxnReply::CommitDecided { settled: 0..0, has_primary: true });
         }
         let first = settlements.partition_point(|(key, _)| **key < *self.machine.shard.range.start);
         let settled =
@@ -402,12 +402,12 @@ impl TxnApplier<'_> {
         let has_primary = !effects.is_empty();
         if has_primary {
             let lock = RowLock { owner: owner.clone(), reserved_version: None, unapplied_writes: Some(effects) };
-            self.update_row(&mut primary, ChangeCause::Lock, |row| row.lock = Some(Box::new(lock)));
+            self.update_row(&mut primary, RowChangeCause::Lock, |row| row.lock = Some(Box::new(lock)));
         } else {
-            self.release(primary, None)?;
+            self.unlock_row(primary, None)?;
         }
         self.record_commit(owner.id);
-        Ok(TxnReply::Decided { settled, has_primary })
+        Ok(TxnReply::CommitDecided { settled, has_primary })
     }
 
     fn record_commit(&mut self, id: TxnId) {
@@ -418,7 +418,7 @@ impl TxnApplier<'_> {
         let remembered = self.machine.recent_commits.has_txn_committed(owner.id, revision);
         // Abort the transaction unless it has committed, and bar it from taking its primary lock again. Otherwise a
         // commit that is still in flight could contradict the response.
-        let has_primary = matches!(self.resolve(owner)?, TxnReply::Committed(_));
+        let has_primary = matches!(self.resolve_primary_lock(owner)?, TxnReply::Committed(_));
         Ok(TxnReply::CommitStatus(if has_primary { Some(true) } else { remembered }))
     }
 
@@ -432,7 +432,7 @@ impl TxnApplier<'_> {
         let mut later_bytes: usize = keys.iter().map(encoded_bytes).sum();
         self.released_keys.reserve(keys.len());
         for (index, listed @ (key, rest)) in keys.iter().enumerate() {
-            if !self.can_process(key) {
+            if !self.can_process_key(key) {
                 return Ok(index);
             }
             later_bytes -= encoded_bytes(listed);
@@ -447,17 +447,17 @@ impl TxnApplier<'_> {
                 let replay = retry_record.stored_results().cloned();
                 self.machine.record_attempt(
                     id,
-                    ConditionResult { is_applied: is_done, version: None },
+                    ConditionalWriteResult { is_applied: is_done, version: None },
                     replay,
                     self.batch,
                 )?;
             }
-            self.release(loaded, reserved)?;
+            self.unlock_row(loaded, reserved)?;
         }
         Ok(keys.len())
     }
 
-    fn resolve(&mut self, owner: LockOwner) -> Result<TxnReply, EngineError> {
+    fn resolve_primary_lock(&mut self, owner: LockOwner) -> Result<TxnReply, EngineError> {
         let primary = self.load_row(&owner.primary, true)?;
         if primary.is_locked_by(owner.id) {
             if let Some(effects) = primary.row.lock.as_ref().and_then(|lock| lock.unapplied_writes.clone()) {
@@ -465,13 +465,13 @@ impl TxnApplier<'_> {
                 return Ok(TxnReply::Committed(effects));
             }
             probe!(Transactions, "a resolver aborts a transaction");
-            self.release(primary, None)?;
+            self.unlock_row(primary, None)?;
         }
         self.machine.fenced_txn_number_max = self.machine.fenced_txn_number_max.max(owner.id.number);
         Ok(TxnReply::NoPrimaryLock)
     }
 
-    fn release(&mut self, mut loaded: LoadedRow, effect: Option<&CommittedKeyChange>) -> Result<(), EngineError> {
+    fn unlock_row(&mut self, mut loaded: LoadedRow, effect: Option<&CommittedKeyChange>) -> Result<(), EngineError> {
         // Raise the shard's revision if the key is written. The write may be a deletion, which leaves no version
         // behind. Readers can detect a deletion only if its revision is higher than any that they have seen.
         self.machine.revision += u64::from(effect.is_some());
@@ -497,12 +497,12 @@ impl TxnApplier<'_> {
             self.machine.recent_key_removals.add(loaded.key, self.machine.revision);
         }
         let cause = match change {
-            Some(_) => ChangeCause::Transaction { id },
-            None if id.is_some() => ChangeCause::Write { id, is_done: false },
-            None => ChangeCause::Lock,
+            Some(_) => RowChangeCause::Transaction { id },
+            None if id.is_some() => RowChangeCause::Write { id, is_done: false },
+            None => RowChangeCause::Lock,
         };
         self.update_row(loaded, cause, |row| {
-            effect.into_iter().for_each(|effect| apply_effect(effect, row, bucket.as_mut(), time, service_time))
+            effect.into_iter().for_each(|effect| apply_committed_change(effect, row, bucket.as_mut(), time, service_time))
         });
         self.expiries.extend(
             loaded
@@ -515,7 +515,7 @@ impl TxnApplier<'_> {
     }
 }
 
-fn apply_effect(
+fn apply_committed_change(
     CommittedKeyChange { reserved_version: version, change, retry_record }: CommittedKeyChange,
     row: &mut Row,
     bucket: Option<&mut OverflowBucket>,
@@ -537,7 +537,7 @@ fn apply_effect(
     row.recent_writes.remove_expired(service_time);
     if let Some((id, is_done)) = retry_record.id_and_branch_taken().filter(|(id, _)| id.is_stored_in_key_row()) {
         let result =
-            ConditionResult { is_applied: is_done, version: row.content.as_ref().map(|content| content.version) };
+            ConditionalWriteResult { is_applied: is_done, version: row.content.as_ref().map(|content| content.version) };
         buckets::record_write_id(&mut row.recent_writes, bucket, id, result, service_time);
     }
 }

@@ -15,7 +15,7 @@ use crate::{
 ///
 /// Every component that delays a request must call this for its own part of the delay.
 #[inline]
-pub fn deduct_wait(op: &mut Op, waited: Duration) {
+pub fn deduct_wait_from_ttls(op: &mut Op, waited: Duration) {
     let millis = waited.as_millis() as u64;
     planted!(TtlsIgnoreQueueTime, let millis = 0);
     if millis == 0 {

@@ -9,8 +9,8 @@ use crate::{
     engine::{Batch, EngineError},
     planted,
     probe::probe,
-    types::ChangeCause,
-    wire::{ConditionResult, Edit, OpError, Ttl, When, Write, WriteId, WriteReplyDetail, Written},
+    types::RowChangeCause,
+    wire::{ConditionalWriteResult, Edit, OpError, Ttl, When, Write, WriteId, WriteReplyDetail, WriteResult},
 };
 
 impl KvMachine {
@@ -22,7 +22,7 @@ impl KvMachine {
         batch: &mut Batch,
     ) -> Result<Reply, EngineError> {
         let needs_value = needs_old_value(&write);
-        let Write { key, when, edit, ttl, id, detail } = write;
+        let Write { key, when, edit, ttl, id, reply_detail: detail } = write;
         let ProposalContext { epoch_version, value_bytes_max, shard_time_millis: time } = proposal;
         if !self.accepts_write(epoch_version, &key) {
             probe!(Writes, "a write is applied after a split that overtook it");
@@ -48,7 +48,7 @@ impl KvMachine {
                     old.map(|old| old.version) != result.version,
                     "a retry arrives after its key has changed again"
                 );
-                return Ok(Reply::Written(build_result(detail, result, 0, None), None, None));
+                return Ok(Reply::Written(build_write_result(detail, result, 0, None), None, None));
             }
             Err(rejection) => return Ok(rejection),
         }
@@ -63,7 +63,7 @@ impl KvMachine {
             Ok(changed) => changed,
             Err(error) => return Ok(Reply::Invalid(error.to_string())),
         };
-        let result = ConditionResult { is_applied: is_done, version: content.as_ref().map(|content| content.version) };
+        let result = ConditionalWriteResult { is_applied: is_done, version: content.as_ref().map(|content| content.version) };
         let mut bucket = None;
         match id {
             Some(id) if id.is_stored_in_key_row() => {
@@ -82,11 +82,11 @@ impl KvMachine {
         };
         if is_done || id.is_some_and(WriteId::is_stored_in_key_row) {
             let stored = RowSummary::with_stats(stats, old.as_ref());
-            self.replace_row(key, stored, &row, ChangeCause::Write { id: id.map(WriteId::bytes), is_done }, batch);
+            self.replace_row(key, stored, &row, RowChangeCause::Write { id: id.map(WriteId::bytes), is_done }, batch);
         }
         let bucket_expiry = bucket.map(|bucket| Box::new(self.write_overflow_bucket(bucket, batch)));
         Ok(Reply::Written(
-            build_result(detail, result, number, old),
+            build_write_result(detail, result, number, old),
             row.next_expiry(self.outage_millis()),
             bucket_expiry,
         ))
@@ -162,7 +162,7 @@ impl KvMachine {
             // again.
             if row != before {
                 let stored = RowSummary::with_stats(stats, before.content.as_ref());
-                self.replace_row(key, stored, &row, ChangeCause::Expiry, batch);
+                self.replace_row(key, stored, &row, RowChangeCause::Expiry, batch);
             }
         }
         Ok(Reply::Expired(remaining))
@@ -172,18 +172,18 @@ impl KvMachine {
 /// Returns whether the write's new row or its response may depend on the key's old value.
 pub(crate) fn needs_old_value(write: &Write) -> bool {
     let keeps_row = write.id.is_some_and(WriteId::is_stored_in_key_row) && write.when != When::Always;
-    !matches!(write.edit, Edit::Put(_) | Edit::Remove) || write.detail == WriteReplyDetail::OldValue || keeps_row
+    !matches!(write.edit, Edit::Put(_) | Edit::Remove) || write.reply_detail == WriteReplyDetail::OldValue || keeps_row
 }
 
 /// Builds the result of a write, with only the fields that `detail` requests.
-fn build_result(
+fn build_write_result(
     detail: WriteReplyDetail,
-    result: ConditionResult,
+    result: ConditionalWriteResult,
     number: i64,
     old: Option<VersionedValue>,
-) -> Written {
+) -> WriteResult {
     let condition_result =
-        ConditionResult { version: result.version.filter(|_| detail >= WriteReplyDetail::Version), ..result };
+        ConditionalWriteResult { version: result.version.filter(|_| detail >= WriteReplyDetail::Version), ..result };
     let old = old.filter(|_| detail == WriteReplyDetail::OldValue).map(|old| old.value);
-    Written { condition_result, numeric_result: number, old_value: old, detail_level: detail }
+    WriteResult { condition_result, numeric_result: number, old_value: old, detail_level: detail }
 }

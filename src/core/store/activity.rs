@@ -10,7 +10,7 @@ use bytes::Bytes;
 use super::{
     Send,
     context::Context,
-    lifecycle::replica::{IdlePeriod, Replicas},
+    lifecycle::replica::{ShardIdlePeriod, Replicas},
 };
 use crate::{
     planted,
@@ -22,7 +22,7 @@ use crate::{
 const SAMPLED_KEY_BYTES_MAX: usize = 4 << 10;
 /// A store reports its key samples to Prophet once its request rate reaches the `split-load` setting divided by this
 /// value. The threshold is lower than `split-load` because a shard's requests may be spread over several stores.
-const LOAD_REPORT_THRESHOLD_DIVISOR: u64 = 16;
+const SPLIT_TO_REPORT_LOAD_RATIO: u64 = 16;
 
 /// Measures the load on a store since its last report to Prophet: counts requests, samples keys and finds idle shards.
 pub struct LoadMeter {
@@ -33,7 +33,7 @@ pub struct LoadMeter {
     /// On average, one in this many requests is sampled.
     requests_per_sample: u64,
     /// The value of the counter `requests` at which the next request's key is sampled.
-    next_sampled_request: u64,
+    request_count_at_next_sample: u64,
     rng: Rng,
     /// The last shard in the previous report of idle shards. The next report resumes after it.
     last_reported_idle_shard: ShardId,
@@ -46,7 +46,7 @@ impl Default for LoadMeter {
             requests_since_report: 0,
             sampled_keys: Vec::new(),
             requests_per_sample: 1,
-            next_sampled_request: 0,
+            request_count_at_next_sample: 0,
             rng: Rng::new(0),
 
             last_reported_idle_shard: ShardId::default(),
@@ -61,11 +61,11 @@ impl LoadMeter {
         let counts_as_load = match op {
             Op::Read(_) | Op::Write(_) | Op::Scan { .. } => true,
             Op::Txn(op) => !op.finishes_txn(),
-            Op::Range(op) => matches!(**op, RangeOp::List { .. }),
+            Op::Range(op) => matches!(**op, RangeOp::ListForWatch { .. }),
             Op::Export { .. } | Op::Split { .. } => false,
         };
         self.requests_since_report += u64::from(counts_as_load);
-        if counts_as_load && self.requests_since_report >= self.next_sampled_request {
+        if counts_as_load && self.requests_since_report >= self.request_count_at_next_sample {
             self.record_sample(shard, op);
         }
     }
@@ -83,7 +83,7 @@ impl LoadMeter {
             self.sampled_keys.push((shard, Bytes::copy_from_slice(key)));
         }
         // Randomise the stride: a fixed one could sample only one of two alternating keys.
-        self.next_sampled_request = self.requests_since_report + self.rng.between(1, 2 * self.requests_per_sample - 1);
+        self.request_count_at_next_sample = self.requests_since_report + self.rng.between(1, 2 * self.requests_per_sample - 1);
     }
 
     /// Sends the key samples and the idle shards to Prophet, at most once per `interval`.
@@ -94,9 +94,9 @@ impl LoadMeter {
         }
         let requests = std::mem::take(&mut self.requests_since_report);
         let mut samples = std::mem::take(&mut self.sampled_keys);
-        (self.window_start, self.requests_per_sample, self.next_sampled_request) = (Some(cx.now), 1, 0);
+        (self.window_start, self.requests_per_sample, self.request_count_at_next_sample) = (Some(cx.now), 1, 0);
         let split_load = cx.config.settings.split_load as f64;
-        if split_load == 0.0 || ((requests * LOAD_REPORT_THRESHOLD_DIVISOR) as f64) < split_load * window.as_secs_f64()
+        if split_load == 0.0 || ((requests * SPLIT_TO_REPORT_LOAD_RATIO) as f64) < split_load * window.as_secs_f64()
         {
             samples.clear();
         }
@@ -109,7 +109,7 @@ impl LoadMeter {
                 sampled_keys: samples,
                 idle_shards,
             };
-            cx.out.send_before_commit.push(Send::LoadReport(Box::new(activity)));
+            cx.pending_output.send_before_commit.push(Send::LoadReport(Box::new(activity)));
         }
     }
 
@@ -119,24 +119,24 @@ impl LoadMeter {
         let merge_after = cx.config.settings.merge_after;
         let mut idle = Vec::new();
         for replica in replicas.iter_mut() {
-            let Some(machine) = replica.machine().filter(|machine| machine.bytes() <= FrozenShard::BYTES_MAX) else {
-                replica.idle = None;
+            let Some(machine) = replica.machine().filter(|machine| machine.bytes() <= FrozenShard::MERGEABLE_BYTES_MAX) else {
+                replica.idle_period = None;
                 continue;
             };
             let stats = machine.stats();
-            let unchanged = replica.idle.filter(|period| period.last_seen_stats.is_none_or(|before| before == stats));
-            let since = unchanged.map_or(cx.now, |period| period.since);
-            let is_pinned = machine.is_start_key_pinned();
+            let unchanged = replica.idle_period.filter(|period| period.last_seen_stats.is_none_or(|before| before == stats));
+            let since = unchanged.map_or(cx.now, |period| period.idle_since);
+            let is_pinned = machine.is_start_boundary_pinned();
             planted!(MergePinned, let is_pinned = false);
             let is_unmergeable = is_pinned || machine.shard().range.start.is_empty() || merge_after.is_zero();
             if replica.is_leader()
                 && !is_unmergeable
-                && !machine.has_pending_range_work()
+                && !machine.has_pending_merge_or_deletion()
                 && cx.now.since(since) >= merge_after
             {
                 idle.push((replica.shard, machine.shard().epoch.version));
             }
-            replica.idle = Some(IdlePeriod { last_seen_stats: Some(stats), since });
+            replica.idle_period = Some(ShardIdlePeriod { last_seen_stats: Some(stats), idle_since: since });
         }
         let first = idle.partition_point(|(shard, _)| *shard <= self.last_reported_idle_shard);
         idle.rotate_left(first);

@@ -10,15 +10,15 @@ use crate::{
 pub(super) const ROWS_PER_CYCLE_MAX: Threshold<usize> = threshold!("slice-rows", 2048);
 
 /// The bytes and rows that a background task may still process in this ready cycle.
-pub struct Budget {
+pub struct CycleWorkBudget {
     bytes_left: u64,
     rows_left: usize,
 }
 
-impl Budget {
+impl CycleWorkBudget {
     /// Creates a budget of `bytes` bytes and [`ROWS_PER_CYCLE_MAX`] rows.
-    pub fn with_bytes(bytes: u64) -> Budget {
-        Budget { bytes_left: bytes, rows_left: ROWS_PER_CYCLE_MAX.get() }
+    pub fn with_bytes(bytes: u64) -> CycleWorkBudget {
+        CycleWorkBudget { bytes_left: bytes, rows_left: ROWS_PER_CYCLE_MAX.get() }
     }
 
     /// Charges one row of `bytes` bytes. The last row may exceed the budget.
@@ -49,7 +49,7 @@ type RowsAndResumeKey<T> = (Vec<(Vec<u8>, T)>, Option<Vec<u8>>);
 pub(super) fn read_within_budget<T>(
     scan: impl Iterator<Item = Result<(Vec<u8>, T), EngineError>>,
     bytes_of: fn(&T) -> usize,
-    budget: &mut Budget,
+    budget: &mut CycleWorkBudget,
 ) -> Result<RowsAndResumeKey<T>, EngineError> {
     let mut rows = Vec::new();
     for row in scan {
@@ -70,14 +70,14 @@ pub(super) fn delete_within_budget(
     start: &[u8],
     end: &[u8],
     batch: &mut Batch,
-    budget: &mut Budget,
+    budget: &mut CycleWorkBudget,
 ) -> Result<Option<Vec<u8>>, EngineError> {
     planted!(CleanupFailsOnCorruptValue, batch.scan_previews(table, start, end)?.try_for_each(|row| row.map(drop))?);
     let lengths = batch.scan_previews(table, start, end)?.map(|row| match row {
         // This scan normally skips long values, but it reads the value of a locked row, which may be corrupt. Delete
         // such a row anyway.
         Err(EngineError::CorruptValue(key)) => Ok((key.into(), 0)),
-        row => row.map(|(key, preview)| (key, preview.bytes())),
+        row => row.map(|(key, preview)| (key, preview.full_row_bytes())),
     });
     let (rows, rest) = read_within_budget(lengths, |bytes| *bytes, budget)?;
     rows.into_iter().for_each(|(key, _)| batch.delete(table, key));

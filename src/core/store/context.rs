@@ -19,7 +19,7 @@ pub struct Context {
     /// The highest cluster version that this store has seen. See [`super::Store::record_cluster_version`].
     pub cluster_version: ClusterVersion,
     /// The highest cluster version that any request has required so far.
-    pub max_required_version: ClusterVersion,
+    pub max_required_cluster_version: ClusterVersion,
     /// Whether to emit a trace event for each request, which only the simulator needs. See
     /// [`super::Store::disable_request_tracing`].
     pub traces_requests: bool,
@@ -28,7 +28,7 @@ pub struct Context {
     pub pending_requests: PendingDataRequests,
     pub proposal_tokens: RequestTokenAllocator,
     /// Messages and trace events produced since the last ready cycle, in order.
-    pub out: StoreReady,
+    pub pending_output: StoreReady,
     /// Shards whose raft group may have work in the next ready cycle.
     pub dirty_shards: BTreeSet<ShardId>,
 }
@@ -41,13 +41,13 @@ impl Context {
             config,
             rng,
             now: Instant::default(),
-            cluster_version: ClusterVersion::OLDEST,
-            max_required_version: ClusterVersion::OLDEST,
+            cluster_version: ClusterVersion::OLDEST_SUPPORTED,
+            max_required_cluster_version: ClusterVersion::OLDEST_SUPPORTED,
             traces_requests: true,
             key_space: keys,
             pending_requests: PendingDataRequests::default(),
             proposal_tokens: RequestTokenAllocator::default(),
-            out: StoreReady::default(),
+            pending_output: StoreReady::default(),
             dirty_shards: BTreeSet::new(),
         }
     }

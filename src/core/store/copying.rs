@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Store, lifecycle::replica::StateKind, readers::job::BackgroundWork, tokens::Proposer};
+use super::{Store, lifecycle::replica::StateKind, readers::job::BackgroundWork, tokens::InternalProposer};
 use crate::{
     engine::{Batch, EngineError},
     types::Instant,
@@ -33,7 +33,7 @@ impl CopyPacer {
 
 /// Whether the store must wait for the sync of a batch that writes snapshot rows or deletes garbage.
 #[derive(Clone, Copy, PartialEq)]
-pub enum SyncMode {
+pub enum BatchSyncMode {
     /// The store keeps working during the sync, and delays only its acknowledgements. If the node crashes before the
     /// sync completes, the batch's work is redone.
     Deferred,
@@ -46,7 +46,7 @@ impl Store {
         let is_free = |kind| !self.jobs.background_reads.is_waiting_for_prefetch(kind);
         self.can_sweep_garbage() && is_free(BackgroundWork::GarbageDeletion)
             || self.jobs.incoming_snapshots.has_rows_to_copy()
-            || self.jobs.incoming_snapshots.has_staged_rows_to_delete() && is_free(BackgroundWork::StaleStagedRows)
+            || self.jobs.incoming_snapshots.has_staged_rows_to_delete() && is_free(BackgroundWork::AbortedSnapshotCleanup)
             || !self.replicas.in_state(StateKind::Installing).is_empty()
                 && is_free(BackgroundWork::SnapshotInstallations)
     }
@@ -61,10 +61,10 @@ impl Store {
 
     /// Returns whether the next ready cycle will write snapshot rows or delete garbage while clients are using this
     /// store.
-    pub fn is_copying_under_load(&self) -> bool {
+    pub fn has_bulk_writes_under_load(&self) -> bool {
         let has_work = || {
             self.has_rows_to_copy()
-                || self.cx.proposal_tokens.shards_awaiting_outcome(Proposer::TombstoneSweep).next().is_some()
+                || self.cx.proposal_tokens.shards_awaiting_outcome(InternalProposer::TombstoneSweep).next().is_some()
         };
         !self.jobs.copy_pacer.is_paused
             && self.cx.now.since(self.jobs.copy_pacer.last_client_activity) < CLIENT_ACTIVITY_WINDOW
@@ -73,10 +73,10 @@ impl Store {
 
     /// Runs the background task `work` unless background I/O is paused. If `work` returns [`SyncMode::Deferred`], the
     /// store does not block on the sync of its writes.
-    pub(super) fn run_background_copy(
+    pub(super) fn run_pausable_background_work(
         &mut self,
         batch: &mut Batch,
-        work: impl FnOnce(&mut Store, &mut Batch) -> Result<SyncMode, EngineError>,
+        work: impl FnOnce(&mut Store, &mut Batch) -> Result<BatchSyncMode, EngineError>,
     ) -> Result<(), EngineError> {
         if self.jobs.copy_pacer.is_paused {
             return Ok(());
@@ -84,7 +84,7 @@ impl Store {
         // The sync of the batch may be deferred only if `work` alone made it necessary. Changes that were in the batch
         // before may need an immediate sync.
         let was_awaited = batch.must_wait_for_sync();
-        if work(self, batch)? == SyncMode::Deferred && batch.must_wait_for_sync() && !was_awaited {
+        if work(self, batch)? == BatchSyncMode::Deferred && batch.must_wait_for_sync() && !was_awaited {
             batch.defer_sync();
         }
         Ok(())

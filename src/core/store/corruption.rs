@@ -50,14 +50,14 @@ impl CorruptionTracker {
     }
 
     /// Returns the keys in `range` whose values are corrupt on this store, each with its repair status.
-    pub fn values_in(&self, range: &KeyRange) -> impl Iterator<Item = (&Bytes, RepairState)> {
+    pub fn corrupt_values_in(&self, range: &KeyRange) -> impl Iterator<Item = (&Bytes, RepairState)> {
         let from = self.corrupt_values.range::<[u8], _>((Bound::Included(&range.start[..]), Bound::Unbounded));
         from.take_while(|(key, _)| range.contains(key)).map(|(key, corrupt)| (key, corrupt.repair_state))
     }
 
     /// Returns the keys in `range` whose values are corrupt on all replicas.
-    fn lost_in(&self, range: &KeyRange) -> impl Iterator<Item = (&Bytes, RepairState)> {
-        self.values_in(range).filter(|(_, repair_state)| *repair_state >= RepairState::Lost)
+    fn lost_keys_in(&self, range: &KeyRange) -> impl Iterator<Item = (&Bytes, RepairState)> {
+        self.corrupt_values_in(range).filter(|(_, repair_state)| *repair_state >= RepairState::Lost)
     }
 
     /// Records that a write has replaced the value of `key`, which is thus no longer corrupt. The node's own list of
@@ -70,7 +70,7 @@ impl CorruptionTracker {
     }
 
     /// Returns the error for a request that needs the corrupt value of `key`.
-    pub fn refusal(&self, key: &[u8]) -> Refusal {
+    pub fn corrupt_value_refusal(&self, key: &[u8]) -> Refusal {
         let name = abbreviate_key(key);
         match self.corrupt_values.get(key).filter(|corrupt| corrupt.repair_state >= RepairState::Lost) {
             None => Refusal::unavailable(format!("the value of the key \"{name}\" is damaged on this disk")),
@@ -112,7 +112,7 @@ impl CorruptionTracker {
             }
             _ => None,
         };
-        needed.map_or(Ok(()), |key| Err(self.refusal(key)))
+        needed.map_or(Ok(()), |key| Err(self.corrupt_value_refusal(key)))
     }
 }
 
@@ -146,16 +146,16 @@ impl Store {
     /// `may_request_snapshot` is set, replicas that need a snapshot request one.
     pub(super) fn resume_stalled_replicas(&mut self, may_request_snapshot: bool) {
         for shard in std::mem::take(&mut self.disk_state.corruption.stalled_shards) {
-            let Some(key) = self.replicas.active(shard).and_then(Group::stalled_key) else { continue };
+            let Some(key) = self.replicas.active(shard).and_then(Group::blocking_corrupt_key) else { continue };
             let repair_state = self.disk_state.corruption.corrupt_values.get(key).map(|corrupt| corrupt.repair_state);
             self.disk_state.corruption.stalled_shards.insert(shard);
             let range = self.replicas.descriptor(shard).map(|shard| &shard.range);
             let worst = range.and_then(|range| {
-                self.disk_state.corruption.lost_in(range).map(|(_, repair_state)| repair_state).max()
+                self.disk_state.corruption.lost_keys_in(range).map(|(_, repair_state)| repair_state).max()
             });
-            self.with_group(shard, |group| group.set_awaits_deletion(worst == Some(RepairState::Discarded)));
+            self.with_group(shard, |group| group.set_awaits_lost_key_deletion(worst == Some(RepairState::Discarded)));
             self.with_group(shard, |group| match repair_state {
-                None => group.retry_stalled(),
+                None => group.retry_stalled_entry(),
                 Some(RepairState::Superseded) if worst.is_some() && !group.is_leader() => {
                     probe!(Corruption, "a stalled replica waits for the removal of another lost value");
                     group.cancel_snapshot_wait();
@@ -166,7 +166,7 @@ impl Store {
                 // snapshot cannot help. Stop waiting for a snapshot and append entries again, because the leader may
                 // need this replica for a quorum.
                 Some(RepairState::Lost) => group.cancel_snapshot_wait(),
-                Some(RepairState::Searching | RepairState::Superseded) => {}
+                Some(RepairState::SearchingForIntactCopy | RepairState::Superseded) => {}
             });
             self.mark_dirty(shard);
         }
@@ -180,7 +180,7 @@ impl Store {
                 |(shard, group): (ShardId, &Group<_>)| ReplicaHashes { shard, hashes: group.recent_state_hashes() };
             DiskReply::Hashes(self.replicas.groups().map(hashes).collect())
         } else {
-            let stall = |shard: &ShardId| Some((*shard, self.replicas.active(*shard)?.stalled_key()?.clone()));
+            let stall = |shard: &ShardId| Some((*shard, self.replicas.active(*shard)?.blocking_corrupt_key()?.clone()));
             DiskReply::Report(Box::new(DiskReport {
                 store: self.cx.store_id,
                 is_dropping_raft_entries: self.has_no_space_for_entries(),
@@ -195,6 +195,6 @@ impl Store {
                 ..DiskReport::default()
             }))
         };
-        self.cx.out.send_before_commit.push(Send::DiskResponse { ticket, reply });
+        self.cx.pending_output.send_before_commit.push(Send::DiskResponse { ticket, reply });
     }
 }

@@ -54,7 +54,7 @@ const PINNED_SPACE_RESERVE_DIVISOR: u64 = 8;
 /// An upper bound on the disk space in bytes that the read views of backups and snapshots may keep from being reused on
 /// a nearly full disk. The limit is normally a fraction of `disk_reserve`, so this matters only if that setting is very
 /// large.
-const PINNED_BYTES_MAX: Threshold<u64> = threshold!("pinned-bytes", 1 << 30);
+const VIEW_PINNED_DISK_BYTES_MAX: Threshold<u64> = threshold!("pinned-bytes", 1 << 30);
 
 /// The disk usage of a store, in bytes. All values are zero until the disk is first measured.
 #[derive(Debug, Default)]
@@ -67,16 +67,16 @@ pub(super) struct DiskSpace {
     /// The minimum of `reusable_file_bytes` since the last time at which no backup or snapshot had pinned a read view.
     /// Any reusable bytes above this are assumed to be unavailable, because the pinned views still refer to them.
     reusable_bytes_before_pinning: u64,
-    live_bytes: LiveDataSize,
+    live_data_size: LiveDataSize,
     /// The free bytes that the next flush may need, or `None` until the driver reports them.
-    next_flush_bytes: Option<u64>,
+    bytes_needed_for_flush: Option<u64>,
     /// Whether client writes are being rejected for lack of space.
     is_full: bool,
     /// The disk state that was last sent to the other stores.
     announced_disk_fullness: Fullness,
     /// The shards whose replica has dropped incoming raft entries for lack of disk space, each with the tick at which
     /// that replica will request a raft snapshot.
-    snapshot_request_ticks: BTreeMap<ShardId, u64>,
+    snapshot_request_due_ticks: BTreeMap<ShardId, u64>,
 }
 
 impl DiskSpace {
@@ -109,7 +109,7 @@ impl DiskSpace {
     fn should_release_views(&self, reserve: u64) -> bool {
         let part = reserve / PINNED_SPACE_RESERVE_DIVISOR;
         let views_retain_much =
-            self.reusable_file_bytes > self.reusable_bytes_before_pinning + part.min(PINNED_BYTES_MAX.get());
+            self.reusable_file_bytes > self.reusable_bytes_before_pinning + part.min(VIEW_PINNED_DISK_BYTES_MAX.get());
         self.capacity_bytes > 0 && self.available_bytes < reserve + 2 * part && views_retain_much
     }
 }
@@ -140,14 +140,14 @@ impl Store {
 
     /// Rejects a write if this store, or too many of the shard's voters, may lack the disk space for it.
     pub(super) fn check_disk_space(&self, op: &Op, shard: &Shard) -> Result<(), Refusal> {
-        let is_harmless = matches!(op, Op::Txn(txn) if !txn.may_grow() && !op.is_read());
+        let is_harmless = matches!(op, Op::Txn(txn) if !txn.may_use_more_disk() && !op.is_read());
         let is_harmless = is_harmless
             || matches!(op, Op::Range(op) if matches!(**op, RangeOp::AbsorbRightNeighbour { .. } | RangeOp::RaiseGeneration { .. }));
         let leaves_dedup_row = match op {
             Op::Write(write) => write.id.is_some_and(|id| id.is_stored_in_key_row()),
             _ => op.is_idempotent(),
         };
-        let refused_from = if is_harmless || op.only_removes() && !leaves_dedup_row {
+        let refused_from = if is_harmless || op.only_deletes_keys() && !leaves_dedup_row {
             // Keep accepting these operations on a full disk, until it is so full that the store drops raft entries.
             // Deletions are among them, because they eventually free space. The exception is a deletion that leaves a
             // row behind to deduplicate its retries.
@@ -165,7 +165,7 @@ impl Store {
             ));
         }
         if let Some(store) =
-            self.peers.stores_low_on_disk.store_blocking_quorum(shard, refused_from, &self.peers.liveness.lost)
+            self.peers.stores_low_on_disk.store_blocking_quorum(shard, refused_from, &self.peers.liveness.lost_stores)
         {
             probe!(DiskSpace, "a leader refuses a write since the disks of its followers are full");
             return Err(Refusal::follower_disk_full(store, shard.id));
@@ -188,9 +188,9 @@ impl Store {
         let fullness = self.disk_fullness();
         self.disk_state.space.announced_disk_fullness = fullness;
         self.cx
-            .out
+            .pending_output
             .send_before_commit
-            .extend(self.peers.liveness.neighbours().map(|to| Send::DiskFullness { to, fullness }));
+            .extend(self.peers.liveness.stores_sharing_a_shard().map(|to| Send::DiskFullness { to, fullness }));
     }
 
     /// Records the reusable bytes inside the data files, and re-evaluates whether the disk is full.
@@ -206,12 +206,12 @@ impl Store {
 
     /// Records the free bytes that the next flush may need. See [`crate::engine::Engine::space_needed_for_flush`].
     pub fn set_next_flush_bytes(&mut self, bytes: u64) {
-        self.disk_state.space.next_flush_bytes = Some(bytes);
+        self.disk_state.space.bytes_needed_for_flush = Some(bytes);
     }
 
     /// Returns the total size of all live rows and raft logs, as of the last tick.
     pub fn live_bytes(&self) -> LiveDataSize {
-        self.disk_state.space.live_bytes
+        self.disk_state.space.live_data_size
     }
 
     /// Records a new measurement of the disk, and re-evaluates whether it is full.
@@ -228,8 +228,8 @@ impl Store {
         let is_all = self.replicas.are_all_active()
             && self.cx.key_space.garbage.is_empty()
             && self.cx.key_space.orphaned_ranges.is_empty();
-        let rows = if is_all { counted } else { self.disk_state.space.live_bytes.user_data_bytes.max(counted) };
-        self.disk_state.space.live_bytes =
+        let rows = if is_all { counted } else { self.disk_state.space.live_data_size.user_data_bytes.max(counted) };
+        self.disk_state.space.live_data_size =
             LiveDataSize { user_data_bytes: rows, raft_log_bytes: self.enforce_log_budget() };
         if self.disk_state.space.should_release_views(self.cx.config.disk_reserve) {
             self.release_pinned_views();
@@ -253,8 +253,8 @@ impl Store {
             "aborting running backups and snapshots: the old rows that they retain are filling the disk"
         );
         self.disk_state.space.reusable_bytes_before_pinning = self.disk_state.space.reusable_file_bytes;
-        self.jobs.consistent_snapshots.release_all(&mut self.cx.out);
-        self.jobs.exports.release_all(&mut self.cx.out);
+        self.jobs.consistent_snapshots.release_all(&mut self.cx.pending_output);
+        self.jobs.exports.release_all(&mut self.cx.pending_output);
         for to in self.jobs.outgoing_snapshots.receivers() {
             self.finish_outgoing_snapshot(to, false);
         }
@@ -264,7 +264,7 @@ impl Store {
     pub(super) fn record_dropped_raft_entry(&mut self, shard: ShardId) {
         let due = self.peers.liveness.ticks_since_start
             + SNAPSHOT_RETRY_ELECTION_TIMEOUTS * self.cx.config.group.election_ticks as u64;
-        self.disk_state.space.snapshot_request_ticks.entry(shard).or_insert(due);
+        self.disk_state.space.snapshot_request_due_ticks.entry(shard).or_insert(due);
     }
 
     /// While the disk is too full for raft entries, requests a raft snapshot for a replica that has been dropping them.
@@ -272,11 +272,11 @@ impl Store {
     /// replica: the one that has waited longest.
     fn request_snapshot_to_free_space(&mut self) {
         if !self.has_no_space_for_entries() {
-            return self.disk_state.space.snapshot_request_ticks.clear();
+            return self.disk_state.space.snapshot_request_due_ticks.clear();
         }
-        let first = self.disk_state.space.snapshot_request_ticks.iter().map(|(shard, due)| (*due, *shard)).min();
+        let first = self.disk_state.space.snapshot_request_due_ticks.iter().map(|(shard, due)| (*due, *shard)).min();
         let Some((_, shard)) = first.filter(|(due, _)| *due <= self.peers.liveness.ticks_since_start) else { return };
-        self.disk_state.space.snapshot_request_ticks.remove(&shard);
+        self.disk_state.space.snapshot_request_due_ticks.remove(&shard);
         if self.replicas.active(shard).is_some() {
             self.with_group(shard, Group::request_snapshot);
             self.mark_dirty(shard);
@@ -306,7 +306,7 @@ impl Store {
         planted!(SnapshotTakesLastSpace, let is_tiny = true);
         // Decide how much disk space must stay free. A memtable flush may need up to a quarter of the disk reserve, so
         // keep more than that. Otherwise a few more writes would leave too little space to ever flush again.
-        let kept = self.disk_state.space.next_flush_bytes.filter(|_| is_tiny).unwrap_or(reserve / 8 * 3);
+        let kept = self.disk_state.space.bytes_needed_for_flush.filter(|_| is_tiny).unwrap_or(reserve / 8 * 3);
         planted!(SnapshotLeavesOneFlush, let kept = kept.min(reserve / 4));
         planted!(OverestimateFlushSpace, let kept = reserve / 4);
         let frees = new < own && self.disk_state.space.available_bytes >= kept + needed;
@@ -326,7 +326,7 @@ impl Store {
             return;
         }
         // Send a heartbeat immediately, so that Prophet moves leaderships off this store, or may assign some again.
-        self.reporting_state.timers.next_store_heartbeat_at = self.cx.now;
+        self.status_reporting_state.timers.next_store_heartbeat_at = self.cx.now;
         let available = self.disk_state.space.available_bytes;
         let free = self.disk_state.space.effective_free_bytes(reserve);
         if is_full {

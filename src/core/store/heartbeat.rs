@@ -6,9 +6,9 @@ use std::time::Duration;
 use super::{
     Send, Store, StoreStats, Ticket,
     lifecycle::replica::{LastHeartbeat, OpenReplica, StateKind},
-    requests::polls::WatchPollReplicas,
-    route,
-    tokens::Proposer,
+    requests::polls::WatchHistorySources,
+    shard_route_of,
+    tokens::InternalProposer,
 };
 use crate::{
     config::ClusterSettings,
@@ -29,15 +29,15 @@ pub(super) struct HeartbeatTimers {
     next_shard_heartbeat_at: Instant,
     next_quiesced_shard_heartbeat_at: Instant,
     pub next_membership_check_at: Instant,
-    next_order_poll_at: Instant,
+    next_operator_poll_at: Instant,
     /// Until this time, the store asks Prophet at every tick for operator commands, such as membership changes and
     /// leadership transfers.
-    pub fast_order_polling_until: Instant,
+    pub fast_operator_polling_until: Instant,
 }
 
 impl Store {
     pub(super) fn tick(&mut self, now: Instant) {
-        self.check_counters();
+        self.check_cached_counters();
         self.tick_peer_stores();
         for expired in self.jobs.outgoing_snapshots.tick(&mut self.replicas, &self.cx.config, &self.peers.send_windows)
         {
@@ -48,32 +48,32 @@ impl Store {
         self.jobs.incoming_snapshots.tick(&self.cx.config, &mut self.cx.key_space);
         let mut has_leader_stepped_down = false;
         let ticks = self.peers.liveness.ticks_since_start;
-        let lost = self.peers.liveness.lost.clone();
+        let lost = self.peers.liveness.lost_stores.clone();
         let mut windows = std::mem::take(&mut self.peers.send_windows);
         self.with_each_active_group(|group| {
             group.tick(now, ticks, &lost);
-            group.update_window_shares(&mut windows);
+            group.update_send_window_shares(&mut windows);
             has_leader_stepped_down |= group.take_stepped_down_flag();
             group.has_work()
         });
         windows.end_tick(self.cx.config.group.election_ticks as u64);
         self.peers.send_windows = windows;
         if has_leader_stepped_down {
-            self.check_leaderships();
+            self.check_quiesced_leaderships();
         }
         self.jobs.splits.tick(|shard| self.jobs.merges.is_merging(shard), &self.replicas, &mut self.cx);
         self.jobs.merges.tick(&self.replicas, &mut self.cx);
-        self.finish_pending_changes();
+        self.resume_merges_and_deletions();
         self.jobs.load_meter.report(self.shard_heartbeat_interval(), &mut self.replicas, &mut self.cx);
-        let sources = WatchPollReplicas::new(&self.replicas, self.cx.proposal_tokens.last());
-        self.jobs.watch_polls.tick(now, &sources, &mut self.cx.out);
+        let sources = WatchHistorySources::new(&self.replicas, self.cx.proposal_tokens.last_issued_token());
+        self.jobs.watch_polls.tick(now, &sources, &mut self.cx.pending_output);
         self.jobs.history_budget.drop_idle_backup_histories(&mut self.replicas, now);
         self.tick_ttls();
         self.jobs.lock_scheduler.tick(&mut self.replicas, &mut self.cx);
         if let Some(snapshot_id) = self.jobs.consistent_snapshots.overdue_pause(now) {
             self.end_write_pause(snapshot_id);
         }
-        self.jobs.consistent_snapshots.tick(now, self.is_disk_full(), &mut self.cx.out);
+        self.jobs.consistent_snapshots.tick(now, self.is_disk_full(), &mut self.cx.pending_output);
         self.check_membership(now);
         self.tick_disk_space();
         self.tick_garbage_grace_period();
@@ -84,15 +84,15 @@ impl Store {
 
     /// Includes quiesced shards in the next round of shard heartbeats, because a new Prophet leader needs all of them.
     pub(super) fn report_all_shards(&mut self) {
-        self.reporting_state.timers.next_quiesced_shard_heartbeat_at = self
-            .reporting_state
+        self.status_reporting_state.timers.next_quiesced_shard_heartbeat_at = self
+            .status_reporting_state
             .timers
             .next_quiesced_shard_heartbeat_at
-            .min(self.reporting_state.timers.next_shard_heartbeat_at);
+            .min(self.status_reporting_state.timers.next_shard_heartbeat_at);
     }
 
     fn send_store_heartbeats(&mut self, now: Instant) {
-        if now < self.reporting_state.timers.next_store_heartbeat_at {
+        if now < self.status_reporting_state.timers.next_store_heartbeat_at {
             return;
         }
         // Send heartbeats more often while the store keeps rows of former replicas (orphaned ranges). Prophet needs two
@@ -102,13 +102,13 @@ impl Store {
         } else {
             self.store_heartbeat_interval().min(self.shard_heartbeat_interval())
         };
-        self.reporting_state.timers.next_store_heartbeat_at = now + interval;
+        self.status_reporting_state.timers.next_store_heartbeat_at = now + interval;
 
         self.cx
-            .out
+            .pending_output
             .trace_events
             .push(TraceEvent::PendingWork { component: NodeComponent::Store, counts: self.pending_work_counts() });
-        self.cx.out.send_before_commit.push(Send::StoreHeartbeat(StoreStats {
+        self.cx.pending_output.send_before_commit.push(Send::StoreHeartbeat(StoreStats {
             shard_count: self.replicas.persisted_replica_count() as u64,
             quarantined: self.replicas.quarantined_for_heartbeat(),
             leaderless_replicas: self.recovery_candidates(),
@@ -136,12 +136,12 @@ impl Store {
             id: self.cx.store_id,
             led_shards: led.filter_map(|(_, group)| heartbeat(group)).collect(),
             leaderless_shards: self.leaderless_replicas().into_iter().map(|replica| replica.shard).collect(),
-            quarantined: self.replicas.quarantined_for_heartbeat().into_iter().map(|(shard, _)| shard).collect(),
+            quarantined_shards: self.replicas.quarantined_for_heartbeat().into_iter().map(|(shard, _)| shard).collect(),
             neighbour_reachability: self.peers.liveness.reachability(),
             available_disk_bytes: (self.disk_state.space.capacity_bytes > 0)
                 .then(|| self.disk_state.space.writable_bytes(self.cx.config.disk_reserve)),
         });
-        self.cx.out.send_before_commit.push(Send::HealthReport { ticket, report });
+        self.cx.pending_output.send_before_commit.push(Send::HealthReport { ticket, report });
     }
 
     /// Applies the cluster settings that Prophet sent. A shorter heartbeat interval takes effect immediately. A longer
@@ -157,10 +157,10 @@ impl Store {
             "a store learns that a setting has changed"
         );
         self.cx.config.settings = settings;
-        self.reporting_state.timers.next_store_heartbeat_at =
-            self.reporting_state.timers.next_store_heartbeat_at.min(self.cx.now + self.store_heartbeat_interval());
-        self.reporting_state.timers.next_shard_heartbeat_at =
-            self.reporting_state.timers.next_shard_heartbeat_at.min(self.cx.now + self.shard_heartbeat_interval());
+        self.status_reporting_state.timers.next_store_heartbeat_at =
+            self.status_reporting_state.timers.next_store_heartbeat_at.min(self.cx.now + self.store_heartbeat_interval());
+        self.status_reporting_state.timers.next_shard_heartbeat_at =
+            self.status_reporting_state.timers.next_shard_heartbeat_at.min(self.cx.now + self.shard_heartbeat_interval());
     }
 
     fn store_heartbeat_interval(&self) -> Duration {
@@ -174,12 +174,12 @@ impl Store {
     /// Returns the number of pending items for each kind of work, omitting the kinds with none.
     fn pending_work_counts(&self) -> Vec<(&'static str, u64)> {
         let machines =
-            || self.jobs.shards_with_range_work.iter().filter_map(|shard| self.replicas.group(*shard)?.machine());
+            || self.jobs.shards_merging_or_deleting_ranges.iter().filter_map(|shard| self.replicas.group(*shard)?.machine());
         let count_machines =
             |predicate: fn(&KvMachine) -> bool| machines().filter(|machine| predicate(machine)).count();
         let counts = [
             ("requests", self.cx.pending_requests.len()),
-            ("requests in groups", self.replicas.groups().map(|(_, group)| group.pending_count()).sum()),
+            ("requests in groups", self.replicas.groups().map(|(_, group)| group.pending_request_count()).sum()),
             ("reserved ranges", self.cx.key_space.shards_with_reserved_ranges().len()),
             ("snapshots received", self.jobs.incoming_snapshots.len()),
             ("snapshots sent", self.jobs.outgoing_snapshots.len()),
@@ -193,11 +193,11 @@ impl Store {
             ),
             ("replicas to be destroyed", self.replicas.removed().count()),
             ("splits", self.jobs.splits.len()),
-            ("merges", self.jobs.merges.len() + self.jobs.merge_targets.len()),
+            ("merges", self.jobs.merges.len() + self.jobs.replicas_awaiting_merge.len()),
             ("frozen replicas", count_machines(KvMachine::is_frozen)),
             ("grown replicas", count_machines(KvMachine::has_unconfirmed_merge)),
             ("replicas with deleted ranges", count_machines(KvMachine::has_deleted_ranges)),
-            ("removals of expired keys", self.cx.proposal_tokens.shards_awaiting_outcome(Proposer::KeyExpiry).count()),
+            ("removals of expired keys", self.cx.proposal_tokens.shards_awaiting_outcome(InternalProposer::KeyExpiry).count()),
             ("recoveries", self.jobs.recoveries.len()),
             ("remnants", self.cx.key_space.orphaned_ranges.len()),
         ];
@@ -205,13 +205,13 @@ impl Store {
     }
 
     fn send_shard_heartbeats(&mut self, now: Instant) {
-        let all = now >= self.reporting_state.timers.next_shard_heartbeat_at;
+        let all = now >= self.status_reporting_state.timers.next_shard_heartbeat_at;
         if all {
-            self.reporting_state.timers.next_shard_heartbeat_at = now + self.shard_heartbeat_interval();
+            self.status_reporting_state.timers.next_shard_heartbeat_at = now + self.shard_heartbeat_interval();
         }
-        let include_quiesced = now >= self.reporting_state.timers.next_quiesced_shard_heartbeat_at;
+        let include_quiesced = now >= self.status_reporting_state.timers.next_quiesced_shard_heartbeat_at;
         if include_quiesced {
-            self.reporting_state.timers.next_quiesced_shard_heartbeat_at =
+            self.status_reporting_state.timers.next_quiesced_shard_heartbeat_at =
                 now + self.shard_heartbeat_interval() * QUIESCED_HEARTBEAT_INTERVAL_FACTOR;
         }
         let mut heartbeats = Vec::new();
@@ -233,7 +233,7 @@ impl Store {
             let summary = (term, epoch, caught_up);
             let is_due = all
                 || include_quiesced
-                || last_heartbeat.as_ref().is_none_or(|announced| announced.term_epoch_and_caught_up != summary);
+                || last_heartbeat.as_ref().is_none_or(|announced| announced.reported_raft_state != summary);
             if is_due {
                 heartbeats.extend(heartbeat(group));
             }
@@ -241,15 +241,15 @@ impl Store {
             // in that state. A shard may wake, change and quiesce again between two periodic heartbeats, and Prophet
             // still needs its new size.
             *last_heartbeat =
-                Some(LastHeartbeat { term_epoch_and_caught_up: summary, is_quiesced: is_quiesced && is_due });
+                Some(LastHeartbeat { reported_raft_state: summary, is_quiesced: is_quiesced && is_due });
         }
         // Send the message even if it contains no shard heartbeats, because Prophet delivers its scheduling orders in
         // the response.
-        let is_due = now >= self.reporting_state.timers.next_order_poll_at
-            || now < self.reporting_state.timers.fast_order_polling_until;
+        let is_due = now >= self.status_reporting_state.timers.next_operator_poll_at
+            || now < self.status_reporting_state.timers.fast_operator_polling_until;
         if !heartbeats.is_empty() || is_due {
-            self.reporting_state.timers.next_order_poll_at = now + self.shard_heartbeat_interval() / 4;
-            self.cx.out.send_before_commit.push(Send::ShardHeartbeats(heartbeats));
+            self.status_reporting_state.timers.next_operator_poll_at = now + self.shard_heartbeat_interval() / 4;
+            self.cx.pending_output.send_before_commit.push(Send::ShardHeartbeats(heartbeats));
         }
     }
 }
@@ -257,7 +257,7 @@ impl Store {
 fn heartbeat(group: &Group<KvMachine>) -> Option<ShardHeartbeat> {
     let status = group.status();
     Some(ShardHeartbeat {
-        route: route(group)?,
+        route: shard_route_of(group)?,
         caught_up_replicas: status.caught_up_replicas,
         down_replicas: status.unresponsive_replicas,
         size_bytes: group.machine()?.bytes(),

@@ -32,7 +32,7 @@ const HISTORY_RANGES_MAX: Threshold<usize> = threshold!("history-floors", 256);
 const CHANGED_KEYS_PAGE_BYTES: Threshold<usize> = threshold!("changed-keys-bytes", 512 << 10);
 
 /// The recent key changes of one replica.
-pub struct History {
+pub struct KeyChangeHistory {
     /// The changes, in ascending order of revision.
     changes: VecDeque<ChangeEvent>,
     /// The history contains every change after this revision. Key ranges that a merge has added to the shard are the
@@ -45,7 +45,7 @@ pub struct History {
 
 /// The last revision and the total size of consecutive changes in a history.
 #[derive(Clone, Copy, Default)]
-pub struct RevisionAndBytes {
+pub struct ChangeBatchSummary {
     pub last_revision: u64,
     pub bytes: usize,
 }
@@ -53,8 +53,8 @@ pub struct RevisionAndBytes {
 /// The changes that one ready cycle has appended to each history of a replica. `None` if the replica lacks that
 /// history.
 pub struct AppendedChanges {
-    pub watch_history: Option<RevisionAndBytes>,
-    pub backup_history: Option<RevisionAndBytes>,
+    pub watch_history: Option<ChangeBatchSummary>,
+    pub backup_history: Option<ChangeBatchSummary>,
 }
 
 fn bytes_of(change: &ChangeEvent) -> usize {
@@ -69,11 +69,11 @@ fn without_value(change: &ChangeEvent) -> ChangeEvent {
     ChangeEvent { revision: change.revision, key: change.key.clone(), kind }
 }
 
-impl History {
+impl KeyChangeHistory {
     /// Creates an empty history for a replica whose rows are at `revision`.
-    fn new(revision: u64) -> History {
+    fn new(revision: u64) -> KeyChangeHistory {
         planted!(TrustEmptyWatchHistory, let revision = 0);
-        History {
+        KeyChangeHistory {
             changes: VecDeque::new(),
             complete_after_revision: revision,
             complete_after_revision_by_range: Vec::new(),
@@ -81,8 +81,8 @@ impl History {
     }
 
     /// Returns a copy of the history without the values.
-    pub fn without_values(&self) -> History {
-        History {
+    pub fn without_values(&self) -> KeyChangeHistory {
+        KeyChangeHistory {
             changes: self.changes.iter().map(without_value).collect(),
             complete_after_revision: self.complete_after_revision,
             complete_after_revision_by_range: self.complete_after_revision_by_range.clone(),
@@ -90,9 +90,9 @@ impl History {
     }
 
     /// Returns the last revision and total size of all changes in the history, or `None` if it has none.
-    pub fn last_revision_and_size(&self) -> Option<RevisionAndBytes> {
+    pub fn last_revision_and_size(&self) -> Option<ChangeBatchSummary> {
         let revision = self.changes.back()?.revision;
-        Some(RevisionAndBytes { last_revision: revision, bytes: self.changes.iter().map(bytes_of).sum() })
+        Some(ChangeBatchSummary { last_revision: revision, bytes: self.changes.iter().map(bytes_of).sum() })
     }
 
     fn complete_after_revision_mut(&mut self, key: &[u8]) -> &mut u64 {
@@ -104,7 +104,7 @@ impl History {
 
     /// Divides `range` into consecutive parts, each with a flag that says whether the history has all changes of that
     /// part after `revision`.
-    pub fn split_by_completeness(&self, range: &KeyRange, revision: u64) -> Vec<(KeyRange, bool)> {
+    pub fn split_range_by_history_coverage(&self, range: &KeyRange, revision: u64) -> Vec<(KeyRange, bool)> {
         let mut parts = vec![(range.clone(), self.complete_after_revision <= revision)];
         for (start, floor) in &self.complete_after_revision_by_range {
             let (last, is_known) = parts.last_mut().expect("parts is never empty");
@@ -126,7 +126,7 @@ impl History {
 
     /// Returns whether the history proves that no key in `range` has changed after `revision`.
     pub fn has_no_changes(&self, range: &KeyRange, revision: u64) -> bool {
-        let is_known = self.split_by_completeness(range, revision).iter().all(|(_, is_known)| *is_known);
+        let is_known = self.split_range_by_history_coverage(range, revision).iter().all(|(_, is_known)| *is_known);
         probe!(Reads, !is_known, "the check of a scan needs changes that a replica has forgotten");
         is_known && self.changes_after(range, revision).next().is_none()
     }
@@ -136,7 +136,7 @@ impl History {
     pub fn changed_keys(&self, range: &KeyRange, after: u64, until: u64) -> ChangedKeys {
         // Find the parts of `range` for which some changes are no longer recorded. This is repeated for every page,
         // because the oldest changes may be evicted between two pages.
-        let unknown = self.split_by_completeness(range, after).into_iter().filter(|(_, is_known)| !is_known);
+        let unknown = self.split_range_by_history_coverage(range, after).into_iter().filter(|(_, is_known)| !is_known);
         let mut ranges = Vec::from_iter(unknown.map(|(part, _)| part));
         probe!(Backups, !ranges.is_empty(), "a store has forgotten changes that a continuous backup asks for");
         let mut keys = BTreeSet::<Bytes>::new();
@@ -177,9 +177,9 @@ impl History {
         }
     }
 
-    fn append(&mut self, shard: ShardId, changes: impl Iterator<Item = ChangeEvent>) -> RevisionAndBytes {
+    fn append_changes(&mut self, shard: ShardId, changes: impl Iterator<Item = ChangeEvent>) -> ChangeBatchSummary {
         let newest = self.changes.len().saturating_sub(1);
-        let mut extent = RevisionAndBytes::default();
+        let mut extent = ChangeBatchSummary::default();
         self.changes.extend(changes.inspect(|change| {
             extent.last_revision = change.revision;
             extent.bytes += bytes_of(change);
@@ -191,7 +191,7 @@ impl History {
         extent
     }
 
-    fn split(&mut self, kept: &KeyRange, right: Option<&Shard>) -> Option<History> {
+    fn split(&mut self, kept: &KeyRange, right: Option<&Shard>) -> Option<KeyChangeHistory> {
         let floor_before = right.map(|right| *self.complete_after_revision_mut(&right.range.start));
         let floor = *self.complete_after_revision_mut(&kept.end);
         let floors = self.complete_after_revision_by_range.extract_if(.., |(start, _)| *start >= kept.end).collect();
@@ -200,7 +200,7 @@ impl History {
         let Shard { id: right, range, .. } = right?;
         planted!(SplitLosesHistory, let changes = VecDeque::new());
         let changes = changes.iter().filter_map(|change| change.within(range)).collect();
-        let mut history = History { changes, complete_after_revision: floor, complete_after_revision_by_range: floors };
+        let mut history = KeyChangeHistory { changes, complete_after_revision: floor, complete_after_revision_by_range: floors };
         invariant!(
             floor_before == Some(*history.complete_after_revision_mut(&range.start)),
             "{right}: split changed the revision above which the history is complete"
@@ -231,34 +231,34 @@ impl History {
 #[derive(Default)]
 pub struct ChangeHistories {
     /// The history with values, which watches and scans use.
-    pub for_watches: Option<History>,
+    pub for_watches: Option<KeyChangeHistory>,
     /// The history of changed keys, without their values. It exists only while a continuous backup is active.
-    pub for_backup: Option<History>,
+    pub for_backup: Option<KeyChangeHistory>,
 }
 
 impl ChangeHistories {
     /// Starts empty histories for a replica that was opened at `revision`. A replica that a split created keeps the
     /// histories that it inherited.
-    pub fn open(&mut self, revision: u64, is_backup_active: bool) {
-        self.for_watches.get_or_insert_with(|| History::new(revision));
+    pub fn init_at_revision(&mut self, revision: u64, is_backup_active: bool) {
+        self.for_watches.get_or_insert_with(|| KeyChangeHistory::new(revision));
         if is_backup_active {
-            self.for_backup.get_or_insert_with(|| History::new(revision));
+            self.for_backup.get_or_insert_with(|| KeyChangeHistory::new(revision));
         }
     }
 
     /// Discards the histories and starts new ones at `revision`, after a raft snapshot was installed.
     pub fn reset(&mut self, revision: u64, is_backup_active: bool) {
-        planted!(SnapshotKeepsWatchHistory, return self.open(revision, is_backup_active));
+        planted!(SnapshotKeepsWatchHistory, return self.init_at_revision(revision, is_backup_active));
         *self = ChangeHistories::default();
-        self.open(revision, is_backup_active);
+        self.init_at_revision(revision, is_backup_active);
     }
 
     /// Appends the changes that `shard` applied in this ready cycle. The caller must charge the result to the store's
     /// budget.
     pub fn append(&mut self, shard: ShardId, changes: Drain<ChangeEvent>) -> AppendedChanges {
         let keys = changes.as_slice().iter().map(without_value);
-        let for_backup = self.for_backup.as_mut().map(|history| history.append(shard, keys));
-        let for_watches = self.for_watches.as_mut().map(|history| history.append(shard, changes));
+        let for_backup = self.for_backup.as_mut().map(|history| history.append_changes(shard, keys));
+        let for_watches = self.for_watches.as_mut().map(|history| history.append_changes(shard, changes));
         AppendedChanges { watch_history: for_watches, backup_history: for_backup }
     }
 

@@ -8,7 +8,7 @@ use std::{collections::VecDeque, time::Duration};
 
 use super::{
     StoreConfig,
-    history::{AppendedChanges, ChangeHistories, History, RevisionAndBytes},
+    history::{AppendedChanges, ChangeHistories, KeyChangeHistory, ChangeBatchSummary},
     lifecycle::replica::Replicas,
 };
 use crate::{
@@ -23,20 +23,20 @@ use crate::{
 const BACKUP_BYTES_MAX: Threshold<usize> = threshold!("backup-history-bytes", usize::MAX);
 /// The change histories that replicas keep for a continuous backup are dropped when no backup has requested them for
 /// this long.
-const BACKUP_IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
+const BACKUP_HISTORY_IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The recorded changes of all shards that count towards one memory limit, oldest first.
 #[derive(Clone, Default)]
 struct EvictionQueue {
-    items: VecDeque<(ShardId, RevisionAndBytes)>,
+    items: VecDeque<(ShardId, ChangeBatchSummary)>,
     /// The total size in bytes of the key changes that the entries of this queue stand for.
-    bytes: usize,
+    total_change_bytes: usize,
 }
 
 impl EvictionQueue {
-    fn push(&mut self, shard: ShardId, extent: RevisionAndBytes) {
+    fn push(&mut self, shard: ShardId, extent: ChangeBatchSummary) {
         self.items.push_back((shard, extent));
-        self.bytes += extent.bytes;
+        self.total_change_bytes += extent.bytes;
     }
 
     /// Records new changes of `shard`, and evicts the oldest changes of any shard to stay within `bytes_max`. A replica
@@ -44,15 +44,15 @@ impl EvictionQueue {
     fn push_and_evict(
         &mut self,
         shard: ShardId,
-        new: RevisionAndBytes,
+        new: ChangeBatchSummary,
         bytes_max: usize,
         replicas: &mut Replicas,
-        history_of: fn(&mut ChangeHistories) -> Option<&mut History>,
+        history_of: fn(&mut ChangeHistories) -> Option<&mut KeyChangeHistory>,
     ) {
         let old_bytes_max = bytes_max.saturating_sub(new.bytes);
-        while let Some((owner, old)) = self.items.pop_front_if(|_| self.bytes > old_bytes_max) {
+        while let Some((owner, old)) = self.items.pop_front_if(|_| self.total_change_bytes > old_bytes_max) {
             probe!(Watches, "a store forgets its oldest changes");
-            self.bytes -= old.bytes;
+            self.total_change_bytes -= old.bytes;
             if let Some(history) = replicas.get_mut(owner).and_then(|replica| history_of(&mut replica.change_histories))
             {
                 history.evict_up_to(old.last_revision);
@@ -62,15 +62,15 @@ impl EvictionQueue {
         // evicted before any watcher could see it.
         self.push(shard, new);
         invariant!(
-            self.bytes <= bytes_max.max(new.bytes),
+            self.total_change_bytes <= bytes_max.max(new.bytes),
             "change histories use {} bytes, above the limit of {bytes_max}",
-            self.bytes
+            self.total_change_bytes
         );
     }
 
     fn check_invariants(&self) {
         let bytes: usize = self.items.iter().map(|(_, extent)| extent.bytes).sum();
-        invariant!(bytes == self.bytes, "change histories use {bytes} bytes, but the counter says {}", self.bytes);
+        invariant!(bytes == self.total_change_bytes, "change histories use {bytes} bytes, but the counter says {}", self.total_change_bytes);
     }
 }
 
@@ -93,11 +93,11 @@ impl HistoryBudget {
     /// Starts or keeps recording changes for a continuous backup. The backup histories start as copies of the watch
     /// histories, so that after a restart of this store they can still reach back to the backup's last consistent
     /// snapshot.
-    pub fn keep_for_backup(&mut self, replicas: &mut Replicas, now: Instant) {
+    pub fn retain_backup_history(&mut self, replicas: &mut Replicas, now: Instant) {
         if !self.is_backup_active() {
             for replica in replicas.iter_mut() {
                 replica.change_histories.for_backup =
-                    replica.change_histories.for_watches.as_ref().map(History::without_values);
+                    replica.change_histories.for_watches.as_ref().map(KeyChangeHistory::without_values);
             }
             // The change histories for the backup start as copies of those for watches, so their eviction queue starts
             // as a copy too. The copied changes have no values, but count against the memory budget at their original
@@ -109,7 +109,7 @@ impl HistoryBudget {
 
     /// Drops the backup histories once no backup has requested them for [`BACKUP_IDLE_TIMEOUT`].
     pub fn drop_idle_backup_histories(&mut self, replicas: &mut Replicas, now: Instant) {
-        if self.is_backup_active() && now.since(self.last_backup_request) > BACKUP_IDLE_TIMEOUT {
+        if self.is_backup_active() && now.since(self.last_backup_request) > BACKUP_HISTORY_IDLE_TIMEOUT {
             self.backup_eviction_queue = None;
             for replica in replicas.iter_mut() {
                 replica.change_histories.for_backup = None;
@@ -140,11 +140,11 @@ impl HistoryBudget {
     /// budget. The parent has been charged for the same changes, so they count twice until the parent's entries leave
     /// the eviction queue.
     pub fn charge_split_histories(&mut self, shard: ShardId, inherited: &ChangeHistories) {
-        if let Some(extent) = inherited.for_watches.as_ref().and_then(History::last_revision_and_size) {
+        if let Some(extent) = inherited.for_watches.as_ref().and_then(KeyChangeHistory::last_revision_and_size) {
             self.watch_eviction_queue.push(shard, extent);
         }
         if let Some(queue) = &mut self.backup_eviction_queue
-            && let Some(extent) = inherited.for_backup.as_ref().and_then(History::last_revision_and_size)
+            && let Some(extent) = inherited.for_backup.as_ref().and_then(KeyChangeHistory::last_revision_and_size)
         {
             queue.push(shard, extent);
         }

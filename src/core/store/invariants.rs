@@ -18,16 +18,16 @@ impl Store {
     /// Checks the store's invariants after a ready cycle. `written_shards` lists the shards whose raft groups wrote to
     /// the batch.
     pub(super) fn assert_invariants(&self, written_shards: &[ShardId]) {
-        self.assert_reservations();
+        self.assert_reserved_ranges_in_use();
         written_shards.iter().for_each(|shard| self.assert_owns_its_range(*shard));
         if invariant::are_invariants_enabled() {
-            written_shards.iter().for_each(|shard| self.assert_requests(*shard));
+            written_shards.iter().for_each(|shard| self.assert_pending_requests_tracked(*shard));
         }
     }
 
     /// Checks that counters and indexes agree with the collections that they describe. Runs before a tick, and only in
     /// simulations.
-    pub(super) fn check_counters(&mut self) {
+    pub(super) fn check_cached_counters(&mut self) {
         if !invariant::are_invariants_enabled()
             || !self.peers.liveness.ticks_since_start.is_multiple_of(COUNTER_CHECK_INTERVAL_TICKS)
         {
@@ -57,7 +57,7 @@ impl Store {
 
     /// Asserts that each key range reserved on this store belongs to a raft snapshot that is still being received or
     /// installed.
-    fn assert_reservations(&self) {
+    fn assert_reserved_ranges_in_use(&self) {
         for shard in self.cx.key_space.shards_with_reserved_ranges() {
             let is_installing = match self.replicas.state(shard) {
                 Some(ReplicaState::Installing(..)) => true,
@@ -86,9 +86,9 @@ impl Store {
     }
 
     /// Asserts that each pending request for `shard` has a pending proposal or read in the raft group.
-    fn assert_requests(&self, shard: ShardId) {
+    fn assert_pending_requests_tracked(&self, shard: ShardId) {
         let here = self.cx.pending_requests.count_of(shard);
-        let in_group = self.replicas.group(shard).map_or(0, |group| group.unreported_request_count());
+        let in_group = self.replicas.group(shard).map_or(0, |group| group.unanswered_request_count());
         invariant!(here <= in_group, "{shard}: {here} requests are pending, but the raft group has only {in_group}");
     }
 }

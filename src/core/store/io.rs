@@ -11,7 +11,7 @@ use crate::{
     raft::GroupConfig,
     types::{Instant, ReplicaId, ShardId, ShardRoute, StoreId, TraceEvent},
     wire::{
-        Confirmation, ConsistentSnapshotId, ConsistentSnapshotReply, ConsistentSnapshotStep, DataReply, DataRequest,
+        LeadershipCheckMessage, ConsistentSnapshotId, ConsistentSnapshotReply, ConsistentSnapshotStep, DataReply, DataRequest,
         DiskReply, FrozenShard, Fullness, LeaderlessReplica, LockOwner, LongHeldLock, MembershipQuery, OperatorCommand,
         OrphanedKeysServedElsewhere, RaftMessage, RangeReply, RemovalNotice, RepairState, ShardHeartbeat, SnapshotAck,
         SnapshotChunk, SpanUpdate, SplitOrMergeCommand, StoreActivityReport, StoreHealthReport, StoreHeartbeatResponse,
@@ -38,7 +38,7 @@ pub enum Input {
     /// A chunk of an incoming raft snapshot.
     Chunk(Box<SnapshotChunk>),
     /// The receiver's acknowledgement of a snapshot chunk that this store sent.
-    ChunkAck(SnapshotAck),
+    SnapshotChunkAck(SnapshotAck),
     /// A client request for one shard.
     Request {
         /// Identifies the sender, for the response.
@@ -53,7 +53,7 @@ pub enum Input {
     /// Prophet's response to the shard heartbeats: membership changes and leadership transfers to execute.
     OperatorCommands(Vec<OperatorCommand>),
     /// Prophet's response to [`Send::RequestSplitIds`].
-    SplitIds {
+    SplitIdsResponse {
         /// The shard to split.
         shard: ShardId,
         /// The ids of the new shard and of its replicas, or `None` if Prophet cannot allocate ids at the moment.
@@ -103,7 +103,7 @@ pub enum Input {
         /// The sending store.
         store: StoreId,
         /// The requests and responses for all shards, batched into one message.
-        confirmations: Vec<Confirmation>,
+        confirmations: Vec<LeadershipCheckMessage>,
     },
     /// A batch of raft messages from another store.
     RaftBatch(Vec<RaftMessage>),
@@ -138,7 +138,7 @@ pub enum Input {
     DiskReportRequest(Ticket, bool),
     /// A scan from [`Send::Scan`] that hit a lock, an expired key or corruption. The store must execute it again
     /// itself.
-    RetryDetachedScan(Ticket, Box<DataRequest>),
+    RetryOffloadedScan(Ticket, Box<DataRequest>),
 }
 
 impl Input {
@@ -148,7 +148,7 @@ impl Input {
         if let Input::Request { arrived, request, .. } = self {
             let waited = clock.since(*arrived);
             request.timeout = request.timeout.saturating_sub(waited);
-            crate::shard::deduct_wait(&mut request.op, waited);
+            crate::shard::deduct_wait_from_ttls(&mut request.op, waited);
         }
     }
 
@@ -240,7 +240,7 @@ pub enum Send {
         replicas: u32,
     },
     /// Reports to the node that the route or the quarantine status of some replicas changed.
-    Status(StoreStatusDelta),
+    ReplicaStatusChanges(StoreStatusDelta),
     /// The response to [`Input::HealthReport`].
     HealthReport {
         /// Identifies the sender of the request.
@@ -253,10 +253,10 @@ pub enum Send {
         /// The destination store.
         to: StoreId,
         /// The requests and responses for all shards, batched into one message.
-        confirmations: Vec<Confirmation>,
+        confirmations: Vec<LeadershipCheckMessage>,
     },
     /// A disk read that the node must run on a reader thread. The result comes back as [`Input::ReadJobFinished`].
-    Read(Box<ReadJob>),
+    RunReadJob(Box<ReadJob>),
     /// Reports locks that were held for too long. The node resolves their transaction, unless its coordinator is still
     /// working on it.
     OverdueLocks(Box<OverdueTxnKeys>),
@@ -268,7 +268,7 @@ pub enum Send {
         reply: ConsistentSnapshotReply,
     },
     /// The response to [`Input::Poll`].
-    PollResponse {
+    WatchPollResponse {
         /// Identifies the node's long-poll request for key changes.
         ticket: Ticket,
         /// The key changes for the watched ranges, or the reason why the store rejected the request.
@@ -298,7 +298,7 @@ pub enum Send {
     },
     /// A scan that the node must execute outside the store's ready cycles. The node also sends the response to the
     /// client.
-    Scan(Box<DetachedScan>),
+    RunOffloadedScan(Box<OffloadedScan>),
 }
 
 /// A finished page of a consistent snapshot or an export, ready to be sent.
@@ -311,7 +311,7 @@ pub struct PageResponse {
 }
 
 /// A scan whose read index is confirmed, with the view to read from. Any thread can execute it.
-pub struct DetachedScan {
+pub struct OffloadedScan {
     /// Identifies the sender of the request, for the response.
     pub ticket: Ticket,
     /// The scan request, with its remaining timeout.
@@ -319,19 +319,19 @@ pub struct DetachedScan {
     pub(super) view: View,
     /// The scan's result must not contain a value that expires before this time, in milliseconds on the shard's TTL
     /// clock.
-    pub(super) expiry_cutoff: u64,
+    pub(super) expiry_cutoff_millis: u64,
     /// The time on the shard's TTL clock, in milliseconds, from which the remaining TTLs in the page are computed.
-    pub(super) shard_time: u64,
+    pub(super) shard_time_millis: u64,
 }
 
-impl fmt::Debug for DetachedScan {
+impl fmt::Debug for OffloadedScan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("DetachedScan").field("ticket", &self.ticket).field("request", &self.request).finish()
     }
 }
 
-impl PartialEq for DetachedScan {
-    fn eq(&self, other: &DetachedScan) -> bool {
+impl PartialEq for OffloadedScan {
+    fn eq(&self, other: &OffloadedScan) -> bool {
         (self.ticket, &self.request) == (other.ticket, &other.request)
     }
 }
@@ -413,9 +413,9 @@ pub struct StoreConfig {
     /// The maximum size of a value in bytes.
     pub value_bytes_max: usize,
     /// The maximum number of pending requests.
-    pub requests_max: usize,
+    pub pending_requests_max: usize,
     /// The maximum total size of pending requests in bytes. A pending write sits in a raft log, and so in memory.
-    pub requests_bytes_max: usize,
+    pub pending_request_bytes_max: usize,
     /// The maximum bytes of read results per ready cycle. The results stay in memory until the network has sent them.
     pub response_bytes_max: u64,
     /// The free disk space, in bytes, below which client writes are rejected. Below half of this reserve, followers
@@ -423,11 +423,11 @@ pub struct StoreConfig {
     pub disk_reserve: u64,
     /// The lowest replica id created after the last [restore](crate::restore). Replicas with a lower id are fenced:
     /// they do not take part in raft, and only keep their data for a recovery.
-    pub min_unfenced_replica: ReplicaId,
+    pub first_replica_after_restore: ReplicaId,
     /// The approximate size of a snapshot chunk in bytes.
     pub snapshot_chunk_bytes: u64,
     /// The maximum number of concurrent outgoing raft snapshots. The limit on concurrent exports is half of this.
-    pub snapshots_max: usize,
+    pub outgoing_snapshots_max: usize,
     /// The maximum number of unacknowledged snapshot chunks that this store may have in flight.
     pub snapshot_chunks_in_flight_max: u32,
     /// The interval at which replicas check with Prophet that they are still members of their shards.
@@ -448,13 +448,13 @@ impl StoreConfig {
             settings,
             key_bytes_max: config.limits.key_bytes_max,
             value_bytes_max: config.limits.value_bytes_max,
-            requests_max: config.limits.requests_in_flight_max * 8,
-            requests_bytes_max: config.limits.requests_bytes_max(),
+            pending_requests_max: config.limits.requests_in_flight_max * 8,
+            pending_request_bytes_max: config.limits.requests_bytes_max(),
             response_bytes_max: config.limits.cycle_response_bytes_max(),
             disk_reserve: config.limits.disk_reserve,
-            min_unfenced_replica: ReplicaId::NONE,
+            first_replica_after_restore: ReplicaId::NONE,
             snapshot_chunk_bytes: config.snapshot.snap_chunk_size.min(config.limits.chunk_bytes_max()),
-            snapshots_max: config.limits.outgoing_snapshots_max(),
+            outgoing_snapshots_max: config.limits.outgoing_snapshots_max(),
             snapshot_chunks_in_flight_max: config.snapshot.max_concurrency_snap_chunks as u32,
             membership_check_interval: config.replication.shard_state_check_duration,
             history_bytes_max: config.limits.watch_history_bytes_max(),
@@ -482,5 +482,5 @@ pub struct StoreStatus {
     /// The route of each shard, as its local replica knows it.
     pub routes: Vec<ShardRoute>,
     /// The quarantined replicas, each with the reason for its quarantine.
-    pub quarantined: BTreeMap<ShardId, String>,
+    pub quarantine_reasons: BTreeMap<ShardId, String>,
 }

@@ -11,7 +11,7 @@ use crate::{
 /// The maximum total size of a store's raft logs in bytes. The budget is lower on a small or nearly full disk.
 const LOG_BYTES_MAX: Threshold<u64> = threshold!("store-log-bytes", 256 << 20);
 /// The raft logs may use at most the disk's free space divided by this value.
-const LOG_BUDGET_SPACE_DIVISOR: u64 = 8;
+const RAFT_LOG_FREE_SPACE_DIVISOR: u64 = 8;
 
 impl Store {
     /// Truncates the longest raft logs if their total size exceeds the budget. Returns the total bytes before
@@ -19,11 +19,11 @@ impl Store {
     pub(super) fn enforce_log_budget(&mut self) -> u64 {
         let budget = LOG_BYTES_MAX
             .get()
-            .min(self.disk_state.space.available_bytes().map_or(u64::MAX, |free| free / LOG_BUDGET_SPACE_DIVISOR));
+            .min(self.disk_state.space.available_bytes().map_or(u64::MAX, |free| free / RAFT_LOG_FREE_SPACE_DIVISOR));
         let total = self.replicas.groups().map(|(_, group)| group.log_bytes()).sum();
         if total > budget {
             probe!(Overload, "the raft logs of a store are over their budget");
-            let share = per_log_limit(self.replicas.groups().map(|(_, group)| group.log_bytes()).collect(), budget);
+            let share = fair_log_bytes_limit(self.replicas.groups().map(|(_, group)| group.log_bytes()).collect(), budget);
             self.with_each_active_group(|group| {
                 let is_over = group.log_bytes() > share;
                 if is_over {
@@ -38,7 +38,7 @@ impl Store {
 
 /// Returns the largest per-log size limit with which logs of the given `lengths` fit into `budget`, or `u64::MAX` if
 /// they already fit.
-fn per_log_limit(mut lengths: Vec<u64>, mut budget: u64) -> u64 {
+fn fair_log_bytes_limit(mut lengths: Vec<u64>, mut budget: u64) -> u64 {
     lengths.sort_unstable();
     for (nth, length) in lengths.iter().enumerate() {
         let share = budget / (lengths.len() - nth) as u64;
@@ -52,12 +52,12 @@ fn per_log_limit(mut lengths: Vec<u64>, mut budget: u64) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use super::per_log_limit;
+    use super::fair_log_bytes_limit;
 
     #[test]
     fn long_logs_get_the_budget_that_short_logs_leave_unused() {
-        assert_eq!(per_log_limit(vec![100, 2, 8, 70], 50), 20);
-        assert_eq!(per_log_limit(vec![30, 30], 50), 25);
-        assert_eq!(per_log_limit(vec![30, 20], 50), u64::MAX);
+        assert_eq!(fair_log_bytes_limit(vec![100, 2, 8, 70], 50), 20);
+        assert_eq!(fair_log_bytes_limit(vec![30, 30], 50), 25);
+        assert_eq!(fair_log_bytes_limit(vec![30, 20], 50), u64::MAX);
     }
 }

@@ -53,51 +53,51 @@ mod ttl;
 use std::collections::BTreeSet;
 
 pub use inspect::{
-    Inspection, inspect,
+    InspectionReport, inspect,
     log_replay::{LogSearchResult, find_row_in_log},
-    rescue::{RescuedItem, RescuedTtl, rescue, rescue_past_corrupt_pages},
+    rescue::{RescuedItem, RescuedRowTtl, rescue, rescue_past_corrupt_pages},
 };
 pub use io::{
-    CorruptionStatus, DetachedScan, Input, OverdueTxnKeys, Send, StoreConfig, StoreReady, StoreStats, StoreStatus,
+    CorruptionStatus, OffloadedScan, Input, OverdueTxnKeys, Send, StoreConfig, StoreReady, StoreStats, StoreStatus,
     StoreStatusDelta,
 };
 pub use keyspace::orphaned_ranges::stored_orphaned_ranges;
 pub use readers::job::{ReadJob, ReadQueue, ReadResult};
 pub use requests::scans::ScanResult;
-pub use scrub::{Scrub, ScrubStep, StoredReplica, incoming_snapshot_ranges, stored_replicas};
+pub use scrub::{Scrub, ScrubStepResult, StoredReplica, incoming_snapshot_ranges, stored_replicas};
 pub use stored_locks::stored_locks;
 pub use ticket::Ticket;
 
 use self::{
     activity::LoadMeter,
     change::{
-        absorb::MergeTargets, last_copies::LastCopyChecks, merge::Merges, recover::QuorumLossRecoveries, split::Splits,
+        absorb::ReplicasAwaitingMerge, last_copies::VoterRemovalScans, merge::Merges, recover::QuorumLossRecoveries, split::PendingSplits,
     },
     context::Context,
     copying::CopyPacer,
     history_budget::HistoryBudget,
     keyspace::KeySpace,
     lifecycle::{
-        Lifecycle,
+        ReplicaLifecycleState,
         replica::{Replicas, StateKind},
     },
     panic_guard::catch_panic,
     readers::ReadJobScheduler,
-    ready_cycle::CycleState,
+    ready_cycle::ReadyCycleState,
     requests::{
         consistent_snapshots::ConsistentSnapshots, exports::Exports, locks::LockScheduler, polls::PendingWatchPolls,
         throttle::WriteThrottle,
     },
     snapshot::{receive::IncomingSnapshots, send::OutgoingSnapshots},
-    tokens::Proposer,
+    tokens::InternalProposer,
     ttl::TtlScheduler,
 };
 use crate::{
     engine::{EngineError, Table, View},
     invariant::invariant,
-    raft::{ApplyState, Group, LogDivergence, Refused, SendWindows},
+    raft::{ApplyState, Group, LogDivergence, RejectionReason, SendWindows},
     shard::{Command, KvMachine},
-    types::{ClusterVersion, Incarnation, Rng, ShardId, ShardRoute, StaleMessage, StoreId, TraceEvent},
+    types::{ClusterVersion, Incarnation, Rng, ShardId, ShardRoute, StaleMessageKind, StoreId, TraceEvent},
 };
 
 /// The state machine that holds all shard replicas of a node. A driver feeds it inputs and commits its write batches.
@@ -105,11 +105,11 @@ pub struct Store {
     replicas: Replicas,
     cx: Context,
     jobs: BackgroundJobs,
-    replica_lifecycle: Lifecycle,
+    replica_lifecycle: ReplicaLifecycleState,
     peers: PeerStoreState,
     disk_state: DiskState,
-    cycle: CycleState,
-    reporting_state: ReportingState,
+    ready_cycle_state: ReadyCycleState,
+    status_reporting_state: StatusReportingState,
 }
 
 /// The long-running jobs of a store, such as snapshots and splits, with the budgets that all shards share for them and
@@ -118,9 +118,9 @@ pub struct Store {
 struct BackgroundJobs {
     incoming_snapshots: IncomingSnapshots,
     outgoing_snapshots: OutgoingSnapshots,
-    splits: Splits,
+    splits: PendingSplits,
     merges: Merges,
-    merge_targets: MergeTargets,
+    replicas_awaiting_merge: ReplicasAwaitingMerge,
     ttls: TtlScheduler,
     load_meter: LoadMeter,
     history_budget: HistoryBudget,
@@ -128,7 +128,7 @@ struct BackgroundJobs {
     lock_scheduler: LockScheduler,
     consistent_snapshots: ConsistentSnapshots,
     exports: Exports,
-    last_copy_checks: LastCopyChecks,
+    voter_removal_scans: VoterRemovalScans,
     recoveries: QuorumLossRecoveries,
     background_reads: ReadJobScheduler,
     copy_pacer: CopyPacer,
@@ -136,7 +136,7 @@ struct BackgroundJobs {
     /// when a range deletion or an earlier sweep is applied.
     is_tombstone_sweep_due: bool,
     /// Shards whose leader may still have to finish a merge or a range deletion.
-    shards_with_range_work: BTreeSet<ShardId>,
+    shards_merging_or_deleting_ranges: BTreeSet<ShardId>,
 }
 
 /// What a store knows about the other stores, and the read confirmations that it exchanges with them.
@@ -161,8 +161,8 @@ struct DiskState {
 
 /// What a store last reported to its node, and when its next heartbeats to Prophet are due.
 #[derive(Default)]
-struct ReportingState {
-    status: status::ReportedReplicaStatus,
+struct StatusReportingState {
+    replica_status: status::ReportedReplicaStatus,
     timers: heartbeat::HeartbeatTimers,
 }
 
@@ -180,11 +180,11 @@ impl Store {
             replicas: Replicas::default(),
             cx: Context::new(id, incarnation, config, rng.fork(), KeySpace::open(view)?),
             jobs: BackgroundJobs::default(),
-            replica_lifecycle: Lifecycle::default(),
+            replica_lifecycle: ReplicaLifecycleState::default(),
             peers: PeerStoreState::default(),
             disk_state: DiskState::default(),
-            cycle: CycleState::default(),
-            reporting_state: ReportingState::default(),
+            ready_cycle_state: ReadyCycleState::default(),
+            status_reporting_state: StatusReportingState::default(),
         };
         store.cx.key_space.garbage.restart_grace_period(store.cx.config.group.election_ticks as u64);
         store.read_tombstones(view)?;
@@ -223,8 +223,8 @@ impl Store {
 
     /// Emits a trace event for a raft message, a request or an order from Prophet that was not processed because it is
     /// stale or premature.
-    fn trace_stale_message(&mut self, shard: ShardId, kind: StaleMessage) {
-        self.cx.out.trace_events.push(TraceEvent::StaleMessage { shard, kind });
+    fn trace_stale_message(&mut self, shard: ShardId, kind: StaleMessageKind) {
+        self.cx.pending_output.trace_events.push(TraceEvent::StaleMessage { shard, kind });
     }
 
     /// Runs `work` on the raft group of `shard`. Returns `None` if there is no such group, or if `work` panics, in
@@ -254,7 +254,7 @@ impl Store {
             match catch_panic(|| work(&mut open.group)) {
                 Ok(true) => {
                     self.cx.dirty_shards.insert(shard);
-                    self.reporting_state.status.mark_dirty(shard);
+                    self.status_reporting_state.replica_status.mark_dirty(shard);
                 }
                 Ok(false) => {}
                 Err(fault) => failed.push((shard, fault.0)),
@@ -265,16 +265,16 @@ impl Store {
 
     /// Proposes an internal command of the store. Returns the token that will identify the outcome, or `None` if the
     /// raft group rejects the proposal.
-    fn propose(&mut self, shard: ShardId, command: &Command, proposer: Proposer) -> Option<u64> {
+    fn propose(&mut self, shard: ShardId, command: &Command, proposer: InternalProposer) -> Option<u64> {
         self.try_propose(shard, command, proposer).ok()
     }
 
     /// Proposes an internal command like [`Self::propose`], but returns the reason if the proposal is rejected.
-    fn try_propose(&mut self, shard: ShardId, command: &Command, proposer: Proposer) -> Result<u64, Refused> {
+    fn try_propose(&mut self, shard: ShardId, command: &Command, proposer: InternalProposer) -> Result<u64, RejectionReason> {
         let token = self.cx.proposal_tokens.issue();
         let proposed = self.with_group(shard, |group| group.propose(token, command));
         self.mark_dirty(shard);
-        proposed.unwrap_or(Err(Refused::NotLeader))?;
+        proposed.unwrap_or(Err(RejectionReason::NotLeader))?;
         self.cx.proposal_tokens.record_proposer(token, shard, proposer);
         Ok(token)
     }
@@ -282,15 +282,15 @@ impl Store {
     /// Schedules the raft group of `shard` for the next ready cycle, and for the next status report.
     fn mark_dirty(&mut self, shard: ShardId) {
         self.cx.dirty_shards.insert(shard);
-        self.reporting_state.status.mark_dirty(shard);
+        self.status_reporting_state.replica_status.mark_dirty(shard);
     }
 
     /// Returns the status of all replicas, for the router and for administrators.
     pub fn status(&self) -> StoreStatus {
         StoreStatus {
             store: self.cx.store_id,
-            routes: self.replicas.groups().filter_map(|(_, group)| route(group)).collect(),
-            quarantined: self.replicas.quarantine_reasons(),
+            routes: self.replicas.groups().filter_map(|(_, group)| shard_route_of(group)).collect(),
+            quarantine_reasons: self.replicas.quarantine_reasons(),
         }
     }
 
@@ -314,9 +314,9 @@ impl Store {
 }
 
 /// Returns the shard's descriptor, leader and term as known to `group`, or `None` if the replica has no data yet.
-fn route(group: &Group<KvMachine>) -> Option<ShardRoute> {
+fn shard_route_of(group: &Group<KvMachine>) -> Option<ShardRoute> {
     let shard = group.machine()?.shard().clone();
-    let (leader, term) = group.leadership_for_routes();
+    let (leader, term) = group.publishable_leader_and_term();
     let leader = shard.peer(leader).copied();
     Some(ShardRoute { shard, leader, term })
 }

@@ -24,17 +24,17 @@ const PEER_REFRESHES_PER_ELECTION_TIMEOUT: u64 = 2;
 pub(super) struct PeerStores {
     /// The number of ticks since this store started.
     pub ticks_since_start: u64,
-    neighbours: BTreeSet<StoreId>,
+    stores_sharing_a_shard: BTreeSet<StoreId>,
     /// Stores that have sent an "alive" message since this store last sent its own.
-    alive_senders: BTreeSet<StoreId>,
+    recent_alive_message_senders: BTreeSet<StoreId>,
     /// Stores that were sent this node's wall clock since the last tick.
-    wall_clock_sent_to: BTreeSet<StoreId>,
+    wall_clock_recipients: BTreeSet<StoreId>,
     /// The tick at which each peer store last sent a message, or at which it became a peer.
     last_contact: BTreeMap<StoreId, u64>,
     /// New peer stores from which no message has arrived yet.
     awaiting_first_contact: BTreeSet<StoreId>,
     /// Peer stores that have been silent for an election timeout.
-    pub lost: BTreeSet<StoreId>,
+    pub lost_stores: BTreeSet<StoreId>,
     /// The node name of each store, for log messages.
     names: BTreeMap<StoreId, String>,
 }
@@ -44,18 +44,18 @@ impl PeerStores {
     /// sent a message or timed out.
     pub fn reachability(&self) -> Vec<(StoreId, bool)> {
         planted!(TrustUntriedLink, {
-            return self.neighbours().map(|store| (store, !self.lost.contains(&store))).collect();
+            return self.stores_sharing_a_shard().map(|store| (store, !self.lost_stores.contains(&store))).collect();
         });
         let known = self
-            .neighbours
+            .stores_sharing_a_shard
             .iter()
-            .filter(|store| !self.awaiting_first_contact.contains(store) || self.lost.contains(store));
-        known.map(|store| (*store, !self.lost.contains(store))).collect()
+            .filter(|store| !self.awaiting_first_contact.contains(store) || self.lost_stores.contains(store));
+        known.map(|store| (*store, !self.lost_stores.contains(store))).collect()
     }
 
     /// Returns the stores that share a shard with this one.
-    pub fn neighbours(&self) -> impl Iterator<Item = StoreId> {
-        self.neighbours.iter().copied()
+    pub fn stores_sharing_a_shard(&self) -> impl Iterator<Item = StoreId> {
+        self.stores_sharing_a_shard.iter().copied()
     }
 
     fn name_of(&self, store: StoreId) -> String {
@@ -73,7 +73,7 @@ impl Store {
     pub(super) fn record_contact(&mut self, store: StoreId) {
         self.peers.liveness.last_contact.insert(store, self.peers.liveness.ticks_since_start);
         self.peers.liveness.awaiting_first_contact.remove(&store);
-        if self.peers.liveness.lost.remove(&store) {
+        if self.peers.liveness.lost_stores.remove(&store) {
             log::info!(store = self.peers.liveness.name_of(store), "a store answers again");
             self.with_each_active_group(|group| wake_if_affected(group, store, WakeReason::Reconnected));
         }
@@ -82,11 +82,11 @@ impl Store {
     /// Sends "alive" messages to the peer stores when due, and detects the peers that have gone silent.
     pub(super) fn tick_peer_stores(&mut self) {
         self.peers.liveness.ticks_since_start += 1;
-        self.peers.liveness.wall_clock_sent_to.clear();
+        self.peers.liveness.wall_clock_recipients.clear();
         let ticks = self.peers.liveness.ticks_since_start;
         let timeout = self.cx.config.group.election_ticks as u64;
         if ticks.is_multiple_of((timeout / PEER_REFRESHES_PER_ELECTION_TIMEOUT).max(1)) {
-            self.refresh_neighbours();
+            self.refresh_stores_sharing_a_shard();
         }
         if ticks.is_multiple_of(self.cx.config.group.heartbeat_ticks as u64) {
             // A replica without data does not know its peers. While this store has such a replica, it also sends
@@ -95,19 +95,19 @@ impl Store {
             let callers = self
                 .peers
                 .liveness
-                .alive_senders
+                .recent_alive_message_senders
                 .iter()
-                .filter(|store| lacks_peers && !self.peers.liveness.neighbours.contains(store));
+                .filter(|store| lacks_peers && !self.peers.liveness.stores_sharing_a_shard.contains(store));
             let messages: Vec<_> =
-                self.peers.liveness.neighbours.iter().chain(callers).map(|to| self.alive_message(*to)).collect();
-            self.cx.out.send_before_commit.extend(messages);
-            self.peers.liveness.alive_senders.clear();
+                self.peers.liveness.stores_sharing_a_shard.iter().chain(callers).map(|to| self.alive_message(*to)).collect();
+            self.cx.pending_output.send_before_commit.extend(messages);
+            self.peers.liveness.recent_alive_message_senders.clear();
         }
         let silent =
             |store: &&StoreId| ticks - self.peers.liveness.last_contact.get(*store).copied().unwrap_or(ticks) > timeout;
-        let lost: Vec<_> = self.peers.liveness.neighbours.iter().filter(silent).copied().collect();
+        let lost: Vec<_> = self.peers.liveness.stores_sharing_a_shard.iter().filter(silent).copied().collect();
         for store in lost {
-            if self.peers.liveness.lost.insert(store) {
+            if self.peers.liveness.lost_stores.insert(store) {
                 log::warn!(
                     store = self.peers.liveness.name_of(store),
                     "a store is silent: others lead its shards soon"
@@ -118,7 +118,7 @@ impl Store {
     }
 
     fn alive_message(&self, to: StoreId) -> Send {
-        Send::Alive { to, without: self.replicas.quarantined_shared_with(to), wall_clock: self.own_wall_clock() }
+        Send::Alive { to, without: self.replicas.quarantined_shards_shared_with(to), wall_clock: self.own_wall_clock() }
     }
 
     fn own_wall_clock(&self) -> Option<u64> {
@@ -128,12 +128,12 @@ impl Store {
 
     /// Sends `store` an extra "alive" message that carries the wall clock, at most once per tick.
     pub(super) fn send_wall_clock(&mut self, store: StoreId) {
-        if self.own_wall_clock().is_some() && self.peers.liveness.wall_clock_sent_to.insert(store) {
-            self.cx.out.send_before_commit.push(self.alive_message(store));
+        if self.own_wall_clock().is_some() && self.peers.liveness.wall_clock_recipients.insert(store) {
+            self.cx.pending_output.send_before_commit.push(self.alive_message(store));
         }
     }
 
-    fn refresh_neighbours(&mut self) {
+    fn refresh_stores_sharing_a_shard(&mut self) {
         let shards = self.replicas.groups().filter_map(|(_, group)| group.machine()).map(|machine| machine.shard());
         let peers = shards.flat_map(|shard| shard.peers.iter().map(|peer| peer.store));
         let all = peers.chain(self.replicas.stores_of_quarantined_peers());
@@ -147,8 +147,8 @@ impl Store {
         }
         self.peers.liveness.awaiting_first_contact.retain(|store| neighbours.contains(store));
         self.peers.liveness.last_contact.retain(|store, _| neighbours.contains(store));
-        self.peers.liveness.lost.retain(|store| neighbours.contains(store));
-        self.peers.liveness.neighbours = neighbours;
+        self.peers.liveness.lost_stores.retain(|store| neighbours.contains(store));
+        self.peers.liveness.stores_sharing_a_shard = neighbours;
     }
 
     /// Handles a broken connection to `store`. Leaders switch their followers on that store from replicating to
@@ -175,7 +175,7 @@ impl Store {
 
     /// Makes all quiesced leaders verify that a quorum still responds in time. Called after another leader on this
     /// store stepped down because its quorum responded too slowly.
-    pub(super) fn check_leaderships(&mut self) {
+    pub(super) fn check_quiesced_leaderships(&mut self) {
         self.with_each_active_group(|group| {
             let must_check = group.is_quiesced() && group.is_leader();
             if must_check {
@@ -191,7 +191,7 @@ impl Store {
         if let Some(unix_millis) = wall_clock {
             self.jobs.ttls.wall_clocks.record(store, unix_millis, self.cx.now);
         }
-        self.peers.liveness.alive_senders.insert(store);
+        self.peers.liveness.recent_alive_message_senders.insert(store);
         for shard in without {
             if self.with_group(shard, |group| wake_if_affected(group, store, WakeReason::PeerStoreLost)) == Some(true) {
                 self.cx.dirty_shards.insert(shard);

@@ -7,16 +7,16 @@ use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};
 
 use super::{
-    Input, Send, Store, StoreReady, copying::SyncMode, corruption, disk_space, lifecycle::replica::StateKind,
-    panic_guard::catch_replica_fault, readers::job::ReadOutput, requests::polls::WatchPollReplicas,
+    Input, Send, Store, StoreReady, copying::BatchSyncMode, corruption, disk_space, lifecycle::replica::StateKind,
+    panic_guard::catch_replica_fault, readers::job::ReadOutput, requests::polls::WatchHistorySources,
 };
 use crate::{
     engine::{Batch, BlockingMode, EngineError, View},
     invariant::invariant,
     planted,
     probe::probe,
-    raft::{Group, GroupReady, Outgoing},
-    shard::{Event, KvMachine, Reply, ShardView},
+    raft::{Group, GroupReady, OutgoingRaftMessage},
+    shard::{ApplySideEffect, KvMachine, Reply, ShardView},
     threshold::{Threshold, threshold},
     types::{Instant, ShardId, TraceEvent},
     wire::RaftMessage,
@@ -26,14 +26,14 @@ use crate::{
 const CYCLE_LOG_BYTES_MAX: Threshold<u64> = threshold!("turn-log-bytes", 2 << 20);
 /// The maximum bytes of existing rows that one ready cycle reads to apply entries, across all shards. This also bounds
 /// the batch, which may receive a copy of each row.
-const CYCLE_ROW_BYTES_MAX: Threshold<u64> = threshold!("turn-row-bytes", 2 << 20);
+const CYCLE_ROW_READ_BYTES_MAX: Threshold<u64> = threshold!("turn-row-bytes", 2 << 20);
 /// One ready cycle reads at most `raft.batch-bytes-max` times this factor in bytes of existing rows, in addition to the
 /// limit [`CYCLE_ROW_BYTES_MAX`]. Lowering that setting thus keeps ready cycles short.
-const CYCLE_ROW_BYTES_PER_BATCH_BYTE: u64 = 64;
+const ROW_READ_TO_BATCH_RATIO: u64 = 64;
 
 /// State that is carried between the phases of a ready cycle, and from one ready cycle to the next.
 #[derive(Default)]
-pub(super) struct CycleState {
+pub(super) struct ReadyCycleState {
     /// Shards whose raft group wrote to the current batch. Empty between `advance` and the next `ready`.
     shards_in_current_batch: Vec<ShardId>,
     /// Shards whose raft group wrote to the last committed batch.
@@ -59,9 +59,9 @@ impl Store {
             Input::Raft(message) => self.step_raft(message),
             Input::RaftBatch(messages) => messages.into_iter().for_each(|message| self.step_raft(message)),
             Input::Chunk(chunk) => self.step_chunk(*chunk),
-            Input::ChunkAck(ack) => self.on_chunk_ack(ack),
+            Input::SnapshotChunkAck(ack) => self.on_chunk_ack(ack),
             Input::Request { ticket, request, .. } => self.handle_request(ticket, request),
-            Input::RetryDetachedScan(ticket, request) => self.rescan(ticket, *request),
+            Input::RetryOffloadedScan(ticket, request) => self.rescan(ticket, *request),
             Input::StoreHeartbeatResponse(orders) => {
                 self.record_store_names(&orders.stores);
                 self.record_cluster_version(orders.version);
@@ -70,16 +70,16 @@ impl Store {
                 self.jobs.recoveries.set_shards_without_quorum(orders.lost_quorum_shards);
                 orders.recoveries_to_run.into_iter().for_each(|recovery| self.recover(recovery));
             }
-            Input::OperatorCommands(orders) => self.execute_orders(orders),
-            Input::SplitIds { shard, ids } => self.jobs.splits.on_ids(shard, ids, &self.replicas, &mut self.cx),
-            Input::RemovedByPeer(removal) => self.on_removal_from_peer(removal),
-            Input::RemovedByProphet(removal) => self.on_removal(removal, None),
+            Input::OperatorCommands(orders) => self.execute_operator_commands(orders),
+            Input::SplitIdsResponse { shard, ids } => self.jobs.splits.on_split_ids_allocated(shard, ids, &self.replicas, &mut self.cx),
+            Input::RemovedByPeer(removal) => self.on_peer_removal_notice(removal),
+            Input::RemovedByProphet(removal) => self.on_replica_removal_notice(removal, None),
             Input::OrphanedKeysServed(served) => self.cx.key_space.orphans_served_elsewhere.extend(served),
             Input::StoreAlive { store, without, wall_clock } => self.on_alive_message(store, without, wall_clock),
             Input::PeerDiskFullness(store, fullness) => {
                 self.peers.stores_low_on_disk.record(store, fullness, self.peers.liveness.ticks_since_start)
             }
-            Input::LeadershipConfirmations { store, confirmations } => self.queue_confirmations(store, confirmations),
+            Input::LeadershipConfirmations { store, confirmations } => self.queue_leadership_confirmations(store, confirmations),
             Input::ReadJobFinished(result) => self.on_read_result(*result),
             Input::ConsistentSnapshot(ticket, snapshot_id, step) => {
                 self.step_consistent_snapshot(ticket, snapshot_id, *step)
@@ -91,7 +91,7 @@ impl Store {
                 }
             }
             Input::Poll(ticket, poll) => {
-                let sources = WatchPollReplicas::new(&self.replicas, self.cx.proposal_tokens.last());
+                let sources = WatchHistorySources::new(&self.replicas, self.cx.proposal_tokens.last_issued_token());
                 self.jobs.watch_polls.poll(ticket, *poll, &sources, &mut self.cx);
             }
             Input::SplitAndMergeCommands(orders) => {
@@ -114,7 +114,7 @@ impl Store {
                 // Write each shard's TTL clock to its log before this node shuts down. All other replicas may stop as
                 // well, and the time since the last logged timestamp would be lost.
                 for replica in self.replicas.iter_mut() {
-                    replica.ttl.require_time_logging();
+                    replica.ttl.request_clock_time_proposal();
                 }
                 self.tick_ttls();
                 self.with_each_active_group(|group| {
@@ -163,13 +163,13 @@ impl Store {
             self.record_dropped_raft_entry(shard);
             return;
         }
-        if inner.get_msg_type() == MessageType::MsgRequestVote && self.replicas[shard].ttl.has_clock() {
+        if inner.get_msg_type() == MessageType::MsgRequestVote && self.replicas[shard].ttl.has_ttl_clock() {
             // Send this store's wall clock to the candidate. If it wins, it may need the wall clocks of its voters to
             // set the shard's TTL clock before it can serve requests.
             self.send_wall_clock(message.from.store);
         }
         let replica = &mut self.replicas[shard];
-        replica.record_member_version(&message);
+        replica.record_sender_epoch_version(&message);
         replica.piggyback_shard_time(&mut inner, &mut self.cx);
         let now = self.cx.now;
         let mut fork = None;
@@ -182,7 +182,7 @@ impl Store {
         });
         self.disk_state.log_divergence = self.disk_state.log_divergence.or(fork);
         // A shard with TTLs needs a ready cycle even without raft work, to check for expired keys.
-        if has_work == Some(true) || self.replicas[shard].ttl.has_clock() {
+        if has_work == Some(true) || self.replicas[shard].ttl.has_ttl_clock() {
             self.cx.dirty_shards.insert(shard);
         }
     }
@@ -197,49 +197,49 @@ impl Store {
             || !self.replicas.in_state(StateKind::Creating).is_empty()
             || self.replicas.removed().next().is_some()
             || !self.cx.key_space.orphans_served_elsewhere.is_empty()
-            || self.jobs.recoveries.has_pending_orphan_recoveries()
+            || self.jobs.recoveries.has_pending_orphaned_range_recoveries()
             || !self.jobs.copy_pacer.is_paused() && self.has_rows_to_copy()
             || self.jobs.outgoing_snapshots.has_work(&self.cx.config, &self.jobs.background_reads)
             || !are_writes_paused && self.jobs.splits.has_work(&self.jobs.background_reads)
             || self.jobs.merges.has_work(&self.replicas, &self.jobs.background_reads, are_writes_paused)
-            || self.jobs.merge_targets.has_work(&self.merge_range_claim_checker())
+            || self.jobs.replicas_awaiting_merge.has_work(&self.merge_range_takeover_checker())
             || self.jobs.ttls.has_work(&self.replicas, &self.jobs.background_reads)
             || self.jobs.watch_polls.has_work()
             || !are_writes_paused && self.jobs.lock_scheduler.has_work()
             || self.jobs.consistent_snapshots.has_work(&self.replicas, &self.jobs.background_reads)
             || self.jobs.exports.has_work(&self.jobs.background_reads)
-            || self.jobs.last_copy_checks.has_work(&self.jobs.background_reads)
+            || self.jobs.voter_removal_scans.has_work(&self.jobs.background_reads)
             || self.jobs.background_reads.has_work()
-            || !self.cx.out.is_empty()
+            || !self.cx.pending_output.is_empty()
     }
 
     /// Returns whether any leader that took part in the last ready cycle has entries that a quorum has not acknowledged
     /// yet.
-    pub fn awaits_followers(&self) -> bool {
-        self.cycle
+    pub fn has_entries_awaiting_quorum(&self) -> bool {
+        self.ready_cycle_state
             .shards_in_last_batch
             .iter()
             .filter_map(|shard| self.replicas.group(*shard))
-            .any(|group| group.awaits_followers())
+            .any(|group| group.has_entries_awaiting_quorum())
     }
 
     /// Runs one ready cycle: fills `batch` and returns the messages to send. The caller must commit the batch and call
     /// [`Self::advance`] before the next input.
     pub fn ready(&mut self, batch: &mut Batch) -> Result<StoreReady, EngineError> {
-        assert!(self.cycle.shards_in_current_batch.is_empty(), "ready before advance");
+        assert!(self.ready_cycle_state.shards_in_current_batch.is_empty(), "ready before advance");
         self.take_reader_error()?;
         let blocking_mode = if self.jobs.background_reads.uses_reader_threads() {
             BlockingMode::Unspecified
         } else {
             BlockingMode::Blocking
         };
-        blocking_mode.run(|| self.run_phases(batch))?;
+        blocking_mode.run_in_this_mode(|| self.run_ready_cycle_phases(batch))?;
         self.dispatch_read_jobs();
-        Ok(std::mem::take(&mut self.cx.out))
+        Ok(std::mem::take(&mut self.cx.pending_output))
     }
 
-    fn run_phases(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
-        self.cycle.response_bytes = 0;
+    fn run_ready_cycle_phases(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
+        self.ready_cycle_state.response_bytes = 0;
 
         // 1. Open and create replicas. A replica is opened from the view, so open those that the last batch created
         //    before this batch creates more.
@@ -251,48 +251,48 @@ impl Store {
         //    machines. Both must precede phase 4, which appends the proposals, and which applies entries and so moves
         //    the state machines ahead of the view. Consistent snapshots run first, because a shard with a pending
         //    proposal cannot be included in one.
-        self.work_on_consistent_snapshots(&view)?;
+        self.advance_consistent_snapshots(&view)?;
         if !self.jobs.consistent_snapshots.is_paused() {
             self.process_pending_lock_work(&view)?;
             self.work_on_splits(&view)?;
         }
         self.work_on_merges(&view)?;
-        for order in self.jobs.last_copy_checks.continue_scans(
+        for order in self.jobs.voter_removal_scans.continue_scans(
             &view,
             &mut self.jobs.background_reads,
             &self.replicas,
             &self.cx,
         )? {
-            self.execute_order(order);
+            self.execute_operator_command(order);
         }
         self.advance_key_expiry(&view)?;
         // Confirm reads only after the removal of expired keys has been proposed above. Otherwise a read could get a
         // read index that precedes the removal's log entry, and return an expired key.
-        self.process_confirmations();
+        self.process_leadership_confirmations();
 
         // 3. Prepare the rows that raft groups are waiting for: store and install incoming snapshots, and free the key
         //    ranges that merges will take over. Once a snapshot is installed or a range is freed, the affected raft
         //    group must run in the same write batch.
-        self.run_background_copy(batch, Store::stage_incoming_snapshots)?;
+        self.run_pausable_background_work(batch, Store::stage_incoming_snapshots)?;
         let mut installed = Vec::new();
-        self.run_background_copy(batch, |store, batch| {
+        self.run_pausable_background_work(batch, |store, batch| {
             installed = store.advance_installations(batch)?;
-            Ok(SyncMode::Deferred)
+            Ok(BatchSyncMode::Deferred)
         })?;
         self.free_ranges_for_merges(batch)?;
 
         // 4. Run the raft groups, which append and apply entries and respond to requests.
         let read_bytes_max = CYCLE_LOG_BYTES_MAX.get() / self.cx.dirty_shards.len().max(1) as u64;
-        self.cycle.row_read_bytes_left = CYCLE_ROW_BYTES_MAX
+        self.ready_cycle_state.row_read_bytes_left = CYCLE_ROW_READ_BYTES_MAX
             .get()
-            .min(CYCLE_ROW_BYTES_PER_BATCH_BYTE * self.cx.config.group.proposal_batch_bytes_max.max(1));
-        if let Some(last) = self.cycle.budget_exhausted_by.take() {
+            .min(ROW_READ_TO_BATCH_RATIO * self.cx.config.group.proposal_batch_bytes_max.max(1));
+        if let Some(last) = self.ready_cycle_state.budget_exhausted_by.take() {
             for shard in self.cx.dirty_shards.split_off(&ShardId(last.0 + 1)) {
-                self.run_shard(shard, read_bytes_max, batch)?;
+                self.run_shard_ready_cycle(shard, read_bytes_max, batch)?;
             }
         }
         while let Some(shard) = self.cx.dirty_shards.pop_first() {
-            self.run_shard(shard, read_bytes_max, batch)?;
+            self.run_shard_ready_cycle(shard, read_bytes_max, batch)?;
         }
 
         // 5. Send raft snapshots and exports. This follows phase 4, which starts new snapshots, and serves client
@@ -300,10 +300,10 @@ impl Store {
         let failed = self.jobs.outgoing_snapshots.read_and_send_chunks(
             &self.cx.config,
             &mut self.jobs.background_reads,
-            &mut self.cx.out,
+            &mut self.cx.pending_output,
         )?;
         self.quarantine_all(failed);
-        while self.may_read_page()
+        while self.may_read_scan_page()
             && let Some((export, pinned)) = self.jobs.exports.next_page_request()
         {
             planted!(ExportFromNewest, let pinned = view.clone());
@@ -312,30 +312,30 @@ impl Store {
         }
         // Acknowledge the installed snapshots, which releases the key ranges that were reserved for them. This must not
         // happen earlier: only now has raft accepted each snapshot, so that the replica itself owns the keys.
-        self.acknowledge_installed(installed, batch);
+        self.acknowledge_installed_snapshots(installed, batch);
 
         // 6. Remove replicas and rows. This must happen after the raft groups have run, or they would write rows for a
         //    replica that was just erased. Recoveries from quorum loss run first, so that they take over the surviving
         //    rows before those can become garbage. A recovery is allowed to block on the disk: it has to count rows
         //    only if it divides a shard, and a shard without a quorum serves nothing anyway.
-        BlockingMode::Blocking.run(|| self.work_on_recoveries(batch))?;
-        self.destroy_removed(batch)?;
+        BlockingMode::Blocking.run_in_this_mode(|| self.work_on_recoveries(batch))?;
+        self.destroy_removed_replica(batch)?;
         self.drop_orphans_served_elsewhere(batch);
-        self.run_background_copy(batch, |store, batch| store.sweep_garbage(batch).map(|()| SyncMode::Deferred))?;
+        self.run_pausable_background_work(batch, |store, batch| store.sweep_garbage(batch).map(|()| BatchSyncMode::Deferred))?;
 
         // 7. Report the results of the earlier phases. Read confirmations are sent after the appends, so that a
         //    follower already has the entries up to its read index.
-        let sources = WatchPollReplicas::new(&self.replicas, self.cx.proposal_tokens.last());
-        self.jobs.watch_polls.respond_to_changed_polls(&sources, &mut self.cx.out);
-        self.send_confirmations();
-        self.reporting_state.status.send_status_changes(&self.replicas, &mut self.cx.out);
+        let sources = WatchHistorySources::new(&self.replicas, self.cx.proposal_tokens.last_issued_token());
+        self.jobs.watch_polls.respond_to_changed_polls(&sources, &mut self.cx.pending_output);
+        self.send_leadership_confirmations();
+        self.status_reporting_state.replica_status.send_status_changes(&self.replicas, &mut self.cx.pending_output);
         Ok(())
     }
 
     /// Runs one ready cycle for the raft group of `shard`. If that hits a corrupt page on disk, the returned error
     /// names the shard. This applies to the whole cycle, because serving a read can hit a corrupt page just as applying
     /// an entry can.
-    fn run_shard(&mut self, shard: ShardId, read_bytes_max: u64, batch: &mut Batch) -> Result<(), EngineError> {
+    fn run_shard_ready_cycle(&mut self, shard: ShardId, read_bytes_max: u64, batch: &mut Batch) -> Result<(), EngineError> {
         self.process_raft_group(shard, read_bytes_max, batch)
             .map_err(|error| corruption::attribute_to_shard(error, shard))
     }
@@ -348,17 +348,17 @@ impl Store {
     ) -> Result<(), EngineError> {
         let Some(replica) = self.replicas.get_mut(shard) else { return Ok(()) };
         let Some(group) = replica.active_mut() else { return Ok(()) };
-        group.start_direct_round(|store, request| {
+        group.start_direct_read_round(|store, request| {
             self.peers.read_confirmations.outgoing.entry(store).or_default().push(request)
         });
-        if let Some(reads) = group.take_reads_if_idle() {
+        if let Some(reads) = group.take_ready_reads_if_idle() {
             if let Some(reason) = self.serve_reads(shard, reads, batch.view(), true)? {
                 self.quarantine(shard, reason);
             }
             return Ok(());
         }
         group.limit_log_reads(read_bytes_max);
-        group.limit_row_reads(self.cycle.row_read_bytes_left);
+        group.limit_row_reads(self.ready_cycle_state.row_read_bytes_left);
         group.set_observed_by_simulator(self.cx.traces_requests);
         if self.jobs.background_reads.uses_reader_threads() {
             group.enable_deferral_on_cache_miss();
@@ -370,22 +370,22 @@ impl Store {
         match ready {
             Ok(None) => {}
             Ok(Some(ready)) => {
-                if group.row_read_bytes_left() == 0 && self.cycle.row_read_bytes_left > 0 {
-                    self.cycle.budget_exhausted_by = Some(shard);
+                if group.row_read_bytes_left() == 0 && self.ready_cycle_state.row_read_bytes_left > 0 {
+                    self.ready_cycle_state.budget_exhausted_by = Some(shard);
                 }
-                self.cycle.row_read_bytes_left = group.row_read_bytes_left();
-                if group.take_route_changed() {
-                    self.reporting_state.status.mark_dirty(shard);
+                self.ready_cycle_state.row_read_bytes_left = group.row_read_bytes_left();
+                if group.take_has_route_changed() {
+                    self.status_reporting_state.replica_status.mark_dirty(shard);
                 }
-                self.cycle.shards_in_current_batch.push(shard);
+                self.ready_cycle_state.shards_in_current_batch.push(shard);
                 let awaits_merge_keys = group.shard_awaiting_free_range().is_some();
                 let miss = group.take_cache_miss();
                 let log_miss = group.take_log_cache_miss();
-                if group.stalled_key().is_some() {
+                if group.blocking_corrupt_key().is_some() {
                     self.disk_state.corruption.stalled_shards.insert(shard);
                 }
-                if group.machine().is_some_and(KvMachine::has_pending_range_work) {
-                    self.jobs.shards_with_range_work.insert(shard);
+                if group.machine().is_some_and(KvMachine::has_pending_merge_or_deletion) {
+                    self.jobs.shards_merging_or_deleting_ranges.insert(shard);
                 }
                 if let Some(appended) = replica.record_changes() {
                     self.jobs.copy_pacer.record_client_activity(self.cx.now);
@@ -397,7 +397,7 @@ impl Store {
                     );
                 }
                 if awaits_merge_keys {
-                    self.jobs.merge_targets.record_waiting_replica(shard);
+                    self.jobs.replicas_awaiting_merge.record_awaiting_free_range(shard);
                 }
                 if let Some(miss) = miss {
                     self.prefetch_entries(shard, miss, batch.view());
@@ -417,17 +417,17 @@ impl Store {
     fn handle_group_ready(
         &mut self,
         shard: ShardId,
-        ready: GroupReady<Reply, Event>,
+        ready: GroupReady<Reply, ApplySideEffect>,
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
         let mut snapshots = Vec::new();
         for outgoing in ready.send_before_commit {
             match outgoing.is_snapshot {
                 true => snapshots.push(outgoing),
-                false => self.cx.out.send_before_commit.push(to_raft_send(outgoing)),
+                false => self.cx.pending_output.send_before_commit.push(to_raft_send(outgoing)),
             }
         }
-        self.cx.out.send_after_commit.extend(ready.send_after_commit.into_iter().map(to_raft_send));
+        self.cx.pending_output.send_after_commit.extend(ready.send_after_commit.into_iter().map(to_raft_send));
         let replica = &mut self.replicas[shard];
         if let Some(entry) = ready.last_timestamped_entry {
             self.jobs.ttls.set_clock(replica, entry, self.cx.now);
@@ -436,7 +436,7 @@ impl Store {
         let corruption = self.serve_reads(shard, ready.ready_reads, batch.view(), false)?;
         for token in ready.refused_reads {
             let response = self.refuse_read(token);
-            self.cx.out.send_before_commit.extend(response);
+            self.cx.pending_output.send_before_commit.extend(response);
         }
         // The applied entries are already durable on a quorum, so their responses may be sent before this node commits
         // its write batch. If an entry changed the shard itself, as a split does, respond only after the commit,
@@ -444,11 +444,11 @@ impl Store {
         for (token, outcome) in ready.outcomes {
             let response = self.handle_outcome(token, outcome);
             match ready.events.is_empty() {
-                true => self.cx.out.send_before_commit.extend(response),
-                false => self.cx.out.send_after_commit.extend(response),
+                true => self.cx.pending_output.send_before_commit.extend(response),
+                false => self.cx.pending_output.send_after_commit.extend(response),
             }
         }
-        self.cx.out.trace_events.extend(ready.trace_events);
+        self.cx.pending_output.trace_events.extend(ready.trace_events);
         let replica = &mut self.replicas[shard];
         self.jobs.ttls.begin_scan(replica, &self.cx);
         replica.prune_stale_lock_queues(&mut self.cx);
@@ -479,7 +479,7 @@ impl Store {
         let mut corruption = None;
         for token in reads {
             match self.serve_read(token, &rows, is_view_current) {
-                Ok(response) => self.cx.out.send_before_commit.extend(response),
+                Ok(response) => self.cx.pending_output.send_before_commit.extend(response),
                 Err(EngineError::CorruptRow(reason)) => corruption = Some(reason),
                 Err(error) => return Err(error),
             }
@@ -489,25 +489,25 @@ impl Store {
 
     /// Handles an applied command that affects the store itself, such as a split, a merge or a membership change. The
     /// resulting writes go into the same batch.
-    fn handle_event(&mut self, id: ShardId, event: Event, batch: &mut Batch) -> Result<(), EngineError> {
+    fn handle_event(&mut self, id: ShardId, event: ApplySideEffect, batch: &mut Batch) -> Result<(), EngineError> {
         match event {
-            Event::DescriptorChanged { shard, removed } => {
+            ApplySideEffect::DescriptorChanged { shard, removed } => {
                 self.cx.key_space.set_owner(id, &shard.range);
                 let group = self.replicas.group(id).expect("replica exists after applying an entry");
                 let is_newest = group.machine().is_some_and(|machine| machine.shard().epoch == shard.epoch);
                 let replica = group.replica();
                 let voters = is_newest.then(|| group.voters());
-                self.cx.out.trace_events.push(TraceEvent::DescriptorChanged { replica, shard, voters });
+                self.cx.pending_output.trace_events.push(TraceEvent::DescriptorChanged { replica, shard, voters });
                 removed.into_iter().for_each(|peer| self.on_removal_applied(id, peer));
                 Ok(())
             }
-            Event::Split { left, right } => self.on_split_applied(left, *right, batch),
-            Event::Frozen(shard) => {
+            ApplySideEffect::Split { left, right } => self.on_split_applied(left, *right, batch),
+            ApplySideEffect::Frozen(shard) => {
                 let replica = self.replicas.group(id).expect("replica exists after applying an entry").replica();
-                self.cx.out.trace_events.push(TraceEvent::ShardFrozen { replica, shard });
+                self.cx.pending_output.trace_events.push(TraceEvent::ShardFrozen { replica, shard });
                 Ok(())
             }
-            Event::Absorbed { left, right, revision } => {
+            ApplySideEffect::Absorbed { left, right, revision } => {
                 self.on_merge_applied(left, right, revision);
                 Ok(())
             }
@@ -518,7 +518,7 @@ impl Store {
     /// waiting for that commit.
     pub fn advance(&mut self) -> Vec<Send> {
         let mut sends = Vec::new();
-        let written_shards = std::mem::take(&mut self.cycle.shards_in_current_batch);
+        let written_shards = std::mem::take(&mut self.ready_cycle_state.shards_in_current_batch);
         for &shard in &written_shards {
             let Some((released, has_work)) = self.with_group(shard, |group| (group.advance(), group.has_work())) else {
                 continue;
@@ -530,7 +530,7 @@ impl Store {
         }
         self.assert_invariants(&written_shards);
         self.continue_tombstone_sweeps();
-        self.cycle.shards_in_last_batch = written_shards;
+        self.ready_cycle_state.shards_in_last_batch = written_shards;
         sends
     }
 
@@ -539,26 +539,26 @@ impl Store {
     ///
     /// The batch is visible in views, but is not durable until [`Self::synced`]. The caller must hold back the messages
     /// that depend on the commit until then.
-    pub fn advance_before_sync(&mut self, batch: u64) -> Vec<Send> {
-        for &shard in &self.cycle.shards_in_current_batch {
-            let own_entries = self.replicas.group_mut(shard).and_then(Group::on_written_unsynced);
-            self.cycle.unsynced_leader_appends.extend(own_entries.map(|last| (batch, shard, last)));
+    pub fn advance_with_unsynced_batch(&mut self, batch: u64) -> Vec<Send> {
+        for &shard in &self.ready_cycle_state.shards_in_current_batch {
+            let own_entries = self.replicas.group_mut(shard).and_then(Group::on_batch_written_unsynced);
+            self.ready_cycle_state.unsynced_leader_appends.extend(own_entries.map(|last| (batch, shard, last)));
         }
         self.advance()
     }
 
     /// Notifies the store that all batches up to and including number `batch` are durable.
-    pub fn synced(&mut self, batch: u64) {
+    pub fn on_batch_synced(&mut self, batch: u64) {
         while let Some((_, shard, last)) =
-            self.cycle.unsynced_leader_appends.pop_front_if(|(number, ..)| *number <= batch)
+            self.ready_cycle_state.unsynced_leader_appends.pop_front_if(|(number, ..)| *number <= batch)
         {
-            if self.with_group(shard, |group| group.on_synced(last)) == Some(true) {
+            if self.with_group(shard, |group| group.on_batch_synced(last)) == Some(true) {
                 self.cx.dirty_shards.insert(shard);
             }
         }
     }
 }
 
-fn to_raft_send(outgoing: Outgoing) -> Send {
+fn to_raft_send(outgoing: OutgoingRaftMessage) -> Send {
     Send::Raft { to: outgoing.message.to.store, bulk: outgoing.uses_bulk_channel, message: outgoing.message }
 }

@@ -6,7 +6,7 @@
 
 use std::collections::VecDeque;
 
-use super::{keyspace::garbage::Garbage, lifecycle::replica::SnapshotInstallRecord};
+use super::{keyspace::garbage::GarbageRanges, lifecycle::replica::SnapshotInstallRecord};
 use crate::{
     engine::{EngineError, Table, View, group_key, shard_of},
     planted,
@@ -91,7 +91,7 @@ pub fn stored_replicas(view: &View) -> Result<Vec<StoredReplica>, EngineError> {
 /// Returns the key ranges of the snapshots that are being received or installed. No replica owns their rows yet, but
 /// they must be scrubbed too, because the replica will serve them without verifying them again.
 pub fn incoming_snapshot_ranges(view: &View) -> Result<Vec<KeyRange>, EngineError> {
-    let mut ranges = Garbage::unfinished_snapshot_ranges(view)?;
+    let mut ranges = GarbageRanges::unfinished_snapshot_ranges(view)?;
     for row in view.scan(Table::Install, &[], &[])? {
         // Skip a snapshot installation whose record cannot be decoded. The store quarantines such a replica, so its
         // rows are not served.
@@ -129,7 +129,7 @@ struct ReplicaScan {
 
 /// The result of one step of a [`Scrub`].
 #[derive(Debug, Default)]
-pub struct ScrubStep {
+pub struct ScrubStepResult {
     /// The bytes of user keys and values that the step read.
     pub bytes_read: u64,
     /// A shard whose rows do not match its stats, if the step found one.
@@ -184,24 +184,24 @@ impl Scrub {
     }
 
     /// Reads about `bytes_max` more bytes. `view` must be a current view of the engine.
-    pub fn step(&mut self, view: View, bytes_max: u64) -> Result<ScrubStep, EngineError> {
+    pub fn step(&mut self, view: View, bytes_max: u64) -> Result<ScrubStepResult, EngineError> {
         if self.current_replica_scan.is_none() {
             self.current_replica_scan = self.next_replica(&view)?;
         }
         let Some(mut reading) = self.current_replica_scan.take() else {
-            return self.read_non_replica_rows(&view, bytes_max).map(|()| ScrubStep::default());
+            return self.read_non_replica_rows(&view, bytes_max).map(|()| ScrubStepResult::default());
         };
         let (bytes, is_done) =
-            read_rows(&reading.view, &mut reading.unread_range, &mut reading.scanned_row_stats, bytes_max)?;
+            accumulate_row_stats(&reading.view, &mut reading.unread_range, &mut reading.scanned_row_stats, bytes_max)?;
         if !is_done {
             self.current_replica_scan = Some(reading);
-            return Ok(ScrubStep { bytes_read: bytes, stats_mismatch: None });
+            return Ok(ScrubStepResult { bytes_read: bytes, stats_mismatch: None });
         }
         let StoredReplica { shard, stats, .. } = reading.replica;
         // The last shard has an empty end key. `next_key` then becomes `None`, so that the scrub moves on to the other
         // tables without looking for another replica.
         self.next_key = Some(shard.range.end).filter(|end| !end.is_empty());
-        Ok(ScrubStep {
+        Ok(ScrubStepResult {
             bytes_read: bytes,
             stats_mismatch: reading.scanned_row_stats.is_some_and(|found| found != stats).then_some(shard.id),
         })
@@ -234,7 +234,7 @@ impl Scrub {
     fn read_non_replica_rows(&mut self, view: &View, mut bytes_left: u64) -> Result<(), EngineError> {
         if let Some(mut rest) = self.incoming_ranges.pop() {
             probe!(Corruption, "a scrub reads the rows of an arriving snapshot");
-            let (_, is_done) = read_rows(view, &mut rest, &mut None, bytes_left)?;
+            let (_, is_done) = accumulate_row_stats(view, &mut rest, &mut None, bytes_left)?;
             if !is_done {
                 self.incoming_ranges.push(rest);
             }
@@ -250,7 +250,7 @@ impl Scrub {
                     self.remaining_tables.1 = key;
                     return Ok(());
                 }
-                bytes_left = bytes_left.saturating_sub(ROW_OVERHEAD_BYTES + (key.len() + row.bytes()) as u64);
+                bytes_left = bytes_left.saturating_sub(ROW_OVERHEAD_BYTES + (key.len() + row.full_row_bytes()) as u64);
             }
             self.remaining_tables.0.pop_front();
             self.remaining_tables.1.clear();
@@ -261,7 +261,7 @@ impl Scrub {
 
 /// Reads about `bytes_left` bytes from the start of `rest`, advances `rest`, and adds the rows' stats to `found`.
 /// Returns the bytes read, and whether the end of the range was reached.
-fn read_rows(
+fn accumulate_row_stats(
     view: &View,
     rest: &mut KeyRange,
     found: &mut Option<ShardStats>,

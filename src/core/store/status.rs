@@ -2,16 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Send, StoreReady, StoreStatusDelta, lifecycle::replica::Replicas, route};
+use super::{Send, StoreReady, StoreStatusDelta, lifecycle::replica::Replicas, shard_route_of};
 use crate::types::{Epoch, ReplicaId, ShardId};
 
 /// The epoch, leader and term of a shard. A change to any of them is reported as a new route.
-type Leadership = (Epoch, ReplicaId, u64);
+type EpochLeaderAndTerm = (Epoch, ReplicaId, u64);
 
 /// The replica status that was last reported to the node, and what may have changed since.
 #[derive(Default)]
 pub(super) struct ReportedReplicaStatus {
-    leaderships: BTreeMap<ShardId, Leadership>,
+    leaderships: BTreeMap<ShardId, EpochLeaderAndTerm>,
     dirty_shards: BTreeSet<ShardId>,
     has_quarantine_changed: bool,
 }
@@ -34,10 +34,10 @@ impl ReportedReplicaStatus {
             let group = replicas.group(shard);
             match group.and_then(|group| Some((group, group.machine()?.shard().epoch))) {
                 Some((group, epoch)) => {
-                    let (leader, term) = group.leadership_for_routes();
+                    let (leader, term) = group.publishable_leader_and_term();
                     let leadership = (epoch, leader, term);
                     if self.leaderships.insert(shard, leadership) != Some(leadership) {
-                        change.changed_routes.extend(route(group));
+                        change.changed_routes.extend(shard_route_of(group));
                     }
                 }
                 None if self.leaderships.remove(&shard).is_some() => change.removed.push(shard),
@@ -48,7 +48,7 @@ impl ReportedReplicaStatus {
             change.quarantined = Some(replicas.quarantine_reasons());
         }
         if change != StoreStatusDelta::default() {
-            out.send_before_commit.push(Send::Status(change));
+            out.send_before_commit.push(Send::ReplicaStatusChanges(change));
         }
     }
 }

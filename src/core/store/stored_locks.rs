@@ -11,16 +11,16 @@ use crate::{
 /// The maximum number of rows examined for one page. Only rows with a lock, a TTL or a write id are examined.
 const ROWS_EXAMINED_PER_PAGE_MAX: usize = 16_384;
 /// A page ends once its keys reach this many bytes.
-const PAGE_KEY_BYTES_MAX: usize = 256 << 10;
+const LOCK_PAGE_KEY_BYTES_MAX: usize = 256 << 10;
 
 /// Returns a page of the keys that transactions have write-locked, starting at `from`, across all replicas in `view`.
 pub fn stored_locks(view: &View, from: &[u8]) -> Result<LockPage, EngineError> {
     let replicas = stored_replicas(view)?;
-    let flagged = view.keys_with_metadata(from, &[], ROWS_EXAMINED_PER_PAGE_MAX)?;
+    let flagged = view.keys_with_row_metadata(from, &[], ROWS_EXAMINED_PER_PAGE_MAX)?;
     let mut locks = Vec::new();
     let mut bytes = 0;
     for key in flagged.keys {
-        if bytes >= PAGE_KEY_BYTES_MAX {
+        if bytes >= LOCK_PAGE_KEY_BYTES_MAX {
             return Ok(LockPage { locks, next: Some(key.into()) });
         }
         // Skip a key that lies in no replica's range. It is left over from a removed replica, whose rows keep their
@@ -33,5 +33,5 @@ pub fn stored_locks(view: &View, from: &[u8]) -> Result<LockPage, EngineError> {
             locks.push((key.into(), owner.clone()));
         }
     }
-    Ok(LockPage { locks, next: flagged.next_key.map(Into::into) })
+    Ok(LockPage { locks, next: flagged.search_resume_key.map(Into::into) })
 }

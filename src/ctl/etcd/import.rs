@@ -13,7 +13,7 @@ use matrixkv_etcd::{
     rows::{Head, encode_key_row_value, encode_lease_row_value},
 };
 
-use super::source::{Endpoint, Source, UNBOUNDED_RANGE_KEY};
+use super::source::{Endpoint, SourceEtcdCluster, UNBOUNDED_RANGE_KEY};
 use crate::{out::print_line, progress};
 
 /// The number of keys in the first page. etcd cannot limit a page by bytes, so each later limit is derived from the
@@ -21,9 +21,9 @@ use crate::{out::print_line, progress};
 const FIRST_PAGE_KEYS: usize = 16;
 const PAGE_KEYS_MAX: usize = 2000;
 /// The target size in bytes of one page of keys that is read from the source etcd cluster.
-const TARGET_PAGE_BYTES: usize = 8 << 20;
+const DESIRED_PAGE_BYTES: usize = 8 << 20;
 /// The number of lease TTLs that are requested concurrently.
-const LEASE_CONCURRENCY: usize = 32;
+const CONCURRENT_LEASE_REQUESTS_MAX: usize = 32;
 
 /// The TTL, in seconds, for a lease that expired at the source during the import. The copy then expires too, together
 /// with its keys.
@@ -37,7 +37,7 @@ struct SourceClusterState {
 }
 
 impl SourceClusterState {
-    async fn read(source: &Source) -> Result<SourceClusterState, Failure> {
+    async fn read(source: &SourceEtcdCluster) -> Result<SourceClusterState, Failure> {
         // Read the leases before the revision. In the other order, a lease that expired between the two reads would be
         // missing from the list, although its keys still exist at the revision.
         let leases = source.leases().await?;
@@ -46,7 +46,7 @@ impl SourceClusterState {
 
     /// Returns the leases that have expired or been revoked in the source etcd cluster since `self` was read from it.
     /// Fails if the source has changed in any other way.
-    async fn removed_leases(&self, source: &Source) -> Result<Vec<i64>, Failure> {
+    async fn removed_leases(&self, source: &SourceEtcdCluster) -> Result<Vec<i64>, Failure> {
         // Read the source's revision before listing its leases, so that every lease removed up to that revision is
         // absent from `leases`.
         let revision = source.revision().await?;
@@ -67,10 +67,10 @@ fn source_changed_error() -> Failure {
 }
 
 pub(super) async fn import(keyspaces: &Keyspaces<'_>, name: &str, from: Endpoint) -> Result<(), Failure> {
-    let source = Source::open(from).await?;
+    let source = SourceEtcdCluster::open(from).await?;
     let state = SourceClusterState::read(&source).await?;
     // Read one key first, so that a user without access to all keys fails before the target keyspace is closed.
-    source.page(UNBOUNDED_RANGE_KEY, 1, state.revision).await?;
+    source.read_key_page(UNBOUNDED_RANGE_KEY, 1, state.revision).await?;
     let mut closed = keyspaces.close(name).await?;
     let title = Keyspace::title_of(name);
     let revision = state.revision;
@@ -90,20 +90,20 @@ pub(super) async fn import(keyspaces: &Keyspaces<'_>, name: &str, from: Endpoint
     Ok(())
 }
 
-async fn copy_leases(source: &Source, state: &SourceClusterState, closed: &mut Closed<'_>) -> Result<(), Failure> {
+async fn copy_leases(source: &SourceEtcdCluster, state: &SourceClusterState, closed: &mut Closed<'_>) -> Result<(), Failure> {
     let rows = &closed.rows;
     let row = |id: i64| async move {
         let ttl = source.granted_ttl(id).await?.unwrap_or(EXPIRED_LEASE_TTL_SECONDS);
         Ok::<_, Failure>((rows.lease_key(id), Some(encode_lease_row_value(id, ttl))))
     };
     let changes: Vec<_> =
-        stream::iter(state.leases.iter().copied()).map(row).buffered(LEASE_CONCURRENCY).try_collect().await?;
+        stream::iter(state.leases.iter().copied()).map(row).buffered(CONCURRENT_LEASE_REQUESTS_MAX).try_collect().await?;
     closed.write(&changes).await
 }
 
 /// Copies all keys and their lease attachments, page by page. Returns the number of keys.
 async fn copy_keys(
-    source: &Source,
+    source: &SourceEtcdCluster,
     state: &SourceClusterState,
     keyspaces: &Keyspaces<'_>,
     name: &str,
@@ -115,7 +115,7 @@ async fn copy_keys(
     let mut keys = 0;
     let mut longest = 0;
     loop {
-        let RangeResponse { kvs, more, .. } = source.page(start, limit as i64, state.revision).await?;
+        let RangeResponse { kvs, more, .. } = source.read_key_page(start, limit as i64, state.revision).await?;
         let mut changes = Vec::new();
         let mut bytes = 1;
         for kv in &kvs {
@@ -152,6 +152,6 @@ async fn copy_keys(
         let last =
             kvs.last().ok_or_else(|| Failure::NotNow("the source has sent an empty page before the last".into()))?;
         start = [&last.key[..], b"\0"].concat().into();
-        limit = (kvs.len() * TARGET_PAGE_BYTES / bytes).clamp(1, PAGE_KEYS_MAX.min(2 * limit));
+        limit = (kvs.len() * DESIRED_PAGE_BYTES / bytes).clamp(1, PAGE_KEYS_MAX.min(2 * limit));
     }
 }

@@ -96,7 +96,7 @@ pub(super) async fn run(env: &Platform, nodes: &[String], command: EtcdCommand) 
     };
     running.await.unwrap_or_else(|failure| {
         eprintln!("matrixkv: {}", printable(&failure.to_string()));
-        if matches!(failure, Failure::Unknown(_)) { CommandStatus::Unknown } else { CommandStatus::Failed }
+        if matches!(failure, Failure::Unknown(_)) { CommandStatus::OutcomeUnknown } else { CommandStatus::Failed }
     })
 }
 

@@ -85,25 +85,25 @@ impl SourceArgs {
 }
 
 /// A read-only connection to the source etcd.
-pub(super) struct Source {
+pub(super) struct SourceEtcdCluster {
     /// A separate environment, because the source uses different TLS certificates than the target cluster.
     env: Platform,
     address: String,
     connection: Connection,
 }
 
-impl Source {
-    pub async fn open(Endpoint { address, tls, login }: Endpoint) -> Result<Source, Failure> {
+impl SourceEtcdCluster {
+    pub async fn open(Endpoint { address, tls, login }: Endpoint) -> Result<SourceEtcdCluster, Failure> {
         let env = RealEnv::connected(None, tls).into_platform();
         let socket = env.connect(&address).await.map_err(|error| Failure::NotNow(error.to_string()))?;
         let task_env = env.clone();
         let spawner = Spawner(Arc::new(move |task| task_env.spawn("etcd client", task)));
         let connection = Connection::open(Box::new(socket), &address, spawner).await;
         let connection = connection.map_err(|status| Failure::NotNow(format!("{address}: {status}")))?;
-        let mut source = Source { env, address, connection };
+        let mut source = SourceEtcdCluster { env, address, connection };
         if let Some(login) = login {
             if !source.env.network().has_tls() {
-                source.check_plain_grpc().await?;
+                source.require_plaintext_grpc().await?;
             }
             let AuthenticateResponse { token, .. } = source.call("Auth/Authenticate", &login).await?;
             let token =
@@ -116,7 +116,7 @@ impl Source {
     /// Fails unless the port speaks plaintext gRPC, so that a forgotten `--from-ca` does not send the password
     /// unencrypted. The probe calls an unknown method: any gRPC server rejects it with a status, whereas a broken
     /// connection yields the code `UNKNOWN`.
-    async fn check_plain_grpc(&self) -> Result<(), Failure> {
+    async fn require_plaintext_grpc(&self) -> Result<(), Failure> {
         let probe = async {
             match self.connection.call::<Empty>("Auth/Probe", &Empty {}).await {
                 Err(status) if status.code == Code::UNKNOWN => Err(status),
@@ -135,7 +135,7 @@ impl Source {
     }
 
     /// Reads up to `limit` keys, starting at `key`, as of `revision`.
-    pub async fn page(&self, key: Bytes, limit: i64, revision: i64) -> Result<RangeResponse, Failure> {
+    pub async fn read_key_page(&self, key: Bytes, limit: i64, revision: i64) -> Result<RangeResponse, Failure> {
         self.call(
             "KV/Range",
             &RangeRequest { key, range_end: UNBOUNDED_RANGE_KEY, limit, revision, ..RangeRequest::default() },

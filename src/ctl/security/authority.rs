@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, ops::Range, path::Path};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use matrixkv_env::real::{Authorities, is_valid_for_host};
+use matrixkv_env::real::{CertificateAuthorities, is_valid_for_host};
 use rcgen::{
     BasicConstraints, Certificate, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose,
@@ -16,7 +16,7 @@ pub const AUTHORITY_NAME: &str = "MatrixKV CA";
 
 /// A certificate that a process issues for itself is valid for this long before and after the current time, so that a
 /// wrong clock does not isolate a node. A CA certificate is backdated by the same amount.
-pub const CLOCK_TOLERANCE: Duration = Duration::days(180);
+pub const CLOCK_SKEW_TOLERANCE: Duration = Duration::days(180);
 const AUTHORITY_LIFETIME: Duration = Duration::days(3650);
 
 /// The start of the message of an error that prevents a certificate from being issued.
@@ -24,27 +24,27 @@ const ISSUE_FAILED: &str = "no certificate was created";
 
 /// The identity for which a certificate is issued.
 #[derive(Debug)]
-pub struct Subject {
+pub struct CertificateSubject {
     /// The common name. The etcd API treats it as a user name.
     pub name: String,
     /// The host names and IP addresses of a node. Empty for a client.
     pub hosts: Vec<String>,
 }
 
-impl Subject {
+impl CertificateSubject {
     /// Returns the subject for a node that uses a cluster secret. The common name contains a space, so that it cannot
     /// match a user.
-    pub fn node(mut hosts: BTreeSet<String>) -> Subject {
+    pub fn node(mut hosts: BTreeSet<String>) -> CertificateSubject {
         hosts.extend(["localhost", "127.0.0.1", "::1"].map(String::from));
         // Drop names that are not valid for TLS, such as a container ID that consists only of digits. No client could
         // dial them.
         hosts.retain(|host| ServerName::try_from(host.as_str()).is_ok());
-        Subject { name: "MatrixKV node".into(), hosts: hosts.into_iter().collect() }
+        CertificateSubject { name: "MatrixKV node".into(), hosts: hosts.into_iter().collect() }
     }
 
     /// Returns the subject for a `ctl` that uses a cluster secret.
-    pub fn ctl() -> Subject {
-        Subject { name: "MatrixKV ctl".into(), hosts: Vec::new() }
+    pub fn ctl() -> CertificateSubject {
+        CertificateSubject { name: "MatrixKV ctl".into(), hosts: Vec::new() }
     }
 }
 
@@ -68,10 +68,10 @@ pub fn create_ca_certificate() -> Result<IssuedCertificate> {
 pub fn issue(
     ca: &Path,
     authority_key: &KeyPair,
-    subject: &Subject,
+    subject: &CertificateSubject,
     validity: Range<OffsetDateTime>,
 ) -> Result<IssuedCertificate> {
-    let authorities = Authorities::read(ca)?;
+    let authorities = CertificateAuthorities::read(ca)?;
     let mut params = params(&subject.name, subject.hosts.clone(), validity)?;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     if !subject.hosts.is_empty() {
@@ -91,7 +91,7 @@ pub fn issue(
 }
 
 /// Verifies a new certificate against the `authorities` from the file `ca`. `hosts` is empty for a client certificate.
-pub fn verify(ca: &Path, authorities: &Authorities, certificate: &CertificateDer, hosts: &[String]) -> Result<()> {
+pub fn verify(ca: &Path, authorities: &CertificateAuthorities, certificate: &CertificateDer, hosts: &[String]) -> Result<()> {
     let is_named = |host: &&String| is_valid_for_host(certificate, &host.replacen("*.", "any.", 1));
     if let Some(host) = hosts.iter().find(|host| !is_named(host)) {
         bail!("{host:?} is no host name or IP address; write it without a port and without brackets");
@@ -112,7 +112,7 @@ pub fn verify(ca: &Path, authorities: &Authorities, certificate: &CertificateDer
 
 fn authority_params() -> Result<CertificateParams> {
     let now = OffsetDateTime::now_utc();
-    let mut params = params(AUTHORITY_NAME, Vec::new(), now - CLOCK_TOLERANCE..now + AUTHORITY_LIFETIME)?;
+    let mut params = params(AUTHORITY_NAME, Vec::new(), now - CLOCK_SKEW_TOLERANCE..now + AUTHORITY_LIFETIME)?;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     Ok(params)

@@ -10,13 +10,13 @@ use std::{
 
 use anyhow::{Result, anyhow};
 use base64::{Engine, prelude::BASE64_STANDARD};
-use matrixkv_env::real::{Authorities, IssueCertificate, TlsError, read_pem};
+use matrixkv_env::real::{CertificateAuthorities, IssueCertificate, TlsError, read_pem};
 use rcgen::KeyPair;
 use ring::rand::{SecureRandom, SystemRandom};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use time::OffsetDateTime;
 
-use super::authority::{self, CLOCK_TOLERANCE, IssuedCertificate, Subject};
+use super::authority::{self, CLOCK_SKEW_TOLERANCE, IssuedCertificate, CertificateSubject};
 
 /// The PEM label of the token's section. The section's text is the token itself, so that a person can copy it.
 const TOKEN_LABEL: &str = "MATRIXKV ADMIN TOKEN";
@@ -54,7 +54,7 @@ impl Secret {
             return Err(invalid("its token is too short"));
         }
         // Validate the certificates. This also detects a truncated section, which the parser above skips.
-        Authorities::read(path)?;
+        CertificateAuthorities::read(path)?;
         Ok(Secret { authority_key, token })
     }
 }
@@ -86,10 +86,10 @@ pub fn create_file(path: &Path) -> Result<()> {
     })
 }
 
-impl IssueCertificate for Subject {
+impl IssueCertificate for CertificateSubject {
     fn issue(&self, secret: &Path) -> Result<(CertificateDer<'static>, PrivateKeyDer<'static>), TlsError> {
         let now = OffsetDateTime::now_utc();
-        let validity = now - CLOCK_TOLERANCE..now + CLOCK_TOLERANCE;
+        let validity = now - CLOCK_SKEW_TOLERANCE..now + CLOCK_SKEW_TOLERANCE;
         let issued =
             Secret::read(secret).and_then(|read| authority::issue(secret, &read.authority_key, self, validity));
         let IssuedCertificate { certificate, key } = issued.map_err(|error| TlsError::new(format!("{error:#}")))?;

@@ -16,7 +16,7 @@ use matrixkv_backup::{
 use matrixkv_base::types::Instant;
 use matrixkv_client::{
     api::export::{BYTES_MAX, BackupCommand},
-    denials::DenialTracker,
+    denials::AuthFailureTracker,
 };
 use matrixkv_env::{Backoff, Platform, within};
 
@@ -68,7 +68,7 @@ pub(crate) async fn follow(env: &Platform, nodes: &[String], args: &BackupArgs) 
         Err(why) => return usage_error(&why),
     };
     let following = Following { env: env.clone(), nodes: nodes.into(), storages, args: args.clone() };
-    let stopped = interrupt::catch_stop_signals(env, interrupt::GRACE_PERIOD_MAX);
+    let stopped = interrupt::catch_stop_signals(env, interrupt::WORK_AFTER_SIGNAL_TIMEOUT);
     let outcome: Result<(), String> = async {
         // This refuses a place that has a single backup, before anything is written there.
         Run::next(env, &following.storages, &root).map_err(|error| error.to_string())?;
@@ -97,7 +97,7 @@ pub(crate) async fn follow(env: &Platform, nodes: &[String], args: &BackupArgs) 
     if let Err(why) = outcome {
         return progress::failed(&why);
     }
-    interrupt::exit_if_caught();
+    interrupt::exit_if_signal_caught();
     CommandStatus::Done
 }
 
@@ -196,7 +196,7 @@ impl<'a> Continuous<'a> {
     async fn run_while_leading(&mut self, candidate: &Candidate) -> Result<(), String> {
         let env = &self.following.env;
         let mut has_recorded = false;
-        let mut denials = DenialTracker::default();
+        let mut denials = AuthFailureTracker::default();
         // The time of the first failure in a row, and of the last warning.
         let mut failing: Option<(Instant, Instant)> = None;
         // Two commands that start together may both have found no other, so the first looks come sooner.
@@ -213,7 +213,7 @@ impl<'a> Continuous<'a> {
             let error = match self.record().await {
                 Ok(()) => {
                     has_recorded = true;
-                    denials = DenialTracker::default();
+                    denials = AuthFailureTracker::default();
                     if let Some((since, _)) = failing.take() {
                         eprintln!("matrixkv: points are made again, after {:.1?}", env.now().since(since));
                     }

@@ -5,7 +5,7 @@
 //! incompatible builds can still report the version mismatch to each other.
 
 use bytes::{Buf, BytesMut};
-use matrixkv_base::wire::{Body, Envelope, Goodbye, decode, encode, encode_into, encoded_bytes};
+use matrixkv_base::wire::{Body, Envelope, ShutdownNotice, decode, encode, encode_into, encoded_bytes};
 
 use super::hello::{Hello, LinkRefusal, MAGIC, check_protocol};
 
@@ -36,7 +36,7 @@ pub enum Frame {
     /// The sender is rejecting the connection, for the given reason.
     Refusal(String),
     /// The sender is shutting down.
-    Goodbye(Goodbye),
+    Goodbye(ShutdownNotice),
 }
 
 /// Appends a hello (handshake) frame to `out`.
@@ -58,7 +58,7 @@ pub fn put_refusal(out: &mut Vec<u8>, reason: &str) {
 }
 
 /// Appends a goodbye frame, which tells the peer that this node is shutting down, to `out`.
-pub fn put_goodbye(out: &mut Vec<u8>, goodbye: Goodbye) {
+pub fn put_goodbye(out: &mut Vec<u8>, goodbye: ShutdownNotice) {
     put_frame(out, GOODBYE_FRAME_KIND, &encode(&goodbye));
 }
 
@@ -125,9 +125,9 @@ fn checksum(length: [u8; 4], payload: &[u8]) -> u32 {
 fn decode_payload(payload: &[u8]) -> Result<Frame, LinkRefusal> {
     match payload.split_first() {
         Some((&HELLO_FRAME_KIND, content)) => read_hello(content).map(Frame::Hello),
-        Some((&ENVELOPE_FRAME_KIND, content)) => decode(content).map(Frame::Envelope).map_err(malformed),
+        Some((&ENVELOPE_FRAME_KIND, content)) => decode(content).map(Frame::Envelope).map_err(malformed_frame_refusal),
         Some((&REFUSAL_FRAME_KIND, content)) => Ok(Frame::Refusal(String::from_utf8_lossy(content).into_owned())),
-        Some((&GOODBYE_FRAME_KIND, content)) => decode(content).map(Frame::Goodbye).map_err(malformed),
+        Some((&GOODBYE_FRAME_KIND, content)) => decode(content).map(Frame::Goodbye).map_err(malformed_frame_refusal),
         Some((kind, _)) => Err(LinkRefusal::Malformed(format!("unknown frame type {kind}"))),
         None => Err(LinkRefusal::Malformed("missing frame type".into())),
     }
@@ -139,10 +139,10 @@ fn read_hello(content: &[u8]) -> Result<Hello, LinkRefusal> {
     let theirs = u32::from_le_bytes(*protocol);
     // Check the protocol before decoding further, since it determines the layout of the rest of the frame.
     check_protocol(theirs)?;
-    let (identity, channel) = decode(content).map_err(malformed)?;
+    let (identity, channel) = decode(content).map_err(malformed_frame_refusal)?;
     Ok(Hello { protocol: theirs, identity, channel })
 }
 
-fn malformed(error: impl std::fmt::Display) -> LinkRefusal {
+fn malformed_frame_refusal(error: impl std::fmt::Display) -> LinkRefusal {
     LinkRefusal::Malformed(error.to_string())
 }

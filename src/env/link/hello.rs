@@ -20,7 +20,7 @@ pub const DEFAULT_PROTOCOL_NUMBER: u32 = protocol_number(ClusterVersion::FIRST);
 /// The protocol number that a node sends after it has migrated the data of a release before 0.1.7, to lock out nodes
 /// that still run such a release. Those nodes reject a handshake with this number, and send no messages without a
 /// completed handshake.
-const PROTOCOL_NUMBER_AFTER_MIGRATION: u32 = protocol_number(ClusterVersion::OLDEST);
+const PROTOCOL_NUMBER_AFTER_MIGRATION: u32 = protocol_number(ClusterVersion::OLDEST_SUPPORTED);
 
 /// Builds a protocol number. The upper bits hold the cluster version that the peer must support, and the low byte holds
 /// the version of the message encoding.
@@ -30,7 +30,7 @@ const fn protocol_number(needed: ClusterVersion) -> u32 {
 
 /// Fails unless this build supports the protocol number `theirs` from a peer's hello.
 pub(super) fn check_protocol(theirs: u32) -> Result<(), LinkRefusal> {
-    let mut known = (ClusterVersion::FIRST.0..=ClusterVersion::BUILD.0).map(ClusterVersion).map(protocol_number);
+    let mut known = (ClusterVersion::FIRST.0..=ClusterVersion::NEWEST_SUPPORTED.0).map(ClusterVersion).map(protocol_number);
     if known.any(|protocol| protocol == theirs) { Ok(()) } else { Err(LinkRefusal::ProtocolMismatch { theirs }) }
 }
 

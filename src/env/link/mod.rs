@@ -24,8 +24,8 @@ use bytes::BytesMut;
 use frame::Frame;
 pub use frame::{ENVELOPE_OVERHEAD_BYTES_MAX, FIRST_FRAME_BYTES_MAX, body_bytes, put_envelope, put_hello, put_refusal};
 pub use hello::{DEFAULT_PROTOCOL_NUMBER, Hello, LinkRefusal, check_hello};
-use matrixkv_base::wire::{Body, Goodbye};
-pub use stamp::{EnvelopeStamper, check_envelope};
+use matrixkv_base::wire::{Body, ShutdownNotice};
+pub use stamp::{EnvelopeSequencer, check_envelope};
 
 use super::{Channel, EnvelopeSender, Identity};
 
@@ -52,7 +52,7 @@ pub enum CloseReason {
     RejectedByPeer(String),
     /// The peer is shutting down.
     #[error("the peer is shutting down")]
-    PeerShutdown(Goodbye),
+    PeerShutdown(ShutdownNotice),
 }
 
 impl From<LinkRefusal> for CloseReason {
@@ -92,7 +92,7 @@ impl Link {
 
     /// Returns the buffer to which received bytes are appended. If a large frame has left it oversized and it is empty,
     /// its memory is released first.
-    pub fn input(&mut self) -> &mut BytesMut {
+    pub fn receive_buffer(&mut self) -> &mut BytesMut {
         if self.input.is_empty() && self.input.capacity() > IDLE_BUFFER_BYTES_MAX {
             self.input = BytesMut::new();
         }

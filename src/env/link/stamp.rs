@@ -13,11 +13,11 @@ use crate::{EnvelopeSender, Identity};
 /// Assigns sequence numbers to all envelopes that a node sends between its start and its exit. The numbers increase on
 /// each connection, but envelopes on different connections may arrive in any order.
 #[derive(Debug, Default)]
-pub struct EnvelopeStamper {
+pub struct EnvelopeSequencer {
     last_seq: AtomicU64,
 }
 
-impl EnvelopeStamper {
+impl EnvelopeSequencer {
     /// Wraps `body` in an envelope for the receiver's incarnation (process run) `to`. Sequence numbers start at 1.
     /// `durable_batch` is the number of durable write batches in the sender's data directory, from which peers detect a
     /// stale copy of it.
@@ -33,7 +33,7 @@ impl EnvelopeStamper {
             from_incarnation: ours.incarnation,
             to_incarnation: to,
             seq,
-            durable_batch,
+            sender_last_durable_batch: durable_batch,
             body,
         }
     }
@@ -43,7 +43,7 @@ impl EnvelopeStamper {
 /// incarnation (process run) of this node. The cluster ids are compared again, since this node may have learned its own
 /// after the handshake.
 pub fn check_envelope(ours: &Identity, theirs: &Identity, envelope: &Envelope) -> Result<EnvelopeSender, LinkRefusal> {
-    let Envelope { from, from_store, from_incarnation, to_incarnation, seq, durable_batch, .. } = *envelope;
+    let Envelope { from, from_store, from_incarnation, to_incarnation, seq, sender_last_durable_batch: durable_batch, .. } = *envelope;
     if (from, from_store, from_incarnation, to_incarnation)
         != (theirs.node, theirs.store, theirs.incarnation, ours.incarnation)
     {

@@ -34,7 +34,7 @@ fn body(call: u64, value: &[u8]) -> Body {
 
 /// Encodes what the peer [`PEER_IDENTITY`] would send: a hello, then one write request for each of `values`.
 fn peer_bytes(values: &[Vec<u8>]) -> Vec<u8> {
-    let stamp = EnvelopeStamper::default();
+    let stamp = EnvelopeSequencer::default();
     let mut out = Vec::new();
     put_hello(&mut out, &Hello::new(PEER_IDENTITY, Channel::Client));
     for (call, value) in values.iter().enumerate() {
@@ -62,10 +62,10 @@ fn link() -> Link {
 }
 
 /// Feeds `chunks` to `link`. Returns the decoded events, and the reason if the link closed.
-fn feed<'a>(link: &mut Link, chunks: impl IntoIterator<Item = &'a [u8]>) -> (Vec<LinkEvent>, Option<CloseReason>) {
+fn decode_chunks<'a>(link: &mut Link, chunks: impl IntoIterator<Item = &'a [u8]>) -> (Vec<LinkEvent>, Option<CloseReason>) {
     let mut events = Vec::new();
     for chunk in chunks {
-        link.input().extend_from_slice(chunk);
+        link.receive_buffer().extend_from_slice(chunk);
         loop {
             match link.next_event(&OWN_IDENTITY) {
                 Ok(Some(event)) => events.push(event),
@@ -85,7 +85,7 @@ fn feed<'a>(link: &mut Link, chunks: impl IntoIterator<Item = &'a [u8]>) -> (Vec
 }
 
 fn expect_refusal(bytes: &[u8]) -> LinkRefusal {
-    match feed(&mut link(), [bytes]).1 {
+    match decode_chunks(&mut link(), [bytes]).1 {
         Some(CloseReason::RejectPeer(refusal)) => refusal,
         other => panic!("not refused: {other:?}"),
     }
@@ -107,7 +107,7 @@ let mut rest = bytes.as_slice();
             chunks.push(chunk);
             rest = more;
         }
-        prop_assert_eq!(feed(&mut link(), chunks), (expected_events(&values), None));
+        prop_assert_eq!(decode_chunks(&mut link(), chunks), (expected_events(&values), None));
     }
 
     #[test]
@@ -117,7 +117,7 @@ let mut rest = bytes.as_slice();
         bytes[at] ^= 1u8 << bit;
         let complete = expected_events(&values);
         let mut link = link();
-        let (events, close_reason) = feed(&mut link, [bytes.as_slice()]);
+        let (events, close_reason) = decode_chunks(&mut link, [bytes.as_slice()]);
         prop_assert!(events.len() < complete.len() && complete.starts_with(&events));
         // The link stays open only if the flipped bit increased a frame's length field. The link then waits for more
         // bytes, and the frame's checksum will fail once they arrive.
@@ -129,21 +129,21 @@ let mut rest = bytes.as_slice();
         let bytes = peer_bytes(&values);
         let length = at.index(bytes.len());
         let complete = expected_events(&values);
-        let (events, close_reason) = feed(&mut link(), [&bytes[..length]]);
+        let (events, close_reason) = decode_chunks(&mut link(), [&bytes[..length]]);
         prop_assert!(events.len() < complete.len() && complete.starts_with(&events));
         prop_assert_eq!(close_reason, None);
     }
 
     #[test]
     fn random_bytes_produce_no_event(bytes in prop::collection::vec(any::<u8>(), 0..3000)) {
-        prop_assert_eq!(feed(&mut link(), [bytes.as_slice()]).0, []);
+        prop_assert_eq!(decode_chunks(&mut link(), [bytes.as_slice()]).0, []);
     }
 
     #[test]
     fn random_payload_in_a_valid_frame_closes_the_link(kind in 0u8..5, noise in prop::collection::vec(any::<u8>(), 0..200)) {
         let mut bytes = peer_bytes(&[]);
         frame::put_frame(&mut bytes, kind, &noise);
-        let (events, close_reason) = feed(&mut link(), [bytes.as_slice()]);
+        let (events, close_reason) = decode_chunks(&mut link(), [bytes.as_slice()]);
         prop_assert!(close_reason.is_some() && events.len() == 1);
     }
 
@@ -164,7 +164,7 @@ fn largest_envelope_header_fits_the_overhead() {
     };
     let body = body(1, b"value");
     let mut envelope =
-        EnvelopeStamper::default().wrap_in_envelope(&largest, u64::MAX, Incarnation(u64::MAX), body.clone());
+        EnvelopeSequencer::default().wrap_in_envelope(&largest, u64::MAX, Incarnation(u64::MAX), body.clone());
     envelope.seq = u64::MAX;
     let mut out = Vec::new();
     put_envelope(&mut out, &envelope);
@@ -177,7 +177,7 @@ fn an_announced_length_allocates_nothing() {
     let mut bytes = peer_bytes(&[]);
     bytes.extend((BYTES_MAX as u32).to_le_bytes());
     bytes.extend([0; 4]);
-    assert_eq!(feed(&mut link, [bytes.as_slice()]), (expected_events(&[]), None));
+    assert_eq!(decode_chunks(&mut link, [bytes.as_slice()]), (expected_events(&[]), None));
     assert!(link.input.capacity() < 1000);
 
     bytes = peer_bytes(&[]);
@@ -204,7 +204,7 @@ fn nothing_comes_before_the_hello() {
     let mut bytes = Vec::new();
     put_envelope(
         &mut bytes,
-        &EnvelopeStamper::default().wrap_in_envelope(&PEER_IDENTITY, 0, OWN_IDENTITY.incarnation, body(1, b"")),
+        &EnvelopeSequencer::default().wrap_in_envelope(&PEER_IDENTITY, 0, OWN_IDENTITY.incarnation, body(1, b"")),
     );
     assert_eq!(expect_refusal(&bytes), LinkRefusal::NoHello);
 }
@@ -212,7 +212,7 @@ fn nothing_comes_before_the_hello() {
 #[test]
 fn envelope_of_another_incarnation_is_rejected() {
     let hello = peer_bytes(&[]);
-    let stamp = EnvelopeStamper::default();
+    let stamp = EnvelopeSequencer::default();
     let next = Identity { incarnation: Incarnation(PEER_IDENTITY.incarnation.0 + 1), ..PEER_IDENTITY };
     let other_store = Identity { store: StoreId(77), ..PEER_IDENTITY };
     for envelope in [
@@ -235,7 +235,7 @@ fn second_hello_may_only_fill_in_missing_ids() {
         hellos.iter().for_each(|identity| put_hello(&mut bytes, &Hello::new(*identity, Channel::Client)));
         bytes
     };
-    assert_eq!(feed(&mut link(), [send(&[unregistered, PEER_IDENTITY]).as_slice()]).1, None);
+    assert_eq!(decode_chunks(&mut link(), [send(&[unregistered, PEER_IDENTITY]).as_slice()]).1, None);
     assert_eq!(expect_refusal(&send(&[PEER_IDENTITY, unregistered])), LinkRefusal::InconsistentHello);
     assert_eq!(
         expect_refusal(&send(&[unregistered, Identity { incarnation: Incarnation(8), ..unregistered }])),
@@ -253,7 +253,7 @@ fn second_hello_may_only_fill_in_missing_ids() {
 fn long_refusal_is_truncated_and_delivered() {
     let mut bytes = Vec::new();
     put_refusal(&mut bytes, &"ä".repeat(1000));
-    assert_eq!(feed(&mut link(), [bytes.as_slice()]), (vec![], Some(CloseReason::RejectedByPeer("ä".repeat(256)))));
+    assert_eq!(decode_chunks(&mut link(), [bytes.as_slice()]), (vec![], Some(CloseReason::RejectedByPeer("ä".repeat(256)))));
 }
 
 #[test]
@@ -286,8 +286,8 @@ fn the_hello_decides_whether_a_peer_is_accepted() {
 
 #[test]
 fn goodbye_frame_closes_the_link() {
-    let goodbye = matrixkv_base::wire::Goodbye { last_accepted_seq: 12 };
+    let goodbye = matrixkv_base::wire::ShutdownNotice { last_accepted_seq: 12 };
     let mut bytes = Vec::new();
     frame::put_goodbye(&mut bytes, goodbye);
-    assert_eq!(feed(&mut link(), [bytes.as_slice()]), (vec![], Some(CloseReason::PeerShutdown(goodbye))));
+    assert_eq!(decode_chunks(&mut link(), [bytes.as_slice()]), (vec![], Some(CloseReason::PeerShutdown(goodbye))));
 }

@@ -12,11 +12,11 @@ use matrixkv_base::log;
 use rustix::io::Errno;
 
 use super::{cache_guess::PageCacheEstimator, os};
-use crate::{Disk, File, Lock, ReadFault, Space};
+use crate::{Disk, File, Lock, ReadFault, DiskSpaceStats};
 
 /// The maximum size in bytes of one write system call. Linux sizes each page cache folio by the first write to it, up
 /// to 2 MB, and a sync visits all blocks of a dirty folio. Larger writes would therefore slow down later syncs.
-const WRITE_BYTES_MAX: usize = 64 << 10;
+const WRITE_SYSCALL_BYTES_MAX: usize = 64 << 10;
 
 /// The permission bits for group and others.
 const GROUP_AND_OTHER_BITS: u32 = 0o077;
@@ -155,15 +155,15 @@ impl Disk for RealDisk {
         fs::File::open(dir).and_then(|dir| dir.sync_all()).map_err(|error| path_error("sync", dir, error))
     }
 
-    fn space(&self, dir: &Path) -> io::Result<Space> {
+    fn space(&self, dir: &Path) -> io::Result<DiskSpaceStats> {
         let found = rustix::fs::statvfs(dir).map_err(|error| path_error("measure", dir, error.into()))?;
         // Like `df`, exclude reserved free blocks from the capacity. Otherwise a half-empty disk could look too full to
         // accept a replica.
         let usable = found.f_blocks.saturating_sub(found.f_bfree.saturating_sub(found.f_bavail));
-        Ok(Space { capacity_bytes: usable * found.f_frsize, available_bytes: found.f_bavail * found.f_frsize })
+        Ok(DiskSpaceStats { capacity_bytes: usable * found.f_frsize, available_bytes: found.f_bavail * found.f_frsize })
     }
 
-    fn fingerprint(&self, dir: &Path) -> Option<u64> {
+    fn directory_fingerprint(&self, dir: &Path) -> Option<u64> {
         let metadata = fs::metadata(dir).ok()?;
         // Include the boot id: a clone of the whole volume has the same inodes, and on another machine it may have the
         // same device number too.
@@ -222,7 +222,7 @@ impl File for RealFile {
 
     fn read_ahead(&self, offset: u64, bytes: u64) {
         // Ignore errors, since the actual read will report them.
-        let _ = os::advise_reading(&self.file, offset, bytes);
+        let _ = os::advise_will_need(&self.file, offset, bytes);
     }
 
     /// Disables the kernel's read-ahead. Linux caches read-ahead data in large folios, which slows down syncs as
@@ -252,7 +252,7 @@ impl File for RealFile {
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        let mut pieces = bytes.chunks(WRITE_BYTES_MAX).zip((offset..).step_by(WRITE_BYTES_MAX));
+        let mut pieces = bytes.chunks(WRITE_SYSCALL_BYTES_MAX).zip((offset..).step_by(WRITE_SYSCALL_BYTES_MAX));
         pieces
             .try_for_each(|(piece, at)| self.file.write_all_at(piece, at))
             .map_err(|error| path_error("write", &self.path, error))
@@ -315,7 +315,7 @@ mod tests {
         assert_eq!(file.read_at(5, &mut all).unwrap_err().kind(), io::ErrorKind::InvalidData);
         disk.remove(&deep.join("name")).unwrap();
         assert_eq!(disk.open(&deep.join("name")).unwrap_err().kind(), io::ErrorKind::NotFound);
-        let Space { capacity_bytes: capacity, available_bytes: available } = disk.space(&deep).unwrap();
+        let DiskSpaceStats { capacity_bytes: capacity, available_bytes: available } = disk.space(&deep).unwrap();
         assert!(capacity >= available && available > 0);
     }
 

@@ -42,7 +42,7 @@ use simulated::SimulatedNetwork;
 pub use tcp::RealListener;
 #[doc(hidden)]
 pub use tcp::bind_socket;
-pub use tls::{Authorities, Tls, TlsError, TlsFiles, is_valid_for_host};
+pub use tls::{CertificateAuthorities, Tls, TlsError, TlsFiles, is_valid_for_host};
 #[doc(hidden)]
 pub use tls::{IssueCertificate, read_pem};
 use tokio::{
@@ -52,7 +52,7 @@ use tokio::{
 
 use super::{
     BlockingPool, ByteStream, Clock, DnsCache, Env, Executor, IoFuture, Listener, Network, Platform, PlatformParts,
-    PortKind, Resource, SignalSender, Task,
+    PortKind, ProcessUsageMetric, SignalSender, Task,
 };
 
 /// The size of the dedicated thread pool for short reads. Under many reads, tokio's blocking pool would grow to
@@ -143,7 +143,7 @@ impl RealEnv {
     }
 
     /// Waits until a spawned task panics, and returns the name of that task.
-    pub async fn panicked(&self) -> &'static str {
+    pub async fn wait_for_task_panic(&self) -> &'static str {
         self.first_panic.signal.signal().raised().await;
         self.first_panic.task_name.get().copied().unwrap_or_default()
     }
@@ -232,12 +232,12 @@ impl Executor for RealExecutor {
         self.runtime.metrics().num_workers()
     }
 
-    fn usage(&self, resource: Resource) -> u64 {
+    fn resource_usage(&self, resource: ProcessUsageMetric) -> u64 {
         let nanos = |clock| Duration::try_from(clock_gettime(clock)).unwrap_or_default().as_nanos() as u64;
         match resource {
-            Resource::ResidentBytes => os::resident_bytes(),
-            Resource::ThreadCpuNanos => nanos(ClockId::ThreadCPUTime),
-            Resource::ProcessCpuNanos => nanos(ClockId::ProcessCPUTime),
+            ProcessUsageMetric::ResidentBytes => os::resident_bytes(),
+            ProcessUsageMetric::ThreadCpuNanos => nanos(ClockId::ThreadCPUTime),
+            ProcessUsageMetric::ProcessCpuNanos => nanos(ClockId::ProcessCPUTime),
         }
     }
 }
@@ -281,13 +281,13 @@ impl Network for RealNetwork {
         self.tls.as_ref()?.expires_at()
     }
 
-    fn is_neighbour(&self, caller: &str) -> bool {
-        caller.parse().is_ok_and(neighbours::is_neighbour)
+    fn is_in_local_subnet(&self, caller: &str) -> bool {
+        caller.parse().is_ok_and(neighbours::is_in_local_subnet)
     }
 
     fn is_container(&self, caller: &str) -> bool {
         let (Some(filter), Ok(caller)) = (&self.filter, caller.parse()) else { return false };
-        filter.is_container(caller) && neighbours::is_neighbour(caller)
+        filter.is_container(caller) && neighbours::is_in_local_subnet(caller)
     }
 
     fn recent_refusals(&self) -> Option<String> {
@@ -318,7 +318,7 @@ mod tests {
         let env = RealEnv::new();
         env.spawn("sound", async {});
         env.spawn("unsound", async { panic!("on purpose") });
-        assert_eq!(env.panicked().await, "unsound");
+        assert_eq!(env.wait_for_task_panic().await, "unsound");
     }
 
     #[tokio::test]

@@ -16,15 +16,15 @@ struct Route {
 
 /// Returns whether `address` is in one of this machine's subnets and is not a gateway. Returns false on systems without
 /// routing tables in `/proc`.
-pub(super) fn is_neighbour(address: IpAddr) -> bool {
+pub(super) fn is_in_local_subnet(address: IpAddr) -> bool {
     let table = if address.is_ipv4() { "/proc/net/route" } else { "/proc/net/ipv6_route" };
-    is_neighbour_in(&read_to_string(table).unwrap_or_default(), address)
+    is_local_in_routing_table(&read_to_string(table).unwrap_or_default(), address)
 }
 
-fn is_neighbour_in(table: &str, address: IpAddr) -> bool {
+fn is_local_in_routing_table(table: &str, address: IpAddr) -> bool {
     let (routes, bits): (Vec<Route>, u128) = match address {
-        IpAddr::V4(address) => (table.lines().filter_map(ipv4_route).collect(), address.to_ipv6_mapped().into()),
-        IpAddr::V6(address) => (table.lines().filter_map(ipv6_route).collect(), address.into()),
+        IpAddr::V4(address) => (table.lines().filter_map(parse_ipv4_route).collect(), address.to_ipv6_mapped().into()),
+        IpAddr::V6(address) => (table.lines().filter_map(parse_ipv6_route).collect(), address.into()),
     };
     let is_direct =
         |route: &Route| route.gateway.is_none() && (route.subnet ^ bits).leading_zeros() >= route.prefix_bits;
@@ -32,7 +32,7 @@ fn is_neighbour_in(table: &str, address: IpAddr) -> bool {
 }
 
 /// Parses a line of `/proc/net/route`, in which addresses are hexadecimal numbers in native byte order.
-fn ipv4_route(line: &str) -> Option<Route> {
+fn parse_ipv4_route(line: &str) -> Option<Route> {
     let [_, subnet, gateway, _, _, _, _, mask, ..] = line.split_whitespace().collect::<Vec<_>>()[..] else {
         return None;
     };
@@ -43,7 +43,7 @@ fn ipv4_route(line: &str) -> Option<Route> {
 }
 
 /// Parses a line of `/proc/net/ipv6_route`. Skips loopback routes, since one of them covers all addresses.
-fn ipv6_route(line: &str) -> Option<Route> {
+fn parse_ipv6_route(line: &str) -> Option<Route> {
     let [subnet, prefix, _, _, gateway, .., device] = line.split_whitespace().collect::<Vec<_>>()[..] else {
         return None;
     };
@@ -61,7 +61,7 @@ mod tests {
 
     fn assert_neighbours(table: &str, neighbours: &[&str], others: &[&str]) {
         let all = neighbours.iter().chain(others).copied();
-        let found: Vec<_> = all.filter(|address| is_neighbour_in(table, address.parse().unwrap())).collect();
+        let found: Vec<_> = all.filter(|address| is_local_in_routing_table(table, address.parse().unwrap())).collect();
         assert_eq!(found, neighbours);
     }
 

@@ -54,7 +54,7 @@ mod linux {
     }
 
     /// Starts prefetching the byte range into the page cache.
-    pub fn advise_reading(file: &File, offset: u64, bytes: u64) -> Result<()> {
+    pub fn advise_will_need(file: &File, offset: u64, bytes: u64) -> Result<()> {
         // Skip an empty range: to `fadvise`, a length of zero means the rest of the file.
         NonZeroU64::new(bytes).map_or(Ok(()), |bytes| fadvise(file, offset, Some(bytes), Advice::WillNeed))
     }
@@ -126,7 +126,7 @@ mod portable {
     use rustix::io::{Errno, Result};
 
     /// Always fails, since there is no portable equivalent.
-    pub fn tie_to_this_process(_: &mut std::process::Command) -> std::io::Result<()> {
+    pub fn tie_child_to_parent(_: &mut std::process::Command) -> std::io::Result<()> {
         Err(std::io::Error::other("only on Linux can all processes of a command be ended"))
     }
 
@@ -192,7 +192,7 @@ mod tests {
         // Each array compiles only if the Linux function and its fallback have the same signature.
         let pairs = same!(
             read_cached,
-            advise_reading,
+            advise_will_need,
             advise_random_reads,
             punch_hole,
             is_btrfs_copy_on_write,

@@ -10,7 +10,7 @@ use std::{
 };
 
 use super::disk::{RealDisk, RealFile, open, path_error};
-use crate::{Disk, File, Lock, Space};
+use crate::{Disk, File, Lock, DiskSpaceStats};
 
 /// The size in bytes of a page in the in-memory overlay.
 const PAGE_BYTES: u64 = 4096;
@@ -104,7 +104,7 @@ impl Disk for ReadOnlyDisk {
         Ok(())
     }
 
-    fn space(&self, dir: &Path) -> io::Result<Space> {
+    fn space(&self, dir: &Path) -> io::Result<DiskSpaceStats> {
         RealDisk.space(dir)
     }
 

@@ -9,14 +9,14 @@ use rustix::process::{Signal, getpid};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// True until the program installs its SIGINT and SIGTERM handlers with [`stop_signal`].
-static NO_STOP_HANDLER: LazyLock<Arc<AtomicBool>> = LazyLock::new(|| Arc::new(AtomicBool::new(true)));
+static IS_STOP_SIGNAL_UNHANDLED: LazyLock<Arc<AtomicBool>> = LazyLock::new(|| Arc::new(AtomicBool::new(true)));
 
 /// Makes SIGINT and SIGTERM terminate this process if it runs as PID 1, as in a container. The kernel discards signals
 /// for which PID 1 has no handler. The exit status is 128 plus the signal number, as a shell would report it.
 pub fn exit_on_signal_as_init() {
     if getpid().is_init() {
         for number in [Signal::INT, Signal::TERM].map(Signal::as_raw) {
-            signal_hook::flag::register_conditional_shutdown(number, 128 + number, NO_STOP_HANDLER.clone())
+            signal_hook::flag::register_conditional_shutdown(number, 128 + number, IS_STOP_SIGNAL_UNHANDLED.clone())
                 .expect("SIGINT and SIGTERM can be handled");
         }
     }
@@ -38,7 +38,7 @@ pub fn stop_signal() -> impl Future<Output = Signal> {
     let [mut interrupt, mut terminate] = [SignalKind::interrupt(), SignalKind::terminate()]
         .map(|kind| signal(kind).expect("SIGINT and SIGTERM can be handled"));
     // Clear the flag only after the handlers are installed, or a signal in between would be lost.
-    NO_STOP_HANDLER.store(false, Ordering::SeqCst);
+    IS_STOP_SIGNAL_UNHANDLED.store(false, Ordering::SeqCst);
     async move {
         tokio::select! {
             biased;

@@ -85,15 +85,15 @@ async fn finish_handshake(accept: Accept<TcpStream>) -> io::Result<TlsStream<Tcp
 /// Detects a TLS peer from the first bytes read on a plaintext stream. A TLS server sends an alert record, which is an
 /// error. A TLS client sends a handshake record, which is only logged, since the port's protocol will reject it.
 fn detect_tls_peer(tcp: &TcpStream, first: &[u8]) -> io::Result<()> {
-    const ALERT: u8 = 21;
-    const HANDSHAKE: u8 = 22;
+    const TLS_ALERT_RECORD_TYPE: u8 = 21;
+    const TLS_HANDSHAKE_RECORD_TYPE: u8 = 22;
     match first {
-        [ALERT, 3, 1..=4, ..] => Err(io::Error::new(
+        [TLS_ALERT_RECORD_TYPE, 3, 1..=4, ..] => Err(io::Error::new(
             io::ErrorKind::PermissionDenied,
             "the other side speaks TLS, and this side does not: `ctl` needs --ca or --secret, and a node needs \
              --secret or certificates",
         )),
-        [HANDSHAKE, 3, 1..=4, ..] => {
+        [TLS_HANDSHAKE_RECORD_TYPE, 3, 1..=4, ..] => {
             log::warn!(
                 from = peer_ip(tcp),
                 "a caller speaks TLS, and this node has no certificates in [security] and no --secret"

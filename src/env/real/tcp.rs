@@ -39,7 +39,7 @@ const BACKLOG: u32 = 128;
 #[derive(Debug)]
 pub struct RealListener {
     socket: TcpListener,
-    protocol: PortKind,
+    port_kind: PortKind,
     tls: Option<Tls>,
     filter: Option<Arc<dyn CallerFilter>>,
 }
@@ -56,7 +56,7 @@ impl RealListener {
         }
         let bound = bind_socket(address).await.and_then(|socket| socket.listen(BACKLOG));
         let socket = bound.map_err(|error| with_context(&format!("cannot listen on {address}"), error))?;
-        Ok(Self { socket, protocol, tls, filter })
+        Ok(Self { socket, port_kind: protocol, tls, filter })
     }
 
     /// Accepts connections until one passes the filter, and returns it.
@@ -66,9 +66,9 @@ impl RealListener {
             let Some(filter) = &self.filter else { return Ok((stream, from)) };
             // A socket that is bound to `[::]` sees IPv4 addresses as `::ffff:a.b.c.d`.
             let local = stream.local_addr()?.ip().to_canonical();
-            match filter.check(from.ip().to_canonical(), local, self.protocol == PortKind::Peers) {
+            match filter.check(from.ip().to_canonical(), local, self.port_kind == PortKind::Peers) {
                 Ok(()) => return Ok((stream, from)),
-                Err(UntrustedCaller(reason)) => filter::refuse(stream, &reason, self.protocol),
+                Err(UntrustedCaller(reason)) => filter::refuse(stream, &reason, self.port_kind),
             }
         }
     }
@@ -84,7 +84,7 @@ impl Listener for RealListener {
     fn accept(&mut self) -> IoFuture<'_, (Box<dyn ByteStream>, String)> {
         Box::pin(async {
             let (stream, from) = self.accept_allowed().await?;
-            let callers = match self.protocol {
+            let callers = match self.port_kind {
                 PortKind::Peers => CallerKind::Nodes,
                 PortKind::Etcd => CallerKind::Http2Clients,
                 PortKind::Http | PortKind::Monitor | PortKind::Redis => CallerKind::Clients,

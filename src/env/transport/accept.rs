@@ -26,7 +26,7 @@ pub(super) async fn accept(shared: Arc<NetworkState>, mut listener: Box<dyn List
     loop {
         tokio::select! {
             biased;
-            () = shutting_down.raised(), if listen.carries_writes() => return,
+            () = shutting_down.raised(), if listen.accepts_write_requests() => return,
             accepted = listener.accept() => match accepted {
                 Ok((stream, from)) => start(&shared, &listen, stream, from),
                 Err(error) => back_off(&shared, &listen, error).await,
@@ -41,7 +41,7 @@ async fn back_off(shared: &NetworkState, listen: &ListenAddress, error: io::Erro
 }
 
 fn start(shared: &Arc<NetworkState>, listen: &Arc<ListenAddress>, stream: Box<dyn ByteStream>, from: String) {
-    let Some(slot) = ConnectionSlot::acquire(shared, listen.carries_writes()) else {
+    let Some(slot) = ConnectionSlot::acquire(shared, listen.accepts_write_requests()) else {
         log::warn!(address = listen.address, from, "too many connections: closing a new one");
         return;
     };
@@ -56,7 +56,7 @@ async fn serve(slot: ConnectionSlot, listen: Arc<ListenAddress>, stream: Box<dyn
             connection
                 .run(
                     shared,
-                    &ReplyPath::Accepted(slot.connection_number),
+                    &ReplyPath::InboundConnection(slot.connection_number),
                     &slot.outbox,
                     &WriteRequestTracker::default(),
                 )
@@ -92,9 +92,9 @@ impl ConnectionSlot {
         let number = shared.last_accepted_id.fetch_add(1, Ordering::Relaxed) + 1;
         let outbox = Arc::new(Outbox::new(shared.limits));
         accepted.insert(number, outbox.clone());
-        shared.open_write_connections.fetch_add(carries_writes.into(), Ordering::Relaxed);
+        shared.open_write_request_connections.fetch_add(carries_writes.into(), Ordering::Relaxed);
         invariant!(
-            shared.open_write_connections.load(Ordering::Relaxed) <= accepted.len() as u64,
+            shared.open_write_request_connections.load(Ordering::Relaxed) <= accepted.len() as u64,
             "more write connections counted than connections are open"
         );
         Some(Self { shared: shared.clone(), connection_number: number, outbox, carries_writes })
@@ -104,6 +104,6 @@ impl ConnectionSlot {
 impl Drop for ConnectionSlot {
     fn drop(&mut self) {
         lock(&self.shared.inbound_send_queues).remove(&self.connection_number);
-        self.shared.open_write_connections.fetch_sub(self.carries_writes.into(), Ordering::Relaxed);
+        self.shared.open_write_request_connections.fetch_sub(self.carries_writes.into(), Ordering::Relaxed);
     }
 }

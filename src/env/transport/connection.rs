@@ -39,12 +39,12 @@ const DRAIN_BEFORE_CLOSE_BYTES_MAX: u64 = 1 << 20;
 /// the default request deadline, after which the peer has given up on them. The peer's later requests are stalled
 /// during the wait.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
+const WRITE_DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// How long a connection from a foreign cluster is read before it is rejected, to see whether that cluster treats this
 /// node as a Prophet member. That shows in a raft message, and even a Prophet member without a leader sends one (a vote
 /// request) within this time.
-const FOREIGN_CLUSTER_READ_TIMEOUT: Duration = Duration::from_secs(3);
+const FOREIGN_CONNECTION_INSPECTION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The reason why a connection closed or could not be established.
 pub(super) enum ConnectionEnd {
@@ -129,14 +129,14 @@ impl Connection {
             ),
         ) = &handshake_result
             && channels == [Channel::Member]
-            && lock(&shared.cluster_to_inspect).take_if(|cluster| *cluster == peer.cluster).is_some()
+            && lock(&shared.foreign_cluster_to_inspect).take_if(|cluster| *cluster == peer.cluster).is_some()
         {
-            if within(&shared.env, FOREIGN_CLUSTER_READ_TIMEOUT, inspect_foreign_peer(shared, &mut reader, &mut writer))
+            if within(&shared.env, FOREIGN_CONNECTION_INSPECTION_TIMEOUT, wait_for_foreign_raft_message(shared, &mut reader, &mut writer))
                 .await
                 .flatten()
                 .is_some()
             {
-                shared.report(NetworkEvent::ForeignRaftMessage { peer: *peer }).await;
+                shared.report(NetworkEvent::RaftMessageFromOtherCluster { peer: *peer }).await;
             }
             writer.send_refusal(shared, &mut reader, end).await;
             // Report a broken connection instead of `NetworkEvent::Refused`. The node reacts to `Refused` by asking to
@@ -183,7 +183,7 @@ impl Connection {
         let end = {
             let mut reading = pin!(run_read_loop(shared, &mut reader, &mut link, via, channel, writes));
             let draining = async {
-                if matches!(via, ReplyPath::Accepted(_)) && channel.carries_writes() {
+                if matches!(via, ReplyPath::InboundConnection(_)) && channel.carries_writes() {
                     drain_on_shutdown(shared, writes, outbox).await;
                 }
                 pending().await
@@ -217,7 +217,7 @@ async fn drain_on_shutdown(shared: &NetworkState, writes: &WriteRequestTracker, 
     writes.close();
     let drained = async {
         while !writes.all_responded() {
-            shared.env.sleep(DRAIN_POLL_INTERVAL).await;
+            shared.env.sleep(WRITE_DRAIN_POLL_INTERVAL).await;
         }
     };
     within(&shared.env, DRAIN_TIMEOUT, drained).await;
@@ -242,7 +242,7 @@ async fn read_hello(
 /// Checks whether a foreign peer treats this node as a Prophet member. Sends a hello without a cluster id, so that the
 /// peer accepts it, and reads until a Prophet raft message arrives. No message is delivered to the node. Returns `None`
 /// if the connection closes first.
-async fn inspect_foreign_peer(
+async fn wait_for_foreign_raft_message(
     shared: &NetworkState,
     reader: &mut ReadHalf<Box<dyn ByteStream>>,
     writer: &mut FrameWriter,
@@ -292,7 +292,7 @@ async fn run_read_loop(
 }
 
 async fn fill_input<S: tokio::io::AsyncRead + Unpin>(reader: &mut S, link: &mut Link) -> Result<(), ConnectionEnd> {
-    let input = link.input();
+    let input = link.receive_buffer();
     input.reserve(READ_BUFFER_BYTES);
     match reader.read_buf(input).await? {
         0 => Err(ConnectionEnd::Broken("the other side closed".into())),
@@ -365,7 +365,7 @@ impl FrameWriter {
             link::put_hello(&mut self.frames, &self.hello);
         }
         for body in bodies {
-            let envelope = shared.stamper.wrap_in_envelope(&ours, durable, peer.incarnation, body);
+            let envelope = shared.envelope_sequencer.wrap_in_envelope(&ours, durable, peer.incarnation, body);
             writes.record_sent(envelope.seq, &envelope.body);
             link::put_envelope(&mut self.frames, &envelope);
         }

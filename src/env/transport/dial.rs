@@ -54,7 +54,7 @@ impl Dialer {
                     if !was_liveness_check {
                         self.record_failure(&end);
                     }
-                    self.fail(end).await;
+                    self.close_and_report_failure(end).await;
                     if is_gone {
                         let channel = self.channel;
                         let address = self.address.clone();
@@ -80,7 +80,7 @@ impl Dialer {
             if within(&self.shared.env, IDLE_TIMEOUT, self.outbox.wait_for_message_or_close()).await.is_some() {
                 return true;
             }
-            if self.remove_if_idle() {
+            if self.remove_peer_if_idle() {
                 return false;
             }
         }
@@ -88,7 +88,7 @@ impl Dialer {
 
     /// Closes the queue and removes this peer from the transport. Returns false, and does neither, if an envelope has
     /// been queued in the meantime.
-    fn remove_if_idle(&self) -> bool {
+    fn remove_peer_if_idle(&self) -> bool {
         let mut dialled = lock(&self.shared.outbound_send_queues);
         if !self.outbox.close_if_empty() {
             return false;
@@ -122,17 +122,17 @@ impl Dialer {
         lock(&self.shared.failures).record_connected(channel, &address, peer.node);
         self.shared.report(NetworkEvent::PeerUp { channel, address: address.clone(), peer }).await;
         self.shared.report_contact(peer).await;
-        let via = ReplyPath::Dialled { channel, address: address.clone() };
+        let via = ReplyPath::OutboundConnection { channel, address: address.clone() };
         let writes = WriteRequestTracker::default();
         let end = connection.run(&self.shared, &via, &self.outbox, &writes).await;
         let has_broken = !self.outbox.is_close_requested();
-        self.fail(end).await;
+        self.close_and_report_failure(end).await;
         self.shared.report(NetworkEvent::PeerLost { channel, address, writes: writes.sent_writes() }).await;
         has_broken
     }
 
     /// Closes the queue, and reports the unsent requests and any refusal.
-    async fn fail(&self, end: ConnectionEnd) {
+    async fn close_and_report_failure(&self, end: ConnectionEnd) {
         for event in
             self.outbox.close().into_iter().filter_map(|body| dropped_request_event(self.channel, &self.address, body))
         {

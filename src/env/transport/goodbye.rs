@@ -10,11 +10,11 @@ use std::{
 
 use matrixkv_base::{
     types::CallId,
-    wire::{Body, Goodbye, Request},
+    wire::{Body, ShutdownNotice, Request},
 };
 
 use super::lock;
-use crate::SentWrites;
+use crate::SentWriteRequests;
 
 /// The maximum number of writes that each end of a connection tracks. The outcome of an older write stays unknown.
 const TRACKED_WRITES_MAX: usize = 4096;
@@ -26,7 +26,7 @@ pub(super) struct WriteRequestTracker(Mutex<WriteRequestTrackerState>);
 #[derive(Default)]
 struct WriteRequestTrackerState {
     /// The most recent writes that this side has sent, as envelope sequence number and call id.
-    sent: VecDeque<(u64, CallId)>,
+    sent_write_requests: VecDeque<(u64, CallId)>,
     /// The highest call id that was evicted from `sent`.
     highest_evicted_call_id: CallId,
     /// The writes that this side has accepted but not yet responded to.
@@ -48,7 +48,7 @@ impl WriteRequestTracker {
         if let Body::Response { call, .. } = body {
             lock(&self.0).pending.remove(call);
         } else if let Some(call) = write_call_id(body) {
-            let WriteRequestTrackerState { sent, highest_evicted_call_id: evicted_max, .. } = &mut *lock(&self.0);
+            let WriteRequestTrackerState { sent_write_requests: sent, highest_evicted_call_id: evicted_max, .. } = &mut *lock(&self.0);
             if sent.len() == TRACKED_WRITES_MAX
                 && let Some((_, oldest)) = sent.pop_front()
             {
@@ -86,22 +86,22 @@ impl WriteRequestTracker {
 
     /// Returns the goodbye frame, which tells the peer the last envelope that was accepted, or `None` if
     /// [`Self::close`] has not been called.
-    pub fn goodbye(&self) -> Option<Goodbye> {
+    pub fn goodbye(&self) -> Option<ShutdownNotice> {
         let state = lock(&self.0);
-        state.is_closed.then_some(Goodbye { last_accepted_seq: state.last_accepted_seq })
+        state.is_closed.then_some(ShutdownNotice { last_accepted_seq: state.last_accepted_seq })
     }
 
     /// Returns the writes that this side has sent.
-    pub fn sent_writes(&self) -> SentWrites {
+    pub fn sent_writes(&self) -> SentWriteRequests {
         let state = lock(&self.0);
-        SentWrites {
-            recent_call_ids: state.sent.iter().map(|(_, call)| *call).collect(),
-            highest_evicted_call: state.highest_evicted_call_id,
+        SentWriteRequests {
+            recent_call_ids: state.sent_write_requests.iter().map(|(_, call)| *call).collect(),
+            highest_evicted_call_id: state.highest_evicted_call_id,
         }
     }
 
     /// Returns the call ids of the sent writes that the peer did not accept, according to its goodbye.
-    pub fn not_accepted(&self, Goodbye { last_accepted_seq }: Goodbye) -> Vec<CallId> {
-        lock(&self.0).sent.iter().filter(|(seq, _)| *seq > last_accepted_seq).map(|(_, call)| *call).collect()
+    pub fn not_accepted(&self, ShutdownNotice { last_accepted_seq }: ShutdownNotice) -> Vec<CallId> {
+        lock(&self.0).sent_write_requests.iter().filter(|(seq, _)| *seq > last_accepted_seq).map(|(_, call)| *call).collect()
     }
 }

@@ -48,17 +48,17 @@ use std::{
 
 use matrixkv_base::{
     log,
-    types::{CallId, ClusterId, ClusterVersion, FULL_STOP_ADVICE, NodeToken},
+    types::{CallId, ClusterId, ClusterVersion, OFFLINE_UPGRADE_ADVICE, NodeToken},
     wire::{Body, JoinReply, ProphetReply, Response},
 };
 use outbox::Outbox;
 use tokio::sync::mpsc;
 
 use super::{
-    AllowList, Channel, Identity, LinkFailure, NetworkEvent, NetworkLimits, NetworkSetup, PeerVerdict, Platform,
+    AllowList, Channel, Identity, LinkFailure, NetworkEvent, NetworkLimits, NetworkSetup, PeerIdentityMatch, Platform,
     PortKind, ReplyPath, SharedIdentity, Signal, SignalSender,
     failures::FailureTable,
-    link::{CloseReason, EnvelopeStamper},
+    link::{CloseReason, EnvelopeSequencer},
 };
 
 /// The timeout for establishing a connection.
@@ -83,19 +83,19 @@ struct NetworkState {
     env: Platform,
     identity: SharedIdentity,
     limits: NetworkLimits,
-    stamper: EnvelopeStamper,
+    envelope_sequencer: EnvelopeSequencer,
     /// The send queues of outbound connections, by channel and address.
     outbound_send_queues: Mutex<BTreeMap<Channel, BTreeMap<String, Arc<Outbox>>>>,
     /// The send queues of inbound connections, by connection number.
     inbound_send_queues: Mutex<BTreeMap<u64, Arc<Outbox>>>,
     last_accepted_id: AtomicU64,
     /// The number of open inbound connections that may carry writes.
-    open_write_connections: AtomicU64,
+    open_write_request_connections: AtomicU64,
     /// Raised by [`Transport::leave`], when the node starts to shut down.
     shutting_down: SignalSender,
     /// The foreign cluster whose next connection is inspected before it is rejected, see
     /// [`Transport::inspect_next_foreign_connection`].
-    cluster_to_inspect: Mutex<Option<ClusterId>>,
+    foreign_cluster_to_inspect: Mutex<Option<ClusterId>>,
     failures: Mutex<FailureTable>,
     events: mpsc::Sender<NetworkEvent>,
     /// Buffers `Dropped` events for a task that forwards them to `events`, since `send` must not block on that queue.
@@ -121,13 +121,13 @@ impl Transport {
             env,
             identity: setup.identity,
             limits: setup.limits,
-            stamper: EnvelopeStamper::default(),
+            envelope_sequencer: EnvelopeSequencer::default(),
             outbound_send_queues: Mutex::default(),
             inbound_send_queues: Mutex::default(),
             last_accepted_id: AtomicU64::new(0),
-            open_write_connections: AtomicU64::new(0),
+            open_write_request_connections: AtomicU64::new(0),
             shutting_down: SignalSender::new(),
-            cluster_to_inspect: Mutex::default(),
+            foreign_cluster_to_inspect: Mutex::default(),
             failures: Mutex::default(),
             events,
             dropped_message_events: dropped,
@@ -190,8 +190,8 @@ impl Transport {
             scramble_errors::maybe_scramble_errors(&mut body);
         }
         match via {
-            ReplyPath::Dialled { channel, address } => self.enqueue(*channel, address, body),
-            ReplyPath::Accepted(number) => {
+            ReplyPath::OutboundConnection { channel, address } => self.enqueue(*channel, address, body),
+            ReplyPath::InboundConnection(number) => {
                 let outbox = lock(&self.shared.inbound_send_queues).get(number).cloned();
                 if outbox.is_none_or(|outbox| outbox.push(body).is_some()) {
                     log::debug!(number, "dropped a response: the connection is closed or its queue is full");
@@ -202,27 +202,27 @@ impl Transport {
 
     /// Stops accepting requests, and resolves once their senders have been told which ones were accepted. Raft messages
     /// are still delivered, so that the last writes can commit.
-    pub async fn leave(&self) {
+    pub async fn stop_accepting_requests(&self) {
         self.shared.shutting_down.raise();
-        while self.shared.open_write_connections.load(Ordering::Relaxed) > 0 {
+        while self.shared.open_write_request_connections.load(Ordering::Relaxed) > 0 {
             self.shared.env.sleep(SHUTDOWN_POLL_INTERVAL).await;
         }
     }
 
     /// Returns the addresses that this node is trying and failing to reach, ordered by channel and address.
-    pub fn failures(&self) -> Vec<LinkFailure> {
+    pub fn link_failures(&self) -> Vec<LinkFailure> {
         lock(&self.shared.failures).list(self.shared.env.now())
     }
 
     /// Inspects the next [`Channel::Member`] connection from the foreign cluster `cluster` before rejecting it. If the
     /// peer sends a raft message, [`NetworkEvent::ForeignRaftMessage`] is reported.
     pub fn inspect_next_foreign_connection(&self, cluster: ClusterId) {
-        *lock(&self.shared.cluster_to_inspect) = Some(cluster);
+        *lock(&self.shared.foreign_cluster_to_inspect) = Some(cluster);
     }
 
     /// Records whether `node`, which is at the other end of the outbound connection to `address`, is the expected peer.
     /// If not, the connection is closed, so that the host name is resolved again for the next envelope.
-    pub fn record_peer_verdict(&self, channel: Channel, address: &str, node: NodeToken, verdict: PeerVerdict) {
+    pub fn record_peer_identity_match(&self, channel: Channel, address: &str, node: NodeToken, verdict: PeerIdentityMatch) {
         let must_close =
             lock(&self.shared.failures).record_verdict(self.shared.env.now(), channel, address, node, verdict);
         if let Some(outbox) = self.shared.existing_outbox(channel, address).filter(|_| must_close) {
@@ -293,7 +293,7 @@ impl NetworkState {
         let address = address.to_owned();
         let channels = channels.to_vec();
         let reason = self.describe_close_reason(verdict);
-        self.report(NetworkEvent::Refused { peer, address, channels, reason }).await;
+        self.report(NetworkEvent::ConnectionRejected { peer, address, channels, reason }).await;
     }
 
     /// Formats the reason for a closed connection for the log. A peer that runs a release before 0.1.7 rejects our
@@ -302,8 +302,8 @@ impl NetworkState {
         if matches!(verdict, CloseReason::RejectedByPeer(_)) && self.identity.locks_out_old_builds() {
             return format!(
                 "{verdict}. That node may have a cluster version below {}. If most nodes are migrated already, restart it \
-                 with this build. Otherwise {FULL_STOP_ADVICE}",
-                ClusterVersion::OLDEST.0
+                 with this build. Otherwise {OFFLINE_UPGRADE_ADVICE}",
+                ClusterVersion::OLDEST_SUPPORTED.0
             );
         }
         verdict.to_string()

@@ -26,7 +26,7 @@ pub(super) struct Outbox {
 struct OutboxState {
     /// The queued messages, each with its encoded size in bytes.
     queued_messages: VecDeque<(u64, Body)>,
-    bytes: u64,
+    queued_bytes: u64,
     closed: bool,
     /// Whether the writer should close the connection once the queue is empty.
     is_close_requested: bool,
@@ -49,7 +49,7 @@ impl Outbox {
         if state.closed || !state.has_capacity(bytes, &self.limits) {
             return Some(body);
         }
-        state.bytes += bytes;
+        state.queued_bytes += bytes;
         state.queued_messages.push_back((bytes, body));
         drop(state);
         self.message_queued.notify_one();
@@ -89,11 +89,11 @@ impl Outbox {
             bytes += size;
             dequeued.push(body);
         }
-        state.bytes -= bytes;
+        state.queued_bytes -= bytes;
         invariant!(
-            state.bytes == 0 || !state.queued_messages.is_empty(),
+            state.queued_bytes == 0 || !state.queued_messages.is_empty(),
             "an empty outbox counts {} bytes",
-            state.bytes
+            state.queued_bytes
         );
         dequeued
     }
@@ -103,7 +103,7 @@ impl Outbox {
         let mut state = self.lock();
         let Some(at) = state.queued_messages.iter().position(|(_, body)| body.is_request(call)) else { return false };
         let (bytes, _) = state.queued_messages.remove(at).expect("the index is in range");
-        state.bytes -= bytes;
+        state.queued_bytes -= bytes;
         true
     }
 
@@ -133,7 +133,7 @@ impl Outbox {
 impl OutboxState {
     fn has_capacity(&self, bytes: u64, limits: &NetworkLimits) -> bool {
         self.queued_messages.is_empty()
-            || (self.queued_messages.len() < limits.queue_messages_max && self.bytes + bytes <= limits.queue_bytes_max)
+            || (self.queued_messages.len() < limits.queue_messages_max && self.queued_bytes + bytes <= limits.queue_bytes_max)
     }
 }
 
@@ -157,7 +157,7 @@ mod tests {
         Body::Request { call: CallId(call), request: Request::Routes }
     }
 
-    fn big(bytes: usize) -> Body {
+    fn body_of_size(bytes: usize) -> Body {
         let message = vec![0; bytes].into();
         let peer = matrixkv_base::types::Peer {
             replica: Default::default(),
@@ -189,17 +189,17 @@ mod tests {
     #[test]
     fn byte_limit_applies_except_to_the_first_message() {
         let outbox = outbox();
-        assert!(outbox.push(big(4000)).is_none());
+        assert!(outbox.push(body_of_size(4000)).is_none());
         assert!(outbox.push(body(1)).is_some());
         assert_eq!(outbox.take(1).len(), 1);
-        assert!(outbox.push(big(500)).is_none());
-        assert!(outbox.push(big(500)).is_some());
-        assert!(outbox.push(big(300)).is_none());
+        assert!(outbox.push(body_of_size(500)).is_none());
+        assert!(outbox.push(body_of_size(500)).is_some());
+        assert!(outbox.push(body_of_size(300)).is_none());
     }
 
     #[test]
     fn oversized_message_is_rejected() {
-        assert!(outbox().push(big(4990)).is_some());
+        assert!(outbox().push(body_of_size(4990)).is_some());
     }
 
     #[test]
@@ -211,7 +211,7 @@ mod tests {
         assert!(outbox.push(body(3)).is_none(), "withdrawing frees a slot");
         assert_eq!(outbox.take(u64::MAX), [body(0), body(2), body(3)]);
         assert!(!outbox.withdraw(CallId(0)), "the request was already dequeued");
-        assert_eq!(outbox.lock().bytes, 0);
+        assert_eq!(outbox.lock().queued_bytes, 0);
     }
 
     #[test]

@@ -22,12 +22,12 @@ use crate::{
 };
 
 /// Timeout for Prophet's response, long enough for a few members to time out before the leader responds.
-const PROPHET_TIMEOUT: Duration = Duration::from_millis(3500);
+const PROPHET_RESPONSE_TIMEOUT: Duration = Duration::from_millis(3500);
 /// Timeout for another node's response.
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delays before each repeated poll of the stores whose shards appear unhealthy. A leader transfer or a split finishes
 /// within this time, and so is not reported as a problem.
-const RECHECK_DELAYS: [Duration; 3] =
+const UNHEALTHY_SHARD_RECHECK_DELAYS: [Duration; 3] =
     [Duration::from_millis(20), Duration::from_millis(80), Duration::from_millis(200)];
 
 /// Checks the health of the cluster. Each check polls the nodes again, so no state is kept between checks.
@@ -44,14 +44,14 @@ impl HealthChecker {
     pub fn diagnose(&self) -> BoxFuture<'_, Diagnosis> {
         Box::pin(async move {
             let started_at = self.router.env().now();
-            let health_view = within(self.router.env(), PROPHET_TIMEOUT, self.fetch_health_view()).await;
+            let health_view = within(self.router.env(), PROPHET_RESPONSE_TIMEOUT, self.fetch_health_view()).await;
             let health_view = health_view.unwrap_or_else(|| Err(prophet_unavailable("no member responded in time")));
             let has_prophet = health_view.is_ok();
             let poll = self.poll_nodes(health_view);
             let verifier = ReplicaVerifier::new(self.router.clone());
             let (poll, long_locks, hot_keys, (last_backup, last_restore_point), orphaned_ranges) = join5(
                 poll,
-                self.long_locks(),
+                self.fetch_long_held_locks(),
                 self.fetch_hot_keys(has_prophet),
                 join(
                     self.fetch_backup_time(has_prophet, ProphetRequest::LastBackup),
@@ -65,7 +65,7 @@ impl HealthChecker {
             diagnosis.hot_keys = hot_keys;
             diagnosis.last_backup_unix_secs = last_backup;
             diagnosis.last_restore_point_unix_secs = last_restore_point;
-            diagnosis.add_long_locks(long_locks);
+            diagnosis.add_long_held_locks(long_locks);
             self.recheck_transient_problems(&mut diagnosis, started_at, |_| true).await;
             diagnosis
         })
@@ -111,14 +111,14 @@ impl HealthChecker {
         started_at: Instant,
         should_recheck: fn(&Diagnosis) -> bool,
     ) {
-        for delay in RECHECK_DELAYS {
+        for delay in UNHEALTHY_SHARD_RECHECK_DELAYS {
             let stores = diagnosis.stores_to_repoll();
-            let is_late = self.router.env().now().since(started_at) + delay > PROPHET_TIMEOUT;
+            let is_late = self.router.env().now().since(started_at) + delay > PROPHET_RESPONSE_TIMEOUT;
             if stores.is_empty() || is_late || !should_recheck(diagnosis) {
                 break;
             }
             self.router.env().sleep(delay).await;
-            diagnosis.merge_repoll(self.poll_stores(stores).await);
+            diagnosis.merge_repeated_poll(self.poll_stores(stores).await);
         }
     }
 
@@ -131,7 +131,7 @@ impl HealthChecker {
                 let call = self.router.rpc().call(
                     Channel::Client,
                     &info.client_address,
-                    Request::Traffic,
+                    Request::RequestCounters,
                     self.peer_timeout(),
                 );
                 match call.await {
@@ -186,7 +186,7 @@ impl HealthChecker {
 
     /// Fetches new telemetry records from up to `count` other stores, and merges them into `telemetry`. The stores are
     /// taken in id order, starting after this node's store. Returns each queried store, with whether it responded.
-    pub fn copy_telemetry<'a>(
+    pub fn fetch_peer_telemetry<'a>(
         &'a self,
         telemetry: &'a Telemetry,
         count: usize,
@@ -222,7 +222,7 @@ impl HealthChecker {
     }
 
     /// Requests an optional part of the diagnosis from Prophet. Returns `None` if Prophet is unavailable or slow.
-    async fn fetch_optional(&self, has_prophet: bool, request: ProphetRequest) -> Option<ProphetReply> {
+    async fn try_query_prophet(&self, has_prophet: bool, request: ProphetRequest) -> Option<ProphetReply> {
         if !has_prophet {
             return None;
         }
@@ -230,14 +230,14 @@ impl HealthChecker {
     }
 
     async fn slow_stores(&self, has_prophet: bool) -> Vec<SlowStore> {
-        match self.fetch_optional(has_prophet, ProphetRequest::SlowStores(None)).await {
+        match self.try_query_prophet(has_prophet, ProphetRequest::SlowStores(None)).await {
             Some(ProphetReply::SlowStores(slow)) => slow,
             _ => Vec::new(),
         }
     }
 
     /// Collects the locks that have been held too long, from all nodes that respond in time.
-    async fn long_locks(&self) -> Vec<LongHeldLock> {
+    async fn fetch_long_held_locks(&self) -> Vec<LongHeldLock> {
         let responses = self.router.store_addresses().into_iter().map(async |address| {
             match self.router.rpc().call(Channel::Client, &address, Request::LongHeldLocks, self.peer_timeout()).await {
                 Ok(Response::LongLocks(locks)) => locks,
@@ -248,7 +248,7 @@ impl HealthChecker {
     }
 
     async fn fetch_hot_keys(&self, has_prophet: bool) -> Vec<HotKey> {
-        match self.fetch_optional(has_prophet, ProphetRequest::HotKeys).await {
+        match self.try_query_prophet(has_prophet, ProphetRequest::HotKeys).await {
             Some(ProphetReply::HotKeys(keys)) => keys,
             _ => Vec::new(),
         }
@@ -256,7 +256,7 @@ impl HealthChecker {
 
     /// Fetches the time of the last backup or of the last restore point from Prophet, depending on `request`.
     async fn fetch_backup_time(&self, has_prophet: bool, request: ProphetRequest) -> Option<u64> {
-        match self.fetch_optional(has_prophet, request).await {
+        match self.try_query_prophet(has_prophet, request).await {
             Some(ProphetReply::LastBackup(time)) => time,
             _ => None,
         }
@@ -277,13 +277,13 @@ impl HealthChecker {
     /// Polls the nodes that Prophet listed, or those in the address book if Prophet did not respond.
     async fn poll_nodes(&self, health_view: Result<ProphetHealthView, Error>) -> HealthPoll {
         let prophet_error = health_view.as_ref().err().map(Error::to_string);
-        let ExpectedCluster { leader, settings, routes, stores, members, silent_members } = match health_view {
-            Ok(health_view) => ExpectedCluster::from_prophet(health_view),
+        let ExpectedClusterTopology { prophet_leader: leader, settings, routes, stores, prophet_members: members, silent_prophet_members: silent_members } = match health_view {
+            Ok(health_view) => ExpectedClusterTopology::from_prophet(health_view),
             Err(_) => {
                 let address_book = self.router.address_book().clone();
                 let silence =
                     self.router.last_prophet_contact().map(|last_contact| self.router.env().now().since(last_contact));
-                ExpectedCluster::from_address_book(address_book, self.router.routes_and_stores().0, silence)
+                ExpectedClusterTopology::from_address_book(address_book, self.router.routes_and_stores().0, silence)
             }
         };
         let stores = self.stores_to_poll(stores);
@@ -293,13 +293,13 @@ impl HealthChecker {
             (member, response, silence)
         }));
         let verifier = ReplicaVerifier::new(self.router.clone());
-        let disks = verifier.disk_reports(DiskRequest::Report);
+        let disks = verifier.disk_reports(DiskRequest::GetDiskReport);
         let slow = self.slow_stores(prophet_error.is_none());
         let (stores, members, disks, slow_stores) = join4(self.poll_stores(stores), members, disks, slow).await;
         let disks = disks.into_iter().filter_map(|(_, report)| report).map(|report| (report.store, report)).collect();
         let stores = stores.into_iter().map(|(info, response)| (info.id, (info, response))).collect();
         let failures = self.router.rpc().link_failures();
-        let new_data_dirs = LinkFailure::new_data_dir_addresses(&failures);
+        let new_data_dirs = LinkFailure::addresses_with_new_data_dir(&failures);
         let unreachable = failures.into_iter().map(|link| (link.address, link.reason)).collect();
         HealthPoll {
             prophet_leader: leader,
@@ -365,18 +365,18 @@ impl HealthChecker {
 }
 
 /// The nodes and shards that a health check expects to find.
-struct ExpectedCluster {
-    leader: ProphetLeaderStatus,
+struct ExpectedClusterTopology {
+    prophet_leader: ProphetLeaderStatus,
     settings: Option<ClusterSettings>,
     routes: Vec<ShardRoute>,
     stores: Vec<StoreInfo>,
-    members: Vec<MemberInfo>,
+    prophet_members: Vec<MemberInfo>,
     /// The members from which Prophet's leader receives no messages, each with the time since the last one.
-    silent_members: Vec<(ReplicaId, Duration)>,
+    silent_prophet_members: Vec<(ReplicaId, Duration)>,
 }
 
-impl ExpectedCluster {
-    fn from_prophet(health_view: ProphetHealthView) -> ExpectedCluster {
+impl ExpectedClusterTopology {
+    fn from_prophet(health_view: ProphetHealthView) -> ExpectedClusterTopology {
         let ProphetHealthView {
             routes,
             stores,
@@ -388,7 +388,7 @@ impl ExpectedCluster {
         } = health_view;
         let leader =
             repairs.map_or(ProphetLeaderStatus::WarmingUp, |repairs| ProphetLeaderStatus::Active { repairs, blocked });
-        ExpectedCluster { leader, settings: Some(settings), routes, stores, members, silent_members }
+        ExpectedClusterTopology { prophet_leader: leader, settings: Some(settings), routes, stores, prophet_members: members, silent_prophet_members: silent_members }
     }
 
     /// Builds the expected cluster from this node's address book, because Prophet has not responded for the duration
@@ -397,16 +397,16 @@ impl ExpectedCluster {
         address_book: AddressBook,
         routes: Vec<ShardRoute>,
         silence: Option<Duration>,
-    ) -> ExpectedCluster {
+    ) -> ExpectedClusterTopology {
         let AddressBook { settings, stores, members, .. } = address_book;
         let stores = stores.into_values().map(|store| StoreInfo { heartbeat_age_ms: None, ..store }).collect();
-        ExpectedCluster {
-            leader: ProphetLeaderStatus::Unresponsive(silence),
+        ExpectedClusterTopology {
+            prophet_leader: ProphetLeaderStatus::Unresponsive(silence),
             settings,
             routes,
             stores,
-            members,
-            silent_members: Vec::new(),
+            prophet_members: members,
+            silent_prophet_members: Vec::new(),
         }
     }
 }

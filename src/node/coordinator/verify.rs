@@ -23,7 +23,7 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 const PROGRESS_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of extra progress polls after all stores have verified their data. These polls give the stores time to repair
 /// the corruption that they found.
-const POLLS_AWAITING_REPAIR: u32 = 10;
+const REPAIR_WAIT_POLLS_MAX: u32 = 10;
 /// How long a comparison keeps polling for hashes. Under load, a replica may lag so far that it shares no log index
 /// with the others, until it reaches an index that they reported earlier.
 const COMPARISON_TIMEOUT: Duration = Duration::from_secs(3);
@@ -60,7 +60,7 @@ impl ReplicaVerifier {
 
     /// Returns the orphaned ranges of each responding store: the rows that it has kept from former replicas.
     pub async fn leaderless_replicas_by_store(&self) -> Vec<(StoreInfo, Vec<LeaderlessReplica>)> {
-        let responses = self.broadcast_disk_request(DiskRequest::OrphanedRanges).await.into_iter();
+        let responses = self.broadcast_disk_request(DiskRequest::ListOrphanedRanges).await.into_iter();
         let by_store = responses.filter_map(|(store, reply)| match reply? {
             DiskReply::OrphanedRanges(orphaned_ranges) => Some((store, orphaned_ranges)),
             _ => None,
@@ -134,14 +134,14 @@ impl ReplicaVerifier {
     /// Starts a verification on all responding stores, waits for it to finish, and returns the verified stores. Stores
     /// with a corrupt file are skipped. Fails if a store stops responding, or finds corruption that it cannot repair.
     pub async fn verify_all(&self) -> Result<BTreeSet<StoreId>, Rejection> {
-        let reports = self.disk_reports(DiskRequest::Verify).await.into_iter().filter_map(|(_, report)| report);
+        let reports = self.disk_reports(DiskRequest::StartFullSpeedScrub).await.into_iter().filter_map(|(_, report)| report);
         let verifying: BTreeSet<_> =
             reports.filter(|report| report.corrupt_file.is_none()).map(|report| report.store).collect();
-        let mut polls_left = POLLS_AWAITING_REPAIR;
+        let mut polls_left = REPAIR_WAIT_POLLS_MAX;
         loop {
             self.router.env().sleep(PROGRESS_POLL_INTERVAL).await;
             buggify!(QuarantineRecovery, "verification-poll-late");
-            let reports = self.disk_reports(DiskRequest::Report).await.into_iter().filter_map(|(_, report)| report);
+            let reports = self.disk_reports(DiskRequest::GetDiskReport).await.into_iter().filter_map(|(_, report)| report);
             let reports: BTreeMap<_, _> = reports.map(|report| (report.store, report)).collect();
             let mut is_done = true;
             let mut corrupt_store = None;
@@ -167,7 +167,7 @@ impl ReplicaVerifier {
     }
 
     /// Compares the replicas of every shard that at least one store reports.
-    pub fn compare(&self) -> BoxFuture<'_, ReplicaComparison> {
+    pub fn compare_replicas(&self) -> BoxFuture<'_, ReplicaComparison> {
         Box::pin(async move {
             let mut comparison = ReplicaComparison::default();
             let mut earlier = HashHistory::new();
@@ -175,7 +175,7 @@ impl ReplicaVerifier {
             loop {
                 let mut poll = Vec::new();
                 let (replies, voters) =
-                    join(self.broadcast_disk_request(DiskRequest::ReplicaHashes), self.voters()).await;
+                    join(self.broadcast_disk_request(DiskRequest::GetReplicaHashes), self.voters()).await;
                 // Stop if a store did not respond. Polling again only helps lagging replicas, and would wait for the
                 // same timeout again.
                 let is_last = replies.iter().any(|(_, reply)| reply.is_none());
@@ -184,7 +184,7 @@ impl ReplicaVerifier {
                         poll.extend(replicas.into_iter().map(|replica| (store.id, replica)));
                     }
                 }
-                comparison.add(poll, &voters, &mut earlier);
+                comparison.add_polled_hashes(poll, &voters, &mut earlier);
                 if comparison.inconclusive_shards.is_empty() || is_last || self.router.env().now() >= deadline {
                     return comparison;
                 }
@@ -196,7 +196,7 @@ impl ReplicaVerifier {
 
 impl ReplicaComparison {
     /// Adds one poll of all replicas' hashes, and compares them with each other and with those from `earlier` polls.
-    fn add(&mut self, poll: Vec<(StoreId, ReplicaHashes)>, voters: &VotersByShard, earlier: &mut HashHistory) {
+    fn add_polled_hashes(&mut self, poll: Vec<(StoreId, ReplicaHashes)>, voters: &VotersByShard, earlier: &mut HashHistory) {
         let mut stores_by_shard: BTreeMap<ShardId, BTreeSet<StoreId>> = BTreeMap::new();
         for (store, ReplicaHashes { shard, hashes }) in poll {
             if !hashes.is_empty() {
@@ -256,7 +256,7 @@ mod tests {
             let replicas = poll.iter().map(|(shard, store, hashes)| {
                 (StoreId(*store), ReplicaHashes { shard: ShardId(*shard), hashes: hashes.to_vec() })
             });
-            comparison.add(replicas.collect(), &voters, &mut earlier);
+            comparison.add_polled_hashes(replicas.collect(), &voters, &mut earlier);
         }
         comparison
     }

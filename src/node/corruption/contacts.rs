@@ -3,44 +3,44 @@
 
 use std::sync::Arc;
 
-use matrixkv_core::{data_dir_lifecycle::POLL_INTERVAL, health::REDUNDANT_VOTERS_MIN};
+use matrixkv_core::{data_dir_lifecycle::FILE_AND_PEER_POLL_INTERVAL, health::REDUNDANT_VOTERS_MIN};
 use matrixkv_env::Identity;
 
 use crate::{
     NodeError,
     context::Context,
-    data::corruption_files::{CorruptionFiles, PeerContacts},
+    data::corruption_files::{CorruptionFiles, SavedPeerAddresses},
 };
 
 /// Periodically writes or deletes `store.peers`, according to whether the cluster can survive the loss of this node.
 pub(crate) async fn maintain_peers_file(context: Arc<Context>) -> Result<(), NodeError> {
     let files = CorruptionFiles::new(&context.env, &context.config);
     let mut has_file = files.has_peers_file()?;
-    let mut saved = files.read_peer_contacts();
+    let mut saved = files.read_peer_addresses();
     loop {
         match cluster_survives_node_loss(&context) {
             Some(true) => {
                 let contacts = current_contacts(&context);
-                if saved.as_ref() != Some(&contacts) && files.save_peer_contacts(&contacts).await? {
+                if saved.as_ref() != Some(&contacts) && files.save_peer_addresses(&contacts).await? {
                     saved = Some(contacts);
                 }
                 has_file = true;
             }
             Some(false) if has_file => {
-                files.remove_peer_contacts().await?;
+                files.remove_peer_addresses().await?;
                 (has_file, saved) = (false, None);
             }
             _ => {}
         }
-        context.env.sleep(context.env.rng().jitter(POLL_INTERVAL)).await;
+        context.env.sleep(context.env.rng().jitter(FILE_AND_PEER_POLL_INTERVAL)).await;
     }
 }
 
-fn current_contacts(context: &Context) -> PeerContacts {
+fn current_contacts(context: &Context) -> SavedPeerAddresses {
     let Identity { cluster, store, .. } = context.identity.get();
     let address_book = context.address_book();
     let in_use = address_book.stores.values().filter(|store| !store.state.is_lost_or_removed());
-    PeerContacts { cluster, store, addresses: in_use.map(|store| store.client_address.clone()).collect() }
+    SavedPeerAddresses { cluster, store, addresses: in_use.map(|store| store.client_address.clone()).collect() }
 }
 
 /// Returns whether the cluster has enough replicas, stores and Prophet members to survive the loss of this node, or

@@ -10,14 +10,14 @@ use matrixkv_base::{
     wire::{DiskReply, DiskReport, DiskRequest, Response, VerificationProgress},
 };
 use matrixkv_core::{
-    engine::{CorruptValue, Engine, EngineError, Table, ValueId},
+    engine::{CorruptValue, Engine, EngineError, Table, RowKeyAndHash},
     shard::{rebuild_row_with_header, row_header_bytes},
     store::{self, LogSearchResult, StoredReplica},
 };
 use matrixkv_env::BlockingPool;
 
 use super::{
-    disk_state::{DiskState, IntactValueSearchOutcome},
+    disk_state::{DiskState, NoIntactCopyReason},
     value_search::ValueLookup,
 };
 use crate::{
@@ -38,15 +38,15 @@ impl DiskRequestHandler {
     /// Handles `request`, and sends the response to `reply_to`.
     pub fn handle_request(&self, reply_to: ReplyTo, request: DiskRequest) {
         let state = &*self.disk_state;
-        let ticket = self.store.issue_ticket(reply_to);
-        let wants_hashes = request == DiskRequest::ReplicaHashes;
+        let ticket = self.store.issue_reply_ticket(reply_to);
+        let wants_hashes = request == DiskRequest::GetReplicaHashes;
         match request {
             DiskRequest::FetchRowCopy { shard, key, hash, start } => {
                 return self.clone().respond_with_intact_value(ticket, shard, key, hash, start);
             }
-            DiskRequest::OrphanedRanges => return self.clone().respond_with_orphaned_ranges(ticket),
-            DiskRequest::Locks { from } => return self.clone().respond_with_stored_locks(ticket, from),
-            DiskRequest::Verify => {
+            DiskRequest::ListOrphanedRanges => return self.clone().respond_with_orphaned_ranges(ticket),
+            DiskRequest::ListLocks { from } => return self.clone().respond_with_stored_locks(ticket, from),
+            DiskRequest::StartFullSpeedScrub => {
                 let mut report = state.report();
                 report.verification = Some(VerificationProgress::default());
                 state.is_verification_requested.store(true, Ordering::Release);
@@ -56,7 +56,7 @@ impl DiskRequestHandler {
                 state.must_discard_lost_values.store(true, Ordering::Release);
                 state.wake_repair.notify_one();
             }
-            DiskRequest::Report | DiskRequest::ReplicaHashes => {}
+            DiskRequest::GetDiskReport | DiskRequest::GetReplicaHashes => {}
         }
         if !self.store.send(store::Input::DiskReportRequest(store::Ticket(ticket), wants_hashes)) {
             // Report quarantined files even though no store is running. While Prophet is down, a node that has
@@ -79,7 +79,7 @@ impl DiskRequestHandler {
             // Report an unrepaired corrupt block only if no verification (a full-speed scrub) is in progress. A running
             // verification will check that block again.
             if own.corrupt_file.is_none() && own.verification.as_ref().is_none_or(|scrub| scrub.is_done) {
-                own.corrupt_file = self.disk_state.unrepaired_block_message(&self.context.engine);
+                own.corrupt_file = self.disk_state.pending_block_repair_message(&self.context.engine);
             }
             // Also consult the engine's count of corrupt values. The count in `own` comes from the repair task, which
             // may not have seen the most recently found ones yet.
@@ -121,7 +121,7 @@ impl DiskRequestHandler {
         self.context.env.clone().spawn("send a copy", async move {
             buggify!(Corruption, "value-copy-late");
             let engine = self.context.engine.clone();
-            let id = ValueId { key: key.clone(), hash, header: Bytes::copy_from_slice(row_header_bytes(&start)) };
+            let id = RowKeyAndHash { key: key.clone(), hash, header: Bytes::copy_from_slice(row_header_bytes(&start)) };
             // If this node has a corrupt file, look for the value directly in the value log before trying the B-tree.
             // Reading a corrupt B-tree page would make the node exit without responding. It may hold the last intact
             // copy of the value, and it cannot abandon its corrupt files until the requester has repaired the value
@@ -132,7 +132,7 @@ impl DiskRequestHandler {
                 match self
                     .disk_state
                     .live_value_log_searcher
-                    .look_up_live(&self.context.env, &self.context.config, id.clone())
+                    .look_up_in_live_log(&self.context.env, &self.context.config, id.clone())
                     .await
                 {
                     ValueLookup::Found(value) => return self.respond(ticket, DiskReply::RowCopy(value)),
@@ -149,7 +149,7 @@ impl DiskRequestHandler {
                     match self
                         .disk_state
                         .quarantined_value_log_searcher
-                        .look_up_quarantined(&self.context.env, &self.context.config, id)
+                        .look_up_in_quarantined_logs(&self.context.env, &self.context.config, id)
                         .await
                     {
                         ValueLookup::Found(value) => DiskReply::RowCopy(value),
@@ -212,8 +212,8 @@ fn find_intact_value(
     // An unapplied transaction in this node's raft log may produce the only intact copy of the requested value, but
     // first need another key whose value is corrupt here. Reply that the search is undecided until it is known that no
     // replica has a copy of that other value either.
-    let search = |key: &[u8]| disk_state.copy_search_outcomes().get(key).copied();
-    if blocked_by.iter().any(|key| search(key) != Some(IntactValueSearchOutcome::NoReplicaHasCopy)) {
+    let search = |key: &[u8]| disk_state.no_intact_copy_reasons().get(key).copied();
+    if blocked_by.iter().any(|key| search(key) != Some(NoIntactCopyReason::NoReplicaHasCopy)) {
         disk_state.begin_repair();
         return Ok(inconclusive_search_reply());
     }
@@ -226,7 +226,7 @@ fn find_intact_value(
         // This node's copy of the value is corrupt too, but its own search for a copy has found a lagging replica that
         // may still recreate the value by applying its log. The requester may be unable to see that, because it has
         // truncated too much of its own log. So reply that the search is undecided.
-        Err(EngineError::CorruptValue(_)) if search(key) == Some(IntactValueSearchOutcome::AwaitsReplica) => {
+        Err(EngineError::CorruptValue(_)) if search(key) == Some(NoIntactCopyReason::AwaitsLaggingReplica) => {
             return Ok(inconclusive_search_reply());
         }
         // Reply that this node's copy is corrupt too only if that copy is still the key's current row. Otherwise a
@@ -238,5 +238,5 @@ fn find_intact_value(
     if will_split {
         return Ok(inconclusive_search_reply());
     }
-    Ok(DiskReply::NoCopy { applied: StoredReplica::applied_index(&view, shard, key)?, has_other_row })
+    Ok(DiskReply::NoRowCopy { applied: StoredReplica::applied_index(&view, shard, key)?, has_other_row })
 }

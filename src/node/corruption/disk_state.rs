@@ -15,11 +15,11 @@ use crate::data::data_dir::{PROPHET_FILE, STORE_FILE};
 
 /// The outcome of asking all replicas for a copy of a corrupt value, when none of them had one.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum IntactValueSearchOutcome {
+pub(super) enum NoIntactCopyReason {
     /// No replica has a copy or can obtain one.
     NoReplicaHasCopy,
     /// A lagging replica may still recreate the value by applying entries that are still in this node's raft log.
-    AwaitsReplica,
+    AwaitsLaggingReplica,
 }
 
 /// The disk report and the signals that the repair, scrub and data directory tasks share.
@@ -30,7 +30,7 @@ pub(crate) struct DiskState {
     report: Mutex<DiskReport>,
     /// The outcome of the last search for each corrupt value, by key. A key is listed only if every replica has
     /// responded, and none with a copy.
-    intact_value_searches: Mutex<BTreeMap<Bytes, IntactValueSearchOutcome>>,
+    no_intact_copy_reasons: Mutex<BTreeMap<Bytes, NoIntactCopyReason>>,
     pub(super) wake_repair: Notify,
     /// Whether an administrator has asked to delete the keys whose values are corrupt on all replicas.
     pub(super) must_discard_lost_values: AtomicBool,
@@ -71,24 +71,24 @@ impl DiskState {
         self.report.lock().expect("lock poisoned")
     }
 
-    pub(super) fn copy_search_outcomes(&self) -> MutexGuard<'_, BTreeMap<Bytes, IntactValueSearchOutcome>> {
-        self.intact_value_searches.lock().expect("lock poisoned")
+    pub(super) fn no_intact_copy_reasons(&self) -> MutexGuard<'_, BTreeMap<Bytes, NoIntactCopyReason>> {
+        self.no_intact_copy_reasons.lock().expect("lock poisoned")
     }
 
     /// Returns the data directory's engines, each with the name of its data file.
-    pub(super) fn engines<'a>(&'a self, store: &'a Engine) -> impl Iterator<Item = (&'static str, &'a Engine)> {
+    pub(super) fn engines_with_file_names<'a>(&'a self, store: &'a Engine) -> impl Iterator<Item = (&'static str, &'a Engine)> {
         std::iter::once((STORE_FILE, store)).chain(self.prophet_engine.as_ref().map(|prophet| (PROPHET_FILE, prophet)))
     }
 
     /// Returns the fatal error of the `store`'s engine or of Prophet's, if either has failed.
     pub(super) fn first_engine_error(&self, store: &Engine) -> Option<EngineError> {
-        self.engines(store).find_map(|(_, engine)| engine.check_disk_health().err())
+        self.engines_with_file_names(store).find_map(|(_, engine)| engine.check_disk_health().err())
     }
 
     /// Describes a corrupt block that a scrub has found, and whose repair is waiting for disk space.
-    pub(super) fn unrepaired_block_message(&self, store: &Engine) -> Option<String> {
+    pub(super) fn pending_block_repair_message(&self, store: &Engine) -> Option<String> {
         let (name, bytes) =
-            self.engines(store).find_map(|(name, engine)| Some((name, engine.space_needed_for_rewrite()?)))?;
+            self.engines_with_file_names(store).find_map(|(name, engine)| Some((name, engine.space_needed_for_rewrite()?)))?;
         Some(format!(
             "{name} has a wrong block, and its rewrite waits for {} MB of free space",
             bytes.div_ceil(1 << 20)

@@ -13,8 +13,8 @@ use matrixkv_base::{
 };
 use matrixkv_core::{
     data_dir_lifecycle::{
-        Action, ClusterSurvey, CorruptionMarker, DataDirLifecycle, DataDirState, DataDirStatus, Event, Exit, FileFault,
-        POLL_INTERVAL,
+        Action, ClusterSurvey, CorruptionMarker, DataDirLifecycle, DataDirState, DataDirStatus, LifecycleEvent, NodeExitAction, FileFault,
+        FILE_AND_PEER_POLL_INTERVAL,
     },
     engine::{EngineError, FailedRead},
 };
@@ -35,7 +35,7 @@ use crate::{
 };
 
 /// Drives the data directory's lifecycle state machine, and performs the I/O that it requests.
-pub(crate) struct DataDirKeeper {
+pub(crate) struct DataDirLifecycleDriver {
     env: Platform,
     config: Config,
     files: CorruptionFiles,
@@ -46,46 +46,46 @@ pub(crate) struct DataDirKeeper {
 
 /// Queries the other nodes on behalf of this data directory's store, to learn whether all shards are healthy without it
 /// and whether their data is intact.
-struct ClusterSurveyor {
+struct ClusterHealthPoller {
     router: Router,
     cluster: ClusterId,
     store: StoreId,
 }
 
-impl DataDirKeeper {
+impl DataDirLifecycleDriver {
     pub fn new(env: &Platform, config: &Config) -> Self {
         let files = CorruptionFiles::new(env, config);
         let lifecycle = DataDirLifecycle::default();
         let status = DataDirStatus::default();
-        DataDirKeeper { env: env.clone(), config: config.clone(), files, lifecycle, status }
+        DataDirLifecycleDriver { env: env.clone(), config: config.clone(), files, lifecycle, status }
     }
 
     /// Returns the contents of the corruption marker file, which lists the read errors that made this node exit before.
     pub fn corruption_marker(&self) -> Option<&CorruptionMarker> {
-        self.lifecycle.marker()
+        self.lifecycle.corruption_marker()
     }
 
     /// Opens the data directory. Returns `None` if the node was stopped while it was dealing with a disk error.
     pub async fn open(&mut self, build: ClusterVersion, stop: &StopSignal) -> Result<Option<DataDir>, NodeError> {
         let lock = SharedLock::new(data_dir::lock(self.env.disk(), &self.config.dir_data)?);
-        let mut event = Event::ActionCompleted;
+        let mut event = LifecycleEvent::ActionCompleted;
         let mut surveyor = None;
         loop {
             event = match self.step(event, false)? {
                 Action::OpenEngines => match DataDir::open(&self.env, &self.config, build, lock.clone()).await {
                     Ok(opened_dir) => {
-                        let next = self.step(Event::EnginesOpened(self.files.read_marker()?), false)?;
+                        let next = self.step(LifecycleEvent::EnginesOpened(self.files.read_marker()?), false)?;
                         assert!(matches!(next, Action::AwaitStore), "`run` begins with this action, not {next:?}");
                         return Ok(Some(opened_dir));
                     }
-                    Err(NodeError::BadFile(fault, read)) => Event::OpenFailed { fault, message: read.message },
+                    Err(NodeError::CorruptOrUnreadableFile(fault, read)) => LifecycleEvent::OpenFailed { fault, message: read.message },
                     Err(error) => return Err(error),
                 },
                 action if action.changes_files() => self.change_files(action).await?,
                 action => tokio::select! {
                     biased;
                     () = stop.raised() => return Ok(None),
-                    event = self.perform_without_engines(action, &mut surveyor) => event,
+                    event = self.perform_action_without_engines(action, &mut surveyor) => event,
                 },
             };
         }
@@ -97,7 +97,7 @@ impl DataDirKeeper {
         mut self,
         context: Arc<Context>,
         disk_state: Arc<DiskState>,
-        failure: oneshot::Receiver<Event>,
+        failure: oneshot::Receiver<LifecycleEvent>,
     ) -> NodeError {
         let mut action = Action::AwaitStore;
         let mut failure = Some(failure);
@@ -111,7 +111,7 @@ impl DataDirKeeper {
                 tokio::select! {
                     biased;
                     event = recv_failure(&mut failure) => event,
-                    event = self.perform(action, &context, &disk_state) => event,
+                    event = self.perform_action(action, &context, &disk_state) => event,
                 }
             };
             action = match self.step(event, disk_state.first_engine_error(&context.engine).is_some()) {
@@ -131,13 +131,13 @@ impl DataDirKeeper {
         context.metrics.set_has_corrupt_file(own.corrupt_file.is_some());
         let mut report = disk_state.report();
         report.corrupt_file = own.corrupt_file;
-        report.quarantine_blocker = own.keep_reason;
+        report.quarantine_refusal_reason = own.reason_to_keep_files;
         report.is_quarantine_pending = own.is_leaving;
         report.has_quarantined_files = self.status.has_quarantined_files;
     }
 
     /// Feeds `event` to the state machine, and returns the next action. An exit action is returned as an error.
-    fn step(&mut self, event: Event, has_failed_engine: bool) -> Result<Action, NodeError> {
+    fn step(&mut self, event: LifecycleEvent, has_failed_engine: bool) -> Result<Action, NodeError> {
         let space = self.env.disk().space(&self.config.dir_data);
         let is_short_of_space = space.is_ok_and(|space| space.available_bytes < 2 * self.config.limits.disk_reserve);
         let names = match self.files.status() {
@@ -149,16 +149,16 @@ impl DataDirKeeper {
         };
         self.status = DataDirStatus { has_failed_engine, is_short_of_space, ..names };
         match self.lifecycle.step(self.env.now(), event, &self.status) {
-            Action::Exit(Exit::DiskError(reason)) => Err(NodeError::Disk(reason)),
-            Action::Exit(Exit::Restart(reason)) => Err(NodeError::Corrupt { reason, is_abandoned: false }),
-            Action::Exit(Exit::RestartToQuarantineFiles(reason)) => {
+            Action::Exit(NodeExitAction::DiskError(reason)) => Err(NodeError::Disk(reason)),
+            Action::Exit(NodeExitAction::Restart(reason)) => Err(NodeError::Corrupt { reason, is_abandoned: false }),
+            Action::Exit(NodeExitAction::RestartToQuarantineFiles(reason)) => {
                 Err(NodeError::Corrupt { reason, is_abandoned: true })
             }
             action => Ok(action),
         }
     }
 
-    async fn change_files(&self, action: Action) -> Result<Event, NodeError> {
+    async fn change_files(&self, action: Action) -> Result<LifecycleEvent, NodeError> {
         buggify!(QuarantineRecovery, "file-change-late");
         match action {
             // If writing the marker fails, report the corruption as the cause of the exit rather than the write error.
@@ -173,18 +173,18 @@ impl DataDirKeeper {
                 data_dir::free_ballast_if_full(&self.env, &self.config)?;
                 self.files.quarantine(permit).await?;
             }
-            Action::RemoveQuarantined(permit) => self.files.remove_quarantined(permit).await?,
+            Action::RemoveQuarantinedFiles(permit) => self.files.remove_quarantined_files(permit).await?,
             action => unreachable!("{action:?} changes no file"),
         }
-        Ok(Event::ActionCompleted)
+        Ok(LifecycleEvent::ActionCompleted)
     }
 
     /// Executes a lifecycle action while the engines cannot be opened. `surveyor` caches the connections to the other
     /// nodes between calls.
-    async fn perform_without_engines(&self, action: Action, surveyor: &mut Option<ClusterSurveyor>) -> Event {
+    async fn perform_action_without_engines(&self, action: Action, surveyor: &mut Option<ClusterHealthPoller>) -> LifecycleEvent {
         if let Action::Sleep(pause) = action {
             self.env.sleep(pause).await;
-            return Event::ActionCompleted;
+            return LifecycleEvent::ActionCompleted;
         }
         let surveyor = match surveyor {
             Some(surveyor) => surveyor,
@@ -193,14 +193,14 @@ impl DataDirKeeper {
             // that need a connection, the first is always a survey.
             None => match self.connect_to_peers().await {
                 Ok(connected) => surveyor.insert(connected),
-                Err(error) => return Event::Surveyed(ClusterSurvey::incomplete(error.to_string())),
+                Err(error) => return LifecycleEvent::ClusterHealthSurveyed(ClusterSurvey::incomplete(error.to_string())),
             },
         };
-        surveyor.perform(action).await
+        surveyor.perform_action(action).await
     }
 
-    async fn connect_to_peers(&self) -> Result<ClusterSurveyor, Error> {
-        let contacts = self.files.read_peer_contacts().ok_or_else(|| unavailable(
+    async fn connect_to_peers(&self) -> Result<ClusterHealthPoller, Error> {
+        let contacts = self.files.read_peer_addresses().ok_or_else(|| unavailable(
             "it cannot read the addresses of its peers either; if `ctl status` shows that all shards serve, move its data \
              folder away",
         ))?;
@@ -212,19 +212,19 @@ impl DataDirKeeper {
             return Err(unavailable("no node that knows the cluster responds"));
         }
         let router = client.router(&self.config, knowledge, contacts.store);
-        Ok(ClusterSurveyor { router, cluster: contacts.cluster, store: contacts.store })
+        Ok(ClusterHealthPoller { router, cluster: contacts.cluster, store: contacts.store })
     }
 
     /// Executes a lifecycle action that changes no file while the node is running.
-    async fn perform(&self, action: Action, context: &Context, disk_state: &DiskState) -> Event {
+    async fn perform_action(&self, action: Action, context: &Context, disk_state: &DiskState) -> LifecycleEvent {
         match action {
             Action::AwaitStore => disk_state.store_started.notified().await,
             Action::Idle => pending::<()>().await,
-            Action::WaitPollInterval => self.env.sleep(self.env.rng().jitter(POLL_INTERVAL)).await,
+            Action::WaitPollInterval => self.env.sleep(self.env.rng().jitter(FILE_AND_PEER_POLL_INTERVAL)).await,
             Action::Sleep(pause) => self.env.sleep(pause).await,
-            Action::Recheck { counts_wrong_bytes } => {
-                match recheck::find_remaining_fault(context, disk_state, counts_wrong_bytes).await {
-                    Ok(fault) => return Event::Rechecked(fault),
+            Action::RecheckDataFiles { counts_wrong_bytes } => {
+                match recheck::find_persistent_read_fault(context, disk_state, counts_wrong_bytes).await {
+                    Ok(fault) => return LifecycleEvent::DataFilesRechecked(fault),
                     // Report the error on the node's channel for fatal errors, as any other task would. The node then
                     // exits, unless the error indicates corruption. Such an error comes back to this task as a failed
                     // read.
@@ -234,28 +234,28 @@ impl DataDirKeeper {
             }
             action => {
                 let Identity { cluster, store, .. } = context.identity.get();
-                let surveyor = ClusterSurveyor { router: context.router.clone(), cluster, store };
+                let surveyor = ClusterHealthPoller { router: context.router.clone(), cluster, store };
                 planted!(QuarantineNeedsOpenStore, let store = context.router.own_store_id());
                 // The router calls Prophet only once it knows this node's store id. Set the id here, because the
                 // corruption may have kept the store from opening, and thus from setting it.
-                context.router.set_store(store, cluster);
-                return surveyor.perform(action).await;
+                context.router.set_store_and_cluster_ids(store, cluster);
+                return surveyor.perform_action(action).await;
             }
         }
-        Event::ActionCompleted
+        LifecycleEvent::ActionCompleted
     }
 }
 
-impl ClusterSurveyor {
-    async fn perform(&self, action: Action) -> Event {
+impl ClusterHealthPoller {
+    async fn perform_action(&self, action: Action) -> LifecycleEvent {
         match action {
-            Action::SurveyCluster => {
+            Action::SurveyClusterHealth => {
                 let diagnosis = HealthChecker::new(self.router.clone()).diagnose().await;
                 buggify!(QuarantineRecovery, "survey-answer-late", diagnosis);
-                Event::Surveyed(ClusterSurvey::new(&diagnosis, self.cluster, self.store))
+                LifecycleEvent::ClusterHealthSurveyed(ClusterSurvey::new(&diagnosis, self.cluster, self.store))
             }
             Action::VerifyAllStores => {
-                Event::StoresVerified(ReplicaVerifier::new(self.router.clone()).verify_all().await)
+                LifecycleEvent::StoresVerified(ReplicaVerifier::new(self.router.clone()).verify_all().await)
             }
             action => unreachable!("{action:?} does not query other nodes"),
         }
@@ -268,20 +268,20 @@ pub(crate) fn corruption_event(
     context: &Context,
     disk_state: &DiskState,
     error: NodeError,
-) -> Result<Event, NodeError> {
+) -> Result<LifecycleEvent, NodeError> {
     let (fault, FailedRead { message, is_zeroed, shard }) =
         match (error, disk_state.first_engine_error(&context.engine)) {
-            (NodeError::BadFile(fault, read), _) => (fault, read),
+            (NodeError::CorruptOrUnreadableFile(fault, read), _) => (fault, read),
             // Use the engine's first error, because other tasks see only that redb has already failed.
             (NodeError::Disk(_), Some(EngineError::CorruptFile(fault, read))) => (fault, read),
             (error, _) => return Err(error),
         };
-    let file_fault = FileFault { message: message.clone(), kind: fault, is_zeroed, shard };
-    Ok(Event::ReadFailed { fault, line: file_fault, message })
+    let file_fault = FileFault { message: message.clone(), kind: fault, is_block_zeroed: is_zeroed, shard };
+    Ok(LifecycleEvent::ReadFailed { fault, line: file_fault, message })
 }
 
 /// Resolves with the event that `failure` delivers. Later calls never resolve.
-async fn recv_failure(failure: &mut Option<oneshot::Receiver<Event>>) -> Event {
+async fn recv_failure(failure: &mut Option<oneshot::Receiver<LifecycleEvent>>) -> LifecycleEvent {
     let Some(receiver) = failure else { return pending().await };
     let event = receiver.await;
     *failure = None;

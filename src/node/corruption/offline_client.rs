@@ -78,7 +78,7 @@ impl OfflineClient {
         let mut responded = BTreeSet::new();
         for (address, response) in addresses.iter().zip(responses) {
             if let Some(Response::Inventory(inventory)) = response {
-                knowledge.merge(inventory.knowledge);
+                knowledge.merge(inventory.cluster_knowledge);
                 responded.insert(address.clone());
             }
         }
@@ -95,7 +95,7 @@ impl OfflineClient {
         let prophet =
             ProphetClient::new(env.clone(), rpc.clone(), address_book.clone(), self.identity.clone(), Vec::new());
         let router = Router::new(env, rpc, prophet, address_book, config);
-        router.set_store(store, self.identity.get().cluster);
+        router.set_store_and_cluster_ids(store, self.identity.get().cluster);
         router
     }
 }

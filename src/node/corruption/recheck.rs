@@ -14,12 +14,12 @@ const READ_CHUNK_BYTES: u64 = 1 << 20;
 
 /// Rereads the data files, and returns the first fault that persists. The reads bypass the engines, which would fail
 /// permanently on an error.
-pub(super) async fn find_remaining_fault(
+pub(super) async fn find_persistent_read_fault(
     context: &Context,
     disk_state: &DiskState,
     counts_wrong_bytes: bool,
 ) -> Result<Option<ReadFault>, NodeError> {
-    for (name, engine) in disk_state.engines(&context.engine) {
+    for (name, engine) in disk_state.engines_with_file_names(&context.engine) {
         if let Some(fault) = recheck_file_blocks(context, engine, name, counts_wrong_bytes).await? {
             return Ok(Some(fault));
         }

@@ -28,11 +28,11 @@ use matrixkv_core::{
 };
 use matrixkv_env::{BlockingPool, Channel, within};
 
-use super::disk_state::{DiskState, IntactValueSearchOutcome};
+use super::disk_state::{DiskState, NoIntactCopyReason};
 use crate::{NodeError, context::Context, data::data_dir::put_meta, driver::mailbox::StoreMailbox};
 
 /// The `Table::Meta` key of the row that lists the unrepaired keys, so that a restart finds them without a scrub.
-const CORRUPT_KEYS_ROW: &[u8] = b"damage";
+const CORRUPT_KEYS_ROW_KEY: &[u8] = b"damage";
 /// The maximum number of unrepaired keys that are persisted.
 const PERSISTED_CORRUPT_KEYS_MAX: usize = 1024;
 /// The maximum number of unrepaired keys that a disk report lists.
@@ -56,19 +56,19 @@ struct PendingRepair {
     retry_at: Instant,
     /// The value's shard, and its applied index at the first repair attempt. The entry that wrote the value is at or
     /// before that index.
-    applied_at_detection: Option<(ShardId, u64)>,
+    applied_index_at_detection: Option<(ShardId, u64)>,
 }
 
 /// The replicas and incoming raft snapshots that own a store's rows. Both lists are read at the same point in time,
 /// because installing a raft snapshot moves its range from `incoming_ranges` to `replicas`.
-struct RowOwners {
+struct StoredRowOwners {
     replicas: Vec<StoredReplica>,
     incoming_ranges: Vec<KeyRange>,
 }
 
-impl RowOwners {
-    fn read(view: &View) -> Result<RowOwners, EngineError> {
-        Ok(RowOwners { replicas: stored_replicas(view)?, incoming_ranges: incoming_snapshot_ranges(view)? })
+impl StoredRowOwners {
+    fn read(view: &View) -> Result<StoredRowOwners, EngineError> {
+        Ok(StoredRowOwners { replicas: stored_replicas(view)?, incoming_ranges: incoming_snapshot_ranges(view)? })
     }
 
     fn owner_of(&self, key: &[u8]) -> Option<&StoredReplica> {
@@ -85,7 +85,7 @@ struct Repairer {
     pending_repairs_by_offset: BTreeMap<u64, PendingRepair>,
     /// The list of corrupt values that was last sent to the store, or `None` if it must be sent again even without a
     /// change.
-    sent_to_store: Option<BTreeMap<Bytes, CorruptionStatus>>,
+    last_reported_corruption: Option<BTreeMap<Bytes, CorruptionStatus>>,
     published_at: Instant,
     persisted_corrupt_keys: BTreeSet<Bytes>,
 }
@@ -97,7 +97,7 @@ pub(crate) async fn run(
     store: StoreMailbox,
 ) -> Result<(), NodeError> {
     let engine = context.engine.clone();
-    let saved_keys = context.env.offload(move || recheck_saved_keys(&engine)).await?;
+    let saved_keys = context.env.offload(move || recheck_known_corrupt_keys(&engine)).await?;
     let pending = BTreeMap::new();
     let sent_to_store = Some(BTreeMap::new());
     let published_at = Instant::default();
@@ -106,7 +106,7 @@ pub(crate) async fn run(
         disk_state: disk_state.clone(),
         store_mailbox: store,
         pending_repairs_by_offset: pending,
-        sent_to_store,
+        last_reported_corruption: sent_to_store,
         published_at,
         persisted_corrupt_keys: saved_keys,
     };
@@ -125,7 +125,7 @@ pub(crate) async fn run(
         context.env.sleep(REPAIR_ROUND_DELAY).await;
         let woken = disk_state.wake_repair.notified();
         if repairer.pending_repairs_by_offset.is_empty()
-            && repairer.sent_to_store.is_some()
+            && repairer.last_reported_corruption.is_some()
             && context.engine.corrupt_value_count() == 0
         {
             woken.await;
@@ -137,10 +137,10 @@ pub(crate) async fn run(
 
 /// Rereads the keys that were corrupt before the node's last restart, so that the engine lists those that still are.
 /// Returns the saved keys.
-fn recheck_saved_keys(engine: &Engine) -> Result<BTreeSet<Bytes>, EngineError> {
+fn recheck_known_corrupt_keys(engine: &Engine) -> Result<BTreeSet<Bytes>, EngineError> {
     let view = engine.view();
     let saved: BTreeSet<Bytes> =
-        view.get(Table::Meta, CORRUPT_KEYS_ROW)?.and_then(|row| decode(&row).ok()).unwrap_or_default();
+        view.get(Table::Meta, CORRUPT_KEYS_ROW_KEY)?.and_then(|row| decode(&row).ok()).unwrap_or_default();
     for key in &saved {
         if let Err(error @ (EngineError::Disk(_) | EngineError::CorruptFile(..))) = view.get(Table::Data, key) {
             return Err(error);
@@ -160,9 +160,9 @@ impl Repairer {
             let known = before.remove(&value.offset()).filter(|known| known.value.hash() == value.hash());
             let mut pending_repair = known.unwrap_or(PendingRepair {
                 value,
-                repair_state: RepairState::Searching,
+                repair_state: RepairState::SearchingForIntactCopy,
                 retry_at: Instant::default(),
-                applied_at_detection: None,
+                applied_index_at_detection: None,
             });
             if must_discard && pending_repair.repair_state == RepairState::Lost {
                 (pending_repair.repair_state, pending_repair.retry_at) = (RepairState::Discarded, now);
@@ -170,7 +170,7 @@ impl Repairer {
             self.pending_repairs_by_offset.insert(pending_repair.value.offset(), pending_repair);
         }
         for finished in before.values() {
-            self.disk_state.copy_search_outcomes().remove(&finished.value.key);
+            self.disk_state.no_intact_copy_reasons().remove(&finished.value.key);
         }
         let due = self.pending_repairs_by_offset.iter().filter(|(_, pending_repair)| pending_repair.retry_at <= now);
         let mut due: Vec<_> = due.map(|(offset, pending_repair)| (pending_repair.retry_at, *offset)).collect();
@@ -183,15 +183,15 @@ impl Repairer {
             return Ok(());
         }
         let engine = self.context.engine.clone();
-        let owners = self.context.env.offload(move || RowOwners::read(&engine.view())).await?;
+        let owners = self.context.env.offload(move || StoredRowOwners::read(&engine.view())).await?;
         buggify!(Corruption, "repair-late");
         for offset in &offsets {
             let pending_repair = self.pending_repairs_by_offset.get_mut(offset).expect("the repair is pending");
             let now = owners.owner_of(&pending_repair.value.key).map(|owner| (owner.shard.id, owner.applied_index));
             // Reset the recorded applied index if a split or merge has moved the key, because that index refers to the
             // log of the key's previous shard.
-            if pending_repair.applied_at_detection.map(|(shard, _)| shard) != now.map(|(shard, _)| shard) {
-                pending_repair.applied_at_detection = now;
+            if pending_repair.applied_index_at_detection.map(|(shard, _)| shard) != now.map(|(shard, _)| shard) {
+                pending_repair.applied_index_at_detection = now;
             }
         }
         let results = join_all(
@@ -201,8 +201,8 @@ impl Repairer {
         for (offset, repair_state) in offsets.into_iter().zip(results) {
             let Some(repair_state) = repair_state? else {
                 let finished = self.pending_repairs_by_offset.remove(&offset).expect("the repair is pending");
-                self.disk_state.copy_search_outcomes().remove(&finished.value.key);
-                self.sent_to_store = None;
+                self.disk_state.no_intact_copy_reasons().remove(&finished.value.key);
+                self.last_reported_corruption = None;
                 continue;
             };
             let pending_repair = self.pending_repairs_by_offset.get_mut(&offset).expect("the repair is pending");
@@ -226,14 +226,14 @@ impl Repairer {
     async fn attempt_repair(
         &self,
         pending_repair: &PendingRepair,
-        owners: &RowOwners,
+        owners: &StoredRowOwners,
     ) -> Result<Option<RepairState>, EngineError> {
         let value = &pending_repair.value;
         if self.repair(value, None).await? {
             return Ok(None);
         }
         let owner = owners.owner_of(&value.key);
-        let mut repair_state = RepairState::Searching;
+        let mut repair_state = RepairState::SearchingForIntactCopy;
         if let Some(owner) = owner {
             let own = self.context.identity.get().store;
             let others: Vec<_> =
@@ -245,26 +245,26 @@ impl Repairer {
             }
             // Count a peer as having responded even if it cannot tell yet whether it has a copy. Otherwise two replicas
             // that are both stalled at a corrupt value would wait for each other forever.
-            let mut search = (!replies.contains(&None)).then_some(IntactValueSearchOutcome::NoReplicaHasCopy);
+            let mut search = (!replies.contains(&None)).then_some(NoIntactCopyReason::NoReplicaHasCopy);
             let applied_at_detection =
-                pending_repair.applied_at_detection.map_or(owner.applied_index, |(_, index)| index);
+                pending_repair.applied_index_at_detection.map_or(owner.applied_index, |(_, index)| index);
             let mut replies = replies;
             for (store, reply) in others.iter().zip(&mut replies) {
                 // Wait for a lagging replica, which may still receive an intact copy of the value, only if it can catch
                 // up from the raft log. A replica that is further behind needs a raft snapshot, which cannot be sent
                 // while the shard contains a corrupt value.
                 let lacks_entries = |applied| (owner.truncated_index..applied_at_detection).contains(&applied);
-                let is_behind = matches!(reply, Some(DiskReply::NoCopy { applied, .. }) if lacks_entries(*applied));
+                let is_behind = matches!(reply, Some(DiskReply::NoRowCopy { applied, .. }) if lacks_entries(*applied));
                 planted!(LoseValueOfLaggard, let is_behind = false);
                 if is_behind && !self.is_replica_stalled(*store, owner.shard.id).await {
                     probe!(Corruption, "a damaged value waits for a replica that is behind");
                     *reply = None;
-                    search = Some(IntactValueSearchOutcome::AwaitsReplica);
+                    search = Some(NoIntactCopyReason::AwaitsLaggingReplica);
                 }
             }
             match search {
-                Some(search) => self.disk_state.copy_search_outcomes().insert(value.key.clone(), search),
-                None => self.disk_state.copy_search_outcomes().remove(&value.key),
+                Some(search) => self.disk_state.no_intact_copy_reasons().insert(value.key.clone(), search),
+                None => self.disk_state.no_intact_copy_reasons().remove(&value.key),
             };
             repair_state = repair_state_from_replies(&replies, owner.applied_index);
             if repair_state == RepairState::Lost {
@@ -294,7 +294,7 @@ impl Repairer {
                         .offload_to(BlockingPool::Reads, move || engine.is_corruption_confirmed(&corrupt))
                         .await
                 {
-                    repair_state = RepairState::Searching;
+                    repair_state = RepairState::SearchingForIntactCopy;
                 }
             }
         }
@@ -337,7 +337,7 @@ impl Repairer {
 
     async fn request_copy(&self, store: StoreId, owner: &StoredReplica, value: &CorruptValue) -> Option<DiskReply> {
         if self.context.address_book().stores.get(&store)?.state.is_lost_or_removed() {
-            return Some(DiskReply::NoCopy { applied: 0, has_other_row: false });
+            return Some(DiskReply::NoRowCopy { applied: 0, has_other_row: false });
         }
         let key = value.key.clone();
         let hash = value.hash();
@@ -349,7 +349,7 @@ impl Repairer {
     /// corrupt value or its node has a corrupt page. Waiting for such a replica is pointless: its response to a request
     /// for an intact value already covers everything that its log can provide.
     async fn is_replica_stalled(&self, store: StoreId, shard: ShardId) -> bool {
-        let Some(DiskReply::Report(report)) = self.call(store, DiskRequest::Report).await else { return false };
+        let Some(DiskReply::Report(report)) = self.call(store, DiskRequest::GetDiskReport).await else { return false };
         report.corrupt_file.is_some() || report.stalled_shards.iter().any(|(stalled, _)| *stalled == shard)
     }
 
@@ -367,7 +367,7 @@ impl Repairer {
         let corrupt = value.clone();
         let is_repaired = self.context.env.offload(move || engine.repair(&corrupt, copy)).await?;
         if is_repaired {
-            self.disk_state.copy_search_outcomes().remove(&value.key);
+            self.disk_state.no_intact_copy_reasons().remove(&value.key);
             log::warn!(key = abbreviate_key(&value.key), "repaired a damaged value in store.values");
             self.disk_state.report().repaired_value_count += 1;
             self.context.metrics.record_value_repair();
@@ -388,7 +388,7 @@ impl Repairer {
             )
         };
         let all: BTreeMap<_, _> = self.pending_repairs_by_offset.values().map(corrupt).collect();
-        if self.sent_to_store.as_ref() == Some(&all) {
+        if self.last_reported_corruption.as_ref() == Some(&all) {
             return Ok(());
         }
         let mut keys: Vec<_> = all.iter().map(|(key, corrupt)| (key.clone(), corrupt.repair_state)).collect();
@@ -400,9 +400,9 @@ impl Repairer {
             let mut report = self.disk_state.report();
             (report.corrupt_values, report.corrupt_keys) = (all.len() as u64, keys);
         }
-        self.sent_to_store = self.store_mailbox.send(store::Input::CorruptValues(all.clone())).then_some(all);
+        self.last_reported_corruption = self.store_mailbox.send(store::Input::CorruptValues(all.clone())).then_some(all);
         if saved != self.persisted_corrupt_keys {
-            put_meta(&self.context.env, &self.context.engine, CORRUPT_KEYS_ROW, encode(&saved)).await?;
+            put_meta(&self.context.env, &self.context.engine, CORRUPT_KEYS_ROW_KEY, encode(&saved)).await?;
             self.persisted_corrupt_keys = saved;
         }
         Ok(())
@@ -412,9 +412,9 @@ impl Repairer {
 /// Derives a value's repair state from the peers' `replies`, none of which contains a copy. `own` is the local
 /// replica's applied index.
 fn repair_state_from_replies(replies: &[Option<DiskReply>], own: u64) -> RepairState {
-    let is_ahead = |reply: &DiskReply| matches!(*reply, DiskReply::NoCopy { applied, has_other_row } if applied > own || applied == own && has_other_row);
+    let is_ahead = |reply: &DiskReply| matches!(*reply, DiskReply::NoRowCopy { applied, has_other_row } if applied > own || applied == own && has_other_row);
     let has_none =
-        |reply: &Option<DiskReply>| matches!(reply, Some(DiskReply::CopyIsCorrupt | DiskReply::NoCopy { .. }));
+        |reply: &Option<DiskReply>| matches!(reply, Some(DiskReply::CopyIsCorrupt | DiskReply::NoRowCopy { .. }));
     let is_lost = replies.iter().all(has_none);
     planted!(LoseValueOnSilence, let is_lost = is_lost || replies.contains(&None));
     if replies.iter().flatten().any(is_ahead) {
@@ -422,7 +422,7 @@ fn repair_state_from_replies(replies: &[Option<DiskReply>], own: u64) -> RepairS
     } else if is_lost {
         RepairState::Lost
     } else {
-        RepairState::Searching
+        RepairState::SearchingForIntactCopy
     }
 }
 
@@ -449,7 +449,7 @@ fn has_newer_shard<'a>(routed: Option<Epoch>, own: Epoch, mut replies: impl Iter
 fn delete_lost_key(context: &Context, value: &CorruptValue) {
     let when = When::Version(version_of_corrupt_value(value).unwrap_or(u64::MAX));
     let router = context.router.clone();
-    let write = Write { when, ..Write::plain(value.key.clone(), Edit::Remove) };
+    let write = Write { when, ..Write::unconditional(value.key.clone(), Edit::Remove) };
     // Ignore the result: the deletion is retried for as long as the value stays in the list of corrupt values.
     context.env.spawn("delete a lost key", async move { drop(router.send(Op::Write(write)).await) });
 }
@@ -460,14 +460,14 @@ mod tests {
 
     #[test]
     fn a_value_is_lost_only_if_no_replica_can_have_it() {
-        let at = |applied, has_other_row| Some(DiskReply::NoCopy { applied, has_other_row });
+        let at = |applied, has_other_row| Some(DiskReply::NoRowCopy { applied, has_other_row });
         let also = || Some(DiskReply::CopyIsCorrupt);
         assert_eq!(repair_state_from_replies(&[], 7), RepairState::Lost);
         assert_eq!(repair_state_from_replies(&[also(), at(6, true)], 7), RepairState::Lost);
-        assert_eq!(repair_state_from_replies(&[also(), None], 7), RepairState::Searching);
+        assert_eq!(repair_state_from_replies(&[also(), None], 7), RepairState::SearchingForIntactCopy);
         assert_eq!(
             repair_state_from_replies(&[also(), Some(DiskReply::Report(Box::default()))], 7),
-            RepairState::Searching
+            RepairState::SearchingForIntactCopy
         );
         assert_eq!(repair_state_from_replies(&[None, at(8, false)], 7), RepairState::Superseded);
         assert_eq!(repair_state_from_replies(&[also(), at(7, true)], 7), RepairState::Superseded);
@@ -477,7 +477,7 @@ mod tests {
     fn only_a_later_split_or_merge_supersedes_a_corrupt_value() {
         let own = Epoch { conf_ver: 3, version: 5 };
         let later = Some(Epoch { conf_ver: 3, version: 6 });
-        let replies = [DiskReply::NoCopy { applied: 0, has_other_row: true }, DiskReply::CopyIsCorrupt];
+        let replies = [DiskReply::NoRowCopy { applied: 0, has_other_row: true }, DiskReply::CopyIsCorrupt];
         assert!(has_newer_shard(later, own, replies[..1].iter()));
         assert!(!has_newer_shard(later, own, replies.iter()));
         for routed in [None, Some(own), Some(Epoch { conf_ver: 9, version: 4 })] {

@@ -13,9 +13,9 @@ use matrixkv_base::{
     wire::{VerificationProgress, decode, encode},
 };
 use matrixkv_core::{
-    data_dir_lifecycle::POLL_INTERVAL,
+    data_dir_lifecycle::FILE_AND_PEER_POLL_INTERVAL,
     engine::{CORRUPT_VALUES_MAX, Engine, EngineError, Table},
-    store::{self, Scrub, ScrubStep},
+    store::{self, Scrub, ScrubStepResult},
 };
 use matrixkv_env::within;
 use serde::{Deserialize, Serialize};
@@ -24,16 +24,16 @@ use super::disk_state::DiskState;
 use crate::{
     NodeError,
     context::Context,
-    data::data_dir::{Membership, PROPHET_FILE, STORE_FILE, SharedDataDir, put_meta},
+    data::data_dir::{ProphetMembership, PROPHET_FILE, STORE_FILE, SharedDataDir, put_meta},
     driver::mailbox::StoreMailbox,
 };
 
 /// The `Table::Meta` key of the row that stores the background scrub's [`ScrubPosition`].
-const POSITION_ROW: &[u8] = b"scrub";
+const SCRUB_POSITION_ROW_KEY: &[u8] = b"scrub";
 /// The number of bytes that one scrub step reads.
 const SCRUB_STEP_BYTES: Threshold<u64> = threshold!("scrub-step-bytes", 256 << 10);
 /// The number of bytes of redb's file that are checked at a time. No flush can start during a check.
-const BLOCK_CHECK_BYTES: u64 = 1 << 20;
+const BLOCK_CHECK_STEP_BYTES: u64 = 1 << 20;
 /// The maximum time that a verification (`ctl verify`) waits for a WAL flush, which a steady load may postpone.
 const FLUSH_WAIT_MAX: Duration = Duration::from_secs(60);
 /// The background scrub's pause after a step, as a multiple of the step's duration and at least [`SCRUB_STEP_PAUSE_MIN`]. This
@@ -47,7 +47,7 @@ const CHECKPOINT_PAUSE_THRESHOLD: Duration = Duration::from_secs(10);
 const SCHEDULE_CHECK_INTERVAL_MAX: Duration = Duration::from_secs(600);
 /// The delay before each scrub step while the engine's list of corrupt values is more than half full, so that repairs
 /// can catch up.
-const REPAIR_BACKLOG_DELAY: Duration = Duration::from_secs(1);
+const REPAIR_BACKLOG_SCRUB_DELAY: Duration = Duration::from_secs(1);
 
 /// The progress of the background scrub. It is persisted, because a node that restarts often would otherwise never
 /// reach its last keys.
@@ -77,7 +77,7 @@ pub(crate) async fn run(
     let prophet = disk_state.prophet_engine.clone();
     let interval = context.config.limits.scrub_interval;
     let engine = context.engine.clone();
-    let saved = context.env.offload(move || engine.view().get(Table::Meta, POSITION_ROW)).await?;
+    let saved = context.env.offload(move || engine.view().get(Table::Meta, SCRUB_POSITION_ROW_KEY)).await?;
     let saved = saved.and_then(|row| decode::<ScrubPosition>(&row).ok());
     let scrubber =
         Scrubber { context: context.clone(), disk_state: disk_state.clone(), store, data_dir, prophet_engine: prophet };
@@ -97,7 +97,7 @@ pub(crate) async fn run(
             // Do not scrub while this node is known to have a corrupt file. A scrub would only hit the corrupt page
             // again, and stop a node that a quorum may need.
             while disk_state.has_corrupt_file() {
-                context.env.sleep(POLL_INTERVAL).await;
+                context.env.sleep(FILE_AND_PEER_POLL_INTERVAL).await;
             }
         }
         if disk_state.is_verification_requested.swap(false, Ordering::AcqRel) {
@@ -108,7 +108,7 @@ pub(crate) async fn run(
         }
         let is_far = position.due > context.env.unix_time() + CHECKPOINT_PAUSE_THRESHOLD;
         if !is_saved && is_far {
-            put_meta(&context.env, &context.engine, POSITION_ROW, encode(&position)).await?;
+            put_meta(&context.env, &context.engine, SCRUB_POSITION_ROW_KEY, encode(&position)).await?;
             is_saved = true;
         }
     }
@@ -186,7 +186,7 @@ impl Scrubber {
                 return Ok(());
             }
         }
-        self.wait_for_rewrites().await?;
+        self.wait_for_file_repairs().await?;
         probe!(Corruption, "a node has verified all its data");
         self.publish_progress(&VerificationProgress { is_done: true, ..progress });
         Ok(())
@@ -195,11 +195,11 @@ impl Scrubber {
     /// Waits until the faults that the scrub found are dealt with: a flush has made the old WAL records unnecessary,
     /// and every file with a corrupt block is rewritten. Does not wait for a file that lacks the disk space for its
     /// rewrite, which the node's disk report lists instead.
-    async fn wait_for_rewrites(&self) -> Result<(), EngineError> {
+    async fn wait_for_file_repairs(&self) -> Result<(), EngineError> {
         let until = self.context.env.now() + FLUSH_WAIT_MAX;
         loop {
             // Skip Prophet's file on a node that is not a member: nothing flushes it there, and nothing needs it.
-            let is_member = matches!(self.data_dir.lock().await.node_record.membership, Membership::Member(_));
+            let is_member = matches!(self.data_dir.lock().await.node_record.membership, ProphetMembership::Member(_));
             let mut is_repairing = false;
             for engine in
                 std::iter::once(&self.context.engine).chain(self.prophet_engine.as_ref().filter(|_| is_member))
@@ -230,7 +230,7 @@ impl Scrubber {
             let disk = env.shared_disk();
             let path = path.clone();
             let began = env.now();
-            next = env.offload(move || engine.scrub_blocks(&*disk, &path, offset, BLOCK_CHECK_BYTES)).await?;
+            next = env.offload(move || engine.scrub_blocks(&*disk, &path, offset, BLOCK_CHECK_STEP_BYTES)).await?;
             if is_slow {
                 self.pause_after_step(env.now().since(began)).await;
             }
@@ -259,9 +259,9 @@ impl Scrubber {
         self.context.env.offload(begin).await
     }
 
-    async fn run_scrub_step(&self, engine: &Engine, mut scrub: Scrub) -> Result<(Scrub, ScrubStep), EngineError> {
+    async fn run_scrub_step(&self, engine: &Engine, mut scrub: Scrub) -> Result<(Scrub, ScrubStepResult), EngineError> {
         if engine.corrupt_value_count() > CORRUPT_VALUES_MAX / 2 {
-            self.context.env.sleep(REPAIR_BACKLOG_DELAY).await;
+            self.context.env.sleep(REPAIR_BACKLOG_SCRUB_DELAY).await;
         }
         let engine = engine.clone();
         let step = move || scrub.step(engine.view(), SCRUB_STEP_BYTES.get()).map(|scrubbed| (scrub, scrubbed));

@@ -21,7 +21,7 @@ use matrixkv_base::{
 };
 use matrixkv_core::{
     Rejection,
-    data_dir_lifecycle::{Action, DataDirLifecycle, Event, PeerResponse, UnquarantineEvidence},
+    data_dir_lifecycle::{Action, DataDirLifecycle, LifecycleEvent, PeerResponse, UnquarantineEvidence},
     engine::{Engine, EngineError},
     store::Scrub,
 };
@@ -32,7 +32,7 @@ use crate::{
     NodeError,
     data::{
         corruption_files::CorruptionFiles,
-        data_dir::{self, Membership, PROPHET_FILE, STORE_FILE},
+        data_dir::{self, ProphetMembership, PROPHET_FILE, STORE_FILE},
         fencing_errors,
     },
 };
@@ -55,7 +55,7 @@ pub struct RestoredQuarantinedFiles {
 
 /// The reason why [`restore_quarantined_files`] did not put the quarantined files back into use.
 #[derive(Debug, thiserror::Error)]
-pub enum TakeBackError {
+pub enum UnquarantineError {
     /// The files are missing, corrupt or outdated, or it cannot be shown that using them is safe.
     #[error(transparent)]
     Rejected(#[from] Rejection),
@@ -78,7 +78,7 @@ pub async fn restore_quarantined_files(
     reader: &dyn Disk,
     config: &Config,
     stopped: &[String],
-) -> Result<RestoredQuarantinedFiles, TakeBackError> {
+) -> Result<RestoredQuarantinedFiles, UnquarantineError> {
     let files = CorruptionFiles::new(env, config);
     let dir = &config.dir_data;
     // Check that the data directory exists first, because locking would create it.
@@ -86,13 +86,13 @@ pub async fn restore_quarantined_files(
     let _lock = data_dir::lock(env.disk(), dir)?;
     let mut lifecycle = DataDirLifecycle::default();
     // Finish a pending quarantine first: the node may have abandoned its files and not restarted since.
-    if let Action::QuarantineFiles(permit) = lifecycle.step(env.now(), Event::ActionCompleted, &files.status()?) {
+    if let Action::QuarantineFiles(permit) = lifecycle.step(env.now(), LifecycleEvent::ActionCompleted, &files.status()?) {
         files.quarantine(permit).await?;
     }
     let number = files.quarantined_file_set_numbers()?.pop_last();
     let number = number.ok_or_else(|| rejected(format!("{} has no files that were set aside", dir.display())))?;
     let path = |name| files.quarantined_path(number, name);
-    let not_intact = |reason: TakeBackError| {
+    let not_intact = |reason: UnquarantineError| {
         rejected(format!(
             "the files damaged-{number}.* are not whole: {reason}. `matrixkv inspect {} --rows` prints what can be read",
             path(STORE_FILE).display()
@@ -105,8 +105,8 @@ pub async fn restore_quarantined_files(
     let (record, address_book, ..) = data_dir::read_metadata(&engine).map_err(|error| not_intact(error.into()))?;
     let last = record.as_ref().map(|record| record.incarnation).unwrap_or_default();
     fencing_errors::ensure_not_fenced(config, fencing_errors::saved_fence_reason(config, &address_book, last))?;
-    let mut record = data_dir::prepare_node_record(env, config, ClusterVersion::BUILD, record)?;
-    if matches!(record.membership, Membership::Member(_)) && prophet.is_none() {
+    let mut record = data_dir::prepare_node_record(env, config, ClusterVersion::NEWEST_SUPPORTED, record)?;
+    if matches!(record.membership, ProphetMembership::Member(_)) && prophet.is_none() {
         return Err(not_intact(missing_file_error(PROPHET_FILE)));
     }
     verify_all_rows(&engine, Scrub::for_store(&engine.view(), Vec::new())).map_err(not_intact)?;
@@ -117,19 +117,19 @@ pub async fn restore_quarantined_files(
     record.append_data_dir_version(&engine, prophet.as_ref());
     // Collect the peers' addresses from the quarantined `store.peers` file as well as from the address book. The
     // address book is persisted a few seconds later than that file, so it may lack some peers.
-    let addresses = files.read_quarantined_peer_contacts(number).map(|contacts| contacts.addresses).unwrap_or_default();
+    let addresses = files.read_quarantined_peer_addresses(number).map(|contacts| contacts.addresses).unwrap_or_default();
     let mut known: PeerNames = addresses.into_iter().map(|address| (address.clone(), address)).collect();
     for store in address_book.stores.into_values() {
         add_peer(&mut known, store, record.store);
     }
-    let successor = describe_rejoined_identity(reader, dir)?;
+    let successor = describe_replacement_node(reader, dir)?;
     let mut evidence = UnquarantineEvidence {
         store: record.store,
-        versions: record.versions.clone(),
-        replacement_description: successor,
+        data_dir_version_history: record.versions.clone(),
+        replacement_node_description: successor,
         ..UnquarantineEvidence::default()
     };
-    if evidence.replacement_description.is_none() {
+    if evidence.replacement_node_description.is_none() {
         let identity = Identity { cluster: record.cluster, node: record.node, store: record.store, incarnation: last };
         query_peers(env, config, identity, known, stopped, &mut evidence).await?;
     }
@@ -137,23 +137,23 @@ pub async fn restore_quarantined_files(
     Ok(RestoredQuarantinedFiles { store: record.store, displaced_files_pattern: files.unquarantine(permit).await? })
 }
 
-fn rejected(reason: String) -> TakeBackError {
+fn rejected(reason: String) -> UnquarantineError {
     Rejection(reason).into()
 }
 
-fn missing_file_error(name: &str) -> TakeBackError {
+fn missing_file_error(name: &str) -> UnquarantineError {
     rejected(format!("{name} is missing"))
 }
 
 /// Opens the engine at `path`, or returns `None` if the file does not exist.
-fn open_engine_if_exists(reader: &dyn Disk, path: &Path) -> Result<Option<Engine>, TakeBackError> {
+fn open_engine_if_exists(reader: &dyn Disk, path: &Path) -> Result<Option<Engine>, UnquarantineError> {
     match reader.open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         _ => Ok(Some(Engine::open(reader, path)?)),
     }
 }
 
-fn verify_all_rows(engine: &Engine, scrub: Result<Scrub, EngineError>) -> Result<(), TakeBackError> {
+fn verify_all_rows(engine: &Engine, scrub: Result<Scrub, EngineError>) -> Result<(), UnquarantineError> {
     let mut scrub = scrub?;
     while !scrub.is_done() {
         if let Some(shard) = scrub.step(engine.view(), INTEGRITY_CHECK_STEP_BYTES)?.stats_mismatch {
@@ -168,14 +168,14 @@ fn verify_all_rows(engine: &Engine, scrub: Result<Scrub, EngineError>) -> Result
 
 /// Describes the store or Prophet member that the node has become with the files that it created after the quarantine.
 /// Returns `None` if it has not rejoined.
-fn describe_rejoined_identity(reader: &dyn Disk, dir: &Path) -> Result<Option<String>, TakeBackError> {
-    let unknown = |reason: TakeBackError| {
+fn describe_replacement_node(reader: &dyn Disk, dir: &Path) -> Result<Option<String>, UnquarantineError> {
+    let unknown = |reason: UnquarantineError| {
         rejected(format!("the node may have joined the cluster again with its present files: {reason}"))
     };
     let Some(engine) = open_engine_if_exists(reader, &dir.join(STORE_FILE)).map_err(unknown)? else { return Ok(None) };
     match data_dir::read_metadata(&engine).map_err(|error| unknown(error.into()))?.0 {
         Some(record) if !record.store.is_none() => Ok(Some(record.store.to_string())),
-        Some(record) if record.membership != Membership::None => Ok(Some("a new member of Prophet".into())),
+        Some(record) if record.membership != ProphetMembership::None => Ok(Some("a new member of Prophet".into())),
         _ => Ok(None),
     }
 }
@@ -189,7 +189,7 @@ async fn query_peers(
     mut known: PeerNames,
     stopped: &[String],
     evidence: &mut UnquarantineEvidence,
-) -> Result<(), TakeBackError> {
+) -> Result<(), UnquarantineError> {
     let client = OfflineClient::connect(env, config, own.cluster).await?;
     let mut queried = BTreeSet::from([config.addr_advertise_client.clone()]);
     let mut responded = BTreeSet::new();
@@ -202,10 +202,10 @@ async fn query_peers(
         let (knowledge, more) = client.fetch_inventories(&new).await;
         let is_successor =
             |store: &&StoreInfo| store.raft_address == config.addr_advertise_raft && store.id > own.store;
-        evidence.replacement_description = knowledge.stores.iter().find(is_successor).map(|store| store.id.to_string());
+        evidence.replacement_node_description = knowledge.stores.iter().find(is_successor).map(|store| store.id.to_string());
         evidence.is_store_lost_or_removed =
             knowledge.stores.iter().any(|store| store.id == own.store && store.state.is_lost_or_removed());
-        if evidence.is_store_lost_or_removed || evidence.replacement_description.is_some() {
+        if evidence.is_store_lost_or_removed || evidence.replacement_node_description.is_some() {
             return Ok(());
         }
         responded.extend(more);
@@ -248,7 +248,7 @@ async fn query_peers(
             else {
                 break;
             };
-            *response = PeerResponse::LastVersion(version);
+            *response = PeerResponse::LastSeenDataDirVersion(version);
         }
     }
     Ok(())

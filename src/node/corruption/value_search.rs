@@ -16,7 +16,7 @@ use std::{
 use bytes::Bytes;
 use matrixkv_base::{config::Config, log};
 use matrixkv_core::{
-    engine::{ValueId, ValueSearch},
+    engine::{RowKeyAndHash, ValueSearch},
     shard::row_header_bytes,
 };
 use matrixkv_env::{BlockingPool, File, Platform};
@@ -41,33 +41,33 @@ pub(super) enum ValueLookup {
 }
 
 #[derive(Default)]
-struct ValueSearcherState {
+struct ValueLogSearchState {
     /// The values that the next search will look for.
-    pending_value_ids: Vec<ValueId>,
+    pending_value_ids: Vec<RowKeyAndHash>,
     /// The state of every requested value: `None` until its search has finished, and then its location if it was found.
-    search_results: BTreeMap<ValueId, Option<Option<ValueLogLocation>>>,
+    search_results: BTreeMap<RowKeyAndHash, Option<Option<ValueLogLocation>>>,
     is_searching: bool,
 }
 
 /// Searches value logs for values by their hash, and caches the results. Cheap to clone.
 #[derive(Clone, Default)]
-pub(super) struct ValueLogSearcher(Arc<Mutex<ValueSearcherState>>);
+pub(super) struct ValueLogSearcher(Arc<Mutex<ValueLogSearchState>>);
 
 impl ValueLogSearcher {
     /// Looks up a value in the quarantined files. Returns the result of an earlier search, or starts a search and
     /// returns [`ValueLookup::Inconclusive`].
-    pub async fn look_up_quarantined(&self, env: &Platform, config: &Config, id: ValueId) -> ValueLookup {
+    pub async fn look_up_in_quarantined_logs(&self, env: &Platform, config: &Config, id: RowKeyAndHash) -> ValueLookup {
         let Ok(paths) = CorruptionFiles::new(env, config).quarantined_value_logs() else {
             return ValueLookup::Inconclusive;
         };
-        self.look_up_in(env, paths, id).await
+        self.look_up_in_files(env, paths, id).await
     }
 
     /// Looks up a value in the live value log. Returns the result of an earlier search, or starts a search and returns
     /// [`ValueLookup::Inconclusive`].
-    pub async fn look_up_live(&self, env: &Platform, config: &Config, id: ValueId) -> ValueLookup {
+    pub async fn look_up_in_live_log(&self, env: &Platform, config: &Config, id: RowKeyAndHash) -> ValueLookup {
         let path = config.dir_data.join(STORE_FILE).with_extension("values");
-        let lookup = self.look_up_in(env, vec![path], id.clone()).await;
+        let lookup = self.look_up_in_files(env, vec![path], id.clone()).await;
         if let ValueLookup::Found(_) = lookup {
             // Forget the location of the value, because the value may have moved since the search. If it has, the
             // requesting peer rejects the bytes and retries, which must start a new search.
@@ -76,7 +76,7 @@ impl ValueLogSearcher {
         lookup
     }
 
-    async fn look_up_in(&self, env: &Platform, paths: Vec<PathBuf>, id: ValueId) -> ValueLookup {
+    async fn look_up_in_files(&self, env: &Platform, paths: Vec<PathBuf>, id: RowKeyAndHash) -> ValueLookup {
         if paths.is_empty() {
             return ValueLookup::Missing;
         }
@@ -102,7 +102,7 @@ impl ValueLogSearcher {
     }
 
     /// Queues a value for the next search. Returns whether the caller must start the search task.
-    fn enqueue(&self, id: ValueId) -> bool {
+    fn enqueue(&self, id: RowKeyAndHash) -> bool {
         let mut state = self.state();
         if state.search_results.len() == REMEMBERED_VALUES_MAX {
             state.search_results.retain(|_, result| result.is_none());
@@ -132,13 +132,13 @@ impl ValueLogSearcher {
         }
     }
 
-    fn take_pending_value_ids(&self) -> Option<Vec<ValueId>> {
+    fn take_pending_value_ids(&self) -> Option<Vec<RowKeyAndHash>> {
         let mut state = self.state();
         state.is_searching = !state.pending_value_ids.is_empty();
         state.is_searching.then(|| std::mem::take(&mut state.pending_value_ids))
     }
 
-    fn state(&self) -> MutexGuard<'_, ValueSearcherState> {
+    fn state(&self) -> MutexGuard<'_, ValueLogSearchState> {
         self.0.lock().expect("lock poisoned")
     }
 }
@@ -147,7 +147,7 @@ async fn search_value_logs(
     env: &Platform,
     paths: &[PathBuf],
     wanted: ValueSearch,
-) -> io::Result<BTreeMap<ValueId, ValueLogLocation>> {
+) -> io::Result<BTreeMap<RowKeyAndHash, ValueLogLocation>> {
     let wanted = Arc::new(wanted);
     let mut found = BTreeMap::new();
     for path in paths {

@@ -40,7 +40,7 @@ impl SavedAddressBook {
     ) -> Result<(), EngineError> {
         let _guard = self.write_lock.lock().await;
         let (book, own) = read_current();
-        let book = persistable_part(book, own);
+        let book = addresses_safe_to_persist(book, own);
         rows.push((ADDRESS_BOOK_KEY, encode(&book)));
         put_meta_rows(env, engine, rows).await?;
         *self.address_book() = book;
@@ -60,8 +60,8 @@ impl SavedAddressBook {
 /// Returns the part of `address_book` that may be persisted: no other node's addresses until the book has this node's
 /// own. A copy of the data directory notices that it has moved by comparing its saved addresses with its configured
 /// ones. Without saved addresses of its own, it would dial the nodes of the original's cluster.
-fn persistable_part(mut address_book: AddressBook, own: Identity) -> AddressBook {
-    if own.store.is_none() && saved_addresses(&address_book, own).is_none() {
+fn addresses_safe_to_persist(mut address_book: AddressBook, own: Identity) -> AddressBook {
+    if own.store.is_none() && saved_own_addresses(&address_book, own).is_none() {
         address_book.stores.clear();
         address_book.members.clear();
     }
@@ -71,7 +71,7 @@ fn persistable_part(mut address_book: AddressBook, own: Identity) -> AddressBook
 /// Returns this node's own raft and client addresses as recorded in `address_book`. A new store persists its address
 /// book before its store id. While `own` has no store id, the entry is therefore found by the node token, which
 /// identifies the data directory.
-pub(crate) fn saved_addresses(address_book: &AddressBook, own: Identity) -> Option<[String; 2]> {
+pub(crate) fn saved_own_addresses(address_book: &AddressBook, own: Identity) -> Option<[String; 2]> {
     let is_own = |store: &&StoreInfo| if own.store.is_none() { store.node == own.node } else { store.id == own.store };
     address_book.stores.values().find(is_own).map(store_addresses)
 }
@@ -101,7 +101,7 @@ mod tests {
             name: "node".into(),
             raft_address: "node:1".into(),
             client_address: "node:2".into(),
-            supported_cluster_version: ClusterVersion::BUILD,
+            supported_cluster_version: ClusterVersion::NEWEST_SUPPORTED,
             data_dir_version: ClusterVersion::FIRST,
             labels: Vec::new(),
             disk_capacity_bytes: 0,
@@ -115,10 +115,10 @@ mod tests {
         };
         let mut address_book = AddressBook::default();
         address_book.stores.insert(store.id, store);
-        let of = |node| saved_addresses(&address_book, Identity { node: NodeToken(node), ..Identity::default() });
+        let of = |node| saved_own_addresses(&address_book, Identity { node: NodeToken(node), ..Identity::default() });
         assert_eq!([of(3), of(4)], [Some(["node:1".into(), "node:2".into()]), None]);
         let saved_by =
-            |node| persistable_part(address_book.clone(), Identity { node: NodeToken(node), ..Identity::default() });
+            |node| addresses_safe_to_persist(address_book.clone(), Identity { node: NodeToken(node), ..Identity::default() });
         assert_eq!([saved_by(3), saved_by(4)], [address_book.clone(), AddressBook::default()]);
     }
 }

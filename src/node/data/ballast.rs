@@ -21,7 +21,7 @@ const WAL_REPLAY_BYTES_PER_ROW: u64 = 3 * 4096;
 const WAL_SEGMENT_ROWS_MIN: u64 = 2048;
 
 /// The size in bytes of each write to the ballast file.
-const CHUNK_BYTES: u64 = 1 << 20;
+const BALLAST_WRITE_CHUNK_BYTES: u64 = 1 << 20;
 /// The number of writes between two syncs. Syncing the whole file at once would stall every commit on this disk.
 const CHUNKS_PER_SYNC: u64 = 8;
 
@@ -56,7 +56,7 @@ pub(crate) fn ensure_exists(disk: &dyn Disk, dir: &Path, reserve: u64) -> io::Re
     if found >= length || disk.space(dir).map_or(0, |space| space.available_bytes) < reserve + length {
         return Ok(());
     }
-    fill(disk, &path, length).or_else(|error| match error.kind() {
+    write_random_file(disk, &path, length).or_else(|error| match error.kind() {
         // Another program took the space first.
         io::ErrorKind::StorageFull => disk.remove(&path),
         _ => Err(error),
@@ -65,9 +65,9 @@ pub(crate) fn ensure_exists(disk: &dyn Disk, dir: &Path, reserve: u64) -> io::Re
 }
 
 /// Fills the file with random bytes, because a compressing file system would not reserve space for compressible ones.
-fn fill(disk: &dyn Disk, path: &Path, length: u64) -> io::Result<()> {
+fn write_random_file(disk: &dyn Disk, path: &Path, length: u64) -> io::Result<()> {
     let mut rng = Rng::new(length);
-    let chunk: Vec<u8> = (0..=CHUNK_BYTES.min(length) / 8).flat_map(|_| rng.nonzero_id().to_le_bytes()).collect();
+    let chunk: Vec<u8> = (0..=BALLAST_WRITE_CHUNK_BYTES.min(length) / 8).flat_map(|_| rng.nonzero_id().to_le_bytes()).collect();
     let file = disk.create(path)?;
     while file.len()? < length {
         file.write_at(file.len()?, &chunk)?;

@@ -24,7 +24,7 @@ use matrixkv_base::{
 };
 use matrixkv_core::data_dir_lifecycle::{
     AbandonFilesPermit, ClearMarkerPermit, CorruptionMarker, DataDirStatus, FileChangePermit, FileFault,
-    QuarantineFilesPermit, RemoveQuarantinedPermit, UnquarantineFilesPermit,
+    QuarantineFilesPermit, RemoveQuarantinedFilesPermit, UnquarantineFilesPermit,
 };
 use matrixkv_env::Platform;
 use serde::{Deserialize, Serialize};
@@ -34,7 +34,7 @@ use crate::NodeError;
 const PEERS_FILE: &str = "store.peers";
 const PEERS_TEMP_FILE: &str = "store.peers-new";
 const MARKER_FILE: &str = "store.damaged";
-const ABANDONED_FILE: &str = "store.given-up";
+const ABANDONED_STORE_MARKER_FILE: &str = "store.given-up";
 const QUARANTINE_PREFIX: &str = "damaged-";
 const DISPLACED_FILE_PREFIX: &str = "displaced-";
 
@@ -44,7 +44,7 @@ const ENGINE_FILE_EXTENSIONS: [&str; 6] = ["redb", "journal", "values", "new", "
 
 /// The peers to contact if the engines cannot be opened. Stored as JSON in `store.peers`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) struct PeerContacts {
+pub(crate) struct SavedPeerAddresses {
     pub cluster: ClusterId,
     pub store: StoreId,
     /// The `addr-client` of every store that has not been removed or given up.
@@ -59,7 +59,7 @@ fn is_engine_file(name: &str) -> bool {
 }
 
 /// Returns the numbers N of all file sets `{prefix}N.*` among `names`.
-fn file_set_numbers(names: &[String], prefix: &str) -> BTreeSet<u32> {
+fn file_numbers_with_prefix(names: &[String], prefix: &str) -> BTreeSet<u32> {
     names.iter().filter_map(|name| name.strip_prefix(prefix)?.split_once('.')?.0.parse().ok()).collect()
 }
 
@@ -67,7 +67,7 @@ fn file_set_numbers(names: &[String], prefix: &str) -> BTreeSet<u32> {
 /// file.
 fn next_file_set_number(names: &[String], prefix: &str) -> u32 {
     let is_complete = |number| names.contains(&format!("{prefix}{number}.txt"));
-    file_set_numbers(names, prefix).last().map_or(1, |last| last + u32::from(is_complete(last)))
+    file_numbers_with_prefix(names, prefix).last().map_or(1, |last| last + u32::from(is_complete(last)))
 }
 
 /// Reads and writes the files that record corruption, and the quarantined files, of one data directory.
@@ -82,7 +82,7 @@ impl CorruptionFiles {
         CorruptionFiles { env: env.clone(), data_dir: config.dir_data.clone() }
     }
 
-    fn has_file(&self, is_match: impl Fn(&str) -> bool) -> Result<bool, NodeError> {
+    fn has_file_matching(&self, is_match: impl Fn(&str) -> bool) -> Result<bool, NodeError> {
         Ok(self.env.disk().list(&self.data_dir).map_err(NodeError::from_disk_error)?.iter().any(|name| is_match(name)))
     }
 
@@ -90,7 +90,7 @@ impl CorruptionFiles {
     pub fn status(&self) -> Result<DataDirStatus, NodeError> {
         let names = self.env.disk().list(&self.data_dir).map_err(NodeError::from_disk_error)?;
         Ok(DataDirStatus {
-            is_abandoned: names.iter().any(|name| name == ABANDONED_FILE),
+            is_abandoned: names.iter().any(|name| name == ABANDONED_STORE_MARKER_FILE),
             has_peers_file: names.iter().any(|name| name == PEERS_FILE),
             has_quarantined_files: names.iter().any(|name| name.starts_with(QUARANTINE_PREFIX)),
             ..DataDirStatus::default()
@@ -98,11 +98,11 @@ impl CorruptionFiles {
     }
 
     pub fn has_peers_file(&self) -> Result<bool, NodeError> {
-        self.has_file(|name| name == PEERS_FILE)
+        self.has_file_matching(|name| name == PEERS_FILE)
     }
 
     pub fn has_quarantined_files(&self) -> Result<bool, NodeError> {
-        self.has_file(|name| name.starts_with(QUARANTINE_PREFIX))
+        self.has_file_matching(|name| name.starts_with(QUARANTINE_PREFIX))
     }
 
     /// Returns the paths of the quarantined value logs.
@@ -114,7 +114,7 @@ impl CorruptionFiles {
 
     /// Returns the numbers of the quarantined file sets. Later sets have higher numbers.
     pub fn quarantined_file_set_numbers(&self) -> Result<BTreeSet<u32>, NodeError> {
-        Ok(file_set_numbers(
+        Ok(file_numbers_with_prefix(
             &self.env.disk().list(&self.data_dir).map_err(NodeError::from_disk_error)?,
             QUARANTINE_PREFIX,
         ))
@@ -126,20 +126,20 @@ impl CorruptionFiles {
     }
 
     /// Reads the contacts from `store.peers`. Returns `None` if the file is missing, empty or unreadable.
-    pub fn read_peer_contacts(&self) -> Option<PeerContacts> {
+    pub fn read_peer_addresses(&self) -> Option<SavedPeerAddresses> {
         serde_json::from_slice(&self.env.disk().read(&self.data_dir.join(PEERS_FILE)).ok()?).ok()
     }
 
     /// Reads the peer addresses from the `store.peers` file of the quarantined file set `number`. Returns `None` if the
     /// file is missing, empty or unreadable.
-    pub fn read_quarantined_peer_contacts(&self, number: u32) -> Option<PeerContacts> {
+    pub fn read_quarantined_peer_addresses(&self, number: u32) -> Option<SavedPeerAddresses> {
         serde_json::from_slice(&self.env.disk().read(&self.quarantined_path(number, PEERS_FILE)).ok()?).ok()
     }
 
     /// Reads the corruption marker file, which lists the read errors that made this node exit before.
     pub fn read_marker(&self) -> Result<Option<CorruptionMarker>, NodeError> {
         let read = || self.env.disk().read(&self.data_dir.join(MARKER_FILE)).map_err(NodeError::from_disk_error);
-        let text = self.has_file(|name| name == MARKER_FILE)?.then(read).transpose()?;
+        let text = self.has_file_matching(|name| name == MARKER_FILE)?.then(read).transpose()?;
         Ok(text.map(|text| String::from_utf8_lossy(&text).lines().map(FileFault::parse).collect()))
     }
 
@@ -164,7 +164,7 @@ impl CorruptionFiles {
 
     /// Writes `contacts` to `store.peers`. Returns `false` if the disk is full, in which case the file keeps its old
     /// content or is left empty.
-    pub async fn save_peer_contacts(&self, contacts: &PeerContacts) -> Result<bool, NodeError> {
+    pub async fn save_peer_addresses(&self, contacts: &SavedPeerAddresses) -> Result<bool, NodeError> {
         let text = serde_json::to_string(contacts).expect("contacts serialize to JSON");
         let has_file = self.has_peers_file()?;
         self.modify_and_sync_dir(move |files| {
@@ -178,16 +178,16 @@ impl CorruptionFiles {
             }
         })
         .await?;
-        Ok(self.read_peer_contacts().as_ref() == Some(contacts))
+        Ok(self.read_peer_addresses().as_ref() == Some(contacts))
     }
 
-    pub async fn remove_peer_contacts(&self) -> Result<(), NodeError> {
+    pub async fn remove_peer_addresses(&self) -> Result<(), NodeError> {
         self.modify_and_sync_dir(|files| files.env.disk().remove(&files.data_dir.join(PEERS_FILE))).await
     }
 
     pub async fn save_marker(&self, marker: &CorruptionMarker) -> Result<(), NodeError> {
         let marker = marker.clone();
-        self.modify_and_sync_dir(move |files| files.write(MARKER_FILE, &marker.text())).await
+        self.modify_and_sync_dir(move |files| files.write(MARKER_FILE, &marker.to_file_contents())).await
     }
 
     pub async fn remove_marker(&self, _: FileChangePermit<ClearMarkerPermit>) -> Result<(), NodeError> {
@@ -200,7 +200,7 @@ impl CorruptionFiles {
 
     /// Abandons the data files by writing `store.given-up`, so that the next start quarantines them.
     pub async fn abandon(&self, permit: FileChangePermit<AbandonFilesPermit>) -> Result<(), NodeError> {
-        self.modify_and_sync_dir(move |files| files.write(ABANDONED_FILE, &permit.error_message)).await
+        self.modify_and_sync_dir(move |files| files.write(ABANDONED_STORE_MARKER_FILE, &permit.error_message)).await
     }
 
     /// Quarantines the abandoned files of both engines by renaming them to `damaged-N.*`.
@@ -214,7 +214,7 @@ impl CorruptionFiles {
             files.env.disk().sync_dir(&files.data_dir)?;
             probe!(QuarantineRecovery, "a node sets its damaged files aside");
             log::warn!("renamed the damaged files to {QUARANTINE_PREFIX}{number}.*: this node returns as a new store");
-            files.rename(ABANDONED_FILE, &format!("{QUARANTINE_PREFIX}{number}.txt"))
+            files.rename(ABANDONED_STORE_MARKER_FILE, &format!("{QUARANTINE_PREFIX}{number}.txt"))
         })
         .await
     }
@@ -239,22 +239,22 @@ impl CorruptionFiles {
             for name in names.iter().filter(|name| is_engine_file(name)) {
                 rename(name, &format!("{displaced}{name}"))?;
             }
-            rename(&format!("{quarantined}txt"), ABANDONED_FILE)?;
+            rename(&format!("{quarantined}txt"), ABANDONED_STORE_MARKER_FILE)?;
             for name in
                 names.iter().filter_map(|name| name.strip_prefix(&quarantined)).filter(|name| is_engine_file(name))
             {
                 rename(&format!("{quarantined}{name}"), name)?;
             }
-            rename(ABANDONED_FILE, &format!("{displaced}txt"))
+            rename(ABANDONED_STORE_MARKER_FILE, &format!("{displaced}txt"))
         })
         .await?;
         Ok(pattern)
     }
 
     /// Deletes every quarantined file set that belongs to the cluster in `permit`.
-    pub async fn remove_quarantined(&self, permit: FileChangePermit<RemoveQuarantinedPermit>) -> Result<(), NodeError> {
+    pub async fn remove_quarantined_files(&self, permit: FileChangePermit<RemoveQuarantinedFilesPermit>) -> Result<(), NodeError> {
         for number in self.quarantined_file_set_numbers()? {
-            if self.read_quarantined_peer_contacts(number).is_some_and(|contacts| contacts.cluster == permit.cluster) {
+            if self.read_quarantined_peer_addresses(number).is_some_and(|contacts| contacts.cluster == permit.cluster) {
                 probe!(QuarantineRecovery, "a node removes its damaged files after it is refilled");
                 log::info!("verified all data: the damaged files that were set aside are removed");
                 self.remove_quarantined_file_set(number).await?;

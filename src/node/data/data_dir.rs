@@ -30,8 +30,8 @@ use crate::{NodeError, router::AddressBook};
 const NODE_RECORD_KEY: &[u8] = b"node";
 pub(super) const ADDRESS_BOOK_KEY: &[u8] = b"book";
 const USERS_KEY: &[u8] = b"users";
-const POLICY_KEY: &[u8] = b"policy";
-pub(crate) const RESTORE_KEY: &[u8] = b"restore";
+const CLUSTER_POLICY_KEY: &[u8] = b"policy";
+pub(crate) const RESTORE_RECORD_KEY: &[u8] = b"restore";
 /// The key of a row that exists only while the node waits for its new cluster to be replicated; see
 /// [`crate::join::forming`].
 const CLUSTER_FORMING_KEY: &[u8] = b"forming";
@@ -57,7 +57,7 @@ pub(crate) struct NodeRecord {
     pub store: StoreId,
     /// The configured node name, or `None` if the node uses the host's name.
     pub name: Option<String>,
-    pub membership: Membership,
+    pub membership: ProphetMembership,
     /// The number of durable batches in Prophet's file when this record was last saved, such as at a start or on
     /// leaving Prophet. The data directory's version counts the batches of both files, and this keeps it from going
     /// back if a former member's file is deleted.
@@ -70,18 +70,18 @@ impl NodeRecord {
     /// Appends an entry for this start to the data directory's version history: the incarnation (start count), and the
     /// number of write batches that the engines had when they were opened.
     pub fn append_data_dir_version(&mut self, store: &Engine, prophet: Option<&Engine>) {
-        let found = prophet.map_or(0, Engine::last_batch_at_open);
-        let is_member = matches!(self.membership, Membership::Member(_));
+        let found = prophet.map_or(0, Engine::batch_number_at_open);
+        let is_member = matches!(self.membership, ProphetMembership::Member(_));
         let prophet_batches = if is_member { found } else { found.max(self.prophet_batches) };
         let version =
-            DataDirVersion { incarnation: self.incarnation, batch_count: store.last_batch_at_open() + prophet_batches };
+            DataDirVersion { incarnation: self.incarnation, batch_count: store.batch_number_at_open() + prophet_batches };
         fencing::append_version(&mut self.versions, version);
     }
 }
 
 /// The node's membership in Prophet's raft group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Membership {
+pub(crate) enum ProphetMembership {
     /// The node is not a member, or not yet.
     None,
     /// The node is a member with this replica id.
@@ -133,7 +133,7 @@ impl DataDir {
             false => None,
         };
         let (record, mut address_book, users, policy) = read_metadata(&engine)?;
-        let mut restores = read_restores(&engine)?;
+        let mut restores = read_restore_record(&engine)?;
         let fence_reason = check_not_fenced(config, record.as_ref(), &address_book, &restores)?;
         if let Some(name) = pending_restore_name(config, &restores) {
             // Drop the cached routes. The restored replicas may be older than them, and a router never accepts an older
@@ -143,7 +143,7 @@ impl DataDir {
             // done, so that the node does not wait for it, now or at its next start.
             if record.as_ref().is_none_or(|record| record.store.is_none()) {
                 restores.used_restore_names.push(name.clone());
-                put_meta(env, &engine, RESTORE_KEY, encode(&restores)).await?;
+                put_meta(env, &engine, RESTORE_RECORD_KEY, encode(&restores)).await?;
             }
         }
         let waits = !config.peers.is_empty() || config.waits_for_replicas;
@@ -227,13 +227,13 @@ impl DataDir {
         let durable = engines.into_iter().flatten().map(Engine::durable_batch_counter).collect();
         let identity =
             SharedIdentity::with_durable_batch_counters(Identity { cluster, node, store, incarnation }, durable);
-        identity.set_lock_out_old_builds(migrate::must_lock_out_old_builds(self.address_book.stores.values()));
+        identity.set_locks_out_old_builds(migrate::must_lock_out_old_builds(self.address_book.stores.values()));
         identity
     }
 }
 
-fn read_restores(engine: &Engine) -> Result<RestoreRecord, EngineError> {
-    Ok(engine.view().get(Table::Meta, RESTORE_KEY)?.map(|row| decode(&row)).transpose()?.unwrap_or_default())
+fn read_restore_record(engine: &Engine) -> Result<RestoreRecord, EngineError> {
+    Ok(engine.view().get(Table::Meta, RESTORE_RECORD_KEY)?.map(|row| decode(&row)).transpose()?.unwrap_or_default())
 }
 
 /// Returns the restore name from the `restored` configuration key, unless this data directory has already used that
@@ -295,7 +295,7 @@ async fn migrate_format6(env: &Platform, config: &Config, lock: SharedLock) -> R
     let parts = [(PROPHET_FILE, FileKind::for_prophet_member(&config.cluster)), (STORE_FILE, FileKind::Store)];
     let parts = parts.map(|(name, content)| MigrationSourceFile {
         name,
-        content,
+        kind: content,
         segment_bytes: wal_segment_bytes(config, name),
     });
     let disk = env.shared_disk();
@@ -338,7 +338,7 @@ async fn open_current_format_engine(
         STORE_FILE => EngineOptions {
             cache_bytes: limits.page_cache_bytes(),
             segment_bytes: wal_segment_bytes(config, name),
-            segment_rows: ballast::wal_segment_rows_max(limits.disk_reserve),
+            rows_per_flush_max: ballast::wal_segment_rows_max(limits.disk_reserve),
             sorted_run_bytes_max: limits.deferred_rows_bytes_max(),
             checkpoint_on_open: is_disk_short,
         },
@@ -364,7 +364,7 @@ pub(crate) async fn clear_forming_flag(env: &Platform, engine: &Engine) -> Resul
 
 /// Persists the cluster's policy (its users and settings), and a separate row with the users, in one batch.
 pub(crate) async fn save_policy(env: &Platform, engine: &Engine, policy: &ClusterPolicy) -> Result<(), EngineError> {
-    put_meta_rows(env, engine, vec![(POLICY_KEY, encode(policy)), (USERS_KEY, encode(&policy.users))]).await
+    put_meta_rows(env, engine, vec![(CLUSTER_POLICY_KEY, encode(policy)), (USERS_KEY, encode(&policy.users))]).await
 }
 
 /// Commits one metadata row.
@@ -409,9 +409,9 @@ pub fn data_dir_warning(env: &Platform, disk: &dyn Disk, config: &Config) -> Res
     let Some(engine) = open(STORE_FILE)? else { return Ok(None) };
     config.prophet.prophet_node.then(|| open(PROPHET_FILE)).transpose()?;
     let (record, address_book, ..) = read_metadata(&engine)?;
-    check_not_fenced(config, record.as_ref(), &address_book, &read_restores(&engine)?)?;
-    let record = prepare_node_record(env, config, ClusterVersion::BUILD, record)?;
-    Ok(unlisted_member_warning(config).filter(|_| matches!(record.membership, Membership::Member(_))))
+    check_not_fenced(config, record.as_ref(), &address_book, &read_restore_record(&engine)?)?;
+    let record = prepare_node_record(env, config, ClusterVersion::NEWEST_SUPPORTED, record)?;
+    Ok(unlisted_member_warning(config).filter(|_| matches!(record.membership, ProphetMembership::Member(_))))
 }
 
 /// Returns the warning to show on a Prophet member whose host is missing from `peers`, or `None` if the host is listed
@@ -448,7 +448,7 @@ pub(crate) fn read_metadata(engine: &Engine) -> Result<NodeMetadata, EngineError
     // Ignore an address book that fails to decode, because rebuilding it only costs time.
     let address_book = view.get(Table::Meta, ADDRESS_BOOK_KEY)?.and_then(|row| decode(&row).ok()).unwrap_or_default();
     let users = view.get(Table::Meta, USERS_KEY)?.map(|row| decode(&row)).transpose()?;
-    let policy = view.get(Table::Meta, POLICY_KEY)?.map(|row| decode(&row)).transpose()?;
+    let policy = view.get(Table::Meta, CLUSTER_POLICY_KEY)?.map(|row| decode(&row)).transpose()?;
     Ok((record, address_book, users, policy))
 }
 
@@ -474,7 +474,7 @@ pub(crate) fn prepare_node_record(
             cluster: ClusterId::NONE,
             store: StoreId::NONE,
             name,
-            membership: Membership::None,
+            membership: ProphetMembership::None,
             prophet_batches: 0,
             version: ClusterVersion::FIRST,
         });
@@ -496,18 +496,18 @@ pub(crate) fn prepare_node_record(
             config.dir_data.display().to_string()
         )));
     }
-    if let Membership::SecondCluster(first) = record.membership {
+    if let ProphetMembership::SecondCluster(first) = record.membership {
         if !fencing_errors::is_incarnation_disowned(config, record.incarnation) {
-            return Err(second_cluster_error(config, first, record.incarnation));
+            return Err(conflicting_cluster_error(config, first, record.incarnation));
         }
         // Record the membership with a placeholder replica id. The real id is stored in Prophet's own file, which is
         // authoritative.
-        record.membership = Membership::Member(ReplicaId::NONE);
+        record.membership = ProphetMembership::Member(ReplicaId::NONE);
     }
     // Refuse to start if the data directory holds a Prophet member, but the configuration disables Prophet. The
     // exception is a configuration with `peers`: the node then still has the addresses that a member needs, and
     // continues as one.
-    if matches!(record.membership, Membership::Member(_)) && !config.prophet.prophet_node && config.peers.is_empty() {
+    if matches!(record.membership, ProphetMembership::Member(_)) && !config.prophet.prophet_node && config.peers.is_empty() {
         return Err(NodeError::StartupFailed(format!(
             "prophet.prophet-node = false, but this data folder holds a Prophet member; it cannot be left out silently. \
              Start the node as a member, and run `matrixkv ctl prophet remove {}` first, or again",
@@ -521,7 +521,7 @@ pub(crate) fn prepare_node_record(
 
 /// Returns the error with which a node exits if its data directory holds a second cluster, although the node is a
 /// member of the cluster `first`.
-pub(crate) fn second_cluster_error(config: &Config, first: ClusterId, incarnation: Incarnation) -> NodeError {
+pub(crate) fn conflicting_cluster_error(config: &Config, first: ClusterId, incarnation: Incarnation) -> NodeError {
     NodeError::DataDirRejected(format!(
         "dir-data = {:?} holds a second cluster: this node founded or joined it with an empty folder, although it is a \
          member of the running {first}. The writes to this node since then are in no other place, and \
@@ -543,7 +543,7 @@ mod tests {
 
     async fn open(env: &Platform, config: &Config) -> DataDir {
         let lock = SharedLock::new(lock(env.disk(), &config.dir_data).unwrap());
-        DataDir::open(env, config, ClusterVersion::BUILD, lock).await.unwrap()
+        DataDir::open(env, config, ClusterVersion::NEWEST_SUPPORTED, lock).await.unwrap()
     }
 
     #[tokio::test]
@@ -551,27 +551,27 @@ mod tests {
         let env = RealEnv::new().into_platform();
         let mut config = Config::default();
         config.prophet.prophet_node = true;
-        let first = prepare_node_record(&env, &config, ClusterVersion::BUILD, None).unwrap();
-        let refused = Some(NodeRecord { membership: Membership::SecondCluster(ClusterId(7)), ..first });
-        let reason = prepare_node_record(&env, &config, ClusterVersion::BUILD, refused.clone()).unwrap_err();
+        let first = prepare_node_record(&env, &config, ClusterVersion::NEWEST_SUPPORTED, None).unwrap();
+        let refused = Some(NodeRecord { membership: ProphetMembership::SecondCluster(ClusterId(7)), ..first });
+        let reason = prepare_node_record(&env, &config, ClusterVersion::NEWEST_SUPPORTED, refused.clone()).unwrap_err();
         assert!(reason.to_string().ends_with("disown-incarnation = 1"), "{reason}");
         config.disown_incarnation = 1;
-        let record = prepare_node_record(&env, &config, ClusterVersion::BUILD, refused).unwrap();
-        assert_matches!(record.membership, Membership::Member(_));
+        let record = prepare_node_record(&env, &config, ClusterVersion::NEWEST_SUPPORTED, refused).unwrap();
+        assert_matches!(record.membership, ProphetMembership::Member(_));
     }
 
     /// A node announces to its peers how many write batches it has committed. A batch that only records the peers'
     /// counts is hidden from that number, or idle nodes would keep each other writing. The next ordinary batch must be
     /// announced, or a copy of the data directory that lacks it would not be detected as stale.
     #[test]
-    fn hidden_batches_are_announced_only_with_the_next_one() {
+    fn omitted_batches_are_announced_with_the_next_ordinary_batch() {
         let batches = Arc::new(std::sync::atomic::AtomicU64::new(10));
         let identity = SharedIdentity::with_durable_batch_counters(Identity::default(), vec![batches.clone()]);
         for _ in 0..2 {
-            identity.withhold_last_batch_from_peers(batches.fetch_add(1, Ordering::Relaxed));
+            identity.omit_batch_from_announced_count(batches.fetch_add(1, Ordering::Relaxed));
             assert_eq!(identity.announced_batch_count(), 10);
         }
-        identity.withhold_last_batch_from_peers(batches.fetch_add(2, Ordering::Relaxed));
+        identity.omit_batch_from_announced_count(batches.fetch_add(2, Ordering::Relaxed));
         assert_eq!(identity.announced_batch_count(), 14, "a batch other than the hidden one was committed");
     }
 
@@ -586,7 +586,7 @@ mod tests {
         let mut dir = open(&env, &config).await;
         let prophet = dir.prophet.clone().unwrap();
         put_meta(&env, &prophet, b"key", Vec::new()).await.unwrap();
-        dir.node_record.membership = Membership::Removed(ReplicaId(1));
+        dir.node_record.membership = ProphetMembership::Removed(ReplicaId(1));
         dir.save(&env).await.unwrap();
         let announced = dir.identity().announced_batch_count();
         drop((dir, prophet));

@@ -37,7 +37,7 @@ pub(crate) fn saved_fence_reason(
     last_run: Incarnation,
 ) -> Option<FenceReason> {
     FenceReason::from_saved(&address_book.versions, last_run)
-        .filter(|fence_reason| config.disown_incarnation < fence_reason.disown_incarnation_min())
+        .filter(|fence_reason| config.disown_incarnation < fence_reason.overriding_incarnation_min())
 }
 
 /// Fails with the node's exit error if `saved`, the result of [`saved_fence_reason`], has a reason.
@@ -49,7 +49,7 @@ pub(crate) fn ensure_not_fenced(config: &Config, saved: Option<FenceReason>) -> 
 /// peer that reported this data directory as a stale copy, or its store as removed.
 pub(crate) fn fenced_error(config: &Config, fence_reason: FenceReason, witness: &str) -> NodeError {
     let dir = config.dir_data.display().to_string();
-    let number = fence_reason.disown_incarnation_min();
+    let number = fence_reason.overriding_incarnation_min();
     match fence_reason {
         FenceReason::StaleCopy(incarnation) => NodeError::DataDirRejected(format!(
             "dir-data = {dir:?} is an old copy: {witness} heard of writes in {incarnation} which this folder does not \

@@ -16,14 +16,14 @@ use matrixkv_base::{
     types::{DiskEvent, Instant, SteadyClock, TraceEvent},
 };
 use matrixkv_core::engine::{Batch, Engine, EngineError, FlushLag, LiveDataSize, View, rows_scanned};
-use matrixkv_env::{BlockingPool, CpuWork, Platform, Space, within};
+use matrixkv_env::{BlockingPool, CpuWork, Platform, DiskSpaceStats, within};
 use tokio::sync::mpsc;
 
 use super::{
     flusher::Flusher,
     inboxes::Inbox,
     pace::{BackgroundPacer, FLUSH_POLL_INTERVAL},
-    syncs::{HeldOutput, SyncQueue},
+    syncs::{OutputAwaitingSync, SyncQueue},
     watchdog::Watchdog,
 };
 use crate::{metrics::Metrics, status::LastTick};
@@ -45,7 +45,7 @@ const CLOCK_JUMP_TICKS_MAX: u32 = 10;
 /// The number of ticks for which the driver keeps running while a sync is queued behind the engine's own flush. Such a
 /// disk is busy rather than stalled, and an election would only fail the writes in flight. Meanwhile the shards commit
 /// with a quorum of followers.
-const SYNC_BEHIND_FLUSH_TICKS_MAX: u32 = 30;
+const FLUSH_BLOCKED_SYNC_TICKS_MAX: u32 = 30;
 
 /// A state machine that [`drive`] can run: Store or Prophet.
 pub(crate) trait DrivenMachine: Send + 'static {
@@ -56,7 +56,7 @@ pub(crate) trait DrivenMachine: Send + 'static {
 
     fn tick() -> Self::Input;
     /// Returns the input that reports free disk space after a commit, or `None` if the state machine has no such input.
-    fn disk_space_input(_: Space) -> Option<Self::Input> {
+    fn disk_space_input(_: DiskSpaceStats) -> Option<Self::Input> {
         None
     }
     /// Returns whether the state machine has stopped permanently, which ends the driver loop.
@@ -64,7 +64,7 @@ pub(crate) trait DrivenMachine: Send + 'static {
         false
     }
     /// Subtracts the time that the input has spent in the inbox, up to `clock`, from the input's timeout.
-    fn deduct_queue_time(_: &mut Self::Input, _clock: Instant) {}
+    fn deduct_queue_time_from_timeout(_: &mut Self::Input, _clock: Instant) {}
     /// Reports that the wall clock reads `_unix_time` at `_now`. `_stall` is the length of a pause of the process that
     /// was just excluded from the state machine's time.
     fn set_clocks(&mut self, _now: Instant, _unix_time: Duration, _stall: Duration) {}
@@ -78,10 +78,10 @@ pub(crate) trait DrivenMachine: Send + 'static {
         unreachable!("this state machine does not stage batches")
     }
     /// Reports that all write batches up to and including the number `_batch` are durable.
-    fn synced(&mut self, _batch: u64) {}
+    fn on_batch_synced(&mut self, _batch: u64) {}
     /// Pauses or resumes write-heavy background work that no client waits for. Returns whether any such work is held
     /// back.
-    fn pause_copying(&mut self, _is_paused: bool) -> bool {
+    fn set_background_io_paused(&mut self, _is_paused: bool) -> bool {
         false
     }
     /// Returns whether the next [`Self::ready`] will do a slice of background work, such as copying snapshot rows,
@@ -115,7 +115,7 @@ pub(crate) struct CycleOutput<S> {
 
 /// The settings of a driver.
 #[derive(Clone)]
-pub(crate) struct DriverSetup {
+pub(crate) struct DriverOptions {
     pub tick_interval: Duration,
     /// The watchdog that exits the node if a ready cycle hangs on the disk.
     pub watchdog: Watchdog,
@@ -138,7 +138,7 @@ pub(crate) async fn drive<M: DrivenMachine>(
     engine: Engine,
     machine: M,
     inbox: &mut Inbox<M::Input>,
-    setup: DriverSetup,
+    setup: DriverOptions,
     deliver: impl FnMut(&M, Vec<M::Send>) + Send,
 ) -> Result<M, EngineError> {
     let steady_clock = SteadyClock::new(env.now(), setup.tick_interval * CLOCK_JUMP_TICKS_MAX);
@@ -149,19 +149,19 @@ pub(crate) async fn drive<M: DrivenMachine>(
         env,
         engine,
         machine,
-        setup,
-        deliver,
+        options: setup,
+        deliver_output: deliver,
         steady_clock,
-        next_tick,
+        next_tick_at: next_tick,
         last_flush_activity_at: Instant::default(),
         slow_sync_tolerated_until: Instant::default(),
         view: None,
-        syncs,
+        disk_sync_queue: syncs,
         pacer,
         pending_cpu_work: CpuWork::default(),
     };
     // Opening the engine may have left a full WAL segment to flush.
-    driver.setup.flusher.start_if_needed(&driver.env, &driver.engine);
+    driver.options.flusher.start_if_needed(&driver.env, &driver.engine);
     while !driver.machine.has_stopped() && driver.receive_inputs(inbox).await {
         driver.run_due_work().await?;
     }
@@ -172,10 +172,10 @@ struct Driver<M: DrivenMachine, D> {
     env: Platform,
     engine: Engine,
     machine: M,
-    setup: DriverSetup,
-    deliver: D,
+    options: DriverOptions,
+    deliver_output: D,
     steady_clock: SteadyClock,
-    next_tick: Instant,
+    next_tick_at: Instant,
     /// The time of the last tick at which the engine's background task was flushing or shrinking the data files.
     last_flush_activity_at: Instant,
     /// A WAL sync that starts before this time may be slow without counting as a stalled disk. This is set after a sync
@@ -184,7 +184,7 @@ struct Driver<M: DrivenMachine, D> {
     /// A cached read snapshot of the engine, to reuse in the next ready cycle. It stays valid because other tasks
     /// commit only rows of [`Table::Meta`](matrixkv_core::engine::Table::Meta), which no state machine reads.
     view: Option<View>,
-    syncs: SyncQueue<M::Send>,
+    disk_sync_queue: SyncQueue<M::Send>,
     pacer: BackgroundPacer,
     /// The inputs, bytes and scanned rows accumulated for the next ready cycle, from which its CPU time is estimated.
     pending_cpu_work: CpuWork,
@@ -198,8 +198,8 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         let mut bytes = 0;
         let clock = self.env.now();
         let is_flush_behind = self.engine.is_flush_behind();
-        let pause = self.pacer.pauses_until(clock, is_flush_behind);
-        let is_copying_paused = self.machine.pause_copying(pause.is_some());
+        let pause = self.pacer.paused_until(clock, is_flush_behind);
+        let is_copying_paused = self.machine.set_background_io_paused(pause.is_some());
         probe!(Commits, is_copying_paused && is_flush_behind, "the rows of a snapshot or of garbage wait for a flush");
         probe!(
             Commits,
@@ -207,15 +207,15 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
             "the rows of a snapshot or of garbage give way to clients"
         );
         let lag = self.engine.flush_lag();
-        let now = self.machine_time(clock);
+        let now = self.advance_state_machine_clock(clock);
         let released = self.machine.throttle_writes(now, lag);
-        self.setup.metrics.record_throttled_writes(released as u64);
+        self.options.metrics.record_throttled_writes(released as u64);
         let throttle_recheck_at = self.machine.has_throttled_writes().then(|| clock + FLUSH_POLL_INTERVAL);
         let end = pause
             .filter(|_| is_copying_paused)
             .into_iter()
             .chain(throttle_recheck_at)
-            .fold(self.next_tick, Instant::min);
+            .fold(self.next_tick_at, Instant::min);
         // Limit the input bytes of this ready cycle to a fraction of a WAL segment. The raft entries and rows that the
         // cycle writes must fit into the active segment, which already holds the writes of earlier cycles.
         let room = self.engine.wal_segment_bytes() / if lag == FlushLag::None { 4 } else { 16 };
@@ -227,7 +227,7 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
                 Err(mpsc::error::TryRecvError::Empty) if count > 0 || self.machine.has_work() => break,
                 Err(mpsc::error::TryRecvError::Empty) => {
                     let input = pin!(inbox.recv());
-                    let synced = pin!(self.syncs.completed());
+                    let synced = pin!(self.disk_sync_queue.wait_for_sync_completion());
                     match within(&self.env, end.since(self.env.now()), select(input, synced)).await {
                         Some(Either::Left((next, _))) => {
                             // Let other tasks queue their inputs first, so that they share this ready cycle.
@@ -242,19 +242,19 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
             (count, bytes) = (count + 1, bytes + length);
             // Read the clock for each input, because a key's TTL must not start before its request arrived.
             let clock = self.env.now();
-            M::deduct_queue_time(&mut input, clock);
-            let now = self.machine_time(clock);
+            M::deduct_queue_time_from_timeout(&mut input, clock);
+            let now = self.advance_state_machine_clock(clock);
             self.machine.step(now, input);
         }
-        self.pending_cpu_work.input_count += count as u64;
-        self.pending_cpu_work.bytes += bytes as u64;
+        self.pending_cpu_work.processed_message_count += count as u64;
+        self.pending_cpu_work.processed_bytes += bytes as u64;
         true
     }
 
     /// Converts `clock`, a reading of the monotonic clock, to the state machine's time. If the process was paused, the
     /// result excludes most of the pause. The excluded duration is reported to the state machine separately, because
     /// TTLs keep running during a pause.
-    fn machine_time(&mut self, clock: Instant) -> Instant {
+    fn advance_state_machine_clock(&mut self, clock: Instant) -> Instant {
         let (now, stall) = self.steady_clock.advance(clock);
         self.machine.set_clocks(now, self.env.unix_time(), stall);
         now
@@ -263,16 +263,16 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
     /// Does the work that is due after the inputs: handles a completed sync, ticks, runs a ready cycle and starts the
     /// next sync.
     async fn run_due_work(&mut self) -> Result<(), EngineError> {
-        let is_tick = self.env.now() >= self.next_tick;
+        let is_tick = self.env.now() >= self.next_tick_at;
         if is_tick && self.is_sync_overdue() {
             probe!(Commits, "a store waits for a sync that has taken a whole tick");
-            let _guard = self.setup.watchdog.begin_cycle();
-            self.syncs.completed().await;
+            let _guard = self.options.watchdog.begin_cycle();
+            self.disk_sync_queue.wait_for_sync_completion().await;
         }
-        poll_immediate(self.syncs.completed()).await;
-        if let Some((synced, began)) = self.syncs.take_completed(&self.engine) {
+        poll_immediate(self.disk_sync_queue.wait_for_sync_completion()).await;
+        if let Some((synced, began)) = self.disk_sync_queue.take_completed(&self.engine) {
             let space = synced.inspect_err(|error| self.report_disk_error(error))?;
-            self.setup.metrics.record_commit(self.env.now().since(began));
+            self.options.metrics.record_commit(self.env.now().since(began));
             self.on_disk_sync_completed();
             self.on_disk_space(space).await?;
         }
@@ -283,10 +283,10 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         if has_work {
             let began = self.machine.has_background_work_under_load().then(|| self.env.now());
             self.run_cycle().await?;
-            began.into_iter().for_each(|began| self.pacer.pause_after_slice(began, self.env.now()));
+            began.into_iter().for_each(|began| self.pacer.pause_after_background_work(began, self.env.now()));
         }
-        self.syncs.start_if_needed(&self.env, &self.engine, &self.setup.data_dir, is_tick);
-        poll_immediate(self.syncs.completed()).await;
+        self.disk_sync_queue.start_if_needed(&self.env, &self.engine, &self.options.data_dir, is_tick);
+        poll_immediate(self.disk_sync_queue.wait_for_sync_completion()).await;
         if has_work {
             // Long-running work is split into slices. Yield between them, so that other tasks on this thread can run.
             tokio::task::yield_now().await;
@@ -297,11 +297,11 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
     /// Returns whether the sync in flight has taken so long that the disk may have stalled. Called once per tick.
     fn is_sync_overdue(&mut self) -> bool {
         let now = self.env.now();
-        let tick = self.setup.tick_interval;
-        if self.setup.flusher.is_flushing_or_shrinking() {
+        let tick = self.options.tick_interval;
+        if self.options.flusher.is_flushing_or_shrinking() {
             self.last_flush_activity_at = now;
         }
-        let Some(began) = self.syncs.in_flight_since().filter(|began| now.since(*began) >= tick) else { return false };
+        let Some(began) = self.disk_sync_queue.in_flight_since().filter(|began| now.since(*began) >= tick) else { return false };
         // Check whether a flush was writing at any time since this sync began. Even if that flush has finished, the
         // sync may still be queued on the disk behind its last write.
         let waits_for_flush = self.last_flush_activity_at >= began;
@@ -309,7 +309,7 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
             self.slow_sync_tolerated_until = now + tick;
         }
         let is_delay_expected = waits_for_flush || began <= self.slow_sync_tolerated_until;
-        let may_continue = is_delay_expected && now.since(began) < tick * SYNC_BEHIND_FLUSH_TICKS_MAX;
+        let may_continue = is_delay_expected && now.since(began) < tick * FLUSH_BLOCKED_SYNC_TICKS_MAX;
         probe!(Commits, may_continue, "a store goes on while a sync waits behind its flush");
         !may_continue
     }
@@ -317,18 +317,18 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
     fn tick(&mut self) -> Result<(), EngineError> {
         let clock = self.env.now();
         // Missed ticks are skipped: a burst of ticks after a stalled disk would start elections.
-        self.next_tick = clock + self.setup.tick_interval;
-        self.setup.last_tick.set(clock);
+        self.next_tick_at = clock + self.options.tick_interval;
+        self.options.last_tick.set(clock);
         // Drop the cached read snapshot, which would keep the engine from reusing freed pages.
         self.view = None;
         // Check for a failed flush, since an idle store has no commit that would notice the error.
         self.engine.check_disk_health().inspect_err(|error| self.report_disk_error(error))?;
-        let now = self.machine_time(clock);
+        let now = self.advance_state_machine_clock(clock);
         self.machine.step(now, M::tick());
-        if let Some(slack) = self.setup.flusher.poll_reusable_bytes(&self.env, &self.engine, self.machine.live_bytes())
+        if let Some(slack) = self.options.flusher.poll_reusable_bytes(&self.env, &self.engine, self.machine.live_bytes())
         {
             self.machine
-                .report_reclaimable_space(slack, self.engine.space_needed_for_flush(self.setup.disk_reserve_bytes));
+                .report_reclaimable_space(slack, self.engine.space_needed_for_flush(self.options.disk_reserve_bytes));
         }
         Ok(())
     }
@@ -337,42 +337,42 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
     async fn run_cycle(&mut self) -> Result<(), EngineError> {
         // Let the disk watchdog time the whole cycle, not only the commit. The state machine reads rows on this thread,
         // and a read can hang on the disk too.
-        let watchdog = self.setup.watchdog.clone();
+        let watchdog = self.options.watchdog.clone();
         let _guard = watchdog.begin_cycle();
         let mut batch = Batch::new(self.view.take().unwrap_or_else(|| self.engine.view()));
         let began = self.env.now();
         let scanned_before = rows_scanned();
         let CycleOutput { send_before_commit, send_after_commit, mut trace_events } = self.machine.ready(&mut batch)?;
         self.pending_cpu_work.rows_scanned += rows_scanned() - scanned_before;
-        self.pending_cpu_work.bytes += batch.bytes();
+        self.pending_cpu_work.processed_bytes += batch.bytes();
         // Report the trace events that do not depend on the commit before any time passes. The simulator's checks
         // assume that an event happened at the time at which it is reported.
-        trace_events.extract_if(.., |event| event.precedes_commit()).for_each(|event| self.env.observe(&event));
+        trace_events.extract_if(.., |event| event.is_visible_before_batch_commit()).for_each(|event| self.env.observe(&event));
         let work = std::mem::take(&mut self.pending_cpu_work);
-        self.env.compute(work).await;
-        self.setup
+        self.env.simulate_cpu_work(work).await;
+        self.options
             .metrics
             .driver_delays
-            .record_cycle(self.env.now().since(began).saturating_sub(cpu_time_budget(&work)));
-        (self.deliver)(&self.machine, send_before_commit);
+            .record_ready_cycle_overrun(self.env.now().since(began).saturating_sub(cpu_time_budget(&work)));
+        (self.deliver_output)(&self.machine, send_before_commit);
         let mut staged = None;
         let mut space = None;
         let bytes = batch.bytes();
         let must_sync = batch.must_sync();
         let durable = self.engine.last_durable_batch();
         if batch.is_empty() {
-            self.view = Some(batch.into_view()).filter(|view| !view.has_new_deleted_ranges());
+            self.view = Some(batch.into_view()).filter(|view| !view.has_pending_gap_reports());
         } else {
             trace_events.iter().filter_map(TraceEvent::pre_commit_event).for_each(|event| self.env.observe(&event));
             match if M::CAN_WORK_DURING_SYNC && !batch.must_wait_for_sync() {
-                self.engine.stage(batch)
+                self.engine.commit_to_memory(batch)
             } else {
                 Err(batch)
             } {
                 Ok(number) => staged = must_sync.then_some(number),
                 Err(batch) => space = self.commit(batch).await.inspect_err(|error| self.report_disk_error(error))?,
             }
-            self.setup.flusher.start_if_needed(&self.env, &self.engine);
+            self.options.flusher.start_if_needed(&self.env, &self.engine);
             self.emit_trace_event(&TraceEvent::Disk(DiskEvent::Committed { bytes }));
         }
         // Hold back the trace events that report new log entries as durable, unless the engine has really synced them.
@@ -381,33 +381,33 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         let is_synced = staged.is_none() && self.engine.last_durable_batch() > durable;
         let unsynced: Vec<_> = trace_events.extract_if(.., |event| !is_synced && is_new(event)).collect();
         trace_events.iter().for_each(|event| self.emit_trace_event(event));
-        staged.into_iter().for_each(|number| self.syncs.require_sync(number));
+        staged.into_iter().for_each(|number| self.disk_sync_queue.require_sync(number));
         probe!(
             Commits,
-            staged.is_some() && self.syncs.in_flight_since().is_some(),
+            staged.is_some() && self.disk_sync_queue.in_flight_since().is_some(),
             "a store stages entries while it syncs earlier ones"
         );
-        self.syncs.hold_until_synced(send_after_commit, if staged.is_some() { unsynced } else { Vec::new() });
+        self.disk_sync_queue.hold_until_synced(send_after_commit, if staged.is_some() { unsynced } else { Vec::new() });
         self.release_synced_output();
         let released = match staged {
             Some(number) => self.machine.advance_before_sync(number),
             None => self.machine.advance(),
         };
-        (self.deliver)(&self.machine, released);
-        self.machine.synced(self.syncs.durable_batch);
+        (self.deliver_output)(&self.machine, released);
+        self.machine.on_batch_synced(self.disk_sync_queue.last_durable_batch);
         self.on_disk_space(space).await
     }
 
     /// Handles a completed sync: sends the messages that waited for it, and notifies the state machine.
     fn on_disk_sync_completed(&mut self) {
         self.release_synced_output();
-        self.machine.synced(self.syncs.durable_batch);
+        self.machine.on_batch_synced(self.disk_sync_queue.last_durable_batch);
     }
 
     fn release_synced_output(&mut self) {
         // Deliver all released messages in one call, so that they can share envelopes.
         let mut all = Vec::new();
-        while let Some(HeldOutput { batch, sends, trace_events }) = self.syncs.release() {
+        while let Some(OutputAwaitingSync { awaited_batch_number: batch, outgoing_messages: sends, trace_events }) = self.disk_sync_queue.pop_durable_output() {
             invariant!(batch <= self.engine.last_durable_batch(), "messages released before batch {batch} is durable");
             trace_events
                 .iter()
@@ -416,59 +416,59 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
             all.extend(sends);
         }
         if !all.is_empty() {
-            (self.deliver)(&self.machine, all);
+            (self.deliver_output)(&self.machine, all);
         }
     }
 
     /// Commits `batch` and measures the disk's free space.
-    async fn commit(&mut self, batch: Batch) -> Result<Option<Space>, EngineError> {
+    async fn commit(&mut self, batch: Batch) -> Result<Option<DiskSpaceStats>, EngineError> {
         let began = self.env.now();
         let must_sync = batch.must_sync();
         let is_fast = self.engine.is_fast_commit(&batch);
         let checkpoints_before = self.engine.wal_bypass_count();
         let committer = self.engine.clone();
         let disk = self.env.shared_disk();
-        let dir = self.setup.data_dir.clone();
+        let dir = self.options.data_dir.clone();
         let work = move || committer.commit(batch).map(|()| disk.space(&dir).ok());
         let pool = if is_fast { BlockingPool::Inline } else { BlockingPool::General };
         let space = self.env.offload_to(pool, work).await?;
-        self.setup.metrics.record_commit(self.env.now().since(began));
+        self.options.metrics.record_commit(self.env.now().since(began));
         if self.engine.wal_bypass_count() > checkpoints_before {
-            self.env.observe(&TraceEvent::Disk(DiskEvent::CommitBypassedWal(self.setup.flusher.data_file_name)));
+            self.env.observe(&TraceEvent::Disk(DiskEvent::CommitBypassedWal(self.options.flusher.data_file_name)));
         }
         if must_sync {
-            self.syncs.on_sync_commit();
+            self.disk_sync_queue.on_sync_commit();
         }
         Ok(space)
     }
 
     /// Tells the state machine how much disk space was free after the last disk write, and starts an early flush if
     /// space is low.
-    async fn on_disk_space(&mut self, space: Option<Space>) -> Result<(), EngineError> {
+    async fn on_disk_space(&mut self, space: Option<DiskSpaceStats>) -> Result<(), EngineError> {
         let Some(space) = space else { return Ok(()) };
         if let Some(input) = M::disk_space_input(space) {
-            let now = self.machine_time(self.env.now());
+            let now = self.advance_state_machine_clock(self.env.now());
             self.machine.step(now, input);
         }
         // Flush early if the free disk space is between half of the reserve and the full reserve, because redb reuses
         // the pages of deleted rows only after a flush. With even less space, the store rejects deletions too, so a
         // flush would free nothing and only use up more pages.
-        let reserve = self.setup.disk_reserve_bytes;
+        let reserve = self.options.disk_reserve_bytes;
         if (reserve / 2..reserve).contains(&space.available_bytes) && !self.engine.must_flush() {
             let engine = self.engine.clone();
-            let _guard = self.setup.watchdog.begin_cycle();
+            let _guard = self.options.watchdog.begin_cycle();
             self.env
                 .offload(move || engine.close_segment())
                 .await
                 .inspect_err(|error| report_disk_failure(&self.env, error))?;
-            self.setup.flusher.start_if_needed(&self.env, &self.engine);
+            self.options.flusher.start_if_needed(&self.env, &self.engine);
         }
         Ok(())
     }
 
     fn emit_trace_event(&self, event: &TraceEvent) {
-        self.setup.metrics.record_trace_event(event);
-        self.setup.metrics.telemetry.record_trace_event(event, || self.env.now());
+        self.options.metrics.record_trace_event(event);
+        self.options.metrics.telemetry.record_trace_event(event, || self.env.now());
         self.env.observe(event);
     }
 
@@ -479,7 +479,7 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
 
 /// Returns an upper bound on the time that a healthy CPU needs for `work`.
 fn cpu_time_budget(work: &CpuWork) -> Duration {
-    Duration::from_nanos(work.input_count * 50_000 + work.rows_scanned * 5_000 + work.bytes * 10)
+    Duration::from_nanos(work.processed_message_count * 50_000 + work.rows_scanned * 5_000 + work.processed_bytes * 10)
 }
 
 fn report_disk_failure(env: &Platform, error: &EngineError) {
@@ -528,7 +528,7 @@ mod tests {
         let engine = Engine::open(env.disk(), &dir.join("hangs.redb")).unwrap();
         let (release, held): (Sender<()>, _) = channel();
         let (input, inbox) = inbox(1, 1);
-        let setup = DriverSetup {
+        let setup = DriverOptions {
             tick_interval: limit,
             watchdog: Watchdog::default(),
             last_tick: LastTick::default(),

@@ -173,9 +173,9 @@ impl FlushTask {
                 let shrinking = self.env.offload(move || engine.shrink(&*disk, &path, shrinking)).await?;
                 lock(&self.state).record_shrink_progress(shrinking);
                 self.env.sleep(self.env.now().since(began).min(FLUSH_PAUSE_MIN)).await;
-            } else if engine.is_index_incomplete() && self.has_space() {
+            } else if engine.is_row_metadata_index_incomplete() && self.has_space() {
                 let began = self.env.now();
-                self.env.offload(move || engine.build_index_step()).await?;
+                self.env.offload(move || engine.continue_row_metadata_index_build()).await?;
                 self.env.sleep(self.env.now().since(began).min(FLUSH_PAUSE_MAX)).await;
             } else if engine.can_release_space() {
                 buggify!(Engine, "space-release-late");

@@ -11,7 +11,7 @@ use crate::budget::semaphore;
 /// starve clients.
 const PREFER_CLIENT_EVERY_NTH_INPUT: u32 = 4;
 /// A request counts as small if its size is at most the inbox's byte limit divided by this number.
-const SMALL_REQUEST_SIZE_DIVISOR: usize = 1024;
+const SMALL_REQUEST_INBOX_SIZE_DIVISOR: usize = 1024;
 
 /// A queued input, with one permit for each of its bytes.
 type QueuedInput<I> = (I, OwnedSemaphorePermit);
@@ -51,14 +51,14 @@ impl<I> InboxSender<I> {
     /// limit free for other inputs, and a small one a quarter.
     pub fn send_request(&self, bytes: usize, input: I) -> bool {
         let headroom =
-            if bytes > self.bytes_max / SMALL_REQUEST_SIZE_DIVISOR { self.bytes_max / 2 } else { self.bytes_max / 4 };
+            if bytes > self.bytes_max / SMALL_REQUEST_INBOX_SIZE_DIVISOR { self.bytes_max / 2 } else { self.bytes_max / 4 };
         let fits = self.byte_permits.available_permits() >= (bytes + headroom).min(self.bytes_max);
         fits && self.try_enqueue(&self.requests, bytes, input)
     }
 
     /// Queues an input, waiting for a free slot if necessary. The input is not charged against the byte limit, because
     /// its sender has already accounted for it.
-    pub async fn send_reliably(&self, input: I) {
+    pub async fn send_with_backpressure(&self, input: I) {
         let no_bytes = self.byte_permits.clone().try_acquire_many_owned(0).expect("the semaphore is never closed");
         // Sending fails only if the state machine has stopped.
         let _ = self.queue.send((input, no_bytes)).await;

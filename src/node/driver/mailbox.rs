@@ -77,7 +77,7 @@ impl<I: 'static> Mailbox<I> {
 
     /// Records where to send the response to a request, and returns the ticket (request id) to pass to
     /// [`Self::respond`]. Every ticket must get a response, even if the inbox rejects the request.
-    pub fn issue_ticket(&self, reply_to: ReplyTo) -> u64 {
+    pub fn issue_reply_ticket(&self, reply_to: ReplyTo) -> u64 {
         let ticket = self.next_ticket.fetch_add(1, Ordering::Relaxed);
         self.reply_targets_by_ticket.lock().expect("lock poisoned").insert(ticket, reply_to);
         ticket
@@ -107,7 +107,7 @@ impl Mailbox<store::Input> {
     /// Queues an input that the store is waiting for and that must not be lost. Waits if the inbox is full.
     pub async fn send_reliably(&self, input: store::Input) {
         if let Some(sender) = self.sender.get() {
-            sender.send_reliably(input).await;
+            sender.send_with_backpressure(input).await;
         }
     }
 }

@@ -22,13 +22,13 @@ pub(super) struct BackgroundPacer {
 impl BackgroundPacer {
     /// Pauses background work in proportion to the time that it has just taken. Called after a ready cycle that did
     /// such work from `began` to `ended` while clients were active.
-    pub fn pause_after_slice(&mut self, began: Instant, ended: Instant) {
+    pub fn pause_after_background_work(&mut self, began: Instant, ended: Instant) {
         self.resume_at = ended + (ended.since(began) * PAUSE_TO_WORK_RATIO).min(BACKGROUND_WORK_PAUSE_MAX);
     }
 
     /// Returns the time to check again if background work must pause, or `None` if it may run. The work also pauses
     /// while the flush is behind, because it could fill the WAL faster than the flush drains it.
-    pub fn pauses_until(&self, now: Instant, is_flush_behind: bool) -> Option<Instant> {
+    pub fn paused_until(&self, now: Instant, is_flush_behind: bool) -> Option<Instant> {
         is_flush_behind.then(|| now + FLUSH_POLL_INTERVAL).or((now < self.resume_at).then_some(self.resume_at))
     }
 }
@@ -41,10 +41,10 @@ mod tests {
     fn pause_grows_with_the_slice_up_to_a_limit() {
         let mut pace = BackgroundPacer::default();
         let at = |millis| Instant::default() + Duration::from_millis(millis);
-        pace.pause_after_slice(at(100), at(102));
-        assert_eq!([102, 109, 110].map(|now| pace.pauses_until(at(now), false)), [Some(at(110)), Some(at(110)), None]);
-        assert_eq!(pace.pauses_until(at(110), true), Some(at(120)));
-        pace.pause_after_slice(at(200), at(9000));
-        assert_eq!(pace.pauses_until(at(9000), false), Some(at(9050)));
+        pace.pause_after_background_work(at(100), at(102));
+        assert_eq!([102, 109, 110].map(|now| pace.paused_until(at(now), false)), [Some(at(110)), Some(at(110)), None]);
+        assert_eq!(pace.paused_until(at(110), true), Some(at(120)));
+        pace.pause_after_background_work(at(200), at(9000));
+        assert_eq!(pace.paused_until(at(9000), false), Some(at(9050)));
     }
 }

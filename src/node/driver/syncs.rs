@@ -11,15 +11,15 @@ use matrixkv_base::{
     types::{Instant, TraceEvent},
 };
 use matrixkv_core::engine::{Engine, EngineError};
-use matrixkv_env::{Platform, Space};
+use matrixkv_env::{Platform, DiskSpaceStats};
 
 /// The result of a sync, with the free disk space measured afterwards.
-pub(super) type SyncResult = Result<Option<Space>, EngineError>;
+pub(super) type SyncResult = Result<Option<DiskSpaceStats>, EngineError>;
 
 /// The output of one ready cycle, held back until the write batch with the number `batch` is durable.
-pub(super) struct HeldOutput<S> {
-    pub batch: u64,
-    pub sends: Vec<S>,
+pub(super) struct OutputAwaitingSync<S> {
+    pub awaited_batch_number: u64,
+    pub outgoing_messages: Vec<S>,
     pub trace_events: Vec<TraceEvent>,
 }
 
@@ -35,17 +35,17 @@ pub(super) struct SyncQueue<S> {
     /// The number of the last staged (written but not yet durable) batch that needs a sync.
     last_batch_needing_sync: u64,
     /// The last batch that has been synced.
-    pub durable_batch: u64,
+    pub last_durable_batch: u64,
     in_flight: Option<InFlightSync>,
     completed_sync: Option<(SyncResult, Instant)>,
-    outputs_awaiting_sync: VecDeque<HeldOutput<S>>,
+    outputs_awaiting_sync: VecDeque<OutputAwaitingSync<S>>,
 }
 
 impl<S> SyncQueue<S> {
     pub fn new() -> SyncQueue<S> {
         SyncQueue {
             last_batch_needing_sync: 0,
-            durable_batch: 0,
+            last_durable_batch: 0,
             in_flight: None,
             completed_sync: None,
             outputs_awaiting_sync: VecDeque::new(),
@@ -59,13 +59,13 @@ impl<S> SyncQueue<S> {
 
     /// Records that a synchronous commit has made all staged batches durable.
     pub fn on_sync_commit(&mut self) {
-        self.durable_batch = self.durable_batch.max(self.last_batch_needing_sync);
+        self.last_durable_batch = self.last_durable_batch.max(self.last_batch_needing_sync);
     }
 
     /// Starts a sync if one is needed and none is in flight. With `writes_all`, staged batches that need no sync are
     /// written out as well.
     pub fn start_if_needed(&mut self, env: &Platform, engine: &Engine, dir: &Path, writes_all: bool) {
-        let must_sync = self.last_batch_needing_sync > self.durable_batch;
+        let must_sync = self.last_batch_needing_sync > self.last_durable_batch;
         if self.in_flight.is_some()
             || self.completed_sync.is_some()
             || !(must_sync || writes_all && engine.has_unwritten_batches())
@@ -89,12 +89,12 @@ impl<S> SyncQueue<S> {
     }
 
     /// Resolves when a sync has completed, and never resolves if there is no sync. Cancel-safe.
-    pub async fn completed(&mut self) {
+    pub async fn wait_for_sync_completion(&mut self) {
         match &mut self.in_flight {
             Some(InFlightSync { sync_future: work, started_at, last_covered_batch: covered_batch }) => {
                 self.completed_sync = Some((work.await, *started_at));
                 planted!(SyncCoversLater, *covered_batch = self.last_batch_needing_sync);
-                self.durable_batch = self.durable_batch.max(*covered_batch);
+                self.last_durable_batch = self.last_durable_batch.max(*covered_batch);
                 self.in_flight = None;
             }
             None if self.completed_sync.is_some() => {}
@@ -107,7 +107,7 @@ impl<S> SyncQueue<S> {
         let completed = self.completed_sync.take()?;
         // Ask the engine which batch is durable now. The sync may have waited for a thread before it ran, in which case
         // it has also made the batches durable that were staged during that wait.
-        self.durable_batch = self.durable_batch.max(engine.last_durable_batch());
+        self.last_durable_batch = self.last_durable_batch.max(engine.last_durable_batch());
         Some(completed)
     }
 
@@ -115,17 +115,17 @@ impl<S> SyncQueue<S> {
     /// durable.
     pub fn hold_until_synced(&mut self, sends: Vec<S>, trace_events: Vec<TraceEvent>) {
         if !sends.is_empty() || !trace_events.is_empty() {
-            self.outputs_awaiting_sync.push_back(HeldOutput {
-                batch: self.last_batch_needing_sync,
-                sends,
+            self.outputs_awaiting_sync.push_back(OutputAwaitingSync {
+                awaited_batch_number: self.last_batch_needing_sync,
+                outgoing_messages: sends,
                 trace_events,
             });
         }
     }
 
     /// Returns the oldest held output if its batch is durable.
-    pub fn release(&mut self) -> Option<HeldOutput<S>> {
+    pub fn pop_durable_output(&mut self) -> Option<OutputAwaitingSync<S>> {
         planted!(AcknowledgeBeforeSync, return self.outputs_awaiting_sync.pop_front());
-        self.outputs_awaiting_sync.pop_front_if(|held| held.batch <= self.durable_batch)
+        self.outputs_awaiting_sync.pop_front_if(|held| held.awaited_batch_number <= self.last_durable_batch)
     }
 }

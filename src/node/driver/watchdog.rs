@@ -44,7 +44,7 @@ impl Watchdog {
 
     /// Returns the number of disk operations that have finished so far, or `None` if none is running. If this number
     /// stops growing, the disk is hung. Of several concurrent scans, it is therefore enough that any one finishes.
-    fn progress_if_busy(&self) -> Option<u64> {
+    fn finished_cycle_count_if_busy(&self) -> Option<u64> {
         let ended = self.0.finished_cycles.load(Ordering::Relaxed);
         let begun = self.0.started_cycles.load(Ordering::Relaxed);
         (begun > ended).then_some(ended)
@@ -60,7 +60,7 @@ impl Watchdog {
         loop {
             env.sleep(limit / CHECKS_PER_TIMEOUT).await;
             let Some(cycles) = cycles.upgrade() else { return Ok(()) };
-            let current = Watchdog(cycles).progress_if_busy();
+            let current = Watchdog(cycles).finished_cycle_count_if_busy();
             stalled_checks = if current.is_some() && current == last_progress { stalled_checks + 1 } else { 0 };
             last_progress = current;
             if stalled_checks >= CHECKS_PER_TIMEOUT {

@@ -95,8 +95,8 @@ impl AdminGateway {
         let loss = if accepts_loss { ", and accept its losses" } else { "" };
         let description = format!("go on with the restore {name:?} without {without:?}{loss}");
         self.audit_repeated(&description, &description);
-        match self.status.restore_state().wait.as_mut().filter(|wait| wait.restore_name() == name) {
-            Some(wait) => wait.confirm(without, accepts_loss).map_err(Error::invalid),
+        match self.status.restore_state().wait_for_plan.as_mut().filter(|wait| wait.restore_name() == name) {
+            Some(wait) => wait.confirm_losses(without, accepts_loss).map_err(Error::invalid),
             None => Err(Error::invalid(format!("this node does not wait for a restore named {name:?}"))),
         }
     }
@@ -113,7 +113,7 @@ impl AdminGateway {
     pub async fn verify(&self, deletes_lost: bool) -> Vec<(StoreInfo, Option<DiskReport>)> {
         let (request, action) = match deletes_lost {
             true => (DiskRequest::DiscardLostValues, "delete the keys with lost values"),
-            false => (DiskRequest::Verify, "verify all data"),
+            false => (DiskRequest::StartFullSpeedScrub, "verify all data"),
         };
         self.audit(&action);
         ReplicaVerifier::new(self.router.clone()).disk_reports(request).await

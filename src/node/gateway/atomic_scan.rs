@@ -25,15 +25,15 @@ use matrixkv_base::{
 use super::Gateway;
 use crate::{
     error::{Cause, Error},
-    router::{PageCollector, PageRequest, RevisionRequirement, ScanPage, ScanPart, total_row_bytes},
+    router::{PageCollector, ScanPageRequest, PageRevisionRequirement, ScanPage, ShardScanPage, total_row_bytes},
 };
 
 /// Maximum number of rounds in which an atomic scan reads its pages and checks them for changes, before it falls back
 /// to a consistent snapshot.
-const SCAN_VALIDATION_ROUNDS_MAX: Threshold<usize> = threshold!("scan-rounds", 3);
+const ATOMIC_SCAN_ROUNDS_MAX: Threshold<usize> = threshold!("scan-rounds", 3);
 /// Maximum number of locked keys that a scan waits for before it falls back to a consistent snapshot. Each wait takes
 /// about one or two commits.
-const LOCK_WAITS_MAX: usize = 3;
+const LOCK_WAITS_PER_SCAN_MAX: usize = 3;
 /// Limits the time that an atomic scan spends rereading changed pages to the request deadline divided by this number.
 /// After that, the scan falls back to a consistent snapshot. The limit matters on slow disks.
 const REREAD_DEADLINE_DIVISOR: u32 = 10;
@@ -44,7 +44,7 @@ const CONCURRENT_PAGE_VALIDATIONS_MAX: usize = 128;
 /// Filters the keys of a scan page by page, so that the scan can cover more keys than one response could hold.
 pub trait KeyFilter: Sync {
     /// Returns the row limit and the byte limit for one page.
-    fn page_limits(&self) -> (u32, u32);
+    fn page_row_and_byte_limits(&self) -> (u32, u32);
 
     /// Returns whether `key` belongs in the result.
     fn keeps(&self, key: &Bytes) -> bool;
@@ -79,15 +79,15 @@ impl<'a> ScanOptions<'a> {
         PageCollector::new(ranges.to_vec(), self.order, self.rows_max, self.bytes_max)
     }
 
-    fn next_page(&self, collector: &PageCollector) -> Option<PageRequest> {
+    fn next_page(&self, collector: &PageCollector) -> Option<ScanPageRequest> {
         let (range, rows_left, bytes_left) = collector.next_request()?;
-        let (rows_max, bytes_max) = self.filter.map_or((rows_left, bytes_left), KeyFilter::page_limits);
-        Some(PageRequest { range, order: self.order, rows_max, bytes_max, detail: self.detail })
+        let (rows_max, bytes_max) = self.filter.map_or((rows_left, bytes_left), KeyFilter::page_row_and_byte_limits);
+        Some(ScanPageRequest { range, order: self.order, rows_max, bytes_max, detail: self.detail })
     }
 
     /// Applies the scan's key filter, if any, to the `rows` of one page, and appends the remaining rows to `collector`.
     /// Returns the number of rows appended.
-    fn push(
+    fn collect_matching_rows(
         &self,
         collector: &mut PageCollector,
         mut rows: Vec<(Bytes, Bytes)>,
@@ -104,7 +104,7 @@ impl<'a> ScanOptions<'a> {
     }
 
     /// Returns an alternative that needs no consistent snapshot, to suggest in an error message.
-    fn suggested_alternative(&self) -> &'static str {
+    fn non_atomic_scan_hint(&self) -> &'static str {
         if self.filter.is_some() { "SCAN" } else { "a scan with consistent=false" }
     }
 }
@@ -133,7 +133,7 @@ impl AtomicScanState {
     /// An atomic scan reads in rounds, and can reuse the pages of earlier rounds whose keys have not changed. Removes
     /// and returns such a page, if one begins where `request` does and fits its limits. Otherwise narrows `request` so
     /// that it ends where the next such page begins.
-    fn take_unchanged_page(&mut self, request: &mut PageRequest) -> Option<ScanPart> {
+    fn take_unchanged_page(&mut self, request: &mut ScanPageRequest) -> Option<ShardScanPage> {
         let order = request.order;
         while let Some(first) = match order {
             Order::Ascending => self.unchanged_pages.first_entry(),
@@ -158,7 +158,7 @@ impl AtomicScanState {
             let (CollectedPage { range, revision, is_atomic, .. }, rows) = first.remove();
             if fits {
                 request.range = range;
-                return Some(ScanPart { rows, next_page_key: None, revision, is_atomic, ends_at_lock: false });
+                return Some(ShardScanPage { rows, next_page_key: None, revision, is_atomic, ends_at_locked_key: false });
             }
         }
         None
@@ -167,7 +167,7 @@ impl AtomicScanState {
 
 /// Returns the part of `range` that one page of a scan has covered, and the position at which the scan continues
 /// (`None` at the end of the key space). `next` is the position of the next page as the store reported it.
-fn covered_range(range: KeyRange, order: Order, next: Option<Bytes>) -> (KeyRange, Option<Bytes>) {
+fn split_off_scanned_range(range: KeyRange, order: Order, next: Option<Bytes>) -> (KeyRange, Option<Bytes>) {
     let next = next.filter(|next| order.remaining_range(range.clone(), next).is_some());
     match (order, next) {
         (Order::Ascending, Some(next)) => (KeyRange { end: next.to_vec(), ..range }, Some(next)),
@@ -186,7 +186,7 @@ impl Gateway {
     ) -> BoxFuture<'a, Result<ScanPage, Error>> {
         Box::pin(async move {
             ranges.retain(|range| range.contains(&range.start));
-            match self.read_until_unchanged(&ranges, selection).await? {
+            match self.scan_optimistically(&ranges, selection).await? {
                 Some(found) => Ok(found),
                 None => Box::pin(self.read_shared_snapshot(&ranges, selection)).await,
             }
@@ -195,14 +195,14 @@ impl Gateway {
 
     /// Reads a page from each shard and then checks all pages for changes, in up to [`SCAN_VALIDATION_ROUNDS_MAX`] rounds. Returns
     /// `None` if the keys keep changing.
-    async fn read_until_unchanged(
+    async fn scan_optimistically(
         &self,
         ranges: &[KeyRange],
         selection: ScanOptions<'_>,
     ) -> Result<Option<ScanPage>, Error> {
         let mut rounds = AtomicScanState::default();
         let mut give_up_at = None;
-        for round in 0..SCAN_VALIDATION_ROUNDS_MAX.get() {
+        for round in 0..ATOMIC_SCAN_ROUNDS_MAX.get() {
             let Some((found, parts)) = self.collect_shard_pages(ranges, selection, &mut rounds, round == 0).await?
             else {
                 break;
@@ -254,17 +254,17 @@ impl Gateway {
                     // revision.
                     let is_optional = is_first_round && parts.is_empty();
                     let revision_need =
-                        if is_optional { RevisionRequirement::IfNoExtraRequest } else { RevisionRequirement::Required };
-                    self.router.read_part(self.origin(), request.clone(), revision_need).await?
+                        if is_optional { PageRevisionRequirement::BestEffort } else { PageRevisionRequirement::Required };
+                    self.router.read_page_from_one_shard(self.fair_queueing_origin(), request.clone(), revision_need).await?
                 }
             };
-            let ScanPart { rows, next_page_key: next, revision, is_atomic, ends_at_lock } = part;
+            let ShardScanPage { rows, next_page_key: next, revision, is_atomic, ends_at_locked_key: ends_at_lock } = part;
             rounds.lock_waits += usize::from(ends_at_lock);
-            if rounds.lock_waits > LOCK_WAITS_MAX {
+            if rounds.lock_waits > LOCK_WAITS_PER_SCAN_MAX {
                 return Ok(None);
             }
-            let (range, next) = covered_range(request.range, selection.order, next);
-            let row_count = selection.push(&mut collector, rows, next.as_deref())?;
+            let (range, next) = split_off_scanned_range(request.range, selection.order, next);
+            let row_count = selection.collect_matching_rows(&mut collector, rows, next.as_deref())?;
             parts.push(CollectedPage { range, row_count, revision, is_atomic });
         }
         Ok(Some((collector.finish(), parts)))
@@ -288,11 +288,11 @@ impl Gateway {
         let needed = KeyRange { start: first.start.clone(), end: last.end.clone() };
         let deadline = self.env.now() + self.router.request_deadline();
         let error = loop {
-            let handle = match self.snapshots.acquire_shared(&needed, deadline).await {
+            let handle = match self.consistent_snapshots.acquire_shared(&needed, deadline).await {
                 Ok(handle) => handle,
                 Err(error) => break error,
             };
-            match self.read_snapshot(handle.id, ranges, selection).await? {
+            match self.read_from_consistent_snapshot(handle.id, ranges, selection).await? {
                 Ok(found) => return Ok(found),
                 Err(error) if error.cause() == Cause::ValueLost => return Err(error),
                 Err(error) if self.env.now() >= deadline => break error,
@@ -302,13 +302,13 @@ impl Gateway {
             }
         };
         let reason = format!("the keys keep changing, so this scan needs a snapshot, but {error}");
-        let remedy = format!("{} needs none, and may show a part of a transaction", selection.suggested_alternative());
+        let remedy = format!("{} needs none, and may show a part of a transaction", selection.non_atomic_scan_hint());
         Err(Error::new(Cause::Unavailable, format!("{reason}; {remedy}")))
     }
 
     /// Reads the `selection` from a consistent snapshot. The inner error is a failure to read the snapshot, and the
     /// outer error comes from the key filter.
-    async fn read_snapshot(
+    async fn read_from_consistent_snapshot(
         &self,
         snapshot: ConsistentSnapshotId,
         ranges: &[KeyRange],
@@ -317,7 +317,7 @@ impl Gateway {
         let mut collector = selection.new_collector(ranges);
         while let Some(request) = selection.next_page(&collector) {
             match self.read_snapshot_page(snapshot, request).await {
-                Ok((rows, next)) => selection.push(&mut collector, rows, next.as_deref())?,
+                Ok((rows, next)) => selection.collect_matching_rows(&mut collector, rows, next.as_deref())?,
                 Err(error) => return Ok(Err(error)),
             };
         }

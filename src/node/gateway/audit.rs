@@ -18,14 +18,14 @@ impl Gateway {
         let text = format!("{command:?}");
         // Most commands are strings. Parsing their `Debug` output as JSON removes its quotes and escapes.
         let description = serde_json::from_str::<String>(&text).unwrap_or(text);
-        self.metrics.telemetry.record_event(self.env.now(), EventKind::Command, self.timeline_message(&description));
+        self.metrics.telemetry.record_event(self.env.now(), EventKind::AdminCommand, self.timeline_message(&description));
         self.log_command(command);
     }
 
     /// Audits a request that `matrixkv ctl` sends many times for one command, even after a success. The console's
     /// timeline gets a single event, with the text `description`.
     pub(super) fn audit_repeated(&self, command: &dyn Debug, description: &str) {
-        self.metrics.telemetry.record_command_start(self.env.now(), &self.timeline_message(description));
+        self.metrics.telemetry.record_admin_command_start(self.env.now(), &self.timeline_message(description));
         self.log_command(command);
     }
 
@@ -40,7 +40,7 @@ impl Gateway {
         self.audit_repeated(command, description);
         let result = request.await;
         if !result.as_ref().is_err_and(|error| error.is_transient() || error.is_outcome_unknown()) {
-            self.metrics.telemetry.mark_command_finished(&self.timeline_message(description));
+            self.metrics.telemetry.mark_admin_command_finished(&self.timeline_message(description));
         }
         result
     }
@@ -58,7 +58,7 @@ impl Gateway {
         };
         self.metrics.telemetry.record_event(
             self.env.now(),
-            EventKind::Command,
+            EventKind::AdminCommand,
             self.timeline_message(&format!("delete {keys}")),
         );
         let user = self.caller.name();

@@ -7,10 +7,10 @@ use matrixkv_base::{
     wire::{PROGRAM_KEYS_MAX, Program, StepResult, encoded_bytes},
 };
 
-use super::{Gateway, key_and_size::KeyAndSize};
+use super::{Gateway, key_and_size::RequestKeyAndSize};
 use crate::{
     error::Error,
-    txn::{CommitSizeLimit, UnlockedRead},
+    txn::{FastPathSizeLimit, UnlockedRead},
 };
 
 impl Gateway {
@@ -36,7 +36,7 @@ impl Gateway {
     ) -> Result<UnlockedRead, Error> {
         self.check_keys(keys.iter().map(|(key, _)| (key, false)), PROGRAM_KEYS_MAX)?;
         reject_reserved(keys.last().map(|(key, _)| key))?;
-        let subject = KeyAndSize(keys.first().map(|(key, _)| key.clone()).unwrap_or_default(), 0);
+        let subject = RequestKeyAndSize(keys.first().map(|(key, _)| key.clone()).unwrap_or_default(), 0);
         let bytes = |read: &UnlockedRead| encoded_bytes(&read.key_states);
         self.run_with_key_metrics("txn", subject, bytes, self.transactions.read_keys_without_locks(keys, bytes_max))
             .await
@@ -46,11 +46,11 @@ impl Gateway {
     /// conflict or a failed condition. If `is_stepwise` is set, each step is a separate write, and the shard may stop
     /// after any of them.
     pub async fn write_without_retry(&self, program: Program, is_stepwise: bool) -> Result<Vec<StepResult>, Error> {
-        let txn = self.transactions.prepare(program, None, CommitSizeLimit::SingleAttempt, |program, uses| {
+        let txn = self.transactions.prepare(program, None, FastPathSizeLimit::SingleAttempt, |program, uses| {
             reject_reserved(uses.last().map(|(key, _)| *key))?;
             self.check_program(program, uses, PROGRAM_KEYS_MAX)
         })?;
-        let subject = KeyAndSize(txn.keys().next().cloned().unwrap_or_default(), txn.program().bytes());
+        let subject = RequestKeyAndSize(txn.keys().next().cloned().unwrap_or_default(), txn.program().bytes());
         self.run_with_key_metrics("txn", subject, encoded_bytes, self.transactions.run_once(txn, is_stepwise)).await
     }
 }

@@ -10,11 +10,11 @@ use matrixkv_base::{
     },
 };
 
-use super::{Gateway, key_and_size::KeyAndSize};
+use super::{Gateway, key_and_size::RequestKeyAndSize};
 use crate::{
     coordinator::wall_clock::majority_wall_time,
     error::{Cause, Error},
-    router::{PageRequest, RequestOrigin, ScanPage, collect_pages},
+    router::{ScanPageRequest, RequestOrigin, ScanPage, collect_pages},
 };
 
 /// Placeholder for the [`PinnedViewId`] (a store's point-in-time view of one shard) in the position of an export's next
@@ -31,14 +31,14 @@ impl Gateway {
         // repair.
         let is_restored = self.router.address_book().last_restore_first_id().is_some();
         if may_back_up && is_restored && self.router.is_etcd_range_reserved().await? {
-            self.wait_for_keyspace_repair().await?;
+            self.wait_for_post_restore_repair().await?;
         }
-        self.run_with_metrics("cut", self.snapshots.begin(&KeyRange::default(), self.caller.name(), may_back_up)).await
+        self.run_with_metrics("cut", self.consistent_snapshots.begin(&KeyRange::default(), self.caller.name(), may_back_up)).await
     }
 
     /// Returns the Unix time in milliseconds according to a majority of the nodes. Loading a backup file uses it to
     /// deduct the file's age from the TTLs; see [`majority_wall_time`].
-    pub async fn cluster_time(&self) -> Result<u64, Error> {
+    pub async fn majority_unix_millis(&self) -> Result<u64, Error> {
         self.caller.require_role(Role::Client)?;
         let unknown = || Error::new(Cause::Unavailable, "could not read the wall clocks of a majority of the nodes");
         majority_wall_time(&self.router).await.ok_or_else(unknown)
@@ -52,12 +52,12 @@ impl Gateway {
         if !snapshot.is_owned_by(name) && self.caller.require_role(Role::Admin).is_err() {
             // The caller does not own the snapshot. Report success if it appears to have expired, but do not release
             // it: an unreachable store may still hold it for its owner.
-            if self.snapshots.is_expired(snapshot).await {
+            if self.consistent_snapshots.is_expired(snapshot).await {
                 return Ok(());
             }
             return Err(Error::denied(format!("the user {name:?} may not release another user's cut")));
         }
-        self.snapshots.release_snapshot(snapshot);
+        self.consistent_snapshots.release_snapshot(snapshot);
         Ok(())
     }
 
@@ -75,7 +75,7 @@ impl Gateway {
             let parts = self.readable_ranges(range.clone())?;
             let needs_check = self.may_overlap_hidden_etcd_range(&parts);
             let scan = self.scan_snapshot_ranges(snapshot, detail, parts, order, rows_max, bytes_max);
-            let page = self.run_with_key_metrics("scan", KeyAndSize::default(), ScanPage::bytes, scan).await?;
+            let page = self.run_with_key_metrics("scan", RequestKeyAndSize::default(), ScanPage::bytes, scan).await?;
             if !self.reveals_reserved_etcd_range(needs_check, &page).await? {
                 return Ok(page);
             }
@@ -92,7 +92,7 @@ impl Gateway {
         bytes_max: usize,
     ) -> Result<ScanPage, Error> {
         let page = |range, rows_max, bytes_max| {
-            self.read_snapshot_page(snapshot, PageRequest { range, order, rows_max, bytes_max, detail })
+            self.read_snapshot_page(snapshot, ScanPageRequest { range, order, rows_max, bytes_max, detail })
         };
         parts.retain(|part| part.end.is_empty() || part.start < part.end);
         collect_pages(parts, order, rows_max, bytes_max, page).await
@@ -102,9 +102,9 @@ impl Gateway {
     pub(super) async fn read_snapshot_page(
         &self,
         snapshot: ConsistentSnapshotId,
-        PageRequest { range, order, rows_max, bytes_max, detail }: PageRequest,
+        ScanPageRequest { range, order, rows_max, bytes_max, detail }: ScanPageRequest,
     ) -> Result<(Vec<(Bytes, Bytes)>, Option<Bytes>), Error> {
-        let page = self.snapshots.read_page_with_detail(snapshot, detail, range, order, rows_max, bytes_max).await?;
+        let page = self.consistent_snapshots.read_page_with_detail(snapshot, detail, range, order, rows_max, bytes_max).await?;
         let row_value = |(value, millis_left)| match detail {
             ScanDetail::Values => value,
             ScanDetail::ValuesWithTtls => {
@@ -133,18 +133,18 @@ impl Gateway {
             let parts = self.readable_ranges(range.clone())?;
             let needs_check = self.may_overlap_hidden_etcd_range(&parts);
             let (page, snapshot) =
-                self.first_consistent_page(detail, &range, parts, order, rows_max, bytes_max).await?;
+                self.read_first_consistent_page(detail, &range, parts, order, rows_max, bytes_max).await?;
             if !self.reveals_reserved_etcd_range(needs_check, &page).await? {
                 return Ok((page, snapshot));
             }
             if let Some(snapshot) = snapshot {
-                self.snapshots.release_snapshot(snapshot);
+                self.consistent_snapshots.release_snapshot(snapshot);
             }
         }
     }
 
     /// Reads the first page for [`Self::scan_consistent`], given the readable `parts` of `range`.
-    async fn first_consistent_page(
+    async fn read_first_consistent_page(
         &self,
         detail: ScanDetail,
         range: &KeyRange,
@@ -161,7 +161,7 @@ impl Gateway {
                 let only = only.clone();
                 let page = match order {
                     Order::Ascending => self.router.page(origin, only, rows_max, bytes_max, detail).await?,
-                    Order::Descending => self.router.last_page(origin, only, rows_max, bytes_max, detail).await?,
+                    Order::Descending => self.router.scan_last_shard_descending(origin, only, rows_max, bytes_max, detail).await?,
                 };
                 if let whole @ ScanPage { next_page_key: None, .. } = page {
                     return Ok((whole, None));
@@ -169,19 +169,19 @@ impl Gateway {
             } else if parts.is_empty() {
                 return Ok((ScanPage::default(), None));
             }
-            let snapshot = self.snapshots.begin(range, self.caller.name(), false).await?;
+            let snapshot = self.consistent_snapshots.begin(range, self.caller.name(), false).await?;
             let page = self.scan_snapshot_ranges(snapshot, detail, parts, order, rows_max, bytes_max).await;
             if let Ok(ScanPage { next_page_key: Some(_), .. }) = page {
                 return Ok((page?, Some(snapshot)));
             }
-            self.snapshots.release_snapshot(snapshot);
+            self.consistent_snapshots.release_snapshot(snapshot);
             // Report any failure as transient. This function took the snapshot itself, so a failure to read it is not
             // the fault of the caller's request.
             page.map(|page| (page, None)).map_err(|error| {
                 if error.is_transient() { error } else { Error::new(Cause::Unavailable, error.to_string()) }
             })
         };
-        self.run_with_key_metrics("scan", KeyAndSize::default(), |(page, _)| page.bytes(), scan).await
+        self.run_with_key_metrics("scan", RequestKeyAndSize::default(), |(page, _)| page.bytes(), scan).await
     }
 
     /// Exports one page of rows and their TTLs from a consistent snapshot, starting at `from` and staying within that
@@ -195,9 +195,9 @@ impl Gateway {
     ) -> Result<ExportedPage, Error> {
         let range = KeyRange { start: from.to_vec(), end: Vec::new() };
         let mut page = self
-            .export_snapshot_page(self.snapshots.read_page(snapshot, range, Order::Ascending, u32::MAX, bytes_max))
+            .export_snapshot_page(self.consistent_snapshots.read_page(snapshot, range, Order::Ascending, u32::MAX, bytes_max))
             .await?;
-        page.next_page_cursor.take_if(|(next, _)| *next == page.end);
+        page.next_page_cursor.take_if(|(next, _)| *next == page.shard_end_key);
         self.hide_etcd_range_in_export(page).await
     }
 
@@ -208,7 +208,7 @@ impl Gateway {
         reading: BoxFuture<'_, Result<ConsistentSnapshotPage, Error>>,
     ) -> Result<ExportedPage, Error> {
         let ConsistentSnapshotPage { rows: found, next_page_cursor: next, end, ttl_base_unix_millis: stamp } =
-            self.run_with_key_metrics("export", KeyAndSize::default(), encoded_bytes, reading).await?;
+            self.run_with_key_metrics("export", RequestKeyAndSize::default(), encoded_bytes, reading).await?;
         let mut rows = Vec::new();
         let mut ttls = Vec::new();
         for ConsistentSnapshotRow { key, value_and_ttl_millis: content, .. } in found {
@@ -218,7 +218,7 @@ impl Gateway {
         }
         Ok(ExportedPage {
             rows,
-            end,
+            shard_end_key: end,
             next_page_cursor: next.map(|next| (next, PLACEHOLDER_VIEW_ID)),
             ttl_millis_by_row_index: Some(ttls),
             ttl_base_unix_millis: stamp,

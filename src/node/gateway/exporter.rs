@@ -72,8 +72,8 @@ impl Exporter {
     }
 
     /// Returns the revisions and locked keys of all shards in a consistent snapshot.
-    pub async fn revisions(&self, snapshot: ConsistentSnapshotId) -> Result<ConsistentSnapshotRevisions, Error> {
-        self.snapshots.revisions(snapshot).await
+    pub async fn snapshot_shard_revisions(&self, snapshot: ConsistentSnapshotId) -> Result<ConsistentSnapshotRevisions, Error> {
+        self.consistent_snapshots.revisions(snapshot).await
     }
 
     /// Returns the first keys in `range` that changed between the revision `after` and a consistent snapshot. `range`
@@ -84,7 +84,7 @@ impl Exporter {
         range: KeyRange,
         after: u64,
     ) -> Result<ChangedKeys, Error> {
-        self.snapshots.changed_keys(snapshot, range, after).await
+        self.consistent_snapshots.changed_keys(snapshot, range, after).await
     }
 
     /// Exports one page of the rows for the ascending `keys` from a consistent snapshot.
@@ -94,7 +94,7 @@ impl Exporter {
         keys: Vec<Bytes>,
         bytes_max: u32,
     ) -> Result<ExportedPage, Error> {
-        self.export_snapshot_page(Box::pin(self.snapshots.read_rows_by_key(snapshot, keys, bytes_max))).await
+        self.export_snapshot_page(Box::pin(self.consistent_snapshots.read_rows_by_key(snapshot, keys, bytes_max))).await
     }
 
     /// Exports the first rows of `range` from a consistent snapshot.
@@ -104,7 +104,7 @@ impl Exporter {
         range: KeyRange,
         bytes_max: u32,
     ) -> Result<ExportedPage, Error> {
-        self.export_snapshot_page(self.snapshots.read_page(snapshot, range, Order::Ascending, u32::MAX, bytes_max))
+        self.export_snapshot_page(self.consistent_snapshots.read_page(snapshot, range, Order::Ascending, u32::MAX, bytes_max))
             .await
     }
 
@@ -129,7 +129,7 @@ impl Exporter {
     /// Prepares for restoring a backup, by making all future key versions in this cluster higher than any in the
     /// backed-up cluster. `generation` is the value that the high bits of the key versions had reached in that cluster.
     /// Requires the admin role.
-    pub async fn raise_generation_above(&self, generation: u64) -> Result<(), Error> {
+    pub async fn raise_key_version_generation_above(&self, generation: u64) -> Result<(), Error> {
         self.caller.require_role(Role::Admin)?;
         let highest = RangeOp::KEY_VERSION_GENERATION_MAX - RESTORE_VERSION_GENERATION_GAP;
         if generation > highest {

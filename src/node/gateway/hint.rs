@@ -16,7 +16,7 @@ impl Gateway {
     /// Builds the route hint for a response, including the leader of `key` if a key is given and another node leads it.
     /// Returns `None` before this node has a store.
     pub fn route_hint(&self, key: Option<&[u8]>) -> Option<RouteHint> {
-        let cluster = self.router.cluster();
+        let cluster = self.router.cluster_id();
         let store = self.router.own_store_id();
         if store.is_none() {
             return None;

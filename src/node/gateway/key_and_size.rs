@@ -5,16 +5,16 @@ use matrixkv_base::wire::{ExportedPage, Op, OpResult};
 
 /// What the metrics record about a request: its first key, and the total bytes of its keys and values.
 #[derive(Default)]
-pub(super) struct KeyAndSize(pub Bytes, pub usize);
+pub(super) struct RequestKeyAndSize(pub Bytes, pub usize);
 
-impl KeyAndSize {
-    pub fn from_op(op: &Op) -> KeyAndSize {
+impl RequestKeyAndSize {
+    pub fn from_op(op: &Op) -> RequestKeyAndSize {
         let key = match op {
             Op::Read(read) => read.key.clone(),
             Op::Write(write) => write.key.clone(),
             _ => Bytes::copy_from_slice(op.key()),
         };
-        KeyAndSize(key, op.bytes())
+        RequestKeyAndSize(key, op.bytes())
     }
 }
 

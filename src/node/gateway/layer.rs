@@ -4,8 +4,8 @@ use bytes::Bytes;
 use matrixkv_base::wire::{Program, ProgramResult};
 use matrixkv_client::api::keyspaces::Keyspace;
 
-use super::{Gateway, key_and_size::KeyAndSize};
-use crate::{error::Error, txn::CommitSizeLimit};
+use super::{Gateway, key_and_size::RequestKeyAndSize};
+use crate::{error::Error, txn::FastPathSizeLimit};
 
 impl Gateway {
     /// Returns the statistics of all etcd keyspaces in the cluster.
@@ -15,7 +15,7 @@ impl Gateway {
     }
 
     /// Waits until the keyspaces are repaired after a restore, see [`crate::Keyspaces::wait_for_post_restore_repair`].
-    pub(super) async fn wait_for_keyspace_repair(&self) -> Result<(), Error> {
+    pub(super) async fn wait_for_post_restore_repair(&self) -> Result<(), Error> {
         let Some(keyspaces) = self.router.keyspaces() else { return Ok(()) };
         keyspaces.wait_for_post_restore_repair().await
     }
@@ -30,7 +30,7 @@ impl Gateway {
     /// `limits.disk-reserve`.
     pub async fn transact_for_etcd(&self, program: Program, may_use_reserve: bool) -> Result<ProgramResult, Error> {
         self.router.require_store()?;
-        let txn = self.transactions.prepare(program, None, CommitSizeLimit::WholeRaftEntry, |_, _| Ok(()))?;
+        let txn = self.transactions.prepare(program, None, FastPathSizeLimit::WholeRaftEntry, |_, _| Ok(()))?;
         if may_use_reserve {
             Box::pin(self.transactions.run_with_disk_reserve(&txn)).await
         } else {
@@ -47,7 +47,7 @@ impl Gateway {
         bytes: usize,
         request: impl Future<Output = Result<Bytes, Error>>,
     ) -> impl Future<Output = Result<Bytes, Error>> {
-        self.run_with_key_metrics(kind, KeyAndSize(key, bytes), Bytes::len, request)
+        self.run_with_key_metrics(kind, RequestKeyAndSize(key, bytes), Bytes::len, request)
     }
 
     /// Updates the watch metrics: `watchers` is the change in the number of watchers, and `events` the number of events

@@ -26,16 +26,16 @@ pub enum UserSyncResult {
 impl Gateway {
     /// Returns a gateway that acts for the user with this etcd login `token`.
     pub fn for_login(&self, token: Option<&Token>) -> Gateway {
-        Gateway { caller: self.caller_of_login(token), token: token.cloned(), ..self.clone() }
+        Gateway { caller: self.caller_for_login_token(token), token: token.cloned(), ..self.clone() }
     }
 
-    fn caller_of_login(&self, token: Option<&Token>) -> Caller {
+    fn caller_for_login_token(&self, token: Option<&Token>) -> Caller {
         if token.is_some() { self.access.identify(token) } else { self.access.caller(None) }
     }
 
     /// Authenticates this gateway's login again, and returns the caller that it currently maps to.
     pub fn current_caller(&self) -> Caller {
-        self.caller_of_login(self.token.as_ref())
+        self.caller_for_login_token(self.token.as_ref())
     }
 
     /// Returns whether this gateway's login still maps to the same user, with the same keyspace and permissions in it.
@@ -44,8 +44,8 @@ impl Gateway {
         match (&self.caller, &caller) {
             (Caller::Anonymous, Caller::Anonymous) => true,
             (Caller::User(before), Caller::User(now)) => {
-                (&before.name, &before.keyspace, before.prefixes_apply, self.caller.restrict_to_writable().is_ok())
-                    == (&now.name, &now.keyspace, now.prefixes_apply, caller.restrict_to_writable().is_ok())
+                (&before.name, &before.keyspace, before.grants_restrict_etcd_keys, self.caller.restrict_to_writable().is_ok())
+                    == (&now.name, &now.keyspace, now.grants_restrict_etcd_keys, caller.restrict_to_writable().is_ok())
             }
             _ => false,
         }

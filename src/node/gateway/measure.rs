@@ -4,7 +4,7 @@ use futures_util::FutureExt;
 use matrixkv_base::{types::Instant, wire::SlowRequest};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Gateway, key_and_size::KeyAndSize};
+use super::{Gateway, key_and_size::RequestKeyAndSize};
 use crate::{
     access::Caller,
     error::{Cause, Error},
@@ -15,7 +15,7 @@ use crate::{
 struct RequestTimer<'a> {
     gateway: &'a Gateway,
     request_kind: &'static str,
-    key_and_size: KeyAndSize,
+    key_and_size: RequestKeyAndSize,
     started_at: Instant,
     outcome: &'static str,
     /// Whether the request hints at an outage: it has not finished, or failed with a transient error or an unknown
@@ -58,10 +58,10 @@ impl RequestTimer<'_> {
 
 impl Drop for RequestTimer<'_> {
     fn drop(&mut self) {
-        let (gateway, KeyAndSize(key, bytes)) = (self.gateway, &self.key_and_size);
+        let (gateway, RequestKeyAndSize(key, bytes)) = (self.gateway, &self.key_and_size);
         let now = gateway.env.now();
         if self.may_indicate_outage {
-            gateway.status.record_failure();
+            gateway.status.record_request_failure();
         }
         gateway.metrics.record_request(self.request_kind, self.outcome, now.since(self.started_at));
         gateway.metrics.client_usage.record_request(
@@ -83,7 +83,7 @@ impl Gateway {
         kind: &'static str,
         request: impl Future<Output = Result<T, Error>>,
     ) -> impl Future<Output = Result<T, Error>> {
-        self.run_with_key_metrics(kind, KeyAndSize::default(), |_| 0, request)
+        self.run_with_key_metrics(kind, RequestKeyAndSize::default(), |_| 0, request)
     }
 
     /// Runs and measures `request` like [`Self::run_with_metrics`], and also records its key and size. `bytes` computes the size
@@ -91,7 +91,7 @@ impl Gateway {
     pub(super) fn run_with_key_metrics<T>(
         &self,
         kind: &'static str,
-        mut subject: KeyAndSize,
+        mut subject: RequestKeyAndSize,
         bytes: fn(&T) -> usize,
         request: impl Future<Output = Result<T, Error>>,
     ) -> impl Future<Output = Result<T, Error>> {
@@ -121,7 +121,7 @@ impl Gateway {
 
     /// Returns the identity by which costly requests are queued fairly: the user, or the client address if there is no
     /// user.
-    pub(super) fn origin(&self) -> RequestOrigin {
+    pub(super) fn fair_queueing_origin(&self) -> RequestOrigin {
         let name = if self.user().is_empty() { self.client_address() } else { self.user() };
         RequestOrigin(xxh3_64(name.as_bytes()))
     }

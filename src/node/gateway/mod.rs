@@ -38,5 +38,5 @@ pub use viewer::ViewerGateway;
 
 pub use crate::{
     access::{AccessControl, Caller, Token},
-    budget::{CHARGED_BYTES_MIN, PoolExhausted},
+    budget::{CHARGED_RESPONSE_BYTES_MIN, PoolExhausted},
 };

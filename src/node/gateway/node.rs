@@ -12,7 +12,7 @@ use matrixkv_env::Channel;
 
 use super::Gateway;
 use crate::{
-    metrics::{MetricsAudience, ScrapeValues},
+    metrics::{MetricsAudience, ScrapeTimeMetrics},
     status::{NodeState, ReadinessCheck},
 };
 
@@ -32,7 +32,7 @@ impl Gateway {
 
     /// Returns the cluster version, or `None` until this node has learned it from Prophet.
     pub fn cluster_version(&self) -> Option<ClusterVersion> {
-        self.router.known_version()
+        self.router.known_cluster_version()
     }
 
     /// Returns this node's store id, or `StoreId::NONE` before the store is registered.
@@ -42,7 +42,7 @@ impl Gateway {
 
     /// Returns this node's cluster id, which is unset until its store has started.
     pub fn cluster(&self) -> ClusterId {
-        self.router.cluster()
+        self.router.cluster_id()
     }
 
     /// Returns a random number in `0..end`.
@@ -97,8 +97,8 @@ impl Gateway {
         if audience == MetricsAudience::Clients {
             self.metrics.keyspaces.set(&self.local_keyspaces());
         }
-        let values = ScrapeValues {
-            requests_in_flight: self.in_flight.load(Ordering::Relaxed),
+        let values = ScrapeTimeMetrics {
+            requests_in_flight: self.requests_in_flight.load(Ordering::Relaxed),
             resident_memory_bytes: self.env.resident_bytes(),
             cpu_time: self.env.process_cpu_time(),
             certificate_expiry: self.env.network().certificate_expiry(),

@@ -17,13 +17,13 @@ use matrixkv_base::{
     log, planted,
     probe::probe,
     types::{ClusterVersion, KeyRange, reserved::is_reserved_key},
-    wire::{ExportedPage, FoundValue, Op, PinnedViewId, Read, Write, WriteId, Written},
+    wire::{ExportedPage, FoundValue, Op, PinnedViewId, Read, Write, WriteId, WriteResult},
 };
 use matrixkv_env::{Platform, Signal};
 
 use super::{
     clients::{ClientCounters, ClientTable, FAILED_LOGIN_WINDOW},
-    key_and_size::{KeyAndSize, response_bytes},
+    key_and_size::{RequestKeyAndSize, response_bytes},
 };
 use crate::{
     access::{AccessControl, Caller, Token},
@@ -70,16 +70,16 @@ pub struct GatewayShared {
     pub(super) access: Arc<AccessControl>,
     /// Raised when the node stops.
     pub stop_signal: Signal,
-    pub(super) health: HealthChecker,
+    pub(super) health_checker: HealthChecker,
     pub(super) recovery: RecoveryCoordinator,
     pub(super) transactions: Arc<Transactions>,
-    pub(super) snapshots: ConsistentSnapshotCoordinator,
+    pub(super) consistent_snapshots: ConsistentSnapshotCoordinator,
     pub metrics: Arc<Metrics>,
     watches: Arc<Watches>,
     /// Serializes this node's attempts to reserve the etcd layer's key range, so that they do not compete for the lock
     /// on the row that marks the range as reserved.
     pub(super) etcd_range_reservation_lock: tokio::sync::Mutex<()>,
-    pub(super) in_flight: AtomicUsize,
+    pub(super) requests_in_flight: AtomicUsize,
     clients: ClientTable,
 }
 
@@ -148,10 +148,10 @@ impl Drop for CounterGuard<'_> {
 pub enum Overloaded {
     /// The node has reached its limit of requests in flight. Holds that limit.
     #[error("overloaded: {0} requests are in flight (limits.requests-in-flight-max)")]
-    NodeLimitReached(usize),
+    NodeRequestLimitReached(usize),
     /// The caller's address has reached its limit of requests in flight. Holds that limit.
     #[error("overloaded: {0} requests from this address are in flight (limits.requests-per-client-max)")]
-    ClientLimitReached(usize),
+    ClientRequestLimitReached(usize),
 }
 
 impl From<Overloaded> for Error {
@@ -166,25 +166,25 @@ impl Gateway {
         let ClientServices { router, transactions, watches, snapshots, budget, access, metrics, stop } = services;
         let caller = access.caller(None);
         let shared = GatewayShared {
-            health: HealthChecker::new(router.clone()),
+            health_checker: HealthChecker::new(router.clone()),
             recovery: RecoveryCoordinator::new(router.clone()),
             limits: limits.clone(),
             status: router.node_status().clone(),
             etcd_range_reservation_lock: tokio::sync::Mutex::default(),
-            in_flight: AtomicUsize::new(0),
+            requests_in_flight: AtomicUsize::new(0),
             clients: ClientTable::default(),
             env,
             router,
             transactions,
             watches,
-            snapshots,
+            consistent_snapshots: snapshots,
             budget,
             access,
             metrics,
             stop_signal: stop,
         };
         let shared = Arc::new(shared);
-        gauge("requests in flight", &shared, |shared| shared.in_flight.load(Ordering::Relaxed));
+        gauge("requests in flight", &shared, |shared| shared.requests_in_flight.load(Ordering::Relaxed));
         gauge("requests in flight by address", &shared, |shared| {
             shared.clients.sum_over_clients(|client| &client.in_flight)
         });
@@ -260,14 +260,14 @@ impl Gateway {
     }
 
     /// Deletes all keys that the caller may write.
-    pub async fn delete_all(&self) -> Result<(), Error> {
+    pub async fn delete_all_writable_keys(&self) -> Result<(), Error> {
         let ranges = self.caller.restrict_to_writable()?.readable_ranges(KeyRange::all())?;
         self.delete_ranges(&ranges).await
     }
 
     async fn delete_ranges(&self, ranges: &[KeyRange]) -> Result<(), Error> {
         ranges.iter().for_each(|range| self.audit_deletion(range));
-        let subject = KeyAndSize(ranges.first().map(|range| range.start.clone().into()).unwrap_or_default(), 0);
+        let subject = RequestKeyAndSize(ranges.first().map(|range| range.start.clone().into()).unwrap_or_default(), 0);
         self.run_with_key_metrics("delete_range", subject, |()| 0, self.delete_outside_etcd_range(ranges)).await
     }
 
@@ -285,7 +285,7 @@ impl Gateway {
     }
 
     /// Writes or deletes a single key.
-    pub fn write(&self, write: Write) -> impl Future<Output = Result<Written, Error>> {
+    pub fn write(&self, write: Write) -> impl Future<Output = Result<WriteResult, Error>> {
         self.execute(Op::Write(write)).map(|response| router::expect_written(response?))
     }
 
@@ -308,8 +308,8 @@ impl Gateway {
         // A write id is normally recorded in its key's row, and may spill into an extra row (a bucket) whose key is
         // longer. Allow that only if the longer key is within the key length limit, because a scan page may end at a
         // bucket, and the client then sends that key back.
-        let fits = key_bytes + WriteId::BUCKET_BYTES <= self.limits.key_bytes_max;
-        let mut id = id.with_overflow_allowed(fits);
+        let fits = key_bytes + WriteId::OVERFLOW_KEY_SUFFIX_BYTES <= self.limits.key_bytes_max;
+        let mut id = id.with_overflow_bucket_allowed(fits);
         if id.has_idempotency_key_hash() && !self.router.supports_version(ClusterVersion::SAFE_DEFAULTS) {
             id = id.without_idempotency_key();
         }
@@ -333,9 +333,9 @@ impl Gateway {
     fn send(&self, op: Op) -> impl Future<Output = Result<OpResult, Error>> {
         self.run_with_key_metrics(
             op.name(),
-            KeyAndSize::from_op(&op),
+            RequestKeyAndSize::from_op(&op),
             response_bytes,
-            self.router.send_with_origin(self.origin(), op),
+            self.router.send_with_origin(self.fair_queueing_origin(), op),
         )
     }
 
@@ -346,9 +346,9 @@ impl Gateway {
         // Take the node's slot first, and try the client's only if that succeeded. If two requests competed for the
         // last slot of each kind and each won one of them, both would be refused.
         let node_slot =
-            CounterGuard::try_increment(&self.in_flight, node_max).ok_or(Overloaded::NodeLimitReached(node_max))?;
+            CounterGuard::try_increment(&self.requests_in_flight, node_max).ok_or(Overloaded::NodeRequestLimitReached(node_max))?;
         let client_slot = CounterGuard::try_increment(&self.client_counters.in_flight, client_max)
-            .ok_or(Overloaded::ClientLimitReached(client_max))?;
+            .ok_or(Overloaded::ClientRequestLimitReached(client_max))?;
         Ok(InFlightRequestGuard([node_slot, client_slot]))
     }
 

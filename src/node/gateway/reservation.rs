@@ -31,7 +31,7 @@ impl Gateway {
         // Attempt the reservation only if the range holds no client keys. This check is just an optimization: with such
         // keys the reservation is bound to fail, and each attempt would take a lock and delay the client that uses
         // them.
-        if self.has_no_keys_from(RESERVED_RANGE_START.to_vec()).await? {
+        if self.has_no_keys_at_or_after(RESERVED_RANGE_START.to_vec()).await? {
             let reserved =
                 within(&self.env, self.limits.request_deadline, Box::pin(self.reserve_etcd_range_if_empty())).await;
             reserved.ok_or_else(|| {
@@ -62,15 +62,15 @@ impl Gateway {
         let locked = self.lock_etcd_row(key.clone()).await?;
         // Start the scan for existing keys after the row that was just locked. Otherwise the scan would wait for this
         // transaction's own lock.
-        if locked.observed()[&key].found.is_none()
-            && self.has_no_keys_from(KeyRange::of_key(RESERVED_RANGE_START).end).await?
+        if locked.observed_key_states()[&key].found_value.is_none()
+            && self.has_no_keys_at_or_after(KeyRange::of_key(RESERVED_RANGE_START).end).await?
         {
             locked.commit(BTreeMap::from([(key, Change::Put(value, Ttl::Forever))])).await?;
         }
         Ok(())
     }
 
-    async fn has_no_keys_from(&self, start: Vec<u8>) -> Result<bool, Error> {
+    async fn has_no_keys_at_or_after(&self, start: Vec<u8>) -> Result<bool, Error> {
         Ok(self.router.scan_rows(KeyRange { start, end: Vec::new() }, 1, 1 << 10).await?.rows.is_empty())
     }
 }

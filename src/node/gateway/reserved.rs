@@ -16,7 +16,7 @@ use matrixkv_base::{
 use super::Gateway;
 use crate::{
     error::Error,
-    router::{PARTLY_DELETED, ScanPage, overlaps_reserved, part_before_reserved, part_in_reserved},
+    router::{PARTIAL_DELETION_MESSAGE, ScanPage, overlaps_reserved, part_before_reserved, part_in_reserved},
 };
 
 /// Returns whether `page`, from a scan that overlaps the etcd layer's reserved key range, may reveal something about
@@ -24,7 +24,7 @@ use crate::{
 fn may_reveal_etcd_range(page: &ScanPage) -> bool {
     // A count-only page has no rows whose keys could be checked. If it has no `next` key either, nothing shows where
     // the counted keys end, so assume that they extend into the reserved range.
-    let may_count_reserved = page.rows.is_empty() && page.count > 0 && page.next_page_key.is_none();
+    let may_count_reserved = page.rows.is_empty() && page.key_count > 0 && page.next_page_key.is_none();
     // The reserved range lies at the end of the key space, so only the page's highest key matters. That is the last row
     // of an ascending page and the first row of a descending one, so check both.
     let outer_keys = [page.rows.first(), page.rows.last()].into_iter().flatten().map(|(key, _)| key);
@@ -83,7 +83,7 @@ impl Gateway {
             if self.has_etcd_access {
                 if may_write {
                     self.reserve_etcd_range().await?;
-                    self.wait_for_keyspace_repair().await?;
+                    self.wait_for_post_restore_repair().await?;
                     let description = "write rows of the etcd layer";
                     self.audit_repeated(&description, description);
                 } else {
@@ -92,7 +92,7 @@ impl Gateway {
                     // Every administrative command starts with a read, so the row is back before the command writes
                     // anything.
                     if self.router.read_is_etcd_range_reserved().await? {
-                        self.wait_for_keyspace_repair().await?;
+                        self.wait_for_post_restore_repair().await?;
                     }
                 }
                 return request().await;
@@ -114,7 +114,7 @@ impl Gateway {
     pub(super) async fn hide_etcd_range_in_export(&self, mut page: ExportedPage) -> Result<ExportedPage, Error> {
         let kept = page.rows.partition_point(|(key, _)| !is_reserved_key(key));
         let continues_inside = page.next_page_cursor.as_ref().is_some_and(|(key, _)| is_reserved_key(key));
-        let ends_inside = is_reserved_key(&page.end);
+        let ends_inside = is_reserved_key(&page.shard_end_key);
         let has_reached = kept < page.rows.len() || continues_inside || ends_inside;
         if self.has_etcd_access || !has_reached || !self.router.is_etcd_range_reserved().await? {
             return Ok(page);
@@ -127,7 +127,7 @@ impl Gateway {
             page.next_page_cursor = None;
         }
         if ends_inside {
-            page.end.clear();
+            page.shard_end_key.clear();
         }
         Ok(page)
     }
@@ -136,6 +136,6 @@ impl Gateway {
     pub(super) async fn delete_outside_etcd_range(&self, ranges: &[KeyRange]) -> Result<(), Error> {
         self.router.delete_ranges(&Vec::from_iter(ranges.iter().filter_map(part_before_reserved))).await?;
         let Some(inside) = ranges.last().and_then(part_in_reserved) else { return Ok(()) };
-        self.router.delete_unless_reserved(inside).await.map_err(|error| error.partially_applied(PARTLY_DELETED))
+        self.router.delete_unless_reserved(inside).await.map_err(|error| error.partially_applied(PARTIAL_DELETION_MESSAGE))
     }
 }

@@ -12,7 +12,7 @@ use matrixkv_base::{
 use super::{
     Gateway,
     atomic_scan::{KeyFilter, ScanOptions},
-    key_and_size::KeyAndSize,
+    key_and_size::RequestKeyAndSize,
 };
 use crate::{access::Caller, error::Error, router::ScanPage};
 
@@ -62,7 +62,7 @@ impl Gateway {
                 ranges = self.readable_ranges(range.clone())?;
             }
             let needs_check = self.may_overlap_hidden_etcd_range(&ranges);
-            let subject = KeyAndSize(range.start.clone().into(), 0);
+            let subject = RequestKeyAndSize(range.start.clone().into(), 0);
             let scan = self.read_ranges_atomically(ranges, ScanOptions::filtered_keys(filter)).boxed();
             let found = self.run_with_key_metrics("scan", subject, ScanPage::bytes, scan).await?;
             if !self.reveals_reserved_etcd_range(needs_check, &found).await? {
@@ -109,8 +109,8 @@ impl Gateway {
         // the position of the next page. The end key of the next range to scan would work too, but is often not valid
         // text. A start key usually is, because each range is one of the key prefixes that the user may read.
         let start = Bytes::from(first.start.clone());
-        let subject = KeyAndSize(start.clone(), 0);
-        let origin = self.origin();
+        let subject = RequestKeyAndSize(start.clone(), 0);
+        let origin = self.fair_queueing_origin();
         let scan = match (isolation, order) {
             (ScanIsolation::Atomic, _) => self.read_ranges_atomically(vec![first], selection).boxed(),
             (_, Order::Ascending) => self.router.scan_with_origin(origin, first, rows_max, bytes_max, detail).boxed(),

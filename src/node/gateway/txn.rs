@@ -14,10 +14,10 @@ use matrixkv_base::{
     },
 };
 
-use super::{Gateway, key_and_size::KeyAndSize};
+use super::{Gateway, key_and_size::RequestKeyAndSize};
 use crate::{
     error::Error,
-    txn::{CommitSizeLimit, HeldLocks},
+    txn::{FastPathSizeLimit, HeldLocks},
 };
 
 /// Maximum size in bytes up to which an administrator's transaction on the etcd layer's rows may use the space that is
@@ -63,10 +63,10 @@ impl Gateway {
         if self.has_etcd_access && program.key_accesses().any(|(key, _)| is_reserved_key(key)) {
             return Box::pin(self.transact_for_admin_tool(program, id)).await;
         }
-        let txn = self.transactions.prepare(program, id, CommitSizeLimit::Small, |program, uses| {
+        let txn = self.transactions.prepare(program, id, FastPathSizeLimit::Lowest, |program, uses| {
             self.check_program(program, uses, keys_max)
         })?;
-        let subject = KeyAndSize(txn.keys().next().cloned().unwrap_or_default(), txn.program().bytes());
+        let subject = RequestKeyAndSize(txn.keys().next().cloned().unwrap_or_default(), txn.program().bytes());
         let may_write = || txn.program().key_accesses().any(|(_, key_use)| key_use.may_write);
         let send = || {
             self.run_with_key_metrics(
@@ -89,13 +89,13 @@ impl Gateway {
         let may_use_reserve = program.bytes() <= DISK_RESERVE_TXN_BYTES_MAX;
         let steps = program.then.len();
         let program = match self.router.keyspaces() {
-            Some(keyspaces) => keyspaces.fence_writers(program),
+            Some(keyspaces) => keyspaces.with_etcd_write_fence(program),
             None => program,
         };
-        let txn = self.transactions.prepare(program, id, CommitSizeLimit::Small, |program, uses| {
+        let txn = self.transactions.prepare(program, id, FastPathSizeLimit::Lowest, |program, uses| {
             self.check_program(program, uses, PROGRAM_KEYS_MAX)
         })?;
-        let subject = KeyAndSize(txn.keys().next().cloned().unwrap_or_default(), txn.program().bytes());
+        let subject = RequestKeyAndSize(txn.keys().next().cloned().unwrap_or_default(), txn.program().bytes());
         let may_write = txn.program().key_accesses().any(|(_, key_use)| key_use.may_write);
         let request = async {
             if may_use_reserve {
@@ -135,7 +135,7 @@ impl Gateway {
     ) -> Result<BTreeMap<Bytes, ObservedKey>, Error> {
         self.check_keys(keys.keys().map(|key| (key, false)), self.large_transaction_keys_max())?;
         let keys = Vec::from_iter(keys);
-        let subject = KeyAndSize(keys.first().map(|(key, _)| key.clone()).unwrap_or_default(), 0);
+        let subject = RequestKeyAndSize(keys.first().map(|(key, _)| key.clone()).unwrap_or_default(), 0);
         let read = || {
             self.run_with_key_metrics(
                 "txn",
@@ -155,7 +155,7 @@ impl Gateway {
             return Err(Error::invalid("a transaction must lock at least one key"));
         }
         let uses = Vec::from_iter(uses);
-        let subject = KeyAndSize(uses[0].0.clone(), 0);
+        let subject = RequestKeyAndSize(uses[0].0.clone(), 0);
         let is_guarded = has_reserved_key(&uses);
         let deadline = self.transactions.deadline();
         let lock = || self.run_with_key_metrics("hold", subject, |_| 0, self.transactions.lock(uses, deadline));
@@ -185,9 +185,9 @@ impl Gateway {
         let when = version.map_or(When::Absent, When::Version);
         let then = vec![Step::Write(key.clone(), edit, ttl)];
         let program =
-            Program { conditions: vec![(key.clone(), KeyCondition::When(when))], then, otherwise: Vec::new() };
-        let kind = if program.only_removes() { "delete" } else { "set" };
-        let subject = KeyAndSize(key.clone(), program.bytes());
+            Program { conditions: vec![(key.clone(), KeyCondition::ExistenceOrVersion(when))], then, otherwise: Vec::new() };
+        let kind = if program.only_deletes_keys() { "delete" } else { "set" };
+        let subject = RequestKeyAndSize(key.clone(), program.bytes());
         let is_guarded = is_reserved_key(&key);
         let swap = self.transactions.compare_and_swap(key, revision, program);
         let send = || self.run_with_key_metrics(kind, subject, |_| 0, swap);
@@ -214,8 +214,8 @@ impl Gateway {
 impl LockedKeys {
     /// Returns the state of the keys at the time they were locked. It must not be shown to a client until
     /// [`Self::commit`] has succeeded, because only that proves that the locks were held throughout.
-    pub fn observed(&self) -> &BTreeMap<Bytes, ObservedKey> {
-        &self.locks.observed
+    pub fn observed_key_states(&self) -> &BTreeMap<Bytes, ObservedKey> {
+        &self.locks.observed_key_states
     }
 
     /// Commits the transaction: applies `changes` and releases all its locks. The commit succeeds only if none of the

@@ -62,7 +62,7 @@ impl AdminGateway {
             // Refresh the address book, which may lack a node that has just joined.
             self.router.status().await;
             loop {
-                if let Ok(stamp) = self.router.fetch_policy_stamp().await {
+                if let Ok(stamp) = self.router.fetch_policy_version().await {
                     return stamp;
                 }
                 self.env.sleep(USER_CHANGE_POLL_INTERVAL).await;
@@ -112,7 +112,7 @@ impl AdminGateway {
 
     /// Rejects a change that would implicitly add `user` to a shared etcd keyspace, or remove it from one.
     async fn check_keyspace(&self, user: &User) -> Result<(), Error> {
-        if user.prefixes_apply {
+        if user.grants_restrict_etcd_keys {
             // An older build ignores `prefixes_apply`, and would grant the user the whole keyspace instead of only its
             // prefixes. So require that all nodes have been upgraded.
             return self.router.require_version(ClusterVersion::SAFE_DEFAULTS);

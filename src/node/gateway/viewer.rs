@@ -18,7 +18,7 @@ use crate::{
         verify::{ReplicaComparison, ReplicaVerifier},
     },
     error::Error,
-    router::{ClusterStatus, KnownOperators},
+    router::{ClusterStatus, OperatorReport},
 };
 
 /// A gateway whose caller has at least the viewer role, and so may inspect the cluster.
@@ -63,7 +63,7 @@ impl ViewerGateway {
 
     /// Returns the health checker, which diagnoses the cluster and collects the telemetry of all nodes.
     pub fn health_checker(&self) -> &HealthChecker {
-        &self.0.health
+        &self.0.health_checker
     }
 
     /// Returns the settings that apply to the whole cluster.
@@ -72,7 +72,7 @@ impl ViewerGateway {
     }
 
     /// Returns Prophet's operators, which move replicas and leaders.
-    pub async fn operators(&self) -> Result<KnownOperators, Error> {
+    pub async fn operators(&self) -> Result<OperatorReport, Error> {
         self.0.router.fetch_operators().await
     }
 
@@ -83,7 +83,7 @@ impl ViewerGateway {
 
     /// Returns Prophet's explanation of the current state of `shard`.
     pub async fn explain_shard(&self, shard: ShardId) -> Result<Vec<String>, Error> {
-        self.0.router.explain(shard).await
+        self.0.router.explain_shard_scheduling(shard).await
     }
 
     /// Predicts the result of a recovery that gives up the `lost` nodes, without starting it.
@@ -98,11 +98,11 @@ impl ViewerGateway {
 
     /// Returns each store's disk report, or `None` for a store that does not respond.
     pub async fn disk_reports(&self) -> Vec<(StoreInfo, Option<DiskReport>)> {
-        ReplicaVerifier::new(self.0.router.clone()).disk_reports(DiskRequest::Report).await
+        ReplicaVerifier::new(self.0.router.clone()).disk_reports(DiskRequest::GetDiskReport).await
     }
 
     /// Compares the hashes of the replicas of each shard.
     pub async fn compare_replicas(&self) -> ReplicaComparison {
-        ReplicaVerifier::new(self.0.router.clone()).compare().await
+        ReplicaVerifier::new(self.0.router.clone()).compare_replicas().await
     }
 }

@@ -17,7 +17,7 @@ use matrixkv_base::{
 /// The number of sequence numbers that are remembered per sender.
 const DEDUP_WINDOW_SIZE: Threshold<usize> = threshold!("duplicate-window", 4096);
 /// The maximum number of tracked senders, which is far more than a cluster has nodes.
-const SENDERS_MAX: usize = 1024;
+const TRACKED_SENDERS_MAX: usize = 1024;
 
 /// Identifies the envelope that carried a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -35,7 +35,7 @@ struct DedupWindow {
     incarnation: Incarnation,
     /// All sequence numbers up to and including this one count as seen.
     all_seen_through_seq: u64,
-    seen: BTreeSet<u64>,
+    seen_sequence_numbers: BTreeSet<u64>,
 }
 
 /// Detects duplicate envelopes by tracking each sender's recent sequence numbers.
@@ -47,7 +47,7 @@ pub(crate) struct Dedup {
 impl Dedup {
     /// Returns whether this envelope arrives for the first time, and records it as seen.
     pub(super) fn is_new(&mut self, envelope_id: EnvelopeId) -> bool {
-        if !self.senders.contains_key(&envelope_id.node) && self.senders.len() >= SENDERS_MAX {
+        if !self.senders.contains_key(&envelope_id.node) && self.senders.len() >= TRACKED_SENDERS_MAX {
             return false;
         }
         let window = self.senders.entry(envelope_id.node).or_default();
@@ -57,20 +57,20 @@ impl Dedup {
         if envelope_id.incarnation > window.incarnation {
             *window = DedupWindow { incarnation: envelope_id.incarnation, ..DedupWindow::default() };
         }
-        if envelope_id.seq <= window.all_seen_through_seq || !window.seen.insert(envelope_id.seq) {
+        if envelope_id.seq <= window.all_seen_through_seq || !window.seen_sequence_numbers.insert(envelope_id.seq) {
             return false;
         }
-        if window.seen.len() > DEDUP_WINDOW_SIZE.get() {
-            window.all_seen_through_seq = window.seen.pop_first().expect("the window is not empty");
+        if window.seen_sequence_numbers.len() > DEDUP_WINDOW_SIZE.get() {
+            window.all_seen_through_seq = window.seen_sequence_numbers.pop_first().expect("the window is not empty");
         }
         invariant!(
             window.incarnation == envelope_id.incarnation
-                && (envelope_id.seq <= window.all_seen_through_seq || window.seen.contains(&envelope_id.seq)),
+                && (envelope_id.seq <= window.all_seen_through_seq || window.seen_sequence_numbers.contains(&envelope_id.seq)),
             "an accepted envelope was not recorded as seen"
         );
         invariant!(
-            window.seen.len() <= DEDUP_WINDOW_SIZE.get()
-                && window.seen.first().is_none_or(|first| window.all_seen_through_seq < *first),
+            window.seen_sequence_numbers.len() <= DEDUP_WINDOW_SIZE.get()
+                && window.seen_sequence_numbers.first().is_none_or(|first| window.all_seen_through_seq < *first),
             "the window of seen envelopes is too long, or reaches below its floor"
         );
         true
@@ -107,6 +107,6 @@ mod tests {
             assert!(dedup.is_new(envelope_id(1, seq)));
         }
         assert!(!dedup.is_new(envelope_id(1, 1)) && !dedup.is_new(envelope_id(1, 11)));
-        assert!(dedup.senders[&NodeToken(1)].seen.len() <= DEDUP_WINDOW_SIZE.get());
+        assert!(dedup.senders[&NodeToken(1)].seen_sequence_numbers.len() <= DEDUP_WINDOW_SIZE.get());
     }
 }

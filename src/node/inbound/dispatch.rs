@@ -5,7 +5,7 @@ use std::sync::Arc;
 use matrixkv_base::{
     log, planted,
     probe::probe,
-    types::{CallId, NodeToken, StaleMessage, StoreId, TraceEvent},
+    types::{CallId, NodeToken, StaleMessageKind, StoreId, TraceEvent},
     wire::{
         Body, ConsistentSnapshotReply, DataReply, DataRequest, JoinReply, ProphetReply, ProphetRequest, Refusal,
         Request, Response, StoreInfo,
@@ -30,7 +30,7 @@ use crate::{
     join::{address_change, peer_list::has_other_peers, peers::DialledPeers},
     monitor::{health_report::HealthReporter, sampler},
     router::{DiscoveredMembers, LocalCall},
-    store_tasks::{addresses, ranges, transactions, users::PolicySync},
+    store_tasks::{addresses, ranges, transactions, users::ClusterPolicySyncer},
     txn::Transactions,
     watch::{TokenIssuer, Watches},
 };
@@ -54,7 +54,7 @@ pub(crate) struct Dispatcher {
     pub dialled_peers: DialledPeers,
     pub disk_requests: DiskRequestHandler,
     pub health_reporter: HealthReporter,
-    pub policy_sync: Arc<PolicySync>,
+    pub policy_sync: Arc<ClusterPolicySyncer>,
     pub transactions: Arc<Transactions>,
     pub watches: Arc<Watches>,
     pub consistent_snapshots: ConsistentSnapshotCoordinator,
@@ -101,11 +101,11 @@ impl Dispatcher {
             NetworkEvent::PeerLost { channel, address, writes } => {
                 self.dialled_peers.on_disconnected(channel, &address);
                 self.context.router.rpc().on_connection_lost(channel, &address, &writes);
-                self.report_to_store(channel, &address, store::Input::Unreachable);
+                self.report_disconnect_to_store(channel, &address, store::Input::Unreachable);
             }
             NetworkEvent::PeerGone { channel, address } => {
                 planted!(SkipFastFailover, return);
-                self.report_to_store(channel, &address, store::Input::StoreExited);
+                self.report_disconnect_to_store(channel, &address, store::Input::StoreExited);
             }
             NetworkEvent::Dropped { body: Body::Request { call, .. }, .. } => {
                 self.context.router.rpc().on_send_failed(call)
@@ -115,7 +115,7 @@ impl Dispatcher {
                 calls.into_iter().for_each(|call| self.context.router.rpc().on_send_failed(call))
             }
             NetworkEvent::ContactedByCluster { peer } => drop(self.last_contacting_peer.send_replace(Some(peer))),
-            NetworkEvent::Refused { peer, address, channels, reason } => {
+            NetworkEvent::ConnectionRejected { peer, address, channels, reason } => {
                 let name = peer.and_then(|peer| self.name_of(peer.node));
                 log::warn!(name, ?peer, address, reason, "a connection was refused");
                 // A refused connection from another cluster may show that this node bootstrapped a second cluster by
@@ -127,14 +127,14 @@ impl Dispatcher {
                     self.context.network.inspect_next_foreign_connection(peer.cluster);
                 }
             }
-            NetworkEvent::ForeignRaftMessage { peer } => {
-                self.prophet.send(prophet::Input::ForeignCluster(peer.cluster));
+            NetworkEvent::RaftMessageFromOtherCluster { peer } => {
+                self.prophet.send(prophet::Input::MessageFromForeignCluster(peer.cluster));
             }
         }
     }
 
     /// Reports a lost or closed raft connection to the local store, once for each store at `address`.
-    fn report_to_store(&self, channel: Channel, address: &str, input: impl Fn(StoreId) -> store::Input) {
+    fn report_disconnect_to_store(&self, channel: Channel, address: &str, input: impl Fn(StoreId) -> store::Input) {
         if channel == Channel::Raft {
             for store in self.stores_at(address) {
                 self.store_mailbox.send(input(store));
@@ -171,7 +171,7 @@ impl Dispatcher {
         // impostor. Reject it before the fencing check, where the impostor could make this node exit by declaring it
         // stale.
         if sender.identity.node == self.peer_admission.own_node_token
-            && matches!(via, ReplyPath::Accepted(_))
+            && matches!(via, ReplyPath::InboundConnection(_))
             && self.peer_admission.is_closed_to_other_nodes()
         {
             return self.refuse(&via, body, PEERS_REJECTED_MESSAGE);
@@ -204,8 +204,8 @@ impl Dispatcher {
         if self.fencing_gate.accepts_on_fast_path(&sender, &body) {
             return self.deliver(channel, sender, via, body);
         }
-        for InboundMessage { channel, sender, via, body } in
-            self.fencing_gate.admit(InboundMessage { channel, sender, via, body })
+        for InboundMessage { channel, sender, reply_path: via, body } in
+            self.fencing_gate.admit(InboundMessage { channel, sender, reply_path: via, body })
         {
             self.deliver(channel, sender, via, body);
         }
@@ -232,7 +232,7 @@ impl Dispatcher {
                 self.prophet.send(prophet::Input::Raft { cluster, from, message });
             }
             (Channel::Member, Body::MemberAnnouncement { from, is_forwarded }) => {
-                self.prophet.send(prophet::Input::Announcement { from, is_forwarded });
+                self.prophet.send(prophet::Input::AddressAnnouncement { from, is_forwarded });
             }
             (Channel::Member, Body::MemberRemoved(id)) => {
                 self.prophet.send(prophet::Input::Removed(id));
@@ -246,13 +246,13 @@ impl Dispatcher {
                 self.store_mailbox.send(store::Input::Chunk(chunk));
             }
             (Channel::Raft, Body::ChunkAck(ack)) => {
-                self.store_mailbox.send(store::Input::ChunkAck(ack));
+                self.store_mailbox.send(store::Input::SnapshotChunkAck(ack));
             }
             (Channel::Raft | Channel::Bulk, Body::Removed(removal)) => {
                 self.store_mailbox.send(store::Input::RemovedByPeer(removal));
             }
             (Channel::Raft | Channel::Bulk, Body::StoreAlive { excluded_shards }) => {
-                addresses::request_if_unknown(&self.context, sender.identity, &via);
+                addresses::request_addresses_if_unknown(&self.context, sender.identity, &via);
                 self.store_mailbox.send(store::Input::StoreAlive {
                     store: sender.identity.store,
                     without: excluded_shards,
@@ -260,7 +260,7 @@ impl Dispatcher {
                 });
             }
             (Channel::Raft, Body::AliveWithWallClock { excluded_shards, unix_millis }) => {
-                addresses::request_if_unknown(&self.context, sender.identity, &via);
+                addresses::request_addresses_if_unknown(&self.context, sender.identity, &via);
                 let wall_clock = Some(unix_millis);
                 self.store_mailbox.send(store::Input::StoreAlive {
                     store: sender.identity.store,
@@ -275,10 +275,10 @@ impl Dispatcher {
             (Channel::Member | Channel::Prophet, Body::RequestAddresses) => {
                 address_change::inherit_allow_list(&self.context, &via, self.discovered_members.clone());
             }
-            (Channel::Raft, Body::Addresses(store)) => {
+            (Channel::Raft, Body::StoreAddresses(store)) => {
                 addresses::on_peer_addresses(&self.context, sender.identity, *store)
             }
-            (Channel::Raft, Body::Confirm(confirmations)) => {
+            (Channel::Raft, Body::LeadershipChecks(confirmations)) => {
                 self.store_mailbox
                     .send(store::Input::LeadershipConfirmations { store: sender.identity.store, confirmations });
             }
@@ -298,17 +298,17 @@ impl Dispatcher {
                 Response::Prophet(ProphetReply::RetryLater(reason.into()))
             }
             Request::Forward(_) | Request::Etcd(_) => Response::NotForwarded,
-            Request::Poll(_) => Response::Polled(Err(reason.into())),
+            Request::Poll(_) => Response::WatchUpdates(Err(reason.into())),
             Request::AcquireSharedSnapshot(_) => Response::SharedSnapshot(Err(reason.into())),
             Request::Join(_) => Response::Join(JoinReply::RetryLater(reason.into())),
             // Only nodes of this cluster may send these requests, so drop them without a response.
             Request::GetDataDirVersion
             | Request::RecordDataDirVersion
-            | Request::Restore(_)
+            | Request::GetRestoreState(_)
             | Request::HealthReport
             | Request::Ping
             | Request::Inventory
-            | Request::Traffic
+            | Request::RequestCounters
             | Request::TopUsage
             | Request::RequestCountsByShard
             | Request::WallClock
@@ -328,15 +328,15 @@ impl Dispatcher {
     }
 
     /// Returns the response of the client protocol that `request` belongs to, if this node runs that protocol.
-    fn service_response(&self, request: &Request) -> Option<PeerResponse> {
-        self.services.iter().find_map(|service| service.clone().peer_request(request))
+    fn client_protocol_response(&self, request: &Request) -> Option<PeerResponse> {
+        self.services.iter().find_map(|service| service.clone().handle_peer_request(request))
     }
 
     /// Lets a client protocol handle a request from another node, and sends its response back.
-    fn pass_to_service(&self, via: ReplyPath, call: CallId, request: &Request) {
+    fn dispatch_to_protocol_service(&self, via: ReplyPath, call: CallId, request: &Request) {
         let network = self.context.network.clone();
         let reply = move |response| network.reply(&via, Body::Response { call, response });
-        match self.service_response(request) {
+        match self.client_protocol_response(request) {
             Some(PeerResponse::Ready(response)) => reply(response),
             Some(PeerResponse::Pending(response)) => {
                 self.context.env.spawn("request of another node's protocol", async move { reply(response.await) });
@@ -360,7 +360,7 @@ impl Dispatcher {
                 // that the request had no effect, although its first delivery may have been proposed.
                 self.context
                     .env
-                    .observe(&TraceEvent::StaleMessage { shard: request.shard, kind: StaleMessage::Duplicate });
+                    .observe(&TraceEvent::StaleMessage { shard: request.shard, kind: StaleMessageKind::Duplicate });
             }
             (Channel::Client, Request::Forward(forward)) => {
                 // Drop duplicates here instead of relaying them. Relaying wraps the request in a new envelope, so the
@@ -373,7 +373,7 @@ impl Dispatcher {
                 // Drop the request if the network has delivered it before. Otherwise a duplicated write would be
                 // applied a second time, under a new revision.
                 if self.is_new_envelope(&sender) {
-                    self.pass_to_service(via, call, &request);
+                    self.dispatch_to_protocol_service(via, call, &request);
                 }
             }
             (Channel::Client, Request::Ping) => {
@@ -389,12 +389,12 @@ impl Dispatcher {
             (Channel::Client, Request::RecordDataDirVersion) => {
                 self.context.network.reply(&via, Body::Response { call, response: Response::DataDirVersion(None) });
             }
-            (Channel::Client | Channel::Member, Request::Restore(query)) => {
+            (Channel::Client | Channel::Member, Request::GetRestoreState(query)) => {
                 let reply = self.context.status().restore_state().respond(self.context.identity.get().store, *query);
-                self.context.network.reply(&via, Body::Response { call, response: Response::Restore(reply) });
+                self.context.network.reply(&via, Body::Response { call, response: Response::RestoreState(reply) });
             }
             (Channel::Client, Request::Routes) => {
-                self.context.network.reply(&via, Body::Response { call, response: self.routes() });
+                self.context.network.reply(&via, Body::Response { call, response: self.routes_response() });
             }
             (Channel::Client, Request::Poll(poll)) => ranges::queue_watch_poll(&self.store_mailbox, reply_to, poll),
             (Channel::Client, Request::KnowsWatchTokenIssuer(issuer)) => {
@@ -411,7 +411,7 @@ impl Dispatcher {
             (Channel::Client, Request::Inventory) => {
                 self.context.network.reply(&via, Body::Response { call, response: self.inventory_response() });
             }
-            (Channel::Client, Request::Traffic) => {
+            (Channel::Client, Request::RequestCounters) => {
                 self.context
                     .network
                     .reply(&via, Body::Response { call, response: self.health_reporter.request_counters_response() });
@@ -425,7 +425,7 @@ impl Dispatcher {
                     .reply(&via, Body::Response { call, response: self.health_reporter.top_load_sources() });
             }
             (Channel::Client, Request::RequestCountsByShard) => {
-                self.context.network.reply(&via, Body::Response { call, response: self.health_reporter.shard_load() });
+                self.context.network.reply(&via, Body::Response { call, response: self.health_reporter.shard_load_response() });
             }
             (Channel::Client, Request::Telemetry(cursor)) => {
                 self.context
@@ -436,7 +436,7 @@ impl Dispatcher {
                 let response = Response::IsTxnActive(self.transactions.is_coordinating(id));
                 self.context.network.reply(&via, Body::Response { call, response });
             }
-            (Channel::Client, request @ Request::ResolveScanCursor(_)) => self.pass_to_service(via, call, &request),
+            (Channel::Client, request @ Request::ResolveScanCursor(_)) => self.dispatch_to_protocol_service(via, call, &request),
             (Channel::Client, Request::LongHeldLocks) => {
                 let response = Response::LongLocks(self.transactions.local_long_held_locks());
                 self.context.network.reply(&via, Body::Response { call, response });
@@ -462,7 +462,7 @@ impl Dispatcher {
                     let context = self.context.clone();
                     let snapshots = self.consistent_snapshots.clone();
                     self.context.env.spawn("share a cut", async move {
-                        let shared = snapshots.await_hosted_snapshot(needed).await;
+                        let shared = snapshots.await_next_local_shared_snapshot(needed).await;
                         let response = Response::SharedSnapshot(shared.map_err(|error| error.to_string()));
                         context.network.reply(&via, Body::Response { call, response });
                     });
@@ -493,7 +493,7 @@ impl Dispatcher {
                 }
             }
             (Channel::Member, Request::Join(request)) => {
-                let ticket = prophet::Ticket(self.prophet.issue_ticket(reply_to));
+                let ticket = prophet::ReplyTicket(self.prophet.issue_reply_ticket(reply_to));
                 if !self.prophet.send(prophet::Input::Join { ticket, request }) {
                     let reply =
                         Response::Join(JoinReply::RetryLater("Prophet has not started on this node yet".into()));
@@ -526,7 +526,7 @@ impl Dispatcher {
     }
 
     fn queue_in_prophet(&self, reply_to: ReplyTo, node: NodeToken, request: ProphetRequest) {
-        let ticket = prophet::Ticket(self.prophet.issue_ticket(reply_to));
+        let ticket = prophet::ReplyTicket(self.prophet.issue_reply_ticket(reply_to));
         if !self.prophet.send(prophet::Input::Request { ticket, node, request }) {
             let reply = Response::Prophet(ProphetReply::NotLeader(None));
             self.prophet.respond(ticket.0, reply);
@@ -534,7 +534,7 @@ impl Dispatcher {
     }
 
     fn queue_in_store(&self, reply_to: ReplyTo, request: DataRequest) {
-        let ticket = store::Ticket(self.store_mailbox.issue_ticket(reply_to));
+        let ticket = store::Ticket(self.store_mailbox.issue_reply_ticket(reply_to));
         let input = store::Input::Request { ticket, arrived: self.context.env.now(), request };
         if !self.store_mailbox.send(input) {
             let refusal = if self.store_mailbox.was_opened() {
@@ -546,7 +546,7 @@ impl Dispatcher {
         }
     }
 
-    fn routes(&self) -> Response {
+    fn routes_response(&self) -> Response {
         let (routes, stores) = self.context.router.routes_and_stores();
         Response::Routes { routes, stores }
     }
@@ -560,7 +560,7 @@ impl Dispatcher {
     }
 
     fn inventory_response(&self) -> Response {
-        Response::Inventory(Box::new(self.context.router.inventory(self.policy_sync.policy())))
+        Response::Inventory(Box::new(self.context.router.node_inventory(self.policy_sync.policy())))
     }
 
     fn on_local_call(&mut self, LocalCall { request, reply }: LocalCall) {
@@ -571,7 +571,7 @@ impl Dispatcher {
             Request::HasPolicyVersion(stamp) => {
                 drop(reply.send(Response::HasPolicyVersion(self.policy_sync.check_policy_version(stamp))))
             }
-            Request::Routes => drop(reply.send(self.routes())),
+            Request::Routes => drop(reply.send(self.routes_response())),
             Request::Disk(request) => self.disk_requests.handle_request(ReplyTo::Local(reply), request),
             Request::HealthReport => self.health_reporter.handle_request(ReplyTo::Local(reply)),
             Request::Prophet(request) => {
@@ -584,18 +584,18 @@ impl Dispatcher {
             Request::Ping => drop(reply.send(self.context.router.ping_response())),
             Request::Forward(_) => unreachable!("a node never relays a request through itself"),
             Request::Etcd(_)
-            | Request::Restore(_)
+            | Request::GetRestoreState(_)
             | Request::AcquireSharedSnapshot(_)
             | Request::ReleaseSharedSnapshot(_) => drop(reply.send(Response::NotForwarded)),
             Request::Inventory => drop(reply.send(self.inventory_response())),
-            Request::Traffic => drop(reply.send(self.health_reporter.request_counters_response())),
+            Request::RequestCounters => drop(reply.send(self.health_reporter.request_counters_response())),
             Request::WallClock => drop(reply.send(self.wall_clock_response())),
             Request::TopUsage => drop(reply.send(self.health_reporter.top_load_sources())),
-            Request::RequestCountsByShard => drop(reply.send(self.health_reporter.shard_load())),
+            Request::RequestCountsByShard => drop(reply.send(self.health_reporter.shard_load_response())),
             Request::Telemetry(cursor) => drop(reply.send(sampler::telemetry_page(&self.context, &cursor))),
             Request::IsTxnActive(id) => drop(reply.send(Response::IsTxnActive(self.transactions.is_coordinating(id)))),
             Request::ResolveScanCursor(_) => {
-                if let Some(PeerResponse::Ready(response)) = self.service_response(&request) {
+                if let Some(PeerResponse::Ready(response)) = self.client_protocol_response(&request) {
                     drop(reply.send(response));
                 }
             }

@@ -10,7 +10,7 @@ use matrixkv_base::{
     wire::{Body, Request, Response, encoded_bytes},
 };
 use matrixkv_core::{
-    fencing::{Caller, CallerStatus, Disposition, FencingDecision},
+    fencing::{Caller, CallerStatus, MessageDisposition, FencingDecision},
     health::IGNORED_NODE_HELP,
 };
 use matrixkv_env::{Channel, EnvelopeSender, Identity, ReplyPath};
@@ -19,7 +19,7 @@ use crate::{
     context::Context,
     data::fencing_errors,
     router::AddressBook,
-    watch::{IssuerRegistry, TokenIssuer},
+    watch::{TokenIssuerRegistry, TokenIssuer},
 };
 
 /// Limits on the count, bytes and age of the messages that are buffered until the fencing handshake with their sender
@@ -32,7 +32,7 @@ const HELD_MESSAGE_AGE_MAX: Duration = Duration::from_secs(1);
 pub(super) struct InboundMessage {
     pub channel: Channel,
     pub sender: EnvelopeSender,
-    pub via: ReplyPath,
+    pub reply_path: ReplyPath,
     pub body: Body,
 }
 
@@ -42,16 +42,16 @@ pub(crate) struct FencingGate {
     context: Arc<Context>,
     /// The node incarnations (process runs) whose watch resume tokens this node accepts. Every verified sender is
     /// added, because clients keep its tokens after it has exited.
-    resume_token_issuers: IssuerRegistry,
-    held_messages: HeldMessages,
+    resume_token_issuers: TokenIssuerRegistry,
+    messages_held_for_handshake: HeldMessages,
 }
 
 impl FencingGate {
-    pub fn new(context: Arc<Context>, issuers: IssuerRegistry) -> FencingGate {
+    pub fn new(context: Arc<Context>, issuers: TokenIssuerRegistry) -> FencingGate {
         for (node, version) in &context.address_book().versions.data_dirs {
             issuers.record_peer(TokenIssuer::new(*node, version.incarnation));
         }
-        FencingGate { context, resume_token_issuers: issuers, held_messages: HeldMessages::default() }
+        FencingGate { context, resume_token_issuers: issuers, messages_held_for_handshake: HeldMessages::default() }
     }
 
     /// Returns whether the message can be delivered without further fencing, the check for stale or removed senders.
@@ -69,13 +69,13 @@ impl FencingGate {
         // do not advance the recorded versions of the peers' data directories.
         if matches!(
             message.body,
-            Body::Request { request: Request::Restore(_), .. } | Body::Response { response: Response::Restore(_), .. }
+            Body::Request { request: Request::GetRestoreState(_), .. } | Body::Response { response: Response::RestoreState(_), .. }
         ) {
             return vec![message];
         }
         // While a restore is pending, drop all other messages, even fencing handshakes. No node must exit as a stale
         // copy, or be accepted as up to date, before the restore is decided.
-        if self.context.status().restore_state().wait.is_some() {
+        if self.context.status().restore_state().wait_for_plan.is_some() {
             return Vec::new();
         }
         let now = self.context.env.now();
@@ -83,26 +83,26 @@ impl FencingGate {
         let decision = self.step(now, &message);
         let name = || self.context.address_book().name_of(from.store);
         for reply in decision.replies {
-            self.context.network.reply(&message.via, reply);
+            self.context.network.reply(&message.reply_path, reply);
         }
         if let Some(reason) = decision.newly_ignored {
             log::warn!("this node ignores {}; {IGNORED_NODE_HELP}", fencing_errors::describe_ignored(&name(), reason));
         }
         let mut deliverable = Vec::new();
         if decision.is_admitted {
-            deliverable = self.held_messages.release(now, &from);
+            deliverable = self.messages_held_for_handshake.release(now, &from);
             // The sender has now been admitted, so pass each message that was held back through the fencing check
             // again. Each of them advances the recorded version of the sender's data directory.
-            deliverable.retain(|held| self.step(now, held).disposition == Disposition::Deliver);
+            deliverable.retain(|held| self.step(now, held).disposition == MessageDisposition::Deliver);
             if !from.store.is_none() {
                 self.resume_token_issuers.record_peer(TokenIssuer::new(from.node, from.incarnation));
             }
         }
         match decision.disposition {
-            Disposition::Deliver => deliverable.push(message),
-            Disposition::Hold => self.held_messages.push(now, message),
-            Disposition::Drop => {}
-            Disposition::Exit(fence_reason) => {
+            MessageDisposition::Deliver => deliverable.push(message),
+            MessageDisposition::BufferUntilHandshake => self.messages_held_for_handshake.push(now, message),
+            MessageDisposition::Drop => {}
+            MessageDisposition::Exit(fence_reason) => {
                 // A full queue means that the node is already exiting.
                 let _ = self.context.fatal_error_sender.try_send(fencing_errors::fenced_error(
                     &self.context.config,
@@ -217,7 +217,7 @@ mod tests {
                 let message = InboundMessage {
                     channel: Channel::Raft,
                     sender,
-                    via: ReplyPath::Accepted(1),
+                    reply_path: ReplyPath::InboundConnection(1),
                     body: Body::RequestAddresses,
                 };
                 held.push(Instant::default(), message);

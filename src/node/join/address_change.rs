@@ -39,8 +39,8 @@ use crate::{
     NodeError,
     context::Context,
     data::{
-        address_book::{saved_addresses, store_addresses},
-        data_dir::{Membership, SharedDataDir, put_meta},
+        address_book::{saved_own_addresses, store_addresses},
+        data_dir::{ProphetMembership, SharedDataDir, put_meta},
     },
     router::{AddressBook, DiscoveredMembers, fetch_bootstrap_status, fetch_members},
 };
@@ -74,7 +74,7 @@ struct SavedAllowList {
 /// `Disk::fingerprint`.
 pub(crate) struct DataDirFingerprint {
     saved_fingerprint: Option<u64>,
-    current: Option<u64>,
+    current_fingerprint: Option<u64>,
 }
 
 impl DataDirFingerprint {
@@ -83,18 +83,18 @@ impl DataDirFingerprint {
             context.engine.view().get(Table::Meta, DATA_DIR_FINGERPRINT_ROW)?.map(|row| decode(&row)).transpose()?;
         Ok(DataDirFingerprint {
             saved_fingerprint: saved,
-            current: context.env.disk().fingerprint(&context.config.dir_data),
+            current_fingerprint: context.env.disk().directory_fingerprint(&context.config.dir_data),
         })
     }
 
     fn is_unchanged(&self) -> bool {
-        self.current.is_some() && self.current == self.saved_fingerprint
+        self.current_fingerprint.is_some() && self.current_fingerprint == self.saved_fingerprint
     }
 
     /// Persists the data directory's current fingerprint, by which a later start recognises whether the directory was
     /// copied, unless that fingerprint is already saved.
     pub async fn save(&mut self, context: &Context) -> Result<(), EngineError> {
-        let Some(current) = self.current else { return Ok(()) };
+        let Some(current) = self.current_fingerprint else { return Ok(()) };
         if !self.is_unchanged() {
             put_meta(&context.env, &context.engine, DATA_DIR_FINGERPRINT_ROW, encode(&current)).await?;
             self.saved_fingerprint = Some(current);
@@ -121,7 +121,7 @@ pub(crate) async fn restrict_dialling_if_moved(
     let row: Option<SavedAllowList> =
         context.engine.view().get(Table::Meta, ALLOW_LIST_ROW)?.map(|row| decode(&row)).transpose()?;
     let (old, previous_allow_list) = row.map(|row| (row.own, row.allowed)).unzip();
-    let old = old.or_else(|| saved_addresses(&context.address_book(), context.identity.get()));
+    let old = old.or_else(|| saved_own_addresses(&context.address_book(), context.identity.get()));
     // The node counts as moved only if both its raft and its client address changed. The danger is a copy of a data
     // directory that runs alongside its original, which is impossible if the two share an address.
     let has_moved = match old {
@@ -219,7 +219,7 @@ impl PendingAddressChange {
 /// because the address book lags behind by a few seconds.
 async fn known_members(context: &Context, data_dir: &SharedDataDir) -> Result<Vec<MemberInfo>, EngineError> {
     let data_dir = data_dir.lock().await;
-    if let (Membership::Member(_), Some(engine)) = (data_dir.node_record.membership, &data_dir.prophet) {
+    if let (ProphetMembership::Member(_), Some(engine)) = (data_dir.node_record.membership, &data_dir.prophet) {
         let env = &context.env;
         let config = ProphetConfig::new(&context.config);
         let prophet = Prophet::open(env.now(), data_dir.node_record.incarnation, config, env.rng(), &engine.view())?;
@@ -266,8 +266,8 @@ pub(crate) fn allow_addresses_in_message(allowed: &AllowList, sender: &Identity,
         Body::Request { request: Request::Join(join), .. } => allowed.add(member_addresses(&join.member)),
         // Accept the addresses only if they belong to the sender's current run. A restarted store keeps sending those
         // of its previous run until Prophet has responded to its heartbeat.
-        Body::Addresses(store) if store.incarnation == sender.incarnation => allowed.add(store_addresses(store)),
-        Body::Response { response, .. } if matches!(via, ReplyPath::Dialled { .. }) => {
+        Body::StoreAddresses(store) if store.incarnation == sender.incarnation => allowed.add(store_addresses(store)),
+        Body::Response { response, .. } if matches!(via, ReplyPath::OutboundConnection { .. }) => {
             let stores = match response {
                 Response::Prophet(
                     ProphetReply::StoreHeartbeat(orders) | ProphetReply::StoreHeartbeatWithServedOrphans(orders, _),
@@ -320,7 +320,7 @@ pub(crate) fn inherit_allow_list(
     via: &ReplyPath,
     discovered: watch::Receiver<DiscoveredMembers>,
 ) {
-    let ReplyPath::Dialled { address, .. } = via else { return };
+    let ReplyPath::OutboundConnection { address, .. } = via else { return };
     if !context.network.allow_list().is_set() {
         set_allow_list(context, Some(BTreeSet::from([address.clone()])));
         context.spawn("keep the allow-list", maintain_allow_list(context.clone(), discovered));

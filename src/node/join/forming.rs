@@ -27,7 +27,7 @@ const REPLICATION_POLL_INTERVAL: Duration = Duration::from_millis(200);
 pub(crate) const NOT_JOINED_REASON: &str = "this node has not joined it yet";
 
 /// Waits until the cluster is replicated or a peer reports that it once was, and then starts accepting writes.
-pub(crate) async fn wait_until_formed(context: Arc<Context>) -> Result<(), NodeError> {
+pub(crate) async fn wait_until_cluster_formed(context: Arc<Context>) -> Result<(), NodeError> {
     // Run both checks concurrently. An unreachable peer makes polling the peers slow, and that must not delay the check
     // of the cluster's replication.
     tokio::select! {
@@ -45,7 +45,7 @@ async fn wait_until_cluster_replicated(context: &Context) {
     loop {
         if let Some(settings) = context.router.known_settings().filter(|_| !context.router.own_store_id().is_none()) {
             let status = context.router.status().await;
-            let Some(shortfall) = replication_shortfall(&status, context.config.peers.len(), settings.max_replicas)
+            let Some(shortfall) = under_replication_reason(&status, context.config.peers.len(), settings.max_replicas)
             else {
                 return;
             };
@@ -60,7 +60,7 @@ async fn wait_for_serving_peer(context: &Context) {
     let mut poller = peer_list::PeerPoller::new();
     loop {
         context.env.sleep(REPLICATION_POLL_INTERVAL).await;
-        let cluster = context.router.cluster();
+        let cluster = context.router.cluster_id();
         if cluster.is_none() {
             continue;
         }
@@ -83,7 +83,7 @@ async fn wait_for_serving_peer(context: &Context) {
 
 /// Returns the first reason why a cluster with this number of `peers` is not fully replicated, or `None` if it is.
 /// `peers` is zero on a node without a peer list.
-fn replication_shortfall(status: &ClusterStatus, peers: usize, max_replicas: usize) -> Option<String> {
+fn under_replication_reason(status: &ClusterStatus, peers: usize, max_replicas: usize) -> Option<String> {
     if !status.is_fresh_from_prophet {
         return Some("Prophet does not answer".into());
     }

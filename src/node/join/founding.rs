@@ -26,7 +26,7 @@ use super::{
 use crate::{
     NodeError,
     context::Context,
-    data::{corruption_files::CorruptionFiles, data_dir::Membership},
+    data::{corruption_files::CorruptionFiles, data_dir::ProphetMembership},
     driver::inboxes::Inbox,
     router::{CallError, RpcClient},
 };
@@ -37,7 +37,7 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(2);
 const JOIN_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// After a store of an existing cluster has connected to this node, that cluster's Prophet members are expected to
 /// connect within this time. It is twice the longest delay between two connection attempts.
-const MEMBER_CONTACT_MARGIN: Duration = Duration::from_secs(2);
+const PROPHET_MEMBER_CONTACT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The result of one round of join requests.
 enum JoinOutcome {
@@ -88,7 +88,7 @@ impl ProphetTask {
             };
             self.report_why_not_joined(reason, &mut logged);
             if !members.is_empty() {
-                was_contacted |= self.wait_for_contacting_members(inbox, &mut members).await?;
+                was_contacted |= self.collect_member_contacts(inbox, &mut members).await?;
                 continue;
             }
             // This node knows no member to send a join request to, so it spends the rest of `founding-wait` waiting for
@@ -109,7 +109,7 @@ impl ProphetTask {
     fn reason_not_to_bootstrap(&self, waited: Duration) -> Result<Option<String>, NodeError> {
         let config = &self.context.config;
         let wait = config.prophet.founding_wait;
-        let contact = *self.cluster_contact.borrow();
+        let contact = *self.last_contacting_peer.borrow();
         planted!(BootstrapTwice, let contact = None);
         // Never bootstrap a new cluster in a data directory with quarantined files: they show that a cluster exists,
         // and the new one would report all of its keys as missing.
@@ -121,7 +121,7 @@ impl ProphetTask {
             // A store of an existing cluster has contacted this node. If `peers` lists other hosts, one of them may
             // still return as a member of that cluster, so keep waiting. Otherwise fail, because the configuration must
             // name a member to join.
-            if !peer_list::has_other_peers(config) && waited >= wait + wait.max(MEMBER_CONTACT_MARGIN) {
+            if !peer_list::has_other_peers(config) && waited >= wait + wait.max(PROPHET_MEMBER_CONTACT_TIMEOUT) {
                 return Err(bootstrap_refused_error(&store));
             }
             Some(format!(
@@ -154,7 +154,7 @@ impl ProphetTask {
         let until = self.context.env.now() + wait;
         while let Some(input) = within(&self.context.env, until.since(self.context.env.now()), inbox.recv()).await {
             let Some((input, _)) = input else { return Err(NodeError::StartupFailed("the node is stopping".into())) };
-            if let Some(member) = self.handle_while_not_running(input) {
+            if let Some(member) = self.handle_input_without_prophet(input) {
                 return Ok(Some(member));
             }
         }
@@ -163,7 +163,7 @@ impl ProphetTask {
 
     /// Handles an input while Prophet is not running on this node. For a raft message, returns the sender's peer
     /// address, because the sender considers this node a member. Requests are rejected.
-    pub(super) fn handle_while_not_running(&self, input: Input) -> Option<String> {
+    pub(super) fn handle_input_without_prophet(&self, input: Input) -> Option<String> {
         let (ticket, reply) = match input {
             Input::Raft { from, .. } => {
                 planted!(BootstrapTwice, return None);
@@ -216,7 +216,7 @@ impl ProphetTask {
                     self.report_why_not_joined(reason, &mut logged)
                 }
             }
-            self.wait_for_contacting_members(inbox, &mut members).await?;
+            self.collect_member_contacts(inbox, &mut members).await?;
         }
     }
 
@@ -258,7 +258,7 @@ impl ProphetTask {
 
     /// Waits until the next attempt to join the cluster is due. Each Prophet member that contacts this node in the
     /// meantime has its address added to `members`. Returns whether any member made contact.
-    async fn wait_for_contacting_members(
+    async fn collect_member_contacts(
         &self,
         inbox: &mut Inbox<Input>,
         members: &mut Vec<String>,
@@ -288,7 +288,7 @@ impl ProphetTask {
         let mut data_dir = self.data_dir.lock().await;
         check_cluster(data_dir.node_record.cluster, cluster)?;
         data_dir.node_record.cluster = cluster;
-        data_dir.node_record.membership = Membership::Member(id);
+        data_dir.node_record.membership = ProphetMembership::Member(id);
         data_dir.save(&self.context.env).await?;
         self.context.identity.set_cluster(cluster);
         self.context.status().set_why_not_joined("it is a member of Prophet, and registers its store");

@@ -15,14 +15,14 @@ use matrixkv_base::{
     probe::probe,
     types::{Instant, NodeToken},
 };
-use matrixkv_env::{Channel, PeerVerdict, Platform, Transport};
+use matrixkv_env::{Channel, PeerIdentityMatch, Platform, Transport};
 
 use crate::router::AddressBook;
 
 /// The interval at which connections are checked. A connection to the wrong node stays open for at least this long.
 const CONNECTION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The time for which a connection stays open if its address is not in the address book. It is long enough for a join.
-const UNKNOWN_ADDRESS_GRACE: Duration = Duration::from_secs(5);
+const UNKNOWN_PEER_DISCONNECT_DELAY: Duration = Duration::from_secs(5);
 
 /// The open outgoing connections of this node, each with the node that responded. Cheap to clone.
 #[derive(Clone, Default)]
@@ -47,7 +47,7 @@ impl DialledPeers {
     pub fn reaches_wrong_node(&self, address_book: &AddressBook, channel: Channel, address: &str) -> bool {
         let peer = self.lock().get(&(channel, address.to_owned())).copied();
         peer.is_some_and(|peer| {
-            matches!(check_peer(address_book, channel, address, peer.node_token), PeerVerdict::UnexpectedNode { .. })
+            matches!(check_peer(address_book, channel, address, peer.node_token), PeerIdentityMatch::UnexpectedNode { .. })
         })
     }
 
@@ -66,17 +66,17 @@ impl DialledPeers {
             for ((channel, address), DialledPeer { node_token: node, connected_at }) in peers {
                 let verdict = check_peer(&address_book.lock().expect("lock poisoned"), channel, &address, node);
                 let grace = match verdict {
-                    PeerVerdict::Expected => Duration::ZERO,
-                    PeerVerdict::Unknown => UNKNOWN_ADDRESS_GRACE,
-                    PeerVerdict::UnexpectedNode { .. } => CONNECTION_CHECK_INTERVAL,
+                    PeerIdentityMatch::Expected => Duration::ZERO,
+                    PeerIdentityMatch::Unknown => UNKNOWN_PEER_DISCONNECT_DELAY,
+                    PeerIdentityMatch::UnexpectedNode { .. } => CONNECTION_CHECK_INTERVAL,
                 };
                 if env.now().since(connected_at) >= grace {
                     probe!(
                         Fencing,
-                        matches!(verdict, PeerVerdict::UnexpectedNode { .. }),
+                        matches!(verdict, PeerIdentityMatch::UnexpectedNode { .. }),
                         "a connection to the wrong node is closed"
                     );
-                    network.record_peer_verdict(channel, &address, node, verdict);
+                    network.record_peer_identity_match(channel, &address, node, verdict);
                 }
             }
         }
@@ -87,17 +87,17 @@ impl DialledPeers {
     }
 }
 
-fn check_peer(address_book: &AddressBook, channel: Channel, address: &str, node: NodeToken) -> PeerVerdict {
+fn check_peer(address_book: &AddressBook, channel: Channel, address: &str, node: NodeToken) -> PeerIdentityMatch {
     let expected: Vec<_> = address_book.nodes_at(channel, address).collect();
     if expected.is_empty() {
-        return PeerVerdict::Unknown;
+        return PeerIdentityMatch::Unknown;
     }
     if expected.contains(&node) {
-        return PeerVerdict::Expected;
+        return PeerIdentityMatch::Expected;
     }
     let store = address_book.stores.values().find(|store| store.node == node);
     let name = store.map_or_else(|| "one with a new data folder".to_owned(), |store| store.full_name());
-    PeerVerdict::UnexpectedNode {
+    PeerIdentityMatch::UnexpectedNode {
         reason: format!("another node answers there: {name}"),
         has_new_data_dir: store.is_none(),
     }

@@ -9,7 +9,7 @@ use matrixkv_base::{
 };
 use matrixkv_core::{
     engine::{Batch, Engine, EngineError},
-    prophet::{Input, MemberExit, Prophet, ProphetConfig, ProphetStatus, Send, Ticket},
+    prophet::{Input, MemberExit, Prophet, ProphetConfig, ProphetStatus, Send, ReplyTicket},
 };
 use matrixkv_env::{Channel, Identity, Signal, Transport};
 use tokio::sync::watch;
@@ -19,11 +19,11 @@ use crate::{
     NodeError,
     context::Context,
     data::{
-        data_dir::{Membership, PROPHET_FILE, SharedDataDir, second_cluster_error},
+        data_dir::{ProphetMembership, PROPHET_FILE, SharedDataDir, conflicting_cluster_error},
         fencing_errors,
     },
     driver::{
-        drive::{CycleOutput, DrivenMachine, DriverSetup, drive},
+        drive::{CycleOutput, DrivenMachine, DriverOptions, drive},
         flusher::Flusher,
         inboxes::Inbox,
         mailbox::ProphetMailbox,
@@ -72,9 +72,9 @@ pub(crate) struct ProphetTask {
     pub prophet: ProphetMailbox,
     pub data_dir: SharedDataDir,
     /// Raised once the startup checks have found no sign that the data directory is a stale copy.
-    pub may_start: Signal,
+    pub startup_checks_passed: Signal,
     /// The last node of a running cluster that connected while this node had no cluster.
-    pub cluster_contact: watch::Receiver<Option<Identity>>,
+    pub last_contacting_peer: watch::Receiver<Option<Identity>>,
     pub discovery: watch::Sender<DiscoveredMembers>,
     pub watchdog: Watchdog,
 }
@@ -83,21 +83,21 @@ impl ProphetTask {
     /// Joins or bootstraps a cluster if this node is not a member yet, then drives Prophet until the inbox closes or
     /// the member is removed.
     pub async fn run(self, mut inbox: Inbox<Input>) -> Result<(), NodeError> {
-        self.may_start.raised().await;
+        self.startup_checks_passed.raised().await;
         let (membership, engine) = {
             let data_dir = self.data_dir.lock().await;
             (data_dir.node_record.membership, data_dir.prophet.clone().expect("a Prophet node has Prophet's engine"))
         };
-        if membership == Membership::None {
+        if membership == ProphetMembership::None {
             self.join_or_bootstrap(&engine, &mut inbox).await?;
         }
-        if let Membership::Removed(id) = membership {
+        if let ProphetMembership::Removed(id) = membership {
             log::info!(%id, "this node was removed from Prophet: it is a store only");
-            self.publish_other_members(&self.open(&engine)?);
+            self.publish_other_members(&self.open_prophet(&engine)?);
             self.refuse_queued(inbox);
             return Ok(());
         }
-        let setup = DriverSetup {
+        let setup = DriverOptions {
             tick_interval: self.context.config.raft.tick_interval,
             watchdog: self.watchdog.clone(),
             last_tick: Default::default(),
@@ -112,7 +112,7 @@ impl ProphetTask {
                 sends.into_iter().for_each(|send| deliver_message(&self.context.network, &self.prophet, send));
                 publish_members_if_changed(prophet, &mut status, &self.discovery);
             };
-            let prophet = self.open(&engine)?;
+            let prophet = self.open_prophet(&engine)?;
             let prophet =
                 drive(self.context.env.clone(), engine.clone(), prophet, &mut inbox, setup.clone(), deliver).await?;
             let Some(exit) = prophet.exit_reason() else { return Ok(()) };
@@ -134,11 +134,11 @@ impl ProphetTask {
     fn refuse_queued(&self, mut inbox: Inbox<Input>) {
         inbox.close();
         while let Ok((input, _)) = inbox.try_recv() {
-            self.handle_while_not_running(input);
+            self.handle_input_without_prophet(input);
         }
     }
 
-    fn open(&self, engine: &Engine) -> Result<Prophet, EngineError> {
+    fn open_prophet(&self, engine: &Engine) -> Result<Prophet, EngineError> {
         let Context { env, config, identity, .. } = &*self.context;
         let Identity { node, incarnation, .. } = identity.get();
         let mut prophet = Prophet::open_without_campaign(
@@ -157,7 +157,7 @@ impl ProphetTask {
         let mut data_dir = self.data_dir.lock().await;
         match exit {
             MemberExit::Removed | MemberExit::Replaced => {
-                data_dir.node_record.membership = Membership::Removed(id);
+                data_dir.node_record.membership = ProphetMembership::Removed(id);
                 data_dir.save(&self.context.env).await?;
                 log::warn!("this node was removed from Prophet and is no longer a member; its store goes on");
                 Ok(())
@@ -165,9 +165,9 @@ impl ProphetTask {
             MemberExit::LogDiverged(fork) => Err(fencing_errors::forked_log_error(&self.context.config, fork)),
             MemberExit::ClusterRunsOlderRelease => Err(UnsupportedVersion.into()),
             MemberExit::BootstrappedSecondCluster(first) => {
-                data_dir.node_record.membership = Membership::SecondCluster(first);
+                data_dir.node_record.membership = ProphetMembership::SecondCluster(first);
                 data_dir.save(&self.context.env).await?;
-                Err(second_cluster_error(&self.context.config, first, data_dir.node_record.incarnation))
+                Err(conflicting_cluster_error(&self.context.config, first, data_dir.node_record.incarnation))
             }
         }
     }
@@ -203,7 +203,7 @@ fn deliver_message(network: &Transport, mailbox: &ProphetMailbox, send: Send) {
         }
         Send::MemberRemovedNotice { address, id } => network.send(Channel::Member, &address, Body::MemberRemoved(id)),
         Send::MemberReplacedNotice { address, id } => network.send(Channel::Member, &address, Body::MemberReplaced(id)),
-        Send::Reply { ticket: Ticket(ticket), reply } => mailbox.respond(ticket, Response::Prophet(reply)),
-        Send::JoinReply { ticket: Ticket(ticket), reply } => mailbox.respond(ticket, Response::Join(reply)),
+        Send::Reply { ticket: ReplyTicket(ticket), reply } => mailbox.respond(ticket, Response::Prophet(reply)),
+        Send::JoinReply { ticket: ReplyTicket(ticket), reply } => mailbox.respond(ticket, Response::Join(reply)),
     }
 }

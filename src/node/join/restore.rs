@@ -13,7 +13,7 @@ use matrixkv_base::{
 use matrixkv_core::{
     engine::EngineError,
     prophet::{Prophet, ProphetConfig},
-    restore::{RestoreWait, RestoreWaitOutcome},
+    restore::{RestorePlanWaiter, RestoreWaitOutcome},
     store::stored_replicas,
 };
 use matrixkv_env::Channel;
@@ -24,7 +24,7 @@ use crate::{
     context::Context,
     data::{
         address_book::store_addresses,
-        data_dir::{DataDir, Membership, RESTORE_KEY, pending_restore_name},
+        data_dir::{DataDir, ProphetMembership, RESTORE_RECORD_KEY, pending_restore_name},
         fencing_errors,
     },
     router::{AddressBook, DiscoveredMembers, fetch_members},
@@ -78,7 +78,7 @@ pub(crate) fn begin_pending_restore(
         last_allocated_id: address_book.last_restore_first_id().unwrap_or(0),
         ..RestoreReport::default()
     };
-    if let (Membership::Member(_), Some(engine)) = (data_dir.node_record.membership, &data_dir.prophet) {
+    if let (ProphetMembership::Member(_), Some(engine)) = (data_dir.node_record.membership, &data_dir.prophet) {
         Prophet::open_without_campaign(
             env.now(),
             data_dir.node_record.incarnation,
@@ -90,7 +90,7 @@ pub(crate) fn begin_pending_restore(
     }
     let members = report.prophet_member.iter().map(|(member, _)| member.clone()).collect();
     let runs = data_dir.node_record.versions.iter().map(|version| version.incarnation).collect();
-    context.status().restore_state().wait = Some(RestoreWait::new(name.clone(), report, runs));
+    context.status().restore_state().wait_for_plan = Some(RestorePlanWaiter::new(name.clone(), report, runs));
     Ok(DiscoveredMembers { cluster: data_dir.node_record.cluster, leader: ReplicaId::NONE, members })
 }
 
@@ -98,7 +98,7 @@ pub(crate) fn begin_pending_restore(
 pub(crate) async fn wait_for_pending_restore(context: &Context) -> Result<(), NodeError> {
     let mut logged = String::new();
     while let Some(responses) = poll_peer_restore_states(context).await {
-        let outcome = context.status().restore_state().wait.as_mut().and_then(|wait| wait.step(responses));
+        let outcome = context.status().restore_state().wait_for_plan.as_mut().and_then(|wait| wait.step(responses));
         match outcome {
             Some(RestoreWaitOutcome::Participate(plan)) => persist_restore_plan(context, *plan).await?,
             Some(RestoreWaitOutcome::ClusterRestoredWithoutThisNode) => {
@@ -108,7 +108,7 @@ pub(crate) async fn wait_for_pending_restore(context: &Context) -> Result<(), No
                      restore needs a new name"
                 );
                 fencing_errors::ensure_not_fenced(&context.config, context.fencing().fence_reason())?;
-                context.status().restore_state().wait = None;
+                context.status().restore_state().wait_for_plan = None;
             }
             None => {
                 if let Some(reason) = context.status().why_waiting_for_restore().filter(|reason| *reason != logged) {
@@ -126,7 +126,7 @@ pub(crate) async fn wait_for_pending_restore(context: &Context) -> Result<(), No
 async fn poll_peer_restore_states(context: &Context) -> Option<Vec<RestoreQueryReply>> {
     let (query, stores, is_complete) = {
         let restore = context.status().restore_state();
-        let wait = restore.wait.as_ref()?;
+        let wait = restore.wait_for_plan.as_ref()?;
         context.network.allow_list().add(wait.contacted_stores().flat_map(store_addresses));
         (wait.restore_query(), wait.addresses_to_poll(), wait.missing_stores().is_empty())
     };
@@ -136,9 +136,9 @@ async fn poll_peer_restore_states(context: &Context) -> Option<Vec<RestoreQueryR
     }
     let rpc = context.router.rpc();
     let calls = targets.iter().map(async |(channel, address)| {
-        let request = Request::Restore(Box::new(query.clone()));
+        let request = Request::GetRestoreState(Box::new(query.clone()));
         match rpc.call(*channel, address, request, rpc.add_round_trip_margin(RESPONSE_TIMEOUT)).await {
-            Ok(Response::Restore(reply)) => Some(reply),
+            Ok(Response::RestoreState(reply)) => Some(reply),
             _ => None,
         }
     });
@@ -173,7 +173,7 @@ async fn persist_restore_plan(context: &Context, plan: RestorePlan) -> Result<()
         ..AddressBook::default()
     };
     let mut record = context.status().restore_state().persisted_record.clone();
-    record.used_restore_names.push(plan.name.clone());
+    record.used_restore_names.push(plan.restore_name.clone());
     record.plan = Some(plan.clone());
     // Write the restore plan and the cleared fencing state (which detects stale data directories) in one batch. A data
     // directory that lost its fencing state without getting the plan would let its replicas from before the restore
@@ -185,15 +185,15 @@ async fn persist_restore_plan(context: &Context, plan: RestorePlan) -> Result<()
     };
     context
         .saved_address_book
-        .write(&context.env, &context.engine, vec![(RESTORE_KEY, encode(&record))], reset_state)
+        .write(&context.env, &context.engine, vec![(RESTORE_RECORD_KEY, encode(&record))], reset_state)
         .await?;
 
-    log::warn!(name = plan.name, "the restore is decided: each shard continues from its latest log");
+    log::warn!(name = plan.restore_name, "the restore is decided: each shard continues from its latest log");
     for loss in &plan.losses {
         log::warn!(keys = ?loss.range, loss.is_entirely_lost, "these keys may lack writes from before the snapshots; an administrator accepted this loss");
     }
     let mut restore = context.status().restore_state();
     restore.persisted_record = record;
-    restore.wait = None;
+    restore.wait_for_plan = None;
     Ok(())
 }

@@ -15,19 +15,19 @@ use crate::{
     data::data_dir::unlisted_member_warning,
     driver::mailbox::ProphetMailbox,
     router::{BootstrapStatus, fetch_members},
-    status::OtherClusters,
+    status::PeersInOtherClusters,
 };
 
 /// The delay between two polls of the peers while something looks wrong.
-const UNHEALTHY_POLL_INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL_WHILE_UNHEALTHY: Duration = Duration::from_secs(1);
 /// The delay between two polls of the peers while everything looks fine.
-const HEALTHY_POLL_INTERVAL: Duration = Duration::from_secs(20);
+const POLL_INTERVAL_WHILE_HEALTHY: Duration = Duration::from_secs(20);
 /// The timeout for fetching Prophet's member list from a peer.
 const MEMBER_LIST_FETCH_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Polls the peers for setup mistakes until the node stops, because a peer may start later or with another data
 /// directory.
-pub(crate) async fn watch_peers(context: Arc<Context>, prophet: ProphetMailbox, may_start: Signal) {
+pub(crate) async fn poll_peers_for_misconfiguration(context: Arc<Context>, prophet: ProphetMailbox, may_start: Signal) {
     let mut poller = peer_list::PeerPoller::new();
     let mut observations = PeerObservations::default();
     may_start.raised().await;
@@ -51,7 +51,7 @@ pub(crate) async fn watch_peers(context: Arc<Context>, prophet: ProphetMailbox, 
         let is_healthy = is_complete && others.is_none() && unlisted.is_none() && own.takes_writes;
         context.status().set_peers_in_other_clusters(others);
         set_warning(&context, "founder", observations.stuck_bootstrap_warning(&own).as_deref());
-        context.env.sleep(if is_healthy { HEALTHY_POLL_INTERVAL } else { UNHEALTHY_POLL_INTERVAL }).await;
+        context.env.sleep(if is_healthy { POLL_INTERVAL_WHILE_HEALTHY } else { POLL_INTERVAL_WHILE_UNHEALTHY }).await;
     }
 }
 
@@ -94,7 +94,7 @@ pub(crate) fn set_warning(context: &Context, topic: &'static str, warning: Optio
 #[derive(Default)]
 struct PeerObservations {
     /// The last response of each peer, by host. A peer of another cluster still counts as such while it is unreachable.
-    last_responses: BTreeMap<String, BootstrapStatus>,
+    bootstrap_status_by_host: BTreeMap<String, BootstrapStatus>,
     /// Whether any node reported a cluster in the previous poll.
     saw_cluster: bool,
     /// The host of a peer that lost its data directory before any peer accepted writes.
@@ -131,15 +131,15 @@ impl PeerObservations {
                 all.iter().find(|peer| has_other_data_dir(peer, data_dirs)).map(|peer| peer.host.clone());
         }
         self.saw_cluster = all.iter().any(|peer| peer.cluster_id != 0);
-        self.last_responses.extend(responses.into_iter().map(|peer| (peer.host.clone(), peer)));
+        self.bootstrap_status_by_host.extend(responses.into_iter().map(|peer| (peer.host.clone(), peer)));
     }
 
-    fn other_clusters(&self, own: &BootstrapStatus) -> Option<OtherClusters> {
+    fn other_clusters(&self, own: &BootstrapStatus) -> Option<PeersInOtherClusters> {
         // Report nothing if this node belongs to no cluster yet. In that case its Prophet client already explains why
         // it has not joined one.
         let is_other = |peer: &&BootstrapStatus| own.cluster_id != 0 && ![0, own.cluster_id].contains(&peer.cluster_id);
-        let hosts: Vec<_> = self.last_responses.values().filter(is_other).map(|peer| peer.host.as_str()).collect();
-        (!hosts.is_empty()).then(|| OtherClusters {
+        let hosts: Vec<_> = self.bootstrap_status_by_host.values().filter(is_other).map(|peer| peer.host.as_str()).collect();
+        (!hosts.is_empty()).then(|| PeersInOtherClusters {
             description: format!(
                 "peers belong to another cluster than this node, and have other data: {}",
                 hosts.join(", ")

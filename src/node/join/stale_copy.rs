@@ -28,7 +28,7 @@ use crate::{
 /// The interval at which the address book is checked for new stores to query.
 const NEW_STORES_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The capacity of the channel on which the initial queries report their completion.
-const COMPLETION_QUEUE_LEN: usize = 64;
+const FINISHED_QUERY_CHANNEL_CAPACITY: usize = 64;
 /// The initial and the maximum backoff before a node is queried again.
 const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(8));
 /// The timeout for persisting the fencing state when the node exits.
@@ -36,7 +36,7 @@ const FENCING_STATE_SAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Raises this start's incarnation (start count) above the setting `disown-incarnation` if needed, because Prophet
 /// rejects a lower incarnation than it has already seen for this node.
-pub(crate) async fn skip_disowned_incarnations(
+pub(crate) async fn raise_incarnation_if_configured(
     env: &Platform,
     config: &Config,
     data_dir: &mut DataDir,
@@ -80,8 +80,8 @@ pub(crate) async fn save_peer_data_dir_versions(context: &Context) {
 /// Asks all known stores whether this data directory is a stale copy or was removed. Raises `may_start` once each has
 /// been tried, unless one of them says so. Stores that are discovered later are queried too, so that they also check
 /// and record this directory's version.
-pub(crate) async fn check_with_peers(context: Arc<Context>, peers: DialledPeers, may_start: SignalSender) {
-    let (completion_sender, mut completions) = mpsc::channel(COMPLETION_QUEUE_LEN);
+pub(crate) async fn check_data_dir_with_peers(context: Arc<Context>, peers: DialledPeers, may_start: SignalSender) {
+    let (completion_sender, mut completions) = mpsc::channel(FINISHED_QUERY_CHANNEL_CAPACITY);
     let mut queried = BTreeSet::from([context.config.addr_advertise_client.clone()]);
     let mut pending_count = None;
     loop {

@@ -73,7 +73,7 @@ impl DriverDelays {
         self.commit_duration.add(took, took.as_micros() as u64);
     }
 
-    pub fn record_cycle(&self, excess: Duration) {
+    pub fn record_ready_cycle_overrun(&self, excess: Duration) {
         self.ready_cycle_overrun.add(excess, 1);
     }
 }

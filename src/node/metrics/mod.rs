@@ -28,7 +28,7 @@ use prometheus_client::{
 };
 use strum::IntoEnumIterator;
 
-pub(crate) use self::{delays::DelaySamples, process::ScrapeValues};
+pub(crate) use self::{delays::DelaySamples, process::ScrapeTimeMetrics};
 use self::{
     delays::DriverDelays, keyspaces::KeyspaceGauges, process::ProcessGauges, telemetry::Telemetry, usage::UsageTracker,
 };
@@ -373,7 +373,7 @@ impl Metrics {
 
     /// Returns the total number of requests so far, and the cumulative count for each upper bound of the latency
     /// histogram.
-    pub fn request_counts(&self) -> (u64, Vec<(Duration, u64)>) {
+    pub fn request_latency_histogram(&self) -> (u64, Vec<(Duration, u64)>) {
         let buckets = self.request_totals().latency_bucket_counts;
         let mut within = Vec::new();
         let mut sum = 0;
@@ -501,7 +501,7 @@ impl Metrics {
     }
 
     /// Encodes the metrics that `audience` may see as text. `now` holds the values that were sampled for this scrape.
-    pub(crate) fn encode_text(&self, now: &ScrapeValues, audience: MetricsAudience) -> String {
+    pub(crate) fn encode_text(&self, now: &ScrapeTimeMetrics, audience: MetricsAudience) -> String {
         let _scraping = lock(&self.process.scrape_lock);
         self.process.set(now);
         let mut text = String::new();
@@ -527,11 +527,11 @@ mod tests {
     #[test]
     fn requests_of_all_kinds_and_outcomes_are_counted_together() {
         let metrics = Metrics::default();
-        assert_eq!(metrics.request_counts().0, 0);
+        assert_eq!(metrics.request_latency_histogram().0, 0);
         metrics.record_request("get", "done", Duration::from_micros(100));
         metrics.record_request("set", "done", Duration::from_micros(900));
         metrics.record_request("set", "unknown", Duration::from_secs(60));
-        let (all, within) = metrics.request_counts();
+        let (all, within) = metrics.request_latency_histogram();
         let within: Vec<_> = within.iter().map(|(limit, count)| (limit.as_micros(), *count)).collect();
         assert_eq!(within[..3], [(250, 1), (500, 1), (1000, 2)]);
         assert_eq!((all, within.last()), (3, Some(&(8_192_000, 2))));

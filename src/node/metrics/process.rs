@@ -16,7 +16,7 @@ use prometheus_client::{
 };
 
 /// The values that are sampled when Prometheus scrapes the node.
-pub(crate) struct ScrapeValues {
+pub(crate) struct ScrapeTimeMetrics {
     /// Number of client requests in flight.
     pub requests_in_flight: usize,
     /// Resident memory of the process, in bytes.
@@ -60,7 +60,7 @@ impl ProcessGauges {
         let own = registry.sub_registry_with_prefix("matrixkv");
         let build = vec![
             ("version", env!("CARGO_PKG_VERSION").to_owned()),
-            ("cluster_version", ClusterVersion::BUILD.0.to_string()),
+            ("cluster_version", ClusterVersion::NEWEST_SUPPORTED.0.to_string()),
         ];
         // Use a gauge: the `info` type exists only in OpenMetrics, and makes a parser of the Prometheus text format
         // drop the whole page.
@@ -77,7 +77,7 @@ impl ProcessGauges {
         own.register_with_unit("peer_round_trip", round_trip, Unit::Seconds, self.round_trips.clone());
     }
 
-    pub fn set(&self, now: &ScrapeValues) {
+    pub fn set(&self, now: &ScrapeTimeMetrics) {
         self.requests_in_flight.set(now.requests_in_flight as i64);
         self.resident_memory_bytes.set(now.resident_memory_bytes as i64);
         // The counter stores the bits of a float. `fetch_max` works on them, because positive floats are ordered like

@@ -20,11 +20,11 @@ use std::{
 
 use matrixkv_base::{
     types::{DecisionKind, Instant, ShardId, StoreId, TraceEvent},
-    wire::{EventKind, LoadSample, NodeRunInfo, RecordContent, RunId, TelemetryCursor, TelemetryPage, TelemetryRecord},
+    wire::{EventKind, LoadSample, NodeRunInfo, RecordContent, ProcessRunId, TelemetryCursor, TelemetryPage, TelemetryRecord},
 };
 
 /// Interval between two load samples of a node.
-pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
+pub(crate) const LOAD_SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 /// How long load samples are kept. Events have no age limit, so an otherwise idle cluster still shows what happened
 /// last night.
 const SAMPLE_AGE_MAX_MS: i64 = 3_600_000;
@@ -34,7 +34,7 @@ const SAMPLES_MAX: usize = 72_000;
 const EVENTS_PER_KIND_MAX: usize = 200;
 const EVENT_TEXT_BYTES_MAX: usize = 300;
 /// Maximum number of records in one page. A page of maximum-length events still fits into the smallest frame limit.
-const PAGE_RECORDS_MAX: usize = 4000;
+const RECORDS_PER_PAGE_MAX: usize = 4000;
 /// A shift between the wall clock and the monotonic clock of more than this means that the wall clock was set.
 const CLOCK_JUMP_THRESHOLD_MS: u64 = 1000;
 /// An administrator's command counts as a retry if an unfinished command with the same text was attempted within this
@@ -46,8 +46,8 @@ const UNFINISHED_ADMIN_COMMANDS_MAX: usize = 64;
 fn events_per_sample_max(kind: EventKind) -> u64 {
     match kind {
         // Operators that start together usually have the same reason, so a few examples are enough.
-        EventKind::Repair | EventKind::Move | EventKind::Split | EventKind::Merge => 3,
-        EventKind::Node | EventKind::Election | EventKind::ProphetDecision | EventKind::Command | EventKind::Outage => {
+        EventKind::Repair | EventKind::ReplicaOrLeaderMove | EventKind::Split | EventKind::Merge => 3,
+        EventKind::Node | EventKind::Election | EventKind::ProphetDecision | EventKind::AdminCommand | EventKind::Outage => {
             20
         }
     }
@@ -58,8 +58,8 @@ fn events_per_sample_max(kind: EventKind) -> u64 {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum EventClass {
     Elections,
-    OperatorsEnded { kind: &'static str, is_done: bool },
-    RateLimited(EventKind),
+    OperatorsFinished { kind: &'static str, is_done: bool },
+    RateLimitedByKind(EventKind),
 }
 
 /// The load samples and events that a node recorded between one start and its exit.
@@ -73,8 +73,8 @@ struct ProcessRunTelemetry {
 #[derive(Default)]
 struct TelemetryState {
     /// The id of this node's current run (process lifetime). `None` until the node has started.
-    own_run_id: Option<RunId>,
-    telemetry_by_run: BTreeMap<RunId, ProcessRunTelemetry>,
+    own_run_id: Option<ProcessRunId>,
+    telemetry_by_run: BTreeMap<ProcessRunId, ProcessRunTelemetry>,
     /// For each class of counted events, the time of its latest event and its count since the last load sample.
     event_counts: BTreeMap<EventClass, (i64, u64)>,
     /// Shards that splits created on this node since the last sample. Their first election is not reported separately.
@@ -127,7 +127,7 @@ impl Telemetry {
     /// Records a timeline event of this node, or only counts it if its kind has exceeded the burst limit.
     pub fn record_event(&self, at: Instant, kind: EventKind, text: String) {
         let mut state = self.lock();
-        if state.count_event(monotonic_millis(at), EventClass::RateLimited(kind)) <= events_per_sample_max(kind) {
+        if state.count_event(monotonic_millis(at), EventClass::RateLimitedByKind(kind)) <= events_per_sample_max(kind) {
             state.record_event(monotonic_millis(at), kind, text);
         }
     }
@@ -135,7 +135,7 @@ impl Telemetry {
     /// Records an administrator's command on the timeline, unless it is a retry of one that [`Self::mark_command_finished`] has
     /// not finished yet. A tool retries a command until the cluster can execute it, and those retries would displace
     /// all other commands.
-    pub fn record_command_start(&self, at: Instant, text: &str) {
+    pub fn record_admin_command_start(&self, at: Instant, text: &str) {
         let mut state = self.lock();
         let open = &mut state.retryable_admin_commands;
         open.retain(|(_, last)| monotonic_millis(at) - last <= COMMAND_RETRY_WINDOW_MS);
@@ -146,12 +146,12 @@ impl Telemetry {
         open.push_back((text.to_owned(), monotonic_millis(at)));
         drop(state);
         if earlier.is_none() {
-            self.record_event(at, EventKind::Command, text.to_owned());
+            self.record_event(at, EventKind::AdminCommand, text.to_owned());
         }
     }
 
     /// Marks a command as finished, so that the same text counts as a new command from now on.
-    pub fn mark_command_finished(&self, text: &str) {
+    pub fn mark_admin_command_finished(&self, text: &str) {
         self.lock().retryable_admin_commands.retain(|(other, _)| other != text);
     }
 
@@ -193,7 +193,7 @@ impl Telemetry {
                 self.record_event(now, EventKind::Merge, format!("{name} has merged {} into {}", right.id, left.id));
             }
             &TraceEvent::OperatorEnded { kind, is_done } => {
-                self.lock().count_event(monotonic_millis(now), EventClass::OperatorsEnded { kind, is_done });
+                self.lock().count_event(monotonic_millis(now), EventClass::OperatorsFinished { kind, is_done });
             }
             // Omit the reason: it may contain a key, which a viewer may not be allowed to read.
             TraceEvent::Quarantined { shard, .. } => {
@@ -201,7 +201,7 @@ impl Telemetry {
             }
             TraceEvent::Decision(kind, text) => match kind {
                 DecisionKind::Repair => self.record_event(now, EventKind::Repair, text.clone()),
-                DecisionKind::Move => self.record_event(now, EventKind::Move, text.clone()),
+                DecisionKind::Move => self.record_event(now, EventKind::ReplicaOrLeaderMove, text.clone()),
                 DecisionKind::Other => self.record_event(now, EventKind::ProphetDecision, text.clone()),
                 // Record no timeline event for a finished operator. These are counted under
                 // `EventClass::OperatorsEnded`, and reported as one summary.
@@ -222,7 +222,7 @@ impl Telemetry {
         if epoch_ms.abs_diff(state.unix_time_offset_ms) > CLOCK_JUMP_THRESHOLD_MS {
             state.unix_time_offset_ms = epoch_ms;
         }
-        if let Some(run) = state.own_run_telemetry() {
+        if let Some(run) = state.current_process_telemetry() {
             run.info.store = store;
         }
         state.shards_created_by_splits.clear();
@@ -232,7 +232,7 @@ impl Telemetry {
                 state.record_event(at, kind, text);
             }
         }
-        state.record(now, RecordContent::RecordContent(sample));
+        state.append_record(now, RecordContent::RecordContent(sample));
         state.drop_oldest_records(now);
     }
 
@@ -247,7 +247,7 @@ impl Telemetry {
         TelemetryPage {
             store,
             sender_clock_ms: monotonic_millis(now),
-            runs: self.records_after(cursor, PAGE_RECORDS_MAX),
+            records_by_node_run: self.records_after(cursor, RECORDS_PER_PAGE_MAX),
         }
     }
 
@@ -275,7 +275,7 @@ impl Telemetry {
     pub fn merge(&self, now: Instant, page: TelemetryPage) {
         let mut state = self.lock();
         let shift = monotonic_millis(now).saturating_sub(page.sender_clock_ms);
-        for (info, records) in page.runs {
+        for (info, records) in page.records_by_node_run {
             if state.own_run_id == Some(info.id) {
                 continue;
             }
@@ -327,12 +327,12 @@ impl Telemetry {
 }
 
 impl TelemetryState {
-    fn own_run_telemetry(&mut self) -> Option<&mut ProcessRunTelemetry> {
+    fn current_process_telemetry(&mut self) -> Option<&mut ProcessRunTelemetry> {
         self.telemetry_by_run.get_mut(&self.own_run_id?)
     }
 
     fn own_name(&mut self) -> String {
-        self.own_run_telemetry().map(|run| run.info.node_name.clone()).unwrap_or_default()
+        self.current_process_telemetry().map(|run| run.info.node_name.clone()).unwrap_or_default()
     }
 
     /// Increments the counter of timeline events in `class`, records `at` as the time of the latest one, and returns
@@ -348,11 +348,11 @@ impl TelemetryState {
         if text.len() > EVENT_TEXT_BYTES_MAX {
             text = format!("{}…", &text[..text.floor_char_boundary(EVENT_TEXT_BYTES_MAX)]);
         }
-        self.record(at, RecordContent::Event(kind, text));
+        self.append_record(at, RecordContent::Event(kind, text));
     }
 
-    fn record(&mut self, at: i64, content: RecordContent) {
-        if let Some(run) = self.own_run_telemetry() {
+    fn append_record(&mut self, at: i64, content: RecordContent) {
+        if let Some(run) = self.current_process_telemetry() {
             run.last_record_number += 1;
             run.records.push_back(TelemetryRecord {
                 sequence_number: run.last_record_number,
@@ -401,16 +401,16 @@ fn summarize_event_count(class: EventClass, count: u64, name: &str) -> Option<(E
         EventClass::Elections => {
             Some((EventKind::Election, format!("{name} has become the leader of {}", counted(count, "shard"))))
         }
-        EventClass::OperatorsEnded { kind, is_done } => {
+        EventClass::OperatorsFinished { kind, is_done } => {
             let operators = counted(count, &format!("{kind} operator"));
             let text = format!("Prophet has {} {operators}", if is_done { "finished" } else { "cancelled" });
-            Some((if kind == "repair" { EventKind::Repair } else { EventKind::Move }, text))
+            Some((if kind == "repair" { EventKind::Repair } else { EventKind::ReplicaOrLeaderMove }, text))
         }
-        EventClass::RateLimited(kind) if count > events_per_sample_max(kind) => {
+        EventClass::RateLimitedByKind(kind) if count > events_per_sample_max(kind) => {
             let more = counted(count - events_per_sample_max(kind), &format!("more {} event", kind.name()));
             Some((kind, format!("{name} had {more}, not listed here")))
         }
-        EventClass::RateLimited(_) => None,
+        EventClass::RateLimitedByKind(_) => None,
     }
 }
 
@@ -445,7 +445,7 @@ mod tests {
     fn event_flood_is_bounded_and_evicts_no_other_kind() {
         let telemetry = new_node_telemetry(1, at(0));
         for round in 1..=1000 {
-            (0..10).for_each(|_| telemetry.record_event(at(round * 5), EventKind::Move, "é".repeat(400)));
+            (0..10).for_each(|_| telemetry.record_event(at(round * 5), EventKind::ReplicaOrLeaderMove, "é".repeat(400)));
             sample(&telemetry, round * 5);
         }
         let events = telemetry.events();
@@ -460,26 +460,26 @@ mod tests {
         let first = new_node_telemetry(1, at(9000));
         let second = new_node_telemetry(2, at(0));
         let third = new_node_telemetry(3, at(0));
-        first.record_event(at(9010), EventKind::Command, "drain".into());
+        first.record_event(at(9010), EventKind::AdminCommand, "drain".into());
         for _ in 0..2 {
             second.merge(at(50), first.page_after_cursor(at(9020), StoreId(1), &TelemetryCursor::new()));
             third.merge(at(7), second.page_after_cursor(at(60), StoreId(2), &third.cursor()));
         }
-        let commands = third.events().into_iter().filter(|event| event.kind == EventKind::Command);
+        let commands = third.events().into_iter().filter(|event| event.kind == EventKind::AdminCommand);
         assert_eq!(commands.map(|event| event.unix_ms).collect::<Vec<_>>(), [-13_000]);
-        assert!(second.page_after_cursor(at(60), StoreId(2), &third.cursor()).runs.is_empty());
+        assert!(second.page_after_cursor(at(60), StoreId(2), &third.cursor()).records_by_node_run.is_empty());
     }
 
     #[test]
     fn retries_of_an_admin_command_are_recorded_as_one_event() {
         let telemetry = new_node_telemetry(1, at(0));
         for second in 0..100 {
-            ["recover", "give up"].iter().for_each(|text| telemetry.record_command_start(at(second), text));
+            ["recover", "give up"].iter().for_each(|text| telemetry.record_admin_command_start(at(second), text));
         }
-        telemetry.mark_command_finished("give up");
-        ["recover", "give up"].iter().for_each(|text| telemetry.record_command_start(at(100), text));
-        telemetry.record_command_start(at(161), "recover");
-        let commands = telemetry.events().into_iter().filter(|event| event.kind == EventKind::Command);
+        telemetry.mark_admin_command_finished("give up");
+        ["recover", "give up"].iter().for_each(|text| telemetry.record_admin_command_start(at(100), text));
+        telemetry.record_admin_command_start(at(161), "recover");
+        let commands = telemetry.events().into_iter().filter(|event| event.kind == EventKind::AdminCommand);
         assert_eq!(commands.map(|event| event.text).collect::<Vec<_>>(), ["recover", "give up", "give up", "recover"]);
     }
 }

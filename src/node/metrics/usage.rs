@@ -24,9 +24,9 @@ use matrixkv_base::{
 
 /// Length of one counting period. A request is reported during the period in which it finishes, and during the next
 /// one.
-const COUNTING_PERIOD: Duration = Duration::from_secs(10);
+const USAGE_COUNTING_PERIOD: Duration = Duration::from_secs(10);
 /// Number of requests per period that are counted exactly. Later ones are sampled at a decreasing rate.
-const UNSAMPLED_REQUESTS_PER_PERIOD: u64 = 1024;
+const EXACTLY_COUNTED_REQUESTS_PER_PERIOD: u64 = 1024;
 /// Lowest sampling rate: on average, at least one in this many requests is counted.
 const SAMPLING_STRIDE_MAX: u64 = 128;
 /// Requests of at least this many bytes are always counted, never sampled.
@@ -43,9 +43,9 @@ const SLOW_REQUESTS_MAX: usize = 128;
 
 /// Request count and byte count for each name (a user, a client address or a key).
 #[derive(Clone, Default)]
-struct UsageTable(BTreeMap<Bytes, (u64, u64)>);
+struct UsageByClientOrKey(BTreeMap<Bytes, (u64, u64)>);
 
-impl UsageTable {
+impl UsageByClientOrKey {
     fn add(&mut self, name: &[u8], (requests, bytes): (u64, u64)) {
         let name = truncate_name(name);
         if let Some(counts) = self.0.get_mut(name) {
@@ -58,13 +58,13 @@ impl UsageTable {
         self.0.insert(Bytes::copy_from_slice(name), (requests, bytes));
     }
 
-    fn busiest(&self, count: usize) -> UsageTable {
+    fn busiest(&self, count: usize) -> UsageByClientOrKey {
         let mut all: Vec<_> = self.0.iter().map(|(name, counts)| (name.clone(), *counts)).collect();
         all.sort_by_key(|(_, (requests, _))| Reverse(*requests));
         let mut kept: BTreeMap<_, _> = all.iter().take(count).cloned().collect();
         all.sort_by_key(|(_, (_, bytes))| Reverse(*bytes));
         kept.extend(all.into_iter().take(count));
-        UsageTable(kept)
+        UsageByClientOrKey(kept)
     }
 }
 
@@ -76,23 +76,23 @@ fn truncate_name(name: &[u8]) -> &[u8] {
 struct UsagePeriod {
     started_at: Instant,
     /// The counts by user, by client address and by key, in this order.
-    usage_tables: [UsageTable; 3],
+    usage_tables: [UsageByClientOrKey; 3],
     /// Request count for each shard.
     requests_by_shard: BTreeMap<ShardId, u64>,
 }
 
 #[derive(Default)]
 struct UsageCounts {
-    current: UsagePeriod,
-    previous: Option<UsagePeriod>,
+    current_period: UsagePeriod,
+    previous_period: Option<UsagePeriod>,
     slow_requests: VecDeque<SlowRequest>,
     next_slow_request_id: u64,
 }
 
 impl UsageCounts {
     /// Returns the time span that the current and the previous period cover.
-    fn window(&self, now: Instant) -> Duration {
-        now.since(self.previous.as_ref().unwrap_or(&self.current).started_at)
+    fn measured_duration(&self, now: Instant) -> Duration {
+        now.since(self.previous_period.as_ref().unwrap_or(&self.current_period).started_at)
     }
 }
 
@@ -112,11 +112,11 @@ impl UsageTracker {
     /// Locks the counts, and first starts a new period if the current one has expired.
     fn lock_current_counts(&self, now: Instant) -> MutexGuard<'_, UsageCounts> {
         let mut counts = self.lock();
-        let age = now.since(counts.current.started_at);
-        if age >= COUNTING_PERIOD {
+        let age = now.since(counts.current_period.started_at);
+        if age >= USAGE_COUNTING_PERIOD {
             let ended =
-                std::mem::replace(&mut counts.current, UsagePeriod { started_at: now, ..UsagePeriod::default() });
-            counts.previous = (age < 2 * COUNTING_PERIOD).then_some(ended);
+                std::mem::replace(&mut counts.current_period, UsagePeriod { started_at: now, ..UsagePeriod::default() });
+            counts.previous_period = (age < 2 * USAGE_COUNTING_PERIOD).then_some(ended);
             self.period_requests.store(0, Relaxed);
         }
         counts
@@ -130,7 +130,7 @@ impl UsageTracker {
         let stride = if bytes >= LARGE_REQUEST_BYTES {
             1
         } else {
-            (number / UNSAMPLED_REQUESTS_PER_PERIOD + 1).min(SAMPLING_STRIDE_MAX)
+            (number / EXACTLY_COUNTED_REQUESTS_PER_PERIOD + 1).min(SAMPLING_STRIDE_MAX)
         };
         // Choose the requests to sample by a hash of their sequence number. Simply taking every n-th request would
         // never see some clients if several of them take strict turns.
@@ -140,9 +140,9 @@ impl UsageTracker {
             let shard = shard();
             let mut counts = self.lock_current_counts(now);
             if let Some(shard) = shard {
-                *counts.current.requests_by_shard.entry(shard).or_default() += stride;
+                *counts.current_period.requests_by_shard.entry(shard).or_default() += stride;
             }
-            let named = counts.current.usage_tables.iter_mut().zip(names).filter(|(_, name)| !name.is_empty());
+            let named = counts.current_period.usage_tables.iter_mut().zip(names).filter(|(_, name)| !name.is_empty());
             named.for_each(|(table, name)| table.add(name, (stride, stride * bytes)));
         }
     }
@@ -168,15 +168,15 @@ impl UsageTracker {
     pub fn top(&self, now: Instant) -> TopUsageReport {
         let counts = self.lock_current_counts(now);
         let busiest = std::array::from_fn(|nth| {
-            let mut table = counts.current.usage_tables[nth].busiest(BUSIEST_ENTRIES_KEPT);
+            let mut table = counts.current_period.usage_tables[nth].busiest(BUSIEST_ENTRIES_KEPT);
             let before =
-                counts.previous.iter().flat_map(|before| before.usage_tables[nth].busiest(BUSIEST_ENTRIES_KEPT).0);
+                counts.previous_period.iter().flat_map(|before| before.usage_tables[nth].busiest(BUSIEST_ENTRIES_KEPT).0);
             before.for_each(|(name, counts)| table.add(&name, counts));
             let busy = |(name, (requests, bytes))| TopEntry { name, requests, transferred_bytes: bytes };
             table.busiest(TOP_ENTRIES_REPORTED).0.into_iter().map(busy).collect()
         });
         TopUsageReport {
-            measurement_period: counts.window(now),
+            measurement_period: counts.measured_duration(now),
             busiest_users_addresses_keys: busiest,
             slow_requests: counts.slow_requests.iter().take(TOP_ENTRIES_REPORTED).cloned().collect(),
         }
@@ -184,11 +184,11 @@ impl UsageTracker {
 
     pub fn shard_load(&self, now: Instant) -> ShardLoad {
         let counts = self.lock_current_counts(now);
-        let mut requests = counts.current.requests_by_shard.clone();
-        for (shard, more) in counts.previous.iter().flat_map(|before| &before.requests_by_shard) {
+        let mut requests = counts.current_period.requests_by_shard.clone();
+        for (shard, more) in counts.previous_period.iter().flat_map(|before| &before.requests_by_shard) {
             *requests.entry(*shard).or_default() += more;
         }
-        ShardLoad { measurement_period: counts.window(now), requests_by_shard: requests.into_iter().collect() }
+        ShardLoad { measurement_period: counts.measured_duration(now), requests_by_shard: requests.into_iter().collect() }
     }
 }
 
@@ -205,16 +205,16 @@ mod tests {
             usage.record_request(now, [b"", [b"a", b"b"][number as usize % 2], &key], 10, || Some(ShardId(1)));
         }
         usage.record_request(now, [b"", b"c", b"long"], 1 << 30, || None);
-        assert!(usage.lock().current.usage_tables[2].0.len() <= USAGE_TABLE_ENTRIES_MAX);
-        let [users, addresses, keys] = usage.top(now + COUNTING_PERIOD).busiest_users_addresses_keys;
+        assert!(usage.lock().current_period.usage_tables[2].0.len() <= USAGE_TABLE_ENTRIES_MAX);
+        let [users, addresses, keys] = usage.top(now + USAGE_COUNTING_PERIOD).busiest_users_addresses_keys;
         let requests = |all: &[TopEntry], name: &[u8]| all.iter().find(|busy| busy.name == name).unwrap().requests;
         assert!(users.is_empty() && keys.iter().all(|key| key.name.len() <= TRACKED_NAME_BYTES_MAX));
         assert!(requests(&addresses, b"a").abs_diff(200_000) < 20_000);
         assert!(requests(&keys, b"hot").abs_diff(100_000) < 15_000 && requests(&keys, b"long") == 1);
-        let [(ShardId(1), of_shard)] = usage.shard_load(now + COUNTING_PERIOD).requests_by_shard[..] else {
+        let [(ShardId(1), of_shard)] = usage.shard_load(now + USAGE_COUNTING_PERIOD).requests_by_shard[..] else {
             panic!("one shard is used")
         };
         assert!(of_shard.abs_diff(400_000) < 40_000);
-        assert!(usage.top(now + 2 * COUNTING_PERIOD).busiest_users_addresses_keys.iter().all(Vec::is_empty));
+        assert!(usage.top(now + 2 * USAGE_COUNTING_PERIOD).busiest_users_addresses_keys.iter().all(Vec::is_empty));
     }
 }

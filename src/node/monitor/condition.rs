@@ -9,7 +9,7 @@ use tokio::sync::mpsc;
 use crate::{context::Context, corruption::disk_state::DiskState, metrics::DelaySamples};
 
 /// The average interval between two samples.
-const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
+const DELAY_SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 /// The minimum interval between two reports to Prophet.
 const CONDITION_REPORT_INTERVAL: Duration = Duration::from_millis(700);
 
@@ -29,7 +29,7 @@ pub(crate) async fn sample_node_delays(
         // Randomize the interval. A fixed one could align with the periods of a CPU quota, and then never observe
         // throttling.
         let began = env.now();
-        let pause = rng.duration(SAMPLE_INTERVAL * 3 / 4, SAMPLE_INTERVAL * 5 / 4);
+        let pause = rng.duration(DELAY_SAMPLE_INTERVAL * 3 / 4, DELAY_SAMPLE_INTERVAL * 5 / 4);
         env.sleep(pause).await;
         let now = env.now();
         cpu.add(now, now.since(began + pause).max(driver_delays.ready_cycle_overrun.take().unwrap_or_default()));

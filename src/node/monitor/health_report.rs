@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use matrixkv_base::{
     types::Instant,
-    wire::{HealthNote, HealthReport, Response, StoreHealthReport, Traffic},
+    wire::{SelfReportedCondition, HealthReport, Response, StoreHealthReport, Traffic},
 };
 use matrixkv_core::store;
 use matrixkv_env::LinkFailure;
@@ -33,7 +33,7 @@ pub(crate) struct HealthReporter {
 impl HealthReporter {
     /// Requests the store's part of the health report. If the store hangs, the node does not respond either.
     pub fn handle_request(&self, reply_to: ReplyTo) {
-        let ticket = self.store.issue_ticket(reply_to);
+        let ticket = self.store.issue_reply_ticket(reply_to);
         if !self.store.send(store::Input::HealthReport(store::Ticket(ticket))) {
             self.respond(ticket, None);
         }
@@ -42,35 +42,35 @@ impl HealthReporter {
     /// Builds the node's health report, and sends it as the response to the request `ticket`. `store` is the part of
     /// the report that the node's store has contributed, if any.
     pub fn respond(&self, ticket: u64, store: Option<StoreHealthReport>) {
-        let failures = self.context.network.failures();
+        let failures = self.context.network.link_failures();
         let notes = [
             self.context
                 .config
                 .volatile_data_reason
-                .map(|reason| HealthNote::DataDirNotPersistent.with_message(reason)),
-            self.context.status().why_writes_refused().map(|reason| HealthNote::NoWritesYet.with_message(&reason)),
-            self.context.status().is_stopping().then(|| HealthNote::ShuttingDown.with_message("")),
-            self.context.status().rejoin.why_not_rejoined().map(|reason| HealthNote::NotRejoined.with_message(&reason)),
-            self.context.status().rejoin.is_out_of_service().then(|| HealthNote::NotReady.with_message("")),
+                .map(|reason| SelfReportedCondition::DataDirNotPersistent.with_message(reason)),
+            self.context.status().why_writes_refused().map(|reason| SelfReportedCondition::NotAcceptingWritesYet.with_message(&reason)),
+            self.context.status().is_stopping().then(|| SelfReportedCondition::ShuttingDown.with_message("")),
+            self.context.status().rejoin.why_not_rejoined().map(|reason| SelfReportedCondition::NotRejoined.with_message(&reason)),
+            self.context.status().rejoin.has_failed_basic_readiness().then(|| SelfReportedCondition::NotReady.with_message("")),
             self.context
                 .status()
                 .peers_in_other_clusters()
-                .map(|others| HealthNote::OtherClusters.with_message(&others.description)),
+                .map(|others| SelfReportedCondition::PeersInOtherClusters.with_message(&others.description)),
             self.context
                 .status()
                 .why_waiting_for_restore()
-                .map(|reason| HealthNote::RestorePending.with_message(&reason)),
-            self.describe_ignored_stores().map(|stores| HealthNote::IgnoresOtherStores.with_message(&stores)),
-            self.config_warnings().map(|warnings| HealthNote::LikelyMisconfiguration.with_message(&warnings)),
-            self.context.config.is_standalone().then(|| HealthNote::Standalone.with_message("")),
-            self.context.config.console_address().map(|address| HealthNote::ConsoleAddress.with_message(&address)),
+                .map(|reason| SelfReportedCondition::RestorePending.with_message(&reason)),
+            self.describe_ignored_stores().map(|stores| SelfReportedCondition::IgnoresOtherStores.with_message(&stores)),
+            self.config_warnings().map(|warnings| SelfReportedCondition::LikelyMisconfiguration.with_message(&warnings)),
+            self.context.config.is_standalone().then(|| SelfReportedCondition::Standalone.with_message("")),
+            self.context.config.console_address().map(|address| SelfReportedCondition::ConsoleAddress.with_message(&address)),
         ];
         let health_report = HealthReport {
             name: self.context.config.prophet.name.clone(),
             node: self.context.identity.get().node,
             runs_prophet: self.prophet.is_open(),
             store,
-            new_data_dirs: LinkFailure::new_data_dir_addresses(&failures),
+            new_data_dirs: LinkFailure::addresses_with_new_data_dir(&failures),
             unreachable: failures.into_iter().map(|link| (link.address, link.reason)).collect(),
             notes: notes.into_iter().flatten().collect(),
             certificate_expires_in: self
@@ -111,7 +111,7 @@ impl HealthReporter {
     }
 
     /// Returns the request load from this node's clients, by shard.
-    pub fn shard_load(&self) -> Response {
+    pub fn shard_load_response(&self) -> Response {
         let load = self.context.metrics.client_usage.shard_load(self.context.env.now());
         Response::ShardLoad(self.context.identity.get().store, Box::new(load))
     }
@@ -119,7 +119,7 @@ impl HealthReporter {
     /// Returns this node's request counters.
     pub fn request_counters_response(&self) -> Response {
         let identity = self.context.identity.get();
-        let (requests, latency_buckets) = self.context.metrics.request_counts();
+        let (requests, latency_buckets) = self.context.metrics.request_latency_histogram();
         let clock = self.context.env.now().since(Instant::default());
         let traffic = Traffic {
             store: identity.store,

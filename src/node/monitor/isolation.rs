@@ -25,8 +25,8 @@ pub(crate) async fn monitor_isolation(router: Router) {
     let timeout = OUTAGE_BEFORE_ISOLATION_MIN.max(router.election_timeout() * ISOLATION_ELECTION_TIMEOUTS);
     loop {
         env.sleep(OUTAGE_CHECK_INTERVAL).await;
-        let is_suspect = status.take_has_recent_failure() || router.seems_isolated();
-        let has_served = status.take_has_recent_success();
+        let is_suspect = status.take_has_recent_request_failure() || router.seems_isolated();
+        let has_served = status.take_has_recent_shard_response();
         if is_suspect && !has_served && within(env, timeout, wait_for_successful_request(&router)).await.is_none() {
             status.set_isolated(true);
             wait_for_successful_request(&router).await;
@@ -40,7 +40,7 @@ async fn wait_for_successful_request(router: &Router) {
     // Start each test read without waiting for the earlier ones, so that a read that gets no response delays nothing.
     // Each read times out after `TEST_READ_TIMEOUT`, which bounds how many are in flight.
     let mut reads = FuturesUnordered::new();
-    while !router.node_status().take_has_recent_success() {
+    while !router.node_status().take_has_recent_shard_response() {
         reads.push(within(router.env(), TEST_READ_TIMEOUT, router.can_read_some_shard()));
         let success = async {
             while let Some(result) = reads.next().await {

@@ -11,9 +11,9 @@ use matrixkv_core::health::OutageLog;
 use crate::{context::Context, coordinator::health::HealthChecker};
 
 /// The interval between two checks for a sign of trouble.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const OUTAGE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum duration of an outage. A shorter interruption is an ordinary election.
-const OUTAGE_MIN: Duration = Duration::from_secs(2);
+const OUTAGE_DURATION_MIN: Duration = Duration::from_secs(2);
 /// The interval between two health diagnoses of the cluster, for as long as there are signs of an outage.
 const DIAGNOSIS_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -24,7 +24,7 @@ pub(super) async fn monitor_outages(context: Arc<Context>) {
     let mut troubled_since: Option<Instant> = None;
     let mut next_diagnosis = env.now();
     loop {
-        env.sleep(CHECK_INTERVAL).await;
+        env.sleep(OUTAGE_CHECK_INTERVAL).await;
         let now = env.now();
         let was_troubled = troubled_since.is_some();
         // Check the metrics as well as the local replicas. A shard that has no replica left is noticed only by the
@@ -33,14 +33,14 @@ pub(super) async fn monitor_outages(context: Arc<Context>) {
         troubled_since = is_troubled.then(|| troubled_since.unwrap_or(now));
         let is_due = match log.is_ongoing() {
             true => now >= next_diagnosis || was_troubled && !is_troubled,
-            false => now >= next_diagnosis && troubled_since.is_some_and(|since| now.since(since) >= OUTAGE_MIN),
+            false => now >= next_diagnosis && troubled_since.is_some_and(|since| now.since(since) >= OUTAGE_DURATION_MIN),
         };
         if !is_due {
             continue;
         }
         let unserved = checker.diagnose().await.unavailable_shards();
         next_diagnosis = env.now() + DIAGNOSIS_INTERVAL;
-        if let Some((at, what)) = log.update(troubled_since.unwrap_or(now), now, unserved) {
+        if let Some((at, what)) = log.record_unserved_shards(troubled_since.unwrap_or(now), now, unserved) {
             context.metrics.telemetry.record_event(
                 at,
                 EventKind::Outage,

@@ -12,7 +12,7 @@ use matrixkv_env::Channel;
 use crate::{context::Context, coordinator::health::HealthChecker, status::RejoinStatus};
 
 /// The minimum interval between two rejoin checks.
-const CHECK_INTERVAL: Duration = Duration::from_millis(300);
+const REJOIN_CHECK_INTERVAL: Duration = Duration::from_millis(300);
 /// The timeout for a peer's ping to this node.
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -38,7 +38,7 @@ pub(crate) async fn monitor_until_rejoined(context: Arc<Context>) {
         } else {
             RejoinStatus::NotRejoined(blocker)
         });
-        context.env.sleep(CHECK_INTERVAL).await;
+        context.env.sleep(REJOIN_CHECK_INTERVAL).await;
     }
 }
 

@@ -16,7 +16,7 @@ use crate::{
 
 /// The number of stores from which a node fetches telemetry. They are the stores whose ids come next after that of its
 /// own store. Each also passes on the telemetry that it has fetched from others.
-const TELEMETRY_SOURCE_STORE_COUNT: usize = 3;
+const STORES_POLLED_FOR_TELEMETRY: usize = 3;
 /// The delays between a starting node's attempts to fetch telemetry from other stores, before it takes its own first
 /// load sample. There are several attempts, because those stores may stop soon in a rolling restart, and the first
 /// attempt may come before this node's store is open.
@@ -53,11 +53,11 @@ async fn run(context: Arc<Context>) {
     let mut before = read();
     for pause in INITIAL_TELEMETRY_FETCH_DELAYS {
         env.sleep(pause).await;
-        checker.copy_telemetry(&metrics.telemetry, TELEMETRY_SOURCE_STORE_COUNT).await;
+        checker.fetch_peer_telemetry(&metrics.telemetry, STORES_POLLED_FOR_TELEMETRY).await;
     }
     let mut unresponsive = UnresponsiveNeighbours::default();
     loop {
-        env.sleep((before.at + telemetry::SAMPLE_INTERVAL).since(env.now())).await;
+        env.sleep((before.at + telemetry::LOAD_SAMPLE_INTERVAL).since(env.now())).await;
         let reading = read();
         let sample = LoadSample {
             resident_memory_bytes: env.resident_bytes(),
@@ -65,7 +65,7 @@ async fn run(context: Arc<Context>) {
             ..reading.since(&before)
         };
         metrics.telemetry.record_sample(reading.at, env.unix_time(), context.identity.get().store, sample);
-        let responses = checker.copy_telemetry(&metrics.telemetry, TELEMETRY_SOURCE_STORE_COUNT).await;
+        let responses = checker.fetch_peer_telemetry(&metrics.telemetry, STORES_POLLED_FOR_TELEMETRY).await;
         unresponsive.0.retain(|store, _| responses.iter().any(|(info, _)| info.id == *store));
         for (info, has_responded) in responses {
             if let Some((at, change)) = unresponsive.record_result(reading.at, info.id, has_responded) {
@@ -103,16 +103,16 @@ impl CounterReading {
 }
 
 /// The state of a neighbour that did not respond to the last telemetry request.
-enum UnresponsiveState {
+enum UnresponsiveNeighbourState {
     /// The neighbour has missed only one request, at the given time. That can happen to a busy node.
     Suspected(Instant),
     /// The neighbour has missed several requests in a row, and the timeline has an event for that.
-    ReportedOnTimeline,
+    ConfirmedAndReported,
 }
 
 #[derive(Default)]
 /// The neighbours that did not respond to the last telemetry request.
-struct UnresponsiveNeighbours(BTreeMap<StoreId, UnresponsiveState>);
+struct UnresponsiveNeighbours(BTreeMap<StoreId, UnresponsiveNeighbourState>);
 
 impl UnresponsiveNeighbours {
     /// Records whether `store` has responded. Returns the time and text of a timeline event if the store has just
@@ -120,15 +120,15 @@ impl UnresponsiveNeighbours {
     fn record_result(&mut self, now: Instant, store: StoreId, has_responded: bool) -> Option<(Instant, &'static str)> {
         let before = self.0.remove(&store);
         if has_responded {
-            return matches!(before, Some(UnresponsiveState::ReportedOnTimeline)).then_some((now, "answers again"));
+            return matches!(before, Some(UnresponsiveNeighbourState::ConfirmedAndReported)).then_some((now, "answers again"));
         }
         self.0.insert(
             store,
-            if before.is_none() { UnresponsiveState::Suspected(now) } else { UnresponsiveState::ReportedOnTimeline },
+            if before.is_none() { UnresponsiveNeighbourState::Suspected(now) } else { UnresponsiveNeighbourState::ConfirmedAndReported },
         );
         match before {
-            Some(UnresponsiveState::Suspected(since)) => Some((since, "does not answer")),
-            Some(UnresponsiveState::ReportedOnTimeline) | None => None,
+            Some(UnresponsiveNeighbourState::Suspected(since)) => Some((since, "does not answer")),
+            Some(UnresponsiveNeighbourState::ConfirmedAndReported) | None => None,
         }
     }
 }

@@ -6,9 +6,9 @@
 //! therefore stay valid.
 
 /// Index of `:authority` in HPACK's static table.
-const AUTHORITY_INDEX: u64 = 1;
+const HPACK_AUTHORITY_INDEX: u64 = 1;
 /// The header name `:authority`, as plain text and Huffman-encoded.
-const AUTHORITY_NAMES: [&[u8]; 2] = [b":authority", &[0xb8, 0x3b, 0x53, 0x39, 0xec, 0x32, 0x7d, 0x7f]];
+const AUTHORITY_HEADER_ENCODINGS: [&[u8]; 2] = [b":authority", &[0xb8, 0x3b, 0x53, 0x39, 0xec, 0x32, 0x7d, 0x7f]];
 /// The byte with which each byte of an `:authority` value is overwritten: the letter X as plain text, and the Huffman
 /// code of X, which is exactly eight bits long.
 const AUTHORITY_FILLER_BYTES: [u8; 2] = [b'X', 0xfc];
@@ -28,7 +28,7 @@ enum HpackIntegerKind {
 /// Properties of the HPACK string literal that is being parsed.
 #[derive(Clone, Copy)]
 struct StringLiteral {
-    is_name: bool,
+    is_header_name: bool,
     is_huffman: bool,
     /// For a name, whether it matches `:authority` so far. For a value, whether its name was `:authority`.
     is_authority: bool,
@@ -39,7 +39,7 @@ struct StringLiteral {
 #[derive(Clone, Copy, Default)]
 enum HpackState {
     #[default]
-    Field,
+    ExpectingHeaderField,
     /// Expecting the length of a string literal.
     String { is_name: bool, is_authority: bool },
     /// Reading the continuation bytes of an integer.
@@ -56,14 +56,14 @@ impl AuthorityRewriter {
     pub fn overwrite_authority(&mut self, block: &mut [u8]) {
         for byte in block {
             self.0 = match self.0 {
-                HpackState::Field => match *byte {
-                    0x80.. => start_integer(HpackIntegerKind::IndexOrTableSize, *byte, 7),
-                    0x40.. => start_integer(HpackIntegerKind::NameIndex, *byte, 6),
-                    0x20.. => start_integer(HpackIntegerKind::IndexOrTableSize, *byte, 5),
-                    _ => start_integer(HpackIntegerKind::NameIndex, *byte, 4),
+                HpackState::ExpectingHeaderField => match *byte {
+                    0x80.. => begin_hpack_integer(HpackIntegerKind::IndexOrTableSize, *byte, 7),
+                    0x40.. => begin_hpack_integer(HpackIntegerKind::NameIndex, *byte, 6),
+                    0x20.. => begin_hpack_integer(HpackIntegerKind::IndexOrTableSize, *byte, 5),
+                    _ => begin_hpack_integer(HpackIntegerKind::NameIndex, *byte, 4),
                 },
-                HpackState::String { is_name, is_authority } => start_integer(
-                    HpackIntegerKind::Length(StringLiteral { is_name, is_huffman: *byte >= 0x80, is_authority }),
+                HpackState::String { is_name, is_authority } => begin_hpack_integer(
+                    HpackIntegerKind::Length(StringLiteral { is_header_name: is_name, is_huffman: *byte >= 0x80, is_authority }),
                     *byte,
                     7,
                 ),
@@ -73,13 +73,13 @@ impl AuthorityRewriter {
                     if *byte >= 0x80 { more } else { state_after_integer(kind, value) }
                 }
                 HpackState::StringLiteral(mut text, remaining) => {
-                    if text.is_authority && text.is_name {
-                        let name = AUTHORITY_NAMES[usize::from(text.is_huffman)];
+                    if text.is_authority && text.is_header_name {
+                        let name = AUTHORITY_HEADER_ENCODINGS[usize::from(text.is_huffman)];
                         text.is_authority = name[name.len() - remaining as usize] == *byte;
                     } else if text.is_authority {
                         *byte = AUTHORITY_FILLER_BYTES[usize::from(text.is_huffman)];
                     }
-                    state_within_literal(text, remaining - 1)
+                    state_for_remaining_literal(text, remaining - 1)
                 }
             };
         }
@@ -87,7 +87,7 @@ impl AuthorityRewriter {
 }
 
 /// Returns the parser state after `first`, the first byte of an integer with a prefix of `bits` bits.
-fn start_integer(kind: HpackIntegerKind, first: u8, bits: u32) -> HpackState {
+fn begin_hpack_integer(kind: HpackIntegerKind, first: u8, bits: u32) -> HpackState {
     let all = (1 << bits) - 1;
     let value = u64::from(first) & all;
     if value == all { HpackState::Integer { kind, value, shift: 0 } } else { state_after_integer(kind, value) }
@@ -95,21 +95,21 @@ fn start_integer(kind: HpackIntegerKind, first: u8, bits: u32) -> HpackState {
 
 fn state_after_integer(kind: HpackIntegerKind, value: u64) -> HpackState {
     match kind {
-        HpackIntegerKind::IndexOrTableSize => HpackState::Field,
+        HpackIntegerKind::IndexOrTableSize => HpackState::ExpectingHeaderField,
         HpackIntegerKind::NameIndex => {
-            HpackState::String { is_name: value == 0, is_authority: value <= AUTHORITY_INDEX }
+            HpackState::String { is_name: value == 0, is_authority: value <= HPACK_AUTHORITY_INDEX }
         }
         HpackIntegerKind::Length(text) => {
-            let fits = !text.is_name || value == AUTHORITY_NAMES[usize::from(text.is_huffman)].len() as u64;
-            state_within_literal(StringLiteral { is_authority: text.is_authority && fits, ..text }, value)
+            let fits = !text.is_header_name || value == AUTHORITY_HEADER_ENCODINGS[usize::from(text.is_huffman)].len() as u64;
+            state_for_remaining_literal(StringLiteral { is_authority: text.is_authority && fits, ..text }, value)
         }
     }
 }
 
-fn state_within_literal(text: StringLiteral, remaining: u64) -> HpackState {
+fn state_for_remaining_literal(text: StringLiteral, remaining: u64) -> HpackState {
     match remaining {
-        0 if text.is_name => HpackState::String { is_name: false, is_authority: text.is_authority },
-        0 => HpackState::Field,
+        0 if text.is_header_name => HpackState::String { is_name: false, is_authority: text.is_authority },
+        0 => HpackState::ExpectingHeaderField,
         _ => HpackState::StringLiteral(text, remaining),
     }
 }
@@ -125,8 +125,8 @@ mod tests {
                 &[0x3f, 0xe1, 0x1f, 0x83, 0xff, 0x01],
                 &[0x41, 2, text, text],
                 &[0x11, 0x82, code, code],
-                &[&[0x00, 10], AUTHORITY_NAMES[0], &[1, text]].concat(),
-                &[&[0x40, 0x88], AUTHORITY_NAMES[1], &[0x7f, 1], &[text; 128]].concat(),
+                &[&[0x00, 10], AUTHORITY_HEADER_ENCODINGS[0], &[1, text]].concat(),
+                &[&[0x40, 0x88], AUTHORITY_HEADER_ENCODINGS[1], &[0x7f, 1], &[text; 128]].concat(),
                 b"\x00\x0a:authoritx\x02\x41\x01",
                 b"\x44\x02\x41\x01\x0f\x01\x01a",
                 &[0x01, 1, text],

@@ -21,25 +21,25 @@ use crate::access::{AccessControl, Caller};
 /// Header by which the web console marks its requests. A cross-origin page can add it only after a CORS preflight,
 /// which no node grants. `X-Requested-With` would not work, since Android's WebView adds it to the requests of every
 /// page.
-const SAME_ORIGIN: HeaderName = HeaderName::from_static("matrixkv-same-origin");
-const FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
-const FETCH_DESTINATION: HeaderName = HeaderName::from_static("sec-fetch-dest");
-const RESOURCE_POLICY: HeaderName = HeaderName::from_static("cross-origin-resource-policy");
+const SAME_ORIGIN_HEADER: HeaderName = HeaderName::from_static("matrixkv-same-origin");
+const FETCH_SITE_HEADER: HeaderName = HeaderName::from_static("sec-fetch-site");
+const FETCH_DESTINATION_HEADER: HeaderName = HeaderName::from_static("sec-fetch-dest");
+const RESOURCE_POLICY_HEADER: HeaderName = HeaderName::from_static("cross-origin-resource-policy");
 
 /// Domain suffixes that do not exist in public DNS, so an attacker cannot own such a name.
-const PRIVATE_SUFFIXES: [&str; 4] = [".localhost", ".internal", ".svc", ".cluster.local"];
+const PRIVATE_DOMAIN_SUFFIXES: [&str; 4] = [".localhost", ".internal", ".svc", ".cluster.local"];
 
 /// Rejects HTTP requests that a foreign web page may have made a browser send.
 #[derive(Clone)]
-pub struct BrowserGuard {
+pub struct CrossSiteRequestGuard {
     own_hosts: Arc<BTreeSet<String>>,
     /// The node's users. `None` for a port that never requires a token.
     access: Option<Arc<AccessControl>>,
 }
 
-impl BrowserGuard {
-    pub fn new(config: &Config, access: Option<Arc<AccessControl>>) -> BrowserGuard {
-        BrowserGuard { own_hosts: Arc::new(config.own_hosts()), access }
+impl CrossSiteRequestGuard {
+    pub fn new(config: &Config, access: Option<Arc<AccessControl>>) -> CrossSiteRequestGuard {
+        CrossSiteRequestGuard { own_hosts: Arc::new(config.own_hosts()), access }
     }
 
     /// Returns a 403 response if a foreign web page may have sent `request`. `caller` is the client's address.
@@ -83,7 +83,7 @@ impl BrowserGuard {
         !host.contains('.')
             || host.parse::<Ipv4Addr>().is_ok()
             || self.own_hosts.contains(host)
-            || PRIVATE_SUFFIXES.iter().any(|suffix| host.ends_with(suffix))
+            || PRIVATE_DOMAIN_SUFFIXES.iter().any(|suffix| host.ends_with(suffix))
     }
 
     /// Returns whether clients need an access token. If so, the `Host` check is skipped: a foreign web page has no
@@ -96,7 +96,7 @@ impl BrowserGuard {
 /// Adds the headers that make a browser discard the response if a cross-origin page embeds it.
 pub(super) fn forbid_embedding(response: &mut HeaderMap) {
     response.insert(header::X_CONTENT_TYPE_OPTIONS, const { HeaderValue::from_static("nosniff") });
-    response.insert(RESOURCE_POLICY, const { HeaderValue::from_static("same-origin") });
+    response.insert(RESOURCE_POLICY_HEADER, const { HeaderValue::from_static("same-origin") });
 }
 
 /// Returns whether a browser sent the request on behalf of a cross-origin page, based on `Sec-Fetch-Site` and `Origin`.
@@ -104,9 +104,9 @@ pub(super) fn forbid_embedding(response: &mut HeaderMap) {
 fn is_cross_site(request: &Parts) -> bool {
     let text = |name: HeaderName| request.headers.get(name).map(|value| value.to_str().unwrap_or_default());
     let is_read = matches!(request.method, Method::GET | Method::HEAD);
-    if let Some(site) = text(FETCH_SITE) {
+    if let Some(site) = text(FETCH_SITE_HEADER) {
         let is_console = matches!(request.uri.path(), "/" | "/ui" | "/ui/");
-        let follows_link = is_read && is_console && text(FETCH_DESTINATION).is_none_or(|kind| kind == "document");
+        let follows_link = is_read && is_console && text(FETCH_DESTINATION_HEADER).is_none_or(|kind| kind == "document");
         return !matches!(site, "same-origin" | "none") && !follows_link;
     }
     // Over plain HTTP, the only sign of a cross-origin request is an `Origin` header that differs from `Host`. That
@@ -114,7 +114,7 @@ fn is_cross_site(request: &Parts) -> bool {
     // the browser hides the response to a cross-origin read, and a preflight is rejected with 405 anyway.
     let may_write = !is_read && request.method != Method::OPTIONS;
     let is_other_host = |origin: &str| origin.split_once("://").map(|(_, host)| host) != text(header::HOST);
-    may_write && text(header::ORIGIN).is_some_and(is_other_host) && !request.headers.contains_key(SAME_ORIGIN)
+    may_write && text(header::ORIGIN).is_some_and(is_other_host) && !request.headers.contains_key(SAME_ORIGIN_HEADER)
 }
 
 /// Returns the name in a `Host` header in lower case, without the port and the trailing dot. For an IPv6 address such

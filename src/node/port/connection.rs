@@ -9,9 +9,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use super::guarded::GuardedStream;
 
 /// While a port is closing, a client that sends nothing for this long is assumed not to be in the middle of a request.
-const IDLE_BEFORE_CLOSE_TIMEOUT: Duration = Duration::from_millis(100);
+const CLOSING_PORT_IDLE_TIMEOUT: Duration = Duration::from_millis(100);
 /// While a port is closing, the maximum time to wait for a client to stop sending.
-const WAIT_BEFORE_CLOSE_MAX: Duration = Duration::from_secs(1);
+const CLOSING_PORT_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// An accepted connection.
 pub struct Connection {
@@ -80,8 +80,8 @@ impl Connection {
             () = signals.closing.raised() => {}
         }
         let until_quiet = async {
-            while let Some(Ok(1..)) = within(&env, IDLE_BEFORE_CLOSE_TIMEOUT, stream.read(&mut dropped)).await {}
+            while let Some(Ok(1..)) = within(&env, CLOSING_PORT_IDLE_TIMEOUT, stream.read(&mut dropped)).await {}
         };
-        within(&env, WAIT_BEFORE_CLOSE_MAX, until_quiet).await;
+        within(&env, CLOSING_PORT_WAIT_MAX, until_quiet).await;
     }
 }

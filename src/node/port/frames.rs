@@ -27,7 +27,7 @@ pub(super) struct FrameTracker {
     expects_continuation: bool,
     /// Number of padding bytes at the end of the current payload.
     padding: usize,
-    authority: AuthorityRewriter,
+    authority_rewriter: AuthorityRewriter,
 }
 
 impl FrameTracker {
@@ -38,7 +38,7 @@ impl FrameTracker {
             remaining_payload_bytes: PREFACE_BYTES,
             expects_continuation: true,
             padding: 0,
-            authority: AuthorityRewriter::default(),
+            authority_rewriter: AuthorityRewriter::default(),
         }
     }
 
@@ -92,7 +92,7 @@ impl FrameTracker {
         let block =
             usize::from(has(PADDED_FLAG)) + 5 * usize::from(has(PRIORITY_FLAG))..length.saturating_sub(self.padding);
         let [start, end] = [block.start, block.end].map(|position| position.saturating_sub(offset).min(part.len()));
-        self.authority.overwrite_authority(&mut part[start..end.max(start)]);
+        self.authority_rewriter.overwrite_authority(&mut part[start..end.max(start)]);
     }
 }
 

@@ -21,7 +21,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
 /// The timeout of an incomplete request restarts each time this many more bytes have arrived. A slow link can thus
 /// deliver a large request, but a client that trickles single bytes cannot hold a connection.
-const RECEIVED_BYTES_PER_TIMEOUT: usize = 16 << 10;
+const BYTES_TO_RESET_READ_TIMEOUT: usize = 16 << 10;
 /// Maximum number of bytes that are read ahead while a response is streamed. Beyond that, the client is treated as if
 /// it had half-closed the connection.
 const READ_AHEAD_BYTES: usize = 4 << 10;
@@ -40,7 +40,7 @@ pub struct RequestProgress {
     /// Whether the latest response is a stream of unknown length.
     is_streaming: AtomicBool,
     /// Whether the current request must be cancelled if the client half-closes the connection.
-    cancel_on_close: AtomicBool,
+    cancels_on_half_close: AtomicBool,
     /// Wakes the connection's task when another task has read the end of a request.
     connection_waker: AtomicWaker,
 }
@@ -79,7 +79,7 @@ impl RequestProgress {
     }
 
     pub(super) fn set_cancel_on_close(&self, cancel_on_close: bool) {
-        self.cancel_on_close.store(cancel_on_close, Relaxed);
+        self.cancels_on_half_close.store(cancel_on_close, Relaxed);
     }
 
     pub(super) fn is_in_request(&self) -> bool {
@@ -156,7 +156,7 @@ impl GuardedStream {
             self.stall_timer = None;
             return Poll::Pending;
         }
-        let step = bytes / RECEIVED_BYTES_PER_TIMEOUT;
+        let step = bytes / BYTES_TO_RESET_READ_TIMEOUT;
         let has_ended = self.progress.has_ended.swap(false, Relaxed);
         self.stall_timer.take_if(|(started_at, _)| has_ended || *started_at != step);
         let (_, timer) = self.stall_timer.get_or_insert_with(|| (step, self.env.sleep(self.stall_timeout).boxed()));
@@ -243,7 +243,7 @@ impl AsyncWrite for GuardedStream {
     /// of a connection, even if it wrote nothing.
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(Pin::new(&mut self.stream).poll_flush(context))?;
-        if self.progress.cancel_on_close.load(Relaxed) {
+        if self.progress.cancels_on_half_close.load(Relaxed) {
             if self.read_ahead.len() < READ_AHEAD_BYTES && self.has_client_closed(context)? {
                 return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
             }

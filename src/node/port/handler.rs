@@ -22,7 +22,7 @@ pub trait Handler: Send + Sync + 'static {
 
     /// Returns the response that rejects `request` with `error` on a connection beyond the port's connection limits, or
     /// `None` if it is a health probe, which is served anyway.
-    fn refuse_unless_probe(&self, request: &Request, error: Error) -> Option<Response>;
+    fn reject_unless_health_probe(&self, request: &Request, error: Error) -> Option<Response>;
 
     /// Returns whether an overloaded node should close the connection instead of responding with 503, given the first
     /// bytes of the request. Some clients retry only after a closed connection.
@@ -33,7 +33,7 @@ pub trait Handler: Send + Sync + 'static {
     /// Returns whether `request` waits for other clients in order to acquire something, such as a lock. On HTTP/1 such
     /// a request is cancelled as soon as its client half-closes the connection, since that is indistinguishable from a
     /// disconnect.
-    fn cancels_on_close(&self, _: &Request) -> bool {
+    fn cancels_on_half_close(&self, _: &Request) -> bool {
         false
     }
 
@@ -69,11 +69,11 @@ impl Handler for ErasedHandler {
         self.0.clone().handle(request)
     }
 
-    fn refuse_unless_probe(&self, request: &Request, error: Error) -> Option<Response> {
+    fn reject_unless_health_probe(&self, request: &Request, error: Error) -> Option<Response> {
         self.0.refuse_unless_probe(request, error)
     }
 
-    fn cancels_on_close(&self, request: &Request) -> bool {
+    fn cancels_on_half_close(&self, request: &Request) -> bool {
         self.0.cancels_on_close(request)
     }
 

@@ -25,11 +25,11 @@ use tokio::{io::AsyncWriteExt, sync::mpsc};
 
 use super::{
     PortContext,
-    browsers::{BrowserGuard, forbid_embedding},
+    browsers::{CrossSiteRequestGuard, forbid_embedding},
     connection::Connection,
     guarded::RequestProgress,
     handler::Handler,
-    metered::{MeteredStream, READ_BUFFER_BYTES_MIN, ReadBufferPools},
+    metered::{MemoryAccountedStream, READ_BUFFER_BYTES_MIN, ReadBufferPools},
     port_type::PortType,
     shared_body::SharedRequestBody,
     timer::PlatformTimer,
@@ -45,14 +45,14 @@ use crate::{
 /// unknown.
 const IDLE_SHUTDOWN_DELAY: Duration = Duration::from_millis(250);
 /// Timeout for a request's headers on a spare connection (one accepted beyond the limits, for health probes).
-const OVER_LIMIT_HEADER_TIMEOUT: Duration = Duration::from_secs(2);
+const EXCESS_CONNECTION_HEADER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The HTTP server state that all connections of a port share.
 pub(super) struct Http1Server {
     pub limits: Limits,
     port_type: PortType,
     status: Arc<NodeStatus>,
-    browser_guard: BrowserGuard,
+    browser_guard: CrossSiteRequestGuard,
     buffers: ReadBufferPools,
     /// Value of the `Keep-Alive` response header. `None` if the port does not close idle connections.
     keep_alive: Option<HeaderValue>,
@@ -104,7 +104,7 @@ impl Http1Server {
     pub fn new(port_type: PortType, context: &PortContext) -> (Arc<Http1Server>, mpsc::Receiver<Infallible>) {
         let limits = context.limits.clone();
         let status = context.status.clone();
-        let keep_alive = port_type.closes_idle_connections().then(|| keep_alive(&limits));
+        let keep_alive = port_type.closes_idle_connections().then(|| keep_alive_header(&limits));
         let (streaming, streams) = mpsc::channel(1);
         (
             Arc::new(Http1Server {
@@ -138,11 +138,11 @@ impl Http1Server {
         // hyper's header timeout also runs while a connection is idle, so it is set only where idle connections should
         // close. The guarded stream times out partial headers in any case.
         let idle_max = if is_over_limit {
-            Some(limits.header_timeout.min(OVER_LIMIT_HEADER_TIMEOUT))
+            Some(limits.header_timeout.min(EXCESS_CONNECTION_HEADER_TIMEOUT))
         } else {
             self.keep_alive.is_some().then_some(limits.header_timeout)
         };
-        let mut metered = MeteredStream::new(stream, self.buffers.clone(), &progress, H::closes_connection_on_overload);
+        let mut metered = MemoryAccountedStream::new(stream, self.buffers.clone(), &progress, H::closes_connection_on_overload);
         let result = {
             let service = service_fn(|request| exchange.respond(request).map(Ok::<_, Infallible>));
             let served = http1::Builder::new()
@@ -164,13 +164,13 @@ impl Http1Server {
             };
             tokio::select! {
                 biased;
-                result = poll_until_set(&exchange.pending_connection_takeover, served.as_mut()) => result,
+                result = poll_until_cell_is_set(&exchange.pending_connection_takeover, served.as_mut()) => result,
                 () = stopped => {
                     served.as_mut().graceful_shutdown();
-                    poll_until_set(&exchange.pending_connection_takeover, served).await
+                    poll_until_cell_is_set(&exchange.pending_connection_takeover, served).await
                 }
                 () = signals.evicted() => match progress.is_in_request() {
-                    true => poll_until_set(&exchange.pending_connection_takeover, served).await,
+                    true => poll_until_cell_is_set(&exchange.pending_connection_takeover, served).await,
                     false => Ok(()),
                 },
                 () = handler.close_requested() => return,
@@ -179,7 +179,7 @@ impl Http1Server {
         if let Err(error) = &result {
             log::debug!(%error, "an HTTP connection ended early");
         }
-        let must_refuse_head = metered.is_out_of_memory && !metered.prefers_close;
+        let must_refuse_head = metered.is_out_of_memory && !metered.closes_on_out_of_memory;
         drop(metered);
         if let Some((ConnectionTakeover(write), head, is_chunked)) = exchange.pending_connection_takeover.into_inner() {
             let write = lock(&write).take().expect("a takeover's writer is taken only once");
@@ -213,9 +213,9 @@ impl<H: Handler> Http1Connection<'_, H> {
             self.server.browser_guard.reject_if_foreign(self.env, self.server.port_type, self.client_host, &head);
         let request = Request::from_parts(head, shared_body.clone().map_or_else(Body::empty, Body::new));
         if refusal.is_none() && self.is_over_limit {
-            refusal = self.handler.refuse_unless_probe(&request, too_many_connections());
+            refusal = self.handler.reject_unless_health_probe(&request, too_many_connections());
         }
-        self.progress.set_cancel_on_close(self.handler.cancels_on_close(&request));
+        self.progress.set_cancel_on_close(self.handler.cancels_on_half_close(&request));
         let mut response = match refusal {
             Some(refusal) => {
                 drop(request);
@@ -228,7 +228,7 @@ impl<H: Handler> Http1Connection<'_, H> {
             // The handler still holds the body: this is a bidirectional stream, which keeps reading after it has
             // responded.
             Some(rest) if rest.is_held_by_handler() => {
-                rest.report_end_to(self.progress.clone());
+                rest.notify_when_fully_read(self.progress.clone());
                 true
             }
             Some(rest) if expects_continue || !Box::pin(rest.clone().discard(self.env)).await => false,
@@ -270,13 +270,13 @@ impl<H: Handler> Http1Connection<'_, H> {
 /// Returns the `Keep-Alive` header that makes a client's pool drop an idle connection one second before this node
 /// closes it. A write that races with the close would have an unknown outcome. The timeout is never zero, which some
 /// pools treat as unlimited.
-fn keep_alive(limits: &Limits) -> HeaderValue {
+fn keep_alive_header(limits: &Limits) -> HeaderValue {
     let seconds = limits.header_timeout.as_secs().saturating_sub(1).max(1);
     format!("timeout={seconds}").try_into().expect("Keep-Alive value is valid ASCII")
 }
 
 /// Polls `connection` until it finishes, or until its handler has set `cell`.
-fn poll_until_set<T>(
+fn poll_until_cell_is_set<T>(
     cell: &OnceLock<T>,
     mut connection: Pin<&mut impl Future<Output = hyper::Result<()>>>,
 ) -> impl Future<Output = hyper::Result<()>> {

@@ -31,11 +31,11 @@ use super::{
 /// Bounds for the flow-control window of one call, which is chosen by the node's memory limit. The window caps the
 /// bytes that a client can send before the node has accounted for them. A large request takes one round trip per
 /// window.
-const CALL_WINDOW_BYTES: RangeInclusive<usize> = 64 << 10..=512 << 10;
+const STREAM_WINDOW_BYTES: RangeInclusive<usize> = 64 << 10..=512 << 10;
 /// Size of a connection's flow-control window, as a multiple of one call's window. The factor is large because `h2`
 /// counts each unread frame as 256 bytes, and closes the connection if they exceed half of its window. A single call
 /// can fill its own window with tiny frames, such as 7-byte lease keep-alives.
-const CALL_WINDOWS_PER_CONNECTION: usize = 128;
+const CONNECTION_TO_STREAM_WINDOW_RATIO: usize = 128;
 /// Response bytes that may be buffered for one call, in addition to its latest response.
 const SEND_BUFFER_BYTES: usize = 16 << 10;
 
@@ -70,8 +70,8 @@ pub(super) async fn serve(
             Ok::<_, Infallible>(response)
         })
     });
-    let window = (limits.request_bodies_bytes_max() / (2 * CALL_WINDOWS_PER_CONNECTION))
-        .clamp(*CALL_WINDOW_BYTES.start(), *CALL_WINDOW_BYTES.end());
+    let window = (limits.request_bodies_bytes_max() / (2 * CONNECTION_TO_STREAM_WINDOW_RATIO))
+        .clamp(*STREAM_WINDOW_BYTES.start(), *STREAM_WINDOW_BYTES.end());
     let calls_max = u32::try_from(limits.requests_in_flight_max).unwrap_or(u32::MAX);
     let mut builder = http2::Builder::new(CallExecutor { spawn, is_connection_broken: is_broken });
     builder
@@ -80,7 +80,7 @@ pub(super) async fn serve(
         // A client whose deadlines expire together may cancel all its calls at the same time.
         .max_pending_accept_reset_streams(calls_max as usize)
         .max_header_list_size(limits.header_bytes_max as u32)
-        .initial_connection_window_size((window * CALL_WINDOWS_PER_CONNECTION) as u32)
+        .initial_connection_window_size((window * CONNECTION_TO_STREAM_WINDOW_RATIO) as u32)
         .initial_stream_window_size(window as u32)
         .max_send_buf_size(SEND_BUFFER_BYTES);
     let mut served = pin!(builder.serve_connection(TokioIo::new(&socket), service));
@@ -202,7 +202,7 @@ mod tests {
             pending().boxed()
         }
 
-        fn refuse_unless_probe(&self, _: &Request, _: Error) -> Option<Response> {
+        fn reject_unless_health_probe(&self, _: &Request, _: Error) -> Option<Response> {
             None
         }
 
@@ -214,7 +214,7 @@ mod tests {
     /// An exiting node drops its tasks in any order. This test drops the call before its connection.
     #[test]
     fn a_call_that_is_dropped_breaks_its_connection_and_is_not_reset() {
-        const RESET: u8 = 3;
+        const RST_STREAM_FRAME_TYPE: u8 = 3;
         // The preface, an empty SETTINGS frame, and the headers of `POST /` on stream 1.
         let request = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0\0\0\x03\x01\x05\0\0\0\x01\x83\x86\x84";
         let (mut client, server) = duplex(4096);
@@ -234,7 +234,7 @@ mod tests {
         client.read_to_end(&mut sent).now_or_never().unwrap().unwrap();
         let mut frames = &sent[..];
         while let [_, high, low, kind, ..] = *frames {
-            assert_ne!(kind, RESET);
+            assert_ne!(kind, RST_STREAM_FRAME_TYPE);
             frames = &frames[9 + usize::from(u16::from_be_bytes([high, low]))..];
         }
     }

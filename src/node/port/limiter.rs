@@ -13,14 +13,14 @@ use matrixkv_env::{Signal, SignalSender};
 #[derive(Default)]
 struct ConnectionCounts {
     /// Number of connections within the limits. Excludes those accepted beyond the limits for health probes.
-    total: usize,
+    total_connections: usize,
     /// Number of connections within the limits, by client address.
     per_client: BTreeMap<String, usize>,
     /// Number of connections that were accepted beyond the limits, for health probes.
-    extra_health_probe_connections: usize,
+    excess_health_probe_connections: usize,
     /// The handles that close the newest spare connections. Spare connections are the few that are accepted beyond the
     /// limits, so that health probes still get through. Dropping a handle signals its connection to close.
-    spare_connection_closers: VecDeque<SignalSender>,
+    excess_connection_close_signals: VecDeque<SignalSender>,
 }
 
 /// Admits a port's connections, up to a total and a per-client limit.
@@ -38,15 +38,15 @@ pub(super) struct ConnectionPermit(Arc<Mutex<ConnectionCounts>>, Option<String>)
 impl ConnectionLimiter {
     pub fn new(total_max: usize, per_client_max: usize, spare_max: usize) -> ConnectionLimiter {
         let open = Arc::<Mutex<ConnectionCounts>>::default();
-        gauge("connections", &open, |open| lock(open).total);
-        gauge("spare connections", &open, |open| lock(open).extra_health_probe_connections);
+        gauge("connections", &open, |open| lock(open).total_connections);
+        gauge("spare connections", &open, |open| lock(open).excess_health_probe_connections);
         gauge("addresses with connections", &open, |open| lock(open).per_client.len());
         ConnectionLimiter { open_connections: open, total_max, per_client_max, health_probe_slots_max: spare_max }
     }
 
     /// Returns whether all connections have closed, ignoring those accepted beyond the limits for health probes.
     pub fn is_idle(&self) -> bool {
-        lock(&self.open_connections).total == 0
+        lock(&self.open_connections).total_connections == 0
     }
 
     /// Admits a connection from the address `from`. Beyond the limits, it gets one of a few spare slots for health
@@ -56,41 +56,41 @@ impl ConnectionLimiter {
         let ConnectionLimiter { open_connections: open, health_probe_slots_max: spare_max, .. } = self;
         let mut counts = lock(open);
         invariant!(
-            counts.per_client.values().sum::<usize>() == counts.total,
+            counts.per_client.values().sum::<usize>() == counts.total_connections,
             "a port counts {} connections, and by address {:?}",
-            counts.total,
+            counts.total_connections,
             counts.per_client
         );
         invariant!(
-            counts.total <= self.total_max
-                && counts.extra_health_probe_connections <= *spare_max
+            counts.total_connections <= self.total_max
+                && counts.excess_health_probe_connections <= *spare_max
                 && counts.per_client.values().all(|count| (1..=self.per_client_max).contains(count)),
             "connection counts exceed the port's limits, or list an address without connections"
         );
         let client_count = counts.per_client.get(from).copied().unwrap_or_default();
-        if counts.total < self.total_max && client_count < self.per_client_max {
-            counts.total += 1;
+        if counts.total_connections < self.total_max && client_count < self.per_client_max {
+            counts.total_connections += 1;
             counts.per_client.insert(from.to_owned(), client_count + 1);
             return Some((ConnectionPermit(open.clone(), Some(from.to_owned())), None));
         }
         log::warn!(
             from,
             client_count,
-            all = counts.total,
+            all = counts.total_connections,
             "too many connections; serving only health probes on this one"
         );
         // Evict the oldest of the connections that were accepted beyond the limits. Otherwise client pools that connect
         // before they have a request would hold all the slots that are meant for health probes.
-        if counts.spare_connection_closers.len() >= spare_max / 2 {
-            counts.spare_connection_closers.pop_front();
+        if counts.excess_connection_close_signals.len() >= spare_max / 2 {
+            counts.excess_connection_close_signals.pop_front();
         }
-        if counts.extra_health_probe_connections >= *spare_max {
+        if counts.excess_health_probe_connections >= *spare_max {
             return None;
         }
         let eviction = SignalSender::new();
         let evicted = eviction.signal();
-        counts.extra_health_probe_connections += 1;
-        counts.spare_connection_closers.push_back(eviction);
+        counts.excess_health_probe_connections += 1;
+        counts.excess_connection_close_signals.push_back(eviction);
         Some((ConnectionPermit(open.clone(), None), Some(evicted)))
     }
 }
@@ -99,10 +99,10 @@ impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         let mut open = lock(&self.0);
         let Some(from) = self.1.take() else {
-            open.extra_health_probe_connections -= 1;
+            open.excess_health_probe_connections -= 1;
             return;
         };
-        open.total -= 1;
+        open.total_connections -= 1;
         if let Entry::Occupied(mut client_count) = open.per_client.entry(from) {
             *client_count.get_mut() -= 1;
             if *client_count.get() == 0 {

@@ -41,7 +41,7 @@ impl ReadBufferPools {
 
 /// A stream that reserves memory for hyper's read buffer from the port's memory pools. Reads fail if no memory can be
 /// reserved for the request headers.
-pub(super) struct MeteredStream<'a, S> {
+pub(super) struct MemoryAccountedStream<'a, S> {
     stream: &'a mut S,
     buffers: ReadBufferPools,
     progress: &'a RequestProgress,
@@ -52,13 +52,13 @@ pub(super) struct MeteredStream<'a, S> {
     /// Whether a request was rejected because there was no memory for its headers.
     pub is_out_of_memory: bool,
     /// Whether the client of the latest request should see a closed connection instead of a 503 if memory runs out.
-    pub prefers_close: bool,
+    pub closes_on_out_of_memory: bool,
     /// A callback that decides, from the first bytes of a request, whether to close the connection instead of
     /// responding with 503 if memory runs out.
-    prefers_close_to_503: fn(&[u8]) -> bool,
+    should_close_on_out_of_memory: fn(&[u8]) -> bool,
 }
 
-impl<'a, S> MeteredStream<'a, S> {
+impl<'a, S> MemoryAccountedStream<'a, S> {
     pub fn new(
         stream: &'a mut S,
         buffers: ReadBufferPools,
@@ -66,7 +66,7 @@ impl<'a, S> MeteredStream<'a, S> {
         prefers_close_fn: fn(&[u8]) -> bool,
     ) -> Self {
         let header_reservations = Vec::new();
-        MeteredStream {
+        MemoryAccountedStream {
             stream,
             buffers,
             progress,
@@ -74,8 +74,8 @@ impl<'a, S> MeteredStream<'a, S> {
             header_reservations,
             reserved_header_bytes: READ_BUFFER_BYTES_MIN,
             is_out_of_memory: false,
-            prefers_close: false,
-            prefers_close_to_503: prefers_close_fn,
+            closes_on_out_of_memory: false,
+            should_close_on_out_of_memory: prefers_close_fn,
         }
     }
 
@@ -94,7 +94,7 @@ impl<'a, S> MeteredStream<'a, S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for MeteredStream<'_, S> {
+impl<S: AsyncRead + Unpin> AsyncRead for MemoryAccountedStream<'_, S> {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         self.reserve_header_memory()?;
         let before = out.filled().len();
@@ -118,13 +118,13 @@ impl<S: AsyncRead + Unpin> AsyncRead for MeteredStream<'_, S> {
             }
         }
         if begins_head {
-            self.prefers_close = (self.prefers_close_to_503)(&out.filled()[before..]);
+            self.closes_on_out_of_memory = (self.should_close_on_out_of_memory)(&out.filled()[before..]);
         }
         Poll::Ready(Ok(()))
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for MeteredStream<'_, S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for MemoryAccountedStream<'_, S> {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.stream).poll_write(context, bytes)
     }

@@ -32,13 +32,13 @@ use futures_util::future::{Either, select};
 use matrixkv_base::{config::Limits, log};
 use matrixkv_env::{Listener, Platform, Signal, SignalSender, within};
 
-pub(crate) use self::browsers::BrowserGuard;
+pub(crate) use self::browsers::CrossSiteRequestGuard;
 use self::limiter::ConnectionLimiter;
 pub use self::{
     connection::Connection,
     handler::{DynHandler, Handler},
     http1::ConnectionTakeover,
-    port_type::{DescriptorLimits, PortType},
+    port_type::{FileDescriptorLimits, PortType},
 };
 use crate::{
     metrics::{Metrics, RedisMetricEvent},
@@ -63,7 +63,7 @@ pub struct PortContext {
     /// The node's current state, such as whether it is stopping.
     pub status: Arc<NodeStatus>,
     pub(crate) metrics: Arc<Metrics>,
-    pub(crate) browser_guard: BrowserGuard,
+    pub(crate) browser_guard: CrossSiteRequestGuard,
     /// Raised when the node shuts down and its ports must close.
     pub stop: Signal,
 }
@@ -97,7 +97,7 @@ impl Port {
         let PortContext { limits, status, metrics, stop, .. } = context;
         let total_max = port_type.fixed_connection_limit().unwrap_or(limits.connections_max);
         let limiter =
-            ConnectionLimiter::new(total_max, limits.connections_per_client_max, port_type.spare_connections());
+            ConnectionLimiter::new(total_max, limits.connections_per_client_max, port_type.excess_health_probe_connections());
         loop {
             let closing = SignalSender::new();
             let accepting = async {
@@ -126,10 +126,10 @@ impl Port {
             if is_stopping {
                 break;
             }
-            let _closed = status.close_port();
+            let _closed = status.track_closed_port();
             metrics.record_redis_event(RedisMetricEvent::PortClosed);
             log::warn!("closed the Redis port until this node can reach a shard again; see `ctl status`");
-            listener = match select(pin!(stop.raised()), pin!(reopen(&env, port_type, &address, status))).await {
+            listener = match select(pin!(stop.raised()), pin!(rebind_after_isolation(&env, port_type, &address, status))).await {
                 Either::Left(_) => break,
                 Either::Right((listener, _)) => listener,
             };
@@ -145,7 +145,7 @@ impl Port {
 }
 
 /// Waits until the node is no longer isolated, and then binds `address` again.
-async fn reopen(env: &Platform, port_type: PortType, address: &str, status: &NodeStatus) -> Box<dyn Listener> {
+async fn rebind_after_isolation(env: &Platform, port_type: PortType, address: &str, status: &NodeStatus) -> Box<dyn Listener> {
     loop {
         status.wait_for_isolation_state(false).await;
         match port_type.listen(env, address).await {

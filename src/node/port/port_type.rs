@@ -49,7 +49,7 @@ impl PortType {
 
     /// Returns how many connections the port accepts beyond its limit, for health probes. Without them, a supervisor
     /// would kill a node that is merely busy.
-    pub(super) fn spare_connections(self) -> usize {
+    pub(super) fn excess_health_probe_connections(self) -> usize {
         match self {
             PortType::Http => 32,
             PortType::Etcd | PortType::Tool | PortType::Monitor => 16,
@@ -88,27 +88,27 @@ impl PortType {
 
 /// Connection and watcher limits under which all ports together leave enough file descriptors for the rest of the node.
 #[derive(Debug, PartialEq, Eq)]
-pub struct DescriptorLimits {
+pub struct FileDescriptorLimits {
     /// Maximum number of connections on each port.
     pub connections_max: usize,
     /// Maximum number of watchers. An HTTP watch holds a file descriptor, but does not count as a connection.
     pub watchers_max: usize,
 }
 
-impl DescriptorLimits {
+impl FileDescriptorLimits {
     /// Returns the limits in `config`, lowered as far as needed for a process that may open `descriptors` files.
-    pub fn of(config: &Config, descriptors: usize) -> DescriptorLimits {
+    pub fn of(config: &Config, descriptors: usize) -> FileDescriptorLimits {
         let mut ports = 0;
         let mut free = descriptors.saturating_sub(RESERVED_DESCRIPTORS);
         for port_type in PortType::VARIANTS.iter().filter(|port_type| port_type.is_enabled(config)) {
             free = free
-                .saturating_sub(port_type.spare_connections() + port_type.fixed_connection_limit().unwrap_or_default());
+                .saturating_sub(port_type.excess_health_probe_connections() + port_type.fixed_connection_limit().unwrap_or_default());
             ports += usize::from(port_type.fixed_connection_limit().is_none());
         }
         let Limits { connections_max, watchers_max, .. } = config.limits;
         let for_watchers = watchers_max.min(free / if ports == 1 { 2 } else { 4 });
         let connections_max = connections_max.min((free - for_watchers) / ports).max(1);
-        DescriptorLimits {
+        FileDescriptorLimits {
             connections_max,
             watchers_max: watchers_max.min(free.saturating_sub(connections_max * ports)),
         }
@@ -125,10 +125,10 @@ mod tests {
             let address = |is_open: bool| is_open.then(String::new);
             let config = Config { redis_addr: address(has_redis), etcd_addr: address(has_etcd), ..Config::default() };
             for descriptors in [256, 1024, 4096, 20_000] {
-                let shares = DescriptorLimits::of(&config, descriptors);
+                let shares = FileDescriptorLimits::of(&config, descriptors);
                 let open = PortType::VARIANTS.iter().filter(|port_type| port_type.is_enabled(&config));
                 let full = open.map(|port| {
-                    port.fixed_connection_limit().unwrap_or(shares.connections_max) + port.spare_connections()
+                    port.fixed_connection_limit().unwrap_or(shares.connections_max) + port.excess_health_probe_connections()
                 });
                 assert!(full.sum::<usize>() + shares.watchers_max + RESERVED_DESCRIPTORS <= descriptors, "{shares:?}");
                 assert!(shares.connections_max >= 16 && shares.watchers_max >= 16, "{shares:?}");

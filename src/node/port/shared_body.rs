@@ -28,12 +28,12 @@ struct SharedBodyState {
     /// The underlying body. `None` once it has been read to the end.
     body: Option<Incoming>,
     /// Notified when the body ends, if that happens after the response has begun.
-    progress: Option<Arc<RequestProgress>>,
+    request_progress: Option<Arc<RequestProgress>>,
 }
 
 impl SharedRequestBody {
     pub fn new(body: Incoming) -> SharedRequestBody {
-        SharedRequestBody(Arc::new(Mutex::new(SharedBodyState { body: Some(body), progress: None })))
+        SharedRequestBody(Arc::new(Mutex::new(SharedBodyState { body: Some(body), request_progress: None })))
     }
 
     /// Returns whether the handler still holds the body.
@@ -43,9 +43,9 @@ impl SharedRequestBody {
 
     /// Registers `progress`, the connection's request tracker, to be told that the request has ended once the handler
     /// has read the whole body.
-    pub fn report_end_to(&self, progress: Arc<RequestProgress>) {
+    pub fn notify_when_fully_read(&self, progress: Arc<RequestProgress>) {
         let mut state = self.lock();
-        state.progress = Some(progress);
+        state.request_progress = Some(progress);
         state.report_if_body_ended();
     }
 
@@ -72,7 +72,7 @@ impl SharedRequestBody {
 
 impl SharedBodyState {
     fn report_if_body_ended(&mut self) {
-        if let Some(progress) = self.progress.take_if(|_| self.body.as_ref().is_none_or(Incoming::is_end_stream)) {
+        if let Some(progress) = self.request_progress.take_if(|_| self.body.as_ref().is_none_or(Incoming::is_end_stream)) {
             progress.end_streamed_request();
         }
     }

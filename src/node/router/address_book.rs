@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use matrixkv_base::{
     config::ClusterSettings,
     log,
-    stored::saved_versions::SavedVersions,
+    stored::saved_versions::SavedFencingState,
     types::{ClusterVersion, NodeToken, ShardRoute, StoreId},
     wire::{MemberInfo, StoreHeartbeatResponse, StoreInfo},
 };
@@ -28,7 +28,7 @@ pub struct AddressBook {
     pub version: ClusterVersion,
     /// State for detecting a stale copy of a data directory: the last seen versions of other nodes' directories, and
     /// the reason if this node's own directory was rejected as stale.
-    pub versions: SavedVersions,
+    pub versions: SavedFencingState,
     /// Stores that only another node has reported, and that neither Prophet nor a local replica has confirmed. They may
     /// belong to a copy of this cluster, so they are not persisted, and their messages cannot make this node exit.
     #[serde(skip)]
@@ -48,7 +48,7 @@ impl AddressBook {
     /// Updates stores and members from Prophet, and marks those stores as confirmed. An empty member list is ignored.
     pub fn update_from_prophet(&mut self, stores: Vec<StoreInfo>, members: Vec<MemberInfo>) {
         for store in stores {
-            if self.unconfirmed.remove(&store.id) && self.has_other_data_dir(&store) {
+            if self.unconfirmed.remove(&store.id) && self.knows_store_with_other_data_dir(&store) {
                 self.stores.remove(&store.id);
             }
             self.update_store(store);
@@ -62,7 +62,7 @@ impl AddressBook {
     /// unconfirmed.
     pub fn update_from_peer(&mut self, stores: Vec<StoreInfo>) {
         for store in stores {
-            if self.has_other_data_dir(&store) {
+            if self.knows_store_with_other_data_dir(&store) {
                 continue;
             }
             if store.state.is_lost_or_removed() {
@@ -74,7 +74,7 @@ impl AddressBook {
         }
     }
 
-    fn has_other_data_dir(&self, store: &StoreInfo) -> bool {
+    fn knows_store_with_other_data_dir(&self, store: &StoreInfo) -> bool {
         self.stores.get(&store.id).is_some_and(|known| known.node != store.node)
     }
 
@@ -117,7 +117,7 @@ impl AddressBook {
     /// Returns the first id allocated after the cluster's last restore from volume snapshots, or `None` if there was
     /// none. The value increases with each restore.
     pub fn last_restore_first_id(&self) -> Option<u64> {
-        self.stores.values().filter_map(|store| store.restore_first_id).max()
+        self.stores.values().filter_map(|store| store.first_id_after_restore).max()
     }
 
     /// Formats `store` for log messages, with its node's name if that is known.

@@ -32,7 +32,7 @@ const IN_FLIGHT_BYTES_MAX: Threshold<u64> = threshold!("admitted-bytes", 2 << 20
 const COSTLY_REQUEST_THRESHOLD_DIVISOR: u64 = 64;
 /// The limit on the bytes in flight to a store grows with the round-trip time to that store, so that distance does not
 /// limit throughput. Each interval of this length adds [`IN_FLIGHT_BYTES_MAX`].
-const ROUND_TRIP_PER_BUDGET_INCREMENT: Duration = Duration::from_millis(5);
+const RTT_PER_IN_FLIGHT_LIMIT_STEP: Duration = Duration::from_millis(5);
 /// Estimated bytes per row, used to derive the cost of a page from its row limit.
 const ESTIMATED_ROW_BYTES: u64 = 256;
 /// Maximum time that a request waits for admission. It also waits no longer than half of its remaining time.
@@ -44,7 +44,7 @@ pub struct RequestOrigin(pub u64);
 
 impl RequestOrigin {
     /// The origin of requests that bypass the admission queue. The sender must limit such requests itself.
-    pub const URGENT: RequestOrigin = RequestOrigin(u64::MAX);
+    pub const BYPASSES_ADMISSION: RequestOrigin = RequestOrigin(u64::MAX);
 }
 
 /// The key of an admission queue: the target store, and whether the queue is for reads.
@@ -174,7 +174,7 @@ pub(super) fn admission_cost_bytes(op: &Op) -> Option<u64> {
         Op::Scan { rows_max, bytes_max, .. } => page(*rows_max, *bytes_max),
         Op::Export { bytes_max, .. } => page(u32::MAX, *bytes_max),
         Op::Range(op) => match **op {
-            RangeOp::List { rows_max, bytes_max, .. } => page(rows_max, bytes_max),
+            RangeOp::ListForWatch { rows_max, bytes_max, .. } => page(rows_max, bytes_max),
             _ => 0,
         },
         _ => 0,
@@ -193,7 +193,7 @@ impl Router {
         remaining: Duration,
     ) -> Result<AdmissionPermit, Error> {
         let steps =
-            self.round_trip(queue_key.0).unwrap_or_default().div_duration_f64(ROUND_TRIP_PER_BUDGET_INCREMENT) as u64;
+            self.round_trip(queue_key.0).unwrap_or_default().div_duration_f64(RTT_PER_IN_FLIGHT_LIMIT_STEP) as u64;
         let budget = IN_FLIGHT_BYTES_MAX.get() * (1 + steps);
         planted!(AdmitAll, let budget = u64::MAX);
         let mut permit = self.admission.enqueue(queue_key, origin, cost, budget);

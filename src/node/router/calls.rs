@@ -5,8 +5,8 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use matrixkv_base::{
-    types::{Attempts, Instant},
-    wire::{ExportedPage, FoundValue, Op, OpResult, TxnOp, TxnReply, Written},
+    types::{WriteAttemptHistory, Instant},
+    wire::{ExportedPage, FoundValue, Op, OpResult, TxnOp, TxnReply, WriteResult},
 };
 
 use super::{RequestOrigin, Router};
@@ -24,7 +24,7 @@ impl Router {
         &self,
         op: impl Into<Arc<TxnOp>>,
         deadline: Instant,
-    ) -> impl Future<Output = Result<(TxnReply, Attempts), Error>> {
+    ) -> impl Future<Output = Result<(TxnReply, WriteAttemptHistory), Error>> {
         self.send_txn_op_within(op, Duration::MAX, deadline)
     }
 
@@ -35,8 +35,8 @@ impl Router {
         op: impl Into<Arc<TxnOp>>,
         retry_time: Duration,
         deadline: Instant,
-    ) -> impl Future<Output = Result<(TxnReply, Attempts), Error>> {
-        self.send_within(Op::Txn(op.into()), RequestOrigin::default(), Some(deadline), retry_time).map(|result| {
+    ) -> impl Future<Output = Result<(TxnReply, WriteAttemptHistory), Error>> {
+        self.send_with_time_limits(Op::Txn(op.into()), RequestOrigin::default(), Some(deadline), retry_time).map(|result| {
             match result? {
                 (OpResult::Txn(response), attempts) => Ok((response, attempts)),
                 _ => Err(Error::unexpected_reply("a transaction").with_unknown_outcome()),
@@ -46,7 +46,7 @@ impl Router {
 
     /// Sends `op` like [`Self::send`], but with an explicit `deadline`, such as that of a transaction.
     pub(crate) async fn send_until(&self, op: Op, deadline: Instant) -> Result<OpResult, Error> {
-        Ok(self.send_within(op, RequestOrigin::default(), Some(deadline), Duration::MAX).await?.0)
+        Ok(self.send_with_time_limits(op, RequestOrigin::default(), Some(deadline), Duration::MAX).await?.0)
     }
 }
 
@@ -56,7 +56,7 @@ pub fn expect_found(response: OpResult) -> Result<Option<FoundValue>, Error> {
 }
 
 /// Extracts the result of a write. Any other type of response is an error with an unknown outcome.
-pub fn expect_written(response: OpResult) -> Result<Written, Error> {
+pub fn expect_written(response: OpResult) -> Result<WriteResult, Error> {
     let OpResult::Written(written) = response else {
         return Err(Error::unexpected_reply("a write").with_unknown_outcome());
     };

@@ -29,7 +29,7 @@ const PEER_ROUTES_TIMEOUT: Duration = Duration::from_millis(500);
 /// Number of store heartbeat intervals without a response after which a node reports Prophet as unreachable.
 const MISSED_HEARTBEATS_MAX: u32 = 4;
 /// Minimum interval between two route refreshes.
-const REFRESH_INTERVAL_MIN: Duration = Duration::from_millis(100);
+const ROUTE_REFRESH_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 /// The cluster as this node knows it.
 #[derive(Clone, Debug, Default)]
@@ -47,7 +47,7 @@ pub struct ClusterStatus {
     /// The member that leads Prophet, or `ReplicaId::NONE` if unknown.
     pub leader: ReplicaId,
     /// The quarantined replicas, which serve no requests.
-    pub quarantined: BTreeSet<ReplicaId>,
+    pub quarantined_replicas: BTreeSet<ReplicaId>,
     /// True if this status came from Prophet's leader just now, and false if it is the last known state.
     pub is_fresh_from_prophet: bool,
 }
@@ -56,7 +56,7 @@ impl RouterState {
     /// Returns the quarantined replicas that Prophet last reported, plus those of the local store.
     fn known_quarantined(&self) -> BTreeSet<ReplicaId> {
         let routes =
-            self.route_cache.all().into_iter().filter(|route| self.local_quarantined.contains_key(&route.shard.id));
+            self.route_cache.all().into_iter().filter(|route| self.local_quarantine_reasons.contains_key(&route.shard.id));
         let own = routes.filter_map(|route| route.shard.peer_on(self.store).map(|peer| peer.replica));
         self.cluster_quarantined_replicas.iter().copied().chain(own).collect()
     }
@@ -66,7 +66,7 @@ impl Router {
     /// Starts a background refresh of the route cache, unless one is in flight or started very recently. Requests do
     /// not wait for it, because it may outlast their deadlines.
     pub(super) fn refresh_routes(&self) {
-        if self.try_start_refresh() {
+        if self.try_start_route_refresh() {
             let router = self.clone();
             self.env.spawn("routes", async move {
                 buggify!(Routing, "route-refresh-late");
@@ -94,7 +94,7 @@ impl Router {
         };
         // Query recently unresponsive stores last. The node whose failure caused this refresh would waste another
         // `PEER_ROUTES_TIMEOUT`.
-        stores.sort_by_key(|(store, _)| lock(&self.state).replica_rotation.avoids(*store));
+        stores.sort_by_key(|(store, _)| lock(&self.state).replica_rotation.is_store_avoided(*store));
         for (_, address) in stores {
             let response = self
                 .rpc
@@ -117,11 +117,11 @@ impl Router {
         planted!(RefreshForEver, std::future::pending::<()>().await);
     }
 
-    fn try_start_refresh(&self) -> bool {
+    fn try_start_route_refresh(&self) -> bool {
         let now = self.env.now();
         let mut state = lock(&self.state);
         let may_start = !state.is_refreshing
-            && state.last_refresh_at.is_none_or(|before| now.since(before) >= REFRESH_INTERVAL_MIN);
+            && state.last_refresh_at.is_none_or(|before| now.since(before) >= ROUTE_REFRESH_INTERVAL_MIN);
         if may_start {
             (state.last_refresh_at, state.is_refreshing) = (Some(now), true);
         }
@@ -151,7 +151,7 @@ impl Router {
                     stores,
                     members,
                     leader,
-                    quarantined,
+                    quarantined_replicas: quarantined,
                     is_fresh_from_prophet: true,
                 })
             }
@@ -182,7 +182,7 @@ impl Router {
     }
 
     /// Records this node's store id and cluster id once the store is registered.
-    pub fn set_store(&self, store: StoreId, cluster: ClusterId) {
+    pub fn set_store_and_cluster_ids(&self, store: StoreId, cluster: ClusterId) {
         let mut state = lock(&self.state);
         (state.store, state.cluster) = (store, cluster);
     }
@@ -205,7 +205,7 @@ impl Router {
             state.local_routes.insert(route.shard.id, route);
         }
         if let Some(quarantined) = quarantined {
-            state.local_quarantined = quarantined;
+            state.local_quarantine_reasons = quarantined;
         }
     }
 
@@ -240,7 +240,7 @@ impl Router {
 
     /// Builds this node's inventory for a recovery: its replicas and what it knows about the cluster, including its
     /// copy of the users and settings (`policy`).
-    pub fn inventory(&self, policy: Option<ClusterPolicy>) -> NodeInventory {
+    pub fn node_inventory(&self, policy: Option<ClusterPolicy>) -> NodeInventory {
         let (routes, stores) = self.routes_and_stores();
         let address_book = lock(&self.address_book).clone();
         let shards = routes.into_iter().map(|route| route.shard).collect();
@@ -248,7 +248,7 @@ impl Router {
             ClusterKnowledge { stores, shards, members: address_book.members, version: address_book.version, policy };
         let state = lock(&self.state);
         let replicas = state.local_routes.values().map(|route| route.shard.clone()).collect();
-        NodeInventory { store: state.store, replicas, knowledge }
+        NodeInventory { store: state.store, replicas, cluster_knowledge: knowledge }
     }
 
     /// Returns the cluster's status from Prophet, or the last known status if Prophet does not respond in time.
@@ -265,7 +265,7 @@ impl Router {
             stores: address_book.stores.into_values().collect(),
             members: address_book.members,
             leader: state.prophet_leader,
-            quarantined: state.known_quarantined(),
+            quarantined_replicas: state.known_quarantined(),
             is_fresh_from_prophet: false,
         }
     }
@@ -284,7 +284,7 @@ impl Router {
     }
 
     /// Returns this node's cluster id, which is unset until its store has started.
-    pub fn cluster(&self) -> ClusterId {
+    pub fn cluster_id(&self) -> ClusterId {
         lock(&self.state).cluster
     }
 
@@ -297,7 +297,7 @@ impl Router {
     pub async fn local_replicas(&self) -> (Vec<ShardRoute>, BTreeSet<ReplicaId>) {
         let state = lock(&self.state);
         let quarantined =
-            state.route_cache.all().into_iter().filter(|route| state.local_quarantined.contains_key(&route.shard.id));
+            state.route_cache.all().into_iter().filter(|route| state.local_quarantine_reasons.contains_key(&route.shard.id));
         let local_quarantined = quarantined.filter(|route| route.shard.peer_on(state.store).is_some());
         (state.local_routes.values().cloned().chain(local_quarantined).collect(), state.known_quarantined())
     }

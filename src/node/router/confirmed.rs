@@ -7,7 +7,7 @@ use matrixkv_base::{
     mutex::lock,
     probe::probe,
     types::{
-        Freshness, Instant, KeyRange, Order, Peer, ShardId, ShardRoute, StaleRead, StoreId,
+        StalenessBound, Instant, KeyRange, Order, Peer, ShardId, ShardRoute, StaleRead, StoreId,
         reserved::{is_reserved_key, keyspaces_range},
     },
     wire::{Op, OpResult, ScanDetail},
@@ -28,7 +28,7 @@ struct ReadConfirmation {
     read_started_at: Instant,
     /// When this node last started a linearizable read to prove that the local replica is up to date. Unlike
     /// `read_started_at`, this includes a background read that has not finished yet.
-    refreshed_at: Instant,
+    last_attempt_started_at: Instant,
 }
 
 impl ReadConfirmations {
@@ -72,7 +72,7 @@ impl Router {
                 ReadConfirmation {
                     epoch_version: route.shard.epoch.version,
                     read_started_at,
-                    refreshed_at: read_started_at,
+                    last_attempt_started_at: read_started_at,
                 },
             );
         }
@@ -84,7 +84,7 @@ impl Router {
         &self,
         origin: RequestOrigin,
         op: Op,
-        freshness: Freshness,
+        freshness: StalenessBound,
     ) -> Result<StaleRead<OpResult>, Error> {
         if let Some((route, peer, address, as_of)) = self.fresh_local_replica(&op, freshness) {
             let mut retry_state = RetryState { is_local_read: true, ..RetryState::new(origin, self.env.now()) };
@@ -102,10 +102,10 @@ impl Router {
 
     /// Returns this node's voter for `op` if its last linearizable read is recent enough for `freshness`, with its
     /// route, its address and the start time of that read. Starts another such read in the background when one is due.
-    fn fresh_local_replica(&self, op: &Op, freshness: Freshness) -> Option<(Arc<ShardRoute>, Peer, String, Instant)> {
+    fn fresh_local_replica(&self, op: &Op, freshness: StalenessBound) -> Option<(Arc<ShardRoute>, Peer, String, Instant)> {
         let now = self.env.now();
         let mut state = lock(&self.state);
-        let route = state.route_cache.find_shared_route_before(op.key())?.clone();
+        let route = state.route_cache.find_route_arc_before(op.key())?.clone();
         let as_of = state
             .read_confirmations
             .confirmed_at(&route)
@@ -113,7 +113,7 @@ impl Router {
         let peer = self
             .local_voter_for_read(&state, &route, op, now)
             .filter(|own| state.slow_store(now) != Some(own.store))?;
-        let refreshed = &mut state.read_confirmations.0.get_mut(&route.shard.id)?.refreshed_at;
+        let refreshed = &mut state.read_confirmations.0.get_mut(&route.shard.id)?.last_attempt_started_at;
         let needs_refresh = *refreshed <= freshness.last_read_preferred_after && *refreshed < now;
         if needs_refresh {
             *refreshed = now;

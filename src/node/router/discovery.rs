@@ -78,7 +78,7 @@ pub struct BootstrapStatus {
 
 /// Fetches Prophet's membership from the member at `url` (`http://host:port`).
 pub async fn fetch_members(env: &Platform, url: &str, timeout: Duration) -> Result<DiscoveredMembers, Error> {
-    parse(&get(env, url, "/members", timeout).await?)
+    parse(&http_get(env, url, "/members", timeout).await?)
 }
 
 /// Fetches the bootstrap status of the Prophet member at `url`.
@@ -87,10 +87,10 @@ pub(crate) async fn fetch_bootstrap_status(
     url: &str,
     timeout: Duration,
 ) -> Result<BootstrapStatus, Error> {
-    parse(&get(env, url, "/founding", timeout).await?)
+    parse(&http_get(env, url, "/founding", timeout).await?)
 }
 
-async fn get(env: &Platform, url: &str, path: &str, timeout: Duration) -> Result<Answer, Error> {
+async fn http_get(env: &Platform, url: &str, path: &str, timeout: Duration) -> Result<Answer, Error> {
     let address = host_port(url).map_err(|error| unavailable(error.to_string()))?;
     let request = async {
         let mut connection = Connection::open(env, &address).await?;

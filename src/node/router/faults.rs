@@ -24,18 +24,18 @@ impl Router {
     /// Injects a fault before `op` is sent, by refusing or postponing it.
     #[inline(always)]
     pub(super) fn buggify_request(&self, op: &Op) -> Result<(), Error> {
-        buggify!(Reads, "read-refused", op.is_read(), return Err(refused_error()));
-        buggify!(Writes, "write-refused", !op.is_read(), return Err(refused_error()));
-        buggify!(Writes, "write-postponed", !op.is_read(), |pause| return Err(self.send_after_pause(pause, op)));
-        buggify!(Transactions, "txn-step-refused", is_txn_write(op), return Err(refused_error()));
+        buggify!(Reads, "read-refused", op.is_read(), return Err(injected_refusal_error()));
+        buggify!(Writes, "write-refused", !op.is_read(), return Err(injected_refusal_error()));
+        buggify!(Writes, "write-postponed", !op.is_read(), |pause| return Err(self.fail_now_send_later(pause, op)));
+        buggify!(Transactions, "txn-step-refused", is_txn_write(op), return Err(injected_refusal_error()));
         buggify!(Transactions, "txn-step-postponed", is_txn_write(op), |pause| return Err(
-            self.send_after_pause(pause, op)
+            self.fail_now_send_later(pause, op)
         ));
-        buggify!(Transactions, "txn-commit-refused", is_commit(op), return Err(refused_error()));
+        buggify!(Transactions, "txn-commit-refused", is_commit(op), return Err(injected_refusal_error()));
         buggify!(Transactions, "txn-commit-postponed", is_commit(op), |pause| return Err(
-            self.send_after_pause(pause, op)
+            self.fail_now_send_later(pause, op)
         ));
-        buggify!(RangeDeletions, "range-step-refused", is_range_mutation(op), return Err(refused_error()));
+        buggify!(RangeDeletions, "range-step-refused", is_range_mutation(op), return Err(injected_refusal_error()));
         Ok(())
     }
 
@@ -50,13 +50,13 @@ impl Router {
     }
 
     /// Sends `op` in the background after `pause`, and returns an unknown-outcome error for the caller.
-    fn send_after_pause(&self, pause: InjectedDelay, op: &Op) -> Error {
+    fn fail_now_send_later(&self, pause: InjectedDelay, op: &Op) -> Error {
         let router = self.clone();
         let op = op.clone();
         self.env.spawn("postponed request", async move {
             pause.await;
             // No retries, because this simulates a single request that was delayed in the network.
-            let _ = router.send_within(op, RequestOrigin::default(), None, Duration::ZERO).await;
+            let _ = router.send_with_time_limits(op, RequestOrigin::default(), None, Duration::ZERO).await;
         });
         unknown_outcome_error()
     }
@@ -64,7 +64,7 @@ impl Router {
 
 impl RpcClient {
     /// Makes the call in the background after `pause`, and returns [`CallError::NoResponse`] for the caller.
-    pub(super) fn fail_and_call_later(
+    pub(super) fn fail_now_call_later(
         &self,
         pause: InjectedDelay,
         channel: Channel,
@@ -86,7 +86,7 @@ fn is_txn_write(op: &Op) -> bool {
 }
 
 pub(super) fn is_commit(op: &Op) -> bool {
-    matches!(op, Op::Txn(step) if matches!(**step, TxnOp::Decide(..) | TxnOp::Commit(..)))
+    matches!(op, Op::Txn(step) if matches!(**step, TxnOp::CommitPrimary(..) | TxnOp::Commit(..)))
 }
 
 pub(super) fn is_txn_outcome_query(op: &Op) -> bool {
@@ -95,11 +95,11 @@ pub(super) fn is_txn_outcome_query(op: &Op) -> bool {
 
 /// Returns the response of a shard that has forgotten a transaction's outcome, as after a restart, a raft snapshot or a
 /// merge.
-pub(super) fn forgotten_txn_response() -> OpResult {
+pub(super) fn unknown_commit_status_response() -> OpResult {
     OpResult::Txn(TxnReply::CommitStatus(None))
 }
 
-pub(super) fn dropped_response_error() -> Error {
+pub(super) fn injected_dropped_response_error() -> Error {
     unavailable(DROPPED_RESPONSE_MESSAGE)
 }
 
@@ -107,14 +107,14 @@ fn is_range_mutation(op: &Op) -> bool {
     matches!(op, Op::Range(_) | Op::Split { .. }) && !op.is_read()
 }
 
-fn refused_error() -> Error {
+fn injected_refusal_error() -> Error {
     unavailable(REFUSED_MESSAGE)
 }
 
 fn unknown_outcome_error() -> Error {
-    dropped_response_error().with_unknown_outcome()
+    injected_dropped_response_error().with_unknown_outcome()
 }
 
 pub(super) fn unknown_outcome_reply() -> ProphetReply {
-    ProphetReply::Unknown(DROPPED_RESPONSE_MESSAGE.into())
+    ProphetReply::OutcomeUnknown(DROPPED_RESPONSE_MESSAGE.into())
 }

@@ -70,7 +70,7 @@ impl RouterState {
         retry_state: &RetryState,
         now: Instant,
     ) -> Option<Peer> {
-        let late = retry_state.late_attempt_store.or(self.slow_store(now))?;
+        let late = retry_state.original_attempt_store.or(self.slow_store(now))?;
         let is_other = |peer: &Peer| peer.store != late;
         // Return `None` to keep the usual choice of replica. On every third attempt, do so even if that replica is on
         // the slow store. It may be the leader, and followers refuse some reads, such as that of a locked key.
@@ -108,7 +108,7 @@ impl Router {
                 let error = if self.has_responded_since(store, retry_state.last_attempt_at + LEADER_SEARCH_DELAY) {
                     unavailable(format!("{store} answers late"))
                 } else {
-                    self.relay.begin_search(address);
+                    self.relay.begin_relay_search(address);
                     self.on_no_response(route, store)
                 };
                 // If the shard has a single replica, refresh the routes. No other replica can report that the shard has
@@ -119,7 +119,7 @@ impl Router {
                     self.refresh_routes();
                 }
                 let mut hedged = RetryState {
-                    late_attempt_store: retry_state.late_attempt_store.or(Some(store)),
+                    original_attempt_store: retry_state.original_attempt_store.or(Some(store)),
                     ..retry_state.for_hedged_attempt(error)
                 };
                 let outcome = self.retry_loop(op, deadline, Duration::MAX, &mut hedged).await;

@@ -70,7 +70,7 @@ impl Router {
 
     /// Records that `store` did not respond, so that other replicas are preferred for a while.
     pub(crate) fn avoid_store(&self, store: StoreId) {
-        lock(&self.state).replica_rotation.avoid(store, self.env.now());
+        lock(&self.state).replica_rotation.avoid_store(store, self.env.now());
     }
 
     /// Sends `request` to another store once, directly or through a third node.

@@ -21,7 +21,7 @@ use super::{
 use crate::error::{Cause, Error};
 
 /// Minimum interval between updates of a store's last response time, which spares most requests a mutex.
-const RESPONSE_RECORD_INTERVAL: Duration = Duration::from_secs(1);
+const LAST_RESPONSE_UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long after its last response a store still receives writes without being pinged first.
 const PING_AFTER_IDLE: Duration = Duration::from_secs(5);
 
@@ -31,7 +31,7 @@ pub(super) struct LastResponses(BTreeMap<StoreId, Instant>);
 
 /// How recently a store responded to this node.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum ResponseRecency {
+pub(super) enum LastResponseAge {
     JustNow,
     Recently,
     LongAgo,
@@ -39,26 +39,26 @@ pub(super) enum ResponseRecency {
     Unresponsive,
 }
 
-impl ResponseRecency {
+impl LastResponseAge {
     /// Returns whether the store must respond to a ping before `op` is sent to it.
     #[inline]
     pub fn needs_ping(self, op: &Op) -> bool {
         match self {
-            ResponseRecency::JustNow | ResponseRecency::Recently => false,
-            ResponseRecency::LongAgo => !op.is_read(),
+            LastResponseAge::JustNow | LastResponseAge::Recently => false,
+            LastResponseAge::LongAgo => !op.is_read(),
             // Ping an unresponsive store first, except for a later page of an export. Only the store that served the
             // first page can serve later ones, so there is no other store to try if the ping fails.
-            ResponseRecency::Unresponsive => op.pinned_view_store().is_none(),
+            LastResponseAge::Unresponsive => op.pinned_view_store().is_none(),
         }
     }
 }
 
 impl LastResponses {
-    pub fn recency(&self, store: StoreId, now: Instant) -> ResponseRecency {
+    pub fn recency(&self, store: StoreId, now: Instant) -> LastResponseAge {
         match self.0.get(&store) {
-            Some(at) if now < *at + RESPONSE_RECORD_INTERVAL => ResponseRecency::JustNow,
-            Some(at) if now < *at + PING_AFTER_IDLE => ResponseRecency::Recently,
-            _ => ResponseRecency::LongAgo,
+            Some(at) if now < *at + LAST_RESPONSE_UPDATE_INTERVAL => LastResponseAge::JustNow,
+            Some(at) if now < *at + PING_AFTER_IDLE => LastResponseAge::Recently,
+            _ => LastResponseAge::LongAgo,
         }
     }
 
@@ -79,7 +79,7 @@ impl RouterState {
 
     /// Records that a request to `store` timed out. The store is then tried last, and is pinged before the next write.
     pub(super) fn mark_suspect(&mut self, store: StoreId, now: Instant) {
-        self.replica_rotation.avoid(store, now);
+        self.replica_rotation.avoid_store(store, now);
         self.last_responses.0.remove(&store);
     }
 }
@@ -126,7 +126,7 @@ impl Router {
             // Wait before checking the pings. The store may have just recovered, and pings from before that would still
             // show it as unresponsive.
             self.env.sleep(self.rpc.add_round_trip_margin(LEADER_SEARCH_DELAY)).await;
-            while !self.is_unresponsive_at(address) {
+            while !self.is_address_unresponsive(address) {
                 self.env.sleep(LEADER_POLL_INTERVAL).await;
             }
             Err(CallError::NoResponse)

@@ -52,7 +52,7 @@ pub use discovery::{BootstrapStatus, DiscoveredMembers};
 pub(crate) use discovery::{fetch_bootstrap_status, fetch_members};
 use futures_util::{FutureExt, future::BoxFuture};
 use late::LateAttempt;
-use liveness::{LastResponses, ResponseRecency};
+use liveness::{LastResponses, LastResponseAge};
 pub use matrixkv_base::wire::OpResult;
 use matrixkv_base::{
     buggify::buggify,
@@ -61,23 +61,23 @@ use matrixkv_base::{
     planted,
     probe::probe,
     types::{
-        Attempts, ClusterId, ClusterVersion, Instant, Peer, PeerRole, ReplicaId, Rng, ShardId, ShardRoute, StoreId,
+        WriteAttemptHistory, ClusterId, ClusterVersion, Instant, Peer, PeerRole, ReplicaId, Rng, ShardId, ShardRoute, StoreId,
     },
     wire::{DataReply, DataRequest, ForwardedRequest, Op, RangeReply, Refusal, RefusalCause, Response},
 };
 use matrixkv_env::{Backoff, Channel, Platform};
-pub(crate) use parts::{PageRequest, RevisionRequirement, ScanPart};
-use piggyback::NextRequestNotifier;
+pub(crate) use parts::{ScanPageRequest, PageRevisionRequirement, ShardScanPage};
+use piggyback::RequestStartNotifier;
 use pings::PingTracker;
 pub use prophet::ProphetClient;
-pub(crate) use prophet_calls::KnownOperators;
-pub(crate) use ranges::PARTLY_DELETED;
+pub(crate) use prophet_calls::OperatorReport;
+pub(crate) use ranges::PARTIAL_DELETION_MESSAGE;
 use relay::RelayClient;
 pub(crate) use reserved::{overlaps_reserved, part_before_reserved, part_in_reserved};
 use rotation::ReplicaRotation;
 pub use routes::RouteCache;
 pub use rpc::{CallError, LocalCall, RpcClient};
-pub use scans::{ListedPage, PageCollector, ScanPage, WATCH_LIST_PAGE_BYTES, collect_pages, total_row_bytes};
+pub use scans::{VersionedScanPage, PageCollector, ScanPage, WATCH_LIST_PAGE_BYTES, collect_pages, total_row_bytes};
 use slow::{RetryState, SlowRequestLog};
 use successor::{LEADER_SEARCH_DELAY, LeaderQueryLimiter};
 
@@ -91,23 +91,23 @@ use crate::{
 /// Maximum time that a read waits for one store before it is also sent to another.
 const READ_TIMEOUT_MAX: Duration = Duration::from_millis(1000);
 /// Minimum number of read attempts that fit into the request deadline: each waits at most the deadline divided by this.
-const READ_ATTEMPTS_MIN: u32 = 4;
+const READ_ATTEMPTS_PER_DEADLINE_MIN: u32 = 4;
 /// How long a shard's reads go to its leader after the follower on this node failed to serve one.
 const AVOID_FAILED_FOLLOWER_DURATION: Duration = Duration::from_secs(1);
 /// How long a write is retried while leadership moves away from a store with a full disk. A longer wait would run into
 /// the Redis port's timeout, and the client would then get an unknown outcome instead of a definite refusal.
-const FULL_DISK_WAIT: Duration = Duration::from_millis(1500);
+const FULL_DISK_RETRY_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Initial delay before a retry, doubled up to [`RETRY_DELAY_MAX`]. The delay starts short because a shard that was
 /// split or moved soon has a leader.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(5);
 const RETRY_DELAY_MAX: Duration = Duration::from_millis(160);
 /// Every n-th attempt of a request is followed by a backoff, where n is this number, even if it returned a new route.
 /// Otherwise two stores that each report the other as leader would cause a busy loop.
-const ATTEMPTS_PER_FORCED_BACKOFF: u32 = 4;
+const ATTEMPTS_WITHOUT_BACKOFF_MAX: u32 = 4;
 /// How many attempts at an export's next page go to the store that served its earlier pages, if that store no longer
 /// has a replica of the shard. That store may be dead, so later attempts go to a current replica, which reports that
 /// the export has expired.
-const FORMER_REPLICA_EXPORT_ATTEMPTS: u32 = 2;
+const EXPORT_ATTEMPTS_ON_OLD_STORE: u32 = 2;
 
 const NOT_REGISTERED: &str = "this node is not registered with Prophet yet";
 
@@ -118,7 +118,7 @@ struct RouterState {
     /// The routes of this node's own replicas.
     local_routes: BTreeMap<ShardId, ShardRoute>,
     /// This node's quarantined replicas, each with the reason.
-    local_quarantined: BTreeMap<ShardId, String>,
+    local_quarantine_reasons: BTreeMap<ShardId, String>,
     /// The quarantined replicas of all stores, as of Prophet's last response.
     cluster_quarantined_replicas: BTreeSet<ReplicaId>,
     store: StoreId,
@@ -162,7 +162,7 @@ pub struct Router {
     address_book: Arc<Mutex<AddressBook>>,
     state: Arc<Mutex<RouterState>>,
     rng: Arc<Mutex<Rng>>,
-    next_request_notifier: Arc<NextRequestNotifier>,
+    next_request_notifier: Arc<RequestStartNotifier>,
     admission: AdmissionControl,
     node_status: Arc<NodeStatus>,
     /// The etcd layer, if the node runs one. It is set once, before the node serves requests.
@@ -190,12 +190,12 @@ enum AttemptOutcome {
     /// The leader's disk is full, and another replica may take over soon.
     DiskFull(Error),
     /// The attempt may have taken effect, but the request is idempotent. Retry after a backoff.
-    RetryUnknown(Error),
+    RetryAfterUnknownOutcome(Error),
 }
 
 impl AttemptOutcome {
     fn is_unknown(&self) -> bool {
-        matches!(self, AttemptOutcome::RetryUnknown(_))
+        matches!(self, AttemptOutcome::RetryAfterUnknownOutcome(_))
             || matches!(self, AttemptOutcome::Failed(error) if error.is_outcome_unknown())
     }
 }
@@ -253,7 +253,7 @@ impl Router {
         &self.prophet
     }
 
-    pub(crate) fn next_request_notifier(&self) -> &NextRequestNotifier {
+    pub(crate) fn next_request_notifier(&self) -> &RequestStartNotifier {
         &self.next_request_notifier
     }
 
@@ -269,9 +269,9 @@ impl Router {
 
     /// Locks the route cache. Drop the guard before calling another method of the router.
     pub fn routes(&self) -> impl Deref<Target = RouteCache> {
-        struct Routes<'a>(MutexGuard<'a, RouterState>);
+        struct RouteCacheGuard<'a>(MutexGuard<'a, RouterState>);
 
-        impl Deref for Routes<'_> {
+        impl Deref for RouteCacheGuard<'_> {
             type Target = RouteCache;
 
             fn deref(&self) -> &RouteCache {
@@ -279,7 +279,7 @@ impl Router {
             }
         }
 
-        Routes(lock(&self.state))
+        RouteCacheGuard(lock(&self.state))
     }
 
     /// Returns the tick interval of this node's store.
@@ -304,19 +304,19 @@ impl Router {
     }
 
     /// Returns the cluster version, or `None` until this node has learned it from Prophet.
-    pub(crate) fn known_version(&self) -> Option<ClusterVersion> {
+    pub(crate) fn known_cluster_version(&self) -> Option<ClusterVersion> {
         let version = lock(&self.address_book).version;
         (version > ClusterVersion::FIRST || !self.own_store_id().is_none()).then_some(version)
     }
 
     /// Returns whether the cluster version is known to be below `version`.
     pub(crate) fn is_below_version(&self, version: ClusterVersion) -> bool {
-        self.known_version().is_some_and(|known| known < version)
+        self.known_cluster_version().is_some_and(|known| known < version)
     }
 
     /// Returns the cluster version, or fails if this node has not registered with Prophet yet.
     pub fn require_registered(&self) -> Result<ClusterVersion, Error> {
-        self.known_version().ok_or_else(|| Error::new(Cause::Starting, NOT_REGISTERED))
+        self.known_cluster_version().ok_or_else(|| Error::new(Cause::Starting, NOT_REGISTERED))
     }
 
     /// Fails unless the cluster version is at least `version`.
@@ -366,18 +366,18 @@ impl Router {
         origin: RequestOrigin,
         op: Op,
     ) -> impl Future<Output = Result<OpResult, Error>> {
-        self.send_within(op, origin, None, Duration::MAX).map(|result| result.map(|(response, _)| response))
+        self.send_with_time_limits(op, origin, None, Duration::MAX).map(|result| result.map(|(response, _)| response))
     }
 
     /// Sends `op` with retries until `deadline`, which defaults to the request deadline. No retry starts once
     /// `retry_time` has elapsed. Returns the result together with a record of the earlier attempts.
-    fn send_within(
+    fn send_with_time_limits(
         &self,
         op: Op,
         origin: RequestOrigin,
         deadline: Option<Instant>,
         retry_time: Duration,
-    ) -> BoxFuture<'_, Result<(OpResult, Attempts), Error>> {
+    ) -> BoxFuture<'_, Result<(OpResult, WriteAttemptHistory), Error>> {
         Box::pin(async move {
             if !op.is_read() {
                 self.require_writable()?;
@@ -397,7 +397,7 @@ impl Router {
             Self::buggify_response(&op)?;
             self.log_if_slow(&op, &retry_state);
             if result.is_ok() {
-                self.node_status.record_success();
+                self.node_status.record_shard_response();
             }
             result
                 .map(|response| (response, retry_state.attempts))
@@ -426,7 +426,7 @@ impl Router {
             let outcome = self.attempt(op, retry_state, now, deadline - now).await;
             probe!(
                 Routing,
-                matches!(outcome, AttemptOutcome::RetryUnknown(_)),
+                matches!(outcome, AttemptOutcome::RetryAfterUnknownOutcome(_)),
                 "a router repeats a write with an id whose outcome is unknown"
             );
             probe!(
@@ -435,23 +435,23 @@ impl Router {
                     && matches!(outcome, AttemptOutcome::RetryNow(_) | AttemptOutcome::RetryAfterBackoff(_)),
                 "a retry is refused after a try that may have happened"
             );
-            planted!(ForgetUnknownAttempt, retry_state.attempts = Attempts::default());
-            retry_state.attempts.record(matches!(outcome, AttemptOutcome::RetryUnknown(_)));
+            planted!(ForgetUnknownAttempt, retry_state.attempts = WriteAttemptHistory::default());
+            retry_state.attempts.record_attempt(matches!(outcome, AttemptOutcome::RetryAfterUnknownOutcome(_)));
             match outcome {
                 AttemptOutcome::Done(value) => return Ok(value),
                 AttemptOutcome::Failed(error) => return Err(error),
                 AttemptOutcome::HedgeFinishedFirst(result) => return result,
                 AttemptOutcome::RetryNow(reason)
-                    if !(retry_state.retry_count + 1).is_multiple_of(ATTEMPTS_PER_FORCED_BACKOFF) =>
+                    if !(retry_state.retry_count + 1).is_multiple_of(ATTEMPTS_WITHOUT_BACKOFF_MAX) =>
                 {
                     retry_state.last_error = Some(reason)
                 }
-                AttemptOutcome::DiskFull(reason) if now.since(retry_state.started_at) >= FULL_DISK_WAIT => {
+                AttemptOutcome::DiskFull(reason) if now.since(retry_state.started_at) >= FULL_DISK_RETRY_TIMEOUT => {
                     return Err(reason);
                 }
                 AttemptOutcome::RetryNow(reason)
                 | AttemptOutcome::RetryAfterBackoff(reason)
-                | AttemptOutcome::RetryUnknown(reason)
+                | AttemptOutcome::RetryAfterUnknownOutcome(reason)
                 | AttemptOutcome::DiskFull(reason) => {
                     retry_state.last_error = Some(reason);
                     let pause = lock(&self.rng).jitter(backoff.next_delay());
@@ -485,12 +485,12 @@ impl Router {
             Some(remaining) => self.try_peer(op, &route, peer, &address, retry_state, remaining).await,
             // Skip the backoff on the first retry. A scan meets the same unresponsive store in one shard after another,
             // so the delays would add up.
-            None if recency == ResponseRecency::Unresponsive && retry_state.retry_count == 0 => {
+            None if recency == LastResponseAge::Unresponsive && retry_state.retry_count == 0 => {
                 return AttemptOutcome::RetryNow(self.on_no_response(&route, peer.store));
             }
             None => AttemptOutcome::RetryAfterBackoff(self.on_no_response(&route, peer.store)),
         };
-        if recency != ResponseRecency::JustNow
+        if recency != LastResponseAge::JustNow
             && matches!(outcome, AttemptOutcome::Done(_) | AttemptOutcome::RetryNow(_))
         {
             lock(&self.state).last_responses.record(peer.store, now);
@@ -498,7 +498,7 @@ impl Router {
         if matches!(outcome, AttemptOutcome::Done(_)) {
             self.record_read_confirmation(op, &route, peer.store, now);
         }
-        let has_listed = matches!(outcome, AttemptOutcome::Done(OpResult::Range(RangeReply::Listed { .. })));
+        let has_listed = matches!(outcome, AttemptOutcome::Done(OpResult::Range(RangeReply::ListedRows { .. })));
         planted!(ForgetListingLeader, let has_listed = false);
         if has_listed {
             // Only a leader serves the request that lists a watch's keys, so cache this replica as the leader. Watches
@@ -525,7 +525,7 @@ impl Router {
         let is_outside_range = !route.shard.range.contains(op.key());
         let has_failed = match &outcome {
             AttemptOutcome::Failed(error) => error.is_outcome_unknown(),
-            outcome => matches!(outcome, AttemptOutcome::RetryAfterBackoff(_) | AttemptOutcome::RetryUnknown(_)),
+            outcome => matches!(outcome, AttemptOutcome::RetryAfterBackoff(_) | AttemptOutcome::RetryAfterUnknownOutcome(_)),
         };
         planted!(KeepRouteToSilentReplica, let has_failed = has_failed && route.shard.peers.len() > 1);
         if has_failed && (all_tried || is_outside_range) {
@@ -536,7 +536,7 @@ impl Router {
 
     /// Returns the timeout for one read attempt, given the time `remaining` until the deadline.
     fn read_timeout(&self, remaining: Duration) -> Duration {
-        remaining.min(READ_TIMEOUT_MAX).min(self.request_timeout / READ_ATTEMPTS_MIN)
+        remaining.min(READ_TIMEOUT_MAX).min(self.request_timeout / READ_ATTEMPTS_PER_DEADLINE_MIN)
     }
 
     /// Sends `op` to `peer` once, after admission control, and classifies the response.
@@ -552,7 +552,7 @@ impl Router {
         let mut now = retry_state.last_attempt_at;
         let mut permit = None;
         (retry_state.store, retry_state.queue_time) = (peer.store, Duration::ZERO);
-        if let Some(cost) = admission::admission_cost_bytes(op).filter(|_| retry_state.origin != RequestOrigin::URGENT)
+        if let Some(cost) = admission::admission_cost_bytes(op).filter(|_| retry_state.origin != RequestOrigin::BYPASSES_ADMISSION)
         {
             let started_at = self.env.now();
             let admitted = Box::pin(self.admit((peer.store, op.is_read()), retry_state.origin, cost, remaining)).await;
@@ -576,7 +576,7 @@ impl Router {
             op: op.clone(),
             is_local_read: is_local,
         };
-        matrixkv_core::shard::deduct_wait(&mut request.op, now.since(retry_state.started_at));
+        matrixkv_core::shard::deduct_wait_from_ttls(&mut request.op, now.since(retry_state.started_at));
         let mut late_outcome = None;
         let retry_state = &*retry_state;
         let cancel = async {
@@ -598,7 +598,7 @@ impl Router {
         if let Some(outcome) = late_outcome {
             return outcome;
         }
-        let is_in_doubt = matches!(response, Err(CallError::NoResponse) | Ok(Response::Data(DataReply::Unknown(_))));
+        let is_in_doubt = matches!(response, Err(CallError::NoResponse) | Ok(Response::Data(DataReply::OutcomeUnknown(_))));
         let outcome = match response {
             Ok(Response::Data(reply)) => self.handle_reply(op, route.shard.id, peer, reply),
             Ok(_) => AttemptOutcome::RetryAfterBackoff(Error::unexpected_reply(op.name())),
@@ -633,23 +633,23 @@ impl Router {
             Retries,
             "try-answer-lost",
             !op.is_read(),
-            return on_unknown_outcome(op, faults::dropped_response_error())
+            return on_unknown_outcome(op, faults::injected_dropped_response_error())
         );
         buggify!(
             Transactions,
             "txn-try-answer-lost",
             faults::is_commit(op),
-            return on_unknown_outcome(op, faults::dropped_response_error())
+            return on_unknown_outcome(op, faults::injected_dropped_response_error())
         );
         buggify!(
             Transactions,
             "txn-forgotten",
             faults::is_txn_outcome_query(op),
-            return AttemptOutcome::Done(faults::forgotten_txn_response())
+            return AttemptOutcome::Done(faults::unknown_commit_status_response())
         );
         match reply {
             DataReply::Done(response) => AttemptOutcome::Done(response),
-            DataReply::Unknown(reason) => on_unknown_outcome(op, unavailable(reason)),
+            DataReply::OutcomeUnknown(reason) => on_unknown_outcome(op, unavailable(reason)),
             DataReply::Refused(refusal) => {
                 let error = || Error::refused(peer.store, &refusal);
                 match refusal.cause {
@@ -677,7 +677,7 @@ impl Router {
     /// Returns whether Prophet can move leadership away from the full disk of `leader`: another voter had free space in
     /// its last heartbeat.
     fn has_voter_with_free_space(&self, op: &Op, leader: Peer) -> bool {
-        let Some(route) = lock(&self.state).route_cache.find_shared_route_before(op.key()).cloned() else {
+        let Some(route) = lock(&self.state).route_cache.find_route_arc_before(op.key()).cloned() else {
             return false;
         };
         let address_book = lock(&self.address_book);
@@ -739,20 +739,20 @@ impl Router {
         op: &Op,
         retry_state: &RetryState,
         now: Instant,
-    ) -> Option<(Arc<ShardRoute>, Peer, String, ResponseRecency)> {
+    ) -> Option<(Arc<ShardRoute>, Peer, String, LastResponseAge)> {
         let is_in_use = |store: &StoreId| {
             lock(&self.address_book).stores.get(store).is_some_and(|info| !info.state.is_lost_or_removed())
         };
         let holder = op.pinned_view_store().filter(is_in_use);
         let mut state = lock(&self.state);
-        let route = state.route_cache.find_shared_route_before(op.key())?.clone();
+        let route = state.route_cache.find_route_arc_before(op.key())?.clone();
         let holder = holder.and_then(|store| {
             let former = Peer { replica: ReplicaId::NONE, store, role: PeerRole::Learner };
             route
                 .shard
                 .peer_on(store)
                 .copied()
-                .or((retry_state.retry_count < FORMER_REPLICA_EXPORT_ATTEMPTS).then_some(former))
+                .or((retry_state.retry_count < EXPORT_ATTEMPTS_ON_OLD_STORE).then_some(former))
         });
         let usual = self.local_voter_for_read(&state, &route, op, now).or(route.leader);
         let peer =
@@ -761,10 +761,10 @@ impl Router {
                 None => state.replica_rotation.next_replica(&route.shard.peers, retry_state.retry_count, now)?,
             };
         let recency = match state.last_responses.recency(peer.store, now) {
-            ResponseRecency::Recently | ResponseRecency::LongAgo
+            LastResponseAge::Recently | LastResponseAge::LongAgo
                 if self.seems_unresponsive(&state, peer.store, now) =>
             {
-                ResponseRecency::Unresponsive
+                LastResponseAge::Unresponsive
             }
             recency => recency,
         };
@@ -778,7 +778,7 @@ impl Router {
 fn on_unknown_outcome(op: &Op, error: Error) -> AttemptOutcome {
     planted!(RetryUnknown, return AttemptOutcome::RetryAfterBackoff(error));
     if op.is_idempotent() {
-        AttemptOutcome::RetryUnknown(error)
+        AttemptOutcome::RetryAfterUnknownOutcome(error)
     } else {
         AttemptOutcome::Failed(error.with_unknown_outcome())
     }

@@ -18,7 +18,7 @@ use crate::error::Error;
 
 /// A request for one page of a scan: the key range, the order and the size limits.
 #[derive(Clone)]
-pub(crate) struct PageRequest {
+pub(crate) struct ScanPageRequest {
     pub range: KeyRange,
     pub order: Order,
     pub rows_max: u32,
@@ -28,15 +28,15 @@ pub(crate) struct PageRequest {
 
 /// Whether a scan's page must carry its shard's revision, which is needed to check the page for changes later.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum RevisionRequirement {
+pub(crate) enum PageRevisionRequirement {
     None,
     /// The page should carry its shard's revision only if fetching it takes no extra request.
-    IfNoExtraRequest,
+    BestEffort,
     Required,
 }
 
 /// One page of a scan, read from a single shard.
-pub(crate) struct ScanPart {
+pub(crate) struct ShardScanPage {
     /// The keys and values, in scan order.
     pub rows: Vec<(Bytes, Bytes)>,
     /// The key at which the scan continues with its next page, or `None` if this page reaches the end of the scanned
@@ -48,7 +48,7 @@ pub(crate) struct ScanPart {
     /// Whether the rows were read atomically. False if the read may have continued past a lock.
     pub is_atomic: bool,
     /// Whether the page is known to end at a locked key.
-    pub ends_at_lock: bool,
+    pub ends_at_locked_key: bool,
 }
 
 impl Router {
@@ -57,36 +57,36 @@ impl Router {
     /// Requests are routed by their start key, and there is no key "just before" a range's end to route by. A
     /// descending scan therefore starts at the last known shard boundary, and moves forward as long as a store reports
     /// a later one.
-    pub(crate) async fn read_part(
+    pub(crate) async fn read_page_from_one_shard(
         &self,
         origin: RequestOrigin,
-        request: PageRequest,
-        revision_need: RevisionRequirement,
-    ) -> Result<ScanPart, Error> {
-        let PageRequest { range, order, rows_max, bytes_max, detail } = request;
+        request: ScanPageRequest,
+        revision_need: PageRevisionRequirement,
+    ) -> Result<ShardScanPage, Error> {
+        let ScanPageRequest { range, order, rows_max, bytes_max, detail } = request;
         let is_verifiable =
-            revision_need != RevisionRequirement::None && self.supports_version(ClusterVersion::SAFE_DEFAULTS);
+            revision_need != PageRevisionRequirement::None && self.supports_version(ClusterVersion::SAFE_DEFAULTS);
         let mut requested = range.clone();
         loop {
             if order == Order::Descending {
                 requested.start = self.routes().last_shard_boundary_in(&requested);
             }
             let mut revision = None;
-            if revision_need == RevisionRequirement::Required && !is_verifiable {
-                revision = Some(self.list_first_page(&requested, 0).await?.span.revision);
+            if revision_need == PageRevisionRequirement::Required && !is_verifiable {
+                revision = Some(self.list_first_page(&requested, 0).await?.range_and_revision.revision);
             }
             let op = Op::Scan { range: requested.clone(), rows_max, bytes_max, detail, order, is_verifiable };
             let response = self.send_with_origin(origin, op).await?;
             let mut part = match response {
                 OpResult::Range(RangeReply::ScanPageWithRevision { rows, next, revision, ends_at_lock }) => {
-                    ScanPart { rows, next_page_key: next, revision, is_atomic: revision.is_some(), ends_at_lock }
+                    ShardScanPage { rows, next_page_key: next, revision, is_atomic: revision.is_some(), ends_at_locked_key: ends_at_lock }
                 }
                 OpResult::Rows { rows, next } => {
                     // This response does not say whether the page was read atomically, so infer it. A page is not
                     // atomic only if its read waited for a locked key. Such a page contains only that key, and always
                     // has a `next` position.
                     let is_atomic = next.is_none() || rows.len() > 1;
-                    ScanPart { rows, next_page_key: next, revision, is_atomic, ends_at_lock: false }
+                    ShardScanPage { rows, next_page_key: next, revision, is_atomic, ends_at_locked_key: false }
                 }
                 OpResult::Range(RangeReply::ContinueAt(boundary))
                     if *requested.start < *boundary && requested.contains(&boundary) =>
@@ -115,7 +115,7 @@ impl Router {
             // whole shard instead, which every write and every lock raises. A list request for zero rows returns that
             // revision, and the requested range cut off at the end of the shard. Comparing both therefore also detects
             // a split.
-            return Ok(self.list_first_page(&span.range, 0).await?.span == span);
+            return Ok(self.list_first_page(&span.range, 0).await?.range_and_revision == span);
         }
         match self.send(RangeOp::CheckUnchanged(span).into()).await? {
             OpResult::Range(RangeReply::ChangeCheckResult { is_unchanged }) => Ok(is_unchanged),

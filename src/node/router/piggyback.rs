@@ -11,12 +11,12 @@ use tokio::sync::Notify;
 /// Wakes a background writer when the node's next request starts, so that both share one disk sync. Only one task may
 /// wait at a time.
 #[derive(Default)]
-pub(crate) struct NextRequestNotifier {
+pub(crate) struct RequestStartNotifier {
     has_waiter: AtomicBool,
     request_started: Notify,
 }
 
-impl NextRequestNotifier {
+impl RequestStartNotifier {
     /// Resolves when the next request begins, or after `timeout`.
     pub async fn wait_for_next_request(&self, env: &Platform, timeout: Duration) {
         // Create the listener before setting the flag, so that a request that sees the flag wakes this task.

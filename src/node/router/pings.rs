@@ -15,7 +15,7 @@ use matrixkv_base::{
 };
 use matrixkv_env::Channel;
 
-use super::{Router, RouterState, liveness::ResponseRecency};
+use super::{Router, RouterState, liveness::LastResponseAge};
 use crate::metrics::DelaySamples;
 
 /// Maximum number of peers that a node pings continuously. It picks the stores whose ids follow its own.
@@ -57,12 +57,12 @@ impl Router {
     /// replaced.
     #[inline]
     pub(super) fn is_local_store_stalled(&self, now: Instant) -> bool {
-        self.node_status.store_tick.age(now) >= self.election_timeout + self.tick_interval
+        self.node_status.last_store_tick.age(now) >= self.election_timeout + self.tick_interval
     }
 
     /// Returns this node's response to a ping, which reports whether its store is stalled.
     pub(crate) fn ping_response(&self) -> Response {
-        let is_stalled = self.is_local_store_stalled(self.env.now()) && self.known_version().is_some();
+        let is_stalled = self.is_local_store_stalled(self.env.now()) && self.known_cluster_version().is_some();
         if is_stalled { Response::StoreStalled } else { Response::Pong }
     }
 
@@ -136,7 +136,7 @@ impl Router {
     pub(super) fn seems_unresponsive(&self, state: &RouterState, store: StoreId, now: Instant) -> bool {
         // A store that has just responded to a request is responsive, whatever the pings show. If the direct link is
         // broken, the store misses the pings but still serves requests that another node relays.
-        if state.last_responses.recency(store, now) == ResponseRecency::JustNow {
+        if state.last_responses.recency(store, now) == LastResponseAge::JustNow {
             return false;
         }
         if store == state.store {
@@ -153,7 +153,7 @@ impl Router {
     /// making progress, as on a hung disk) within the last `period`. Each call also starts any due pings to the shard's
     /// voters.
     pub fn is_quorum_stalled(&self, key: &[u8], period: Duration) -> bool {
-        let Some(route) = lock(&self.state).route_cache.find_shared_route_before(key).cloned() else { return false };
+        let Some(route) = lock(&self.state).route_cache.find_route_arc_before(key).cloned() else { return false };
         route.shard.voters().for_each(|peer| self.begin_ping(peer.store));
         let (now, state) = (self.env.now(), &mut *lock(&self.state));
         if self.is_local_store_stalled(now) {
@@ -178,7 +178,7 @@ impl Router {
     }
 
     /// Returns whether the newest store with this client address [is unresponsive](Self::is_unresponsive).
-    pub(crate) fn is_unresponsive_at(&self, address: &str) -> bool {
+    pub(crate) fn is_address_unresponsive(&self, address: &str) -> bool {
         let store =
             self.address_book().stores.values().rfind(|info| info.client_address == address).map(|info| info.id);
         store.is_some_and(|store| self.is_unresponsive(store))

@@ -155,7 +155,7 @@ impl ProphetClient {
                         planted!(RepeatUnknownCommand, let is_unknown = false);
                         if is_unknown {
                             probe!(Prophet, "an administrator's command gets no answer from Prophet");
-                            return Ok(ProphetReply::Unknown(reason));
+                            return Ok(ProphetReply::OutcomeUnknown(reason));
                         }
                     }
                 }

@@ -3,18 +3,18 @@
 use matrixkv_base::{
     config::ClusterSettings,
     types::{ShardId, User},
-    wire::{Decision, OperatorInfo, ProphetReply, ProphetRequest},
+    wire::{SchedulingDecision, OperatorInfo, ProphetReply, ProphetRequest},
 };
 
 use super::Router;
 use crate::error::{Cause, Error, prophet_unavailable};
 
 /// The running and recently finished operators on Prophet's leader, and its recent decisions about stores.
-pub struct KnownOperators {
+pub struct OperatorReport {
     pub running: Vec<OperatorInfo>,
-    pub recent: Vec<OperatorInfo>,
-    pub recent_store_decisions: Vec<Decision>,
-    pub started_count: u64,
+    pub recently_finished: Vec<OperatorInfo>,
+    pub recent_store_decisions: Vec<SchedulingDecision>,
+    pub started_operator_count: u64,
 }
 
 impl Router {
@@ -52,7 +52,7 @@ impl Router {
 
     /// Fetches the stamp that identifies Prophet's current policy (its users and settings). That policy includes all
     /// changes committed before this call.
-    pub(crate) async fn fetch_policy_stamp(&self) -> Result<u64, Error> {
+    pub(crate) async fn fetch_policy_version(&self) -> Result<u64, Error> {
         let extract = |reply| if let ProphetReply::Policy(Some(policy)) = reply { Some(policy.version) } else { None };
         self.call_prophet(ProphetRequest::Policy { known: 0 }, extract).await
     }
@@ -62,15 +62,15 @@ impl Router {
         self.call_prophet(ProphetRequest::Settings, extract).await
     }
 
-    pub(crate) async fn fetch_operators(&self) -> Result<KnownOperators, Error> {
+    pub(crate) async fn fetch_operators(&self) -> Result<OperatorReport, Error> {
         let extract = |reply| {
             let ProphetReply::Operators { running, recent, decisions, total } = reply else { return None };
-            Some(KnownOperators { running, recent, recent_store_decisions: decisions, started_count: total })
+            Some(OperatorReport { running, recently_finished: recent, recent_store_decisions: decisions, started_operator_count: total })
         };
         self.call_prophet(ProphetRequest::Operators, extract).await
     }
 
-    pub(crate) async fn explain(&self, shard: ShardId) -> Result<Vec<String>, Error> {
+    pub(crate) async fn explain_shard_scheduling(&self, shard: ShardId) -> Result<Vec<String>, Error> {
         let extract = |reply| if let ProphetReply::ShardExplanation(reasons) = reply { Some(reasons) } else { None };
         self.call_prophet(ProphetRequest::Explain(shard), extract).await
     }
@@ -80,7 +80,7 @@ impl Router {
 pub(super) fn check_reply(reply: ProphetReply) -> Result<ProphetReply, Error> {
     match reply {
         ProphetReply::Refused(reason) | ProphetReply::RefusedWithCause(_, reason) => Err(Error::invalid(reason)),
-        ProphetReply::Unknown(reason) => Err(Error::unknown_outcome(
+        ProphetReply::OutcomeUnknown(reason) => Err(Error::unknown_outcome(
             Cause::ProphetUnavailable,
             format!("{reason}: the command may have been applied"),
         )),

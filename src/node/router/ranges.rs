@@ -23,7 +23,7 @@ use crate::error::{Cause, Error};
 const CONCURRENT_SHARD_REQUESTS_MAX: Threshold<usize> = threshold!("range-deletion-shards", 32);
 
 /// Prefix of the error message for a range deletion that failed after it may have deleted some keys.
-pub(crate) const PARTLY_DELETED: &str = "some keys may have been deleted; repeat the request to finish";
+pub(crate) const PARTIAL_DELETION_MESSAGE: &str = "some keys may have been deleted; repeat the request to finish";
 
 /// The progress of a range deletion, shared by its concurrent per-shard requests.
 #[derive(Default)]
@@ -44,7 +44,7 @@ impl Router {
         let results = stream::iter(shard_ranges).map(|piece| self.delete_range_sequentially(piece, &progress));
         let first_failure = async |first: Result<(), Error>, result| first.and(result);
         match results.buffer_unordered(CONCURRENT_SHARD_REQUESTS_MAX.get()).fold(Ok(()), first_failure).await {
-            Err(error) if progress.may_have_deleted.load(Relaxed) => Err(error.partially_applied(PARTLY_DELETED)),
+            Err(error) if progress.may_have_deleted.load(Relaxed) => Err(error.partially_applied(PARTIAL_DELETION_MESSAGE)),
             result => result,
         }
     }

@@ -21,7 +21,7 @@ use crate::status::{ISOLATED_NODE_PROBLEM, ReadinessCheck};
 /// Timeout for the reads that test whether this node can serve. Load balancers often time out after one second.
 const READINESS_READ_TIMEOUT: Duration = Duration::from_millis(800);
 /// Maximum number of shards that one readiness check reads.
-const READINESS_READS_MAX: usize = 8;
+const READINESS_PROBED_SHARDS_MAX: usize = 8;
 
 impl Router {
     /// Returns the readiness checks that use only local state, both required and informational.
@@ -47,7 +47,7 @@ impl Router {
             Some(silent) if silent > timeout => Some(format!("Prophet has not answered for {silent:.0?}")),
             Some(_) => None,
         };
-        let quarantined = state.local_quarantined.first_key_value();
+        let quarantined = state.local_quarantine_reasons.first_key_value();
         let leaderless = state.local_routes.values().find(|route| route.leader.is_none());
         let check = |name, is_required, problem| ReadinessCheck { name, is_required, problem };
         vec![
@@ -87,7 +87,7 @@ impl Router {
         };
         let reads = keys
             .chain([Vec::new()])
-            .take(READINESS_READS_MAX)
+            .take(READINESS_PROBED_SHARDS_MAX)
             .map(|start| Box::pin(self.send(read_of_first_key(start))));
         let serves = within(&self.env, self.rpc.add_round_trip_margin(READINESS_READ_TIMEOUT), select_ok(reads))
             .await

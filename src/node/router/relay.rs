@@ -38,10 +38,10 @@ const PING_ROUND_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of candidate relays to ping per round, in addition to the current relay.
 const RELAY_PINGS_PER_ROUND: usize = 3;
 /// How long a search for a relay continues without finding one, after the last failed call to its address.
-const SEARCH_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
+const RELAY_SEARCH_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The number of rounds of pings that must find another store to relay through, before the node logs that it is
 /// relaying its requests. Brief relaying is normal while reconnecting to a restarted node.
-const RELAYED_ROUNDS_BEFORE_LOGGING: u32 = 4;
+const RELAY_PING_ROUNDS_BEFORE_LOGGING: u32 = 4;
 
 /// Makes calls on one channel, and relays them through another store if the direct link is down. Cheap to clone.
 #[derive(Clone)]
@@ -53,7 +53,7 @@ struct RelayClientInner {
     channel: Channel,
     address_book: Arc<Mutex<AddressBook>>,
     /// The active relay searches, keyed by the unreachable address.
-    searches: Mutex<BTreeMap<String, RelaySearch>>,
+    searches_by_target_address: Mutex<BTreeMap<String, RelaySearch>>,
 }
 
 #[derive(Default)]
@@ -67,7 +67,7 @@ struct RelaySearch {
 
 impl RelayClient {
     pub fn new(env: Platform, rpc: RpcClient, channel: Channel, address_book: Arc<Mutex<AddressBook>>) -> Self {
-        RelayClient(Arc::new(RelayClientInner { env, rpc, channel, address_book, searches: Mutex::default() }))
+        RelayClient(Arc::new(RelayClientInner { env, rpc, channel, address_book, searches_by_target_address: Mutex::default() }))
     }
 
     /// Makes a call like [`Rpc::call`], either directly or through a relay.
@@ -95,7 +95,7 @@ impl RelayClient {
             Some(via) => Box::pin(self.call_via(&via, address, request, timeout, cancel)).await,
         };
         if response.is_err() {
-            self.begin_search(address);
+            self.begin_relay_search(address);
         }
         response
     }
@@ -139,10 +139,10 @@ impl RelayClient {
     }
 
     /// Starts or extends the search for a relay to `address`, after a call to it failed or was slow.
-    pub fn begin_search(&self, address: &str) {
+    pub fn begin_relay_search(&self, address: &str) {
         // Peers relay requests only for registered nodes, so an unregistered node need not search. A node does not know
         // the cluster version before it has registered, so a known version shows that this node is registered.
-        let may_forward = self.address_book().version >= ClusterVersion::OLDEST;
+        let may_forward = self.address_book().version >= ClusterVersion::OLDEST_SUPPORTED;
         if !may_forward || self.0.rpc.is_own_address(address) {
             return;
         }
@@ -158,11 +158,11 @@ impl RelayClient {
 
     async fn search_for_relay(self, address: String) {
         let mut offset = self.0.env.rng().below(u16::MAX.into()) as usize;
-        while self.ping_round(&address, offset).await {
+        while self.ping_directly_and_via_relays(&address, offset).await {
             offset += RELAY_PINGS_PER_ROUND;
         }
         if self.lock_relay_searches().remove(&address).is_some_and(|search| {
-            search.relay_address.is_some() && search.successful_ping_rounds >= RELAYED_ROUNDS_BEFORE_LOGGING
+            search.relay_address.is_some() && search.successful_ping_rounds >= RELAY_PING_ROUNDS_BEFORE_LOGGING
         }) {
             log::info!(address, "address is directly reachable again; stopped relaying requests");
         }
@@ -170,7 +170,7 @@ impl RelayClient {
 
     /// Pings `address` once, both directly and through other nodes that act as relays. Returns whether to keep
     /// searching for a relay to that address.
-    async fn ping_round(&self, address: &str, offset: usize) -> bool {
+    async fn ping_directly_and_via_relays(&self, address: &str, offset: usize) -> bool {
         let RelayClientInner { env, rpc, channel, .. } = &*self.0;
         let direct = async {
             if rpc
@@ -193,7 +193,7 @@ impl RelayClient {
             env.sleep(PING_ROUND_INTERVAL).await;
         };
         let is_needed = |search: &RelaySearch| {
-            search.relay_address.is_some() || env.now().since(search.last_failure_at) < SEARCH_IDLE_TIMEOUT
+            search.relay_address.is_some() || env.now().since(search.last_failure_at) < RELAY_SEARCH_IDLE_TIMEOUT
         };
         match select(pin!(direct), pin!(indirect)).await {
             Either::Left(_) => false,
@@ -233,7 +233,7 @@ impl RelayClient {
         let search = searches.get_mut(address).expect("a relay search is removed only by its own task");
         let is_new = search.relay_address.is_none() && via.is_some();
         search.successful_ping_rounds += u32::from(via.is_some());
-        if via.is_some() && search.successful_ping_rounds == RELAYED_ROUNDS_BEFORE_LOGGING {
+        if via.is_some() && search.successful_ping_rounds == RELAY_PING_ROUNDS_BEFORE_LOGGING {
             log::warn!(address, via, "address is not directly reachable; relaying requests through another node");
         }
         search.relay_address = via;
@@ -244,7 +244,7 @@ impl RelayClient {
     }
 
     fn lock_relay_searches(&self) -> MutexGuard<'_, BTreeMap<String, RelaySearch>> {
-        self.0.searches.lock().expect("lock poisoned")
+        self.0.searches_by_target_address.lock().expect("lock poisoned")
     }
 
     fn address_book(&self) -> MutexGuard<'_, AddressBook> {

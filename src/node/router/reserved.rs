@@ -105,10 +105,10 @@ impl Router {
                 break;
             }
             for (key, found) in page.rows {
-                let removal = Write { when: When::Version(found.version), ..Write::plain(key, Edit::Remove) };
+                let removal = Write { when: When::Version(found.version), ..Write::unconditional(key, Edit::Remove) };
                 self.send(Op::Write(removal)).await?;
             }
-            rest.start = page.span.range.end;
+            rest.start = page.range_and_revision.range.end;
             if rest.start.is_empty() || !rest.contains(&rest.start) {
                 break;
             }

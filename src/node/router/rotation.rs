@@ -21,12 +21,12 @@ pub(super) struct ReplicaRotation {
 
 impl ReplicaRotation {
     /// Avoids `store` for [`UNRESPONSIVE_STORE_AVOID_DURATION`], because it did not respond to a request.
-    pub fn avoid(&mut self, store: StoreId, now: Instant) {
+    pub fn avoid_store(&mut self, store: StoreId, now: Instant) {
         self.avoided_until.insert(store, now + UNRESPONSIVE_STORE_AVOID_DURATION);
     }
 
     /// Returns whether `store` is being avoided because it recently failed to respond.
-    pub fn avoids(&self, store: StoreId) -> bool {
+    pub fn is_store_avoided(&self, store: StoreId) -> bool {
         self.avoided_until.contains_key(&store)
     }
 
@@ -55,7 +55,7 @@ mod tests {
         let peers = [1, 2, 3].map(|id| Peer { replica: ReplicaId(id), store: StoreId(id), role: PeerRole::Voter });
         let mut rotation = ReplicaRotation::default();
         let now = Instant::default();
-        rotation.avoid(StoreId(2), now);
+        rotation.avoid_store(StoreId(2), now);
         let mut chosen = |peers: &[Peer], attempts, now| -> BTreeSet<_> {
             (0..3).map(|_| rotation.next_replica(peers, attempts, now).unwrap().store.0).collect()
         };

@@ -20,7 +20,7 @@ pub struct RouteCache {
     start_keys: BTreeMap<ShardId, Vec<u8>>,
     /// Shards whose cached leader was inferred from the fact that it served a request. Such a response carries no term,
     /// so the leader may belong to a later term than the one in the cached route.
-    leaders_without_term: BTreeSet<ShardId>,
+    shards_with_inferred_leader: BTreeSet<ShardId>,
 }
 
 impl RouteCache {
@@ -32,11 +32,11 @@ impl RouteCache {
     /// Returns the last cached route that starts at or before `key`. If that shard does not contain the key, it may
     /// have done so before a split.
     pub fn find_before(&self, key: &[u8]) -> Option<&ShardRoute> {
-        self.find_shared_route_before(key).map(Arc::as_ref)
+        self.find_route_arc_before(key).map(Arc::as_ref)
     }
 
     /// Looks up a route like [`Self::find_before`], but returns the `Arc` so that a request can keep it.
-    pub(super) fn find_shared_route_before(&self, key: &[u8]) -> Option<&Arc<ShardRoute>> {
+    pub(super) fn find_route_arc_before(&self, key: &[u8]) -> Option<&Arc<ShardRoute>> {
         self.routes.range(..=SortKey::new(key)).next_back().map(|(_, route)| route)
     }
 
@@ -72,7 +72,7 @@ impl RouteCache {
     /// may not belong to the route's term.
     pub fn all(&self) -> Vec<ShardRoute> {
         let without_inferred_leader = |route: &Arc<ShardRoute>| {
-            let leader = route.leader.filter(|_| !self.leaders_without_term.contains(&route.shard.id));
+            let leader = route.leader.filter(|_| !self.shards_with_inferred_leader.contains(&route.shard.id));
             ShardRoute { leader, ..ShardRoute::clone(route) }
         };
         self.routes.values().map(without_inferred_leader).collect()
@@ -99,8 +99,8 @@ impl RouteCache {
     /// Inserts `route` and evicts the routes that it overlaps, unless one of them is newer. Returns whether the cache
     /// changed.
     pub fn insert_if_newer(&mut self, route: &ShardRoute) -> bool {
-        if self.leaders_without_term.contains(&route.shard.id) && self.find(&route.shard.range.start) == Some(route) {
-            self.leaders_without_term.remove(&route.shard.id);
+        if self.shards_with_inferred_leader.contains(&route.shard.id) && self.find(&route.shard.range.start) == Some(route) {
+            self.shards_with_inferred_leader.remove(&route.shard.id);
         }
         if self.overlapping(&route.shard.range).any(|known| is_newer_route(known, route) || known == route) {
             return false;
@@ -136,7 +136,7 @@ impl RouteCache {
         if let Some(route) = route.filter(|route| route.leader.is_none()) {
             let route = Arc::make_mut(route);
             route.leader = route.shard.peer(replica).copied();
-            self.leaders_without_term.insert(shard);
+            self.shards_with_inferred_leader.insert(shard);
         }
     }
 
@@ -150,7 +150,7 @@ impl RouteCache {
 
     /// Removes the route of `shard` from the cache.
     pub fn forget(&mut self, shard: ShardId) {
-        self.leaders_without_term.remove(&shard);
+        self.shards_with_inferred_leader.remove(&shard);
         if let Some(start) = self.start_keys.remove(&shard) {
             self.routes.remove(&start[..]);
         }

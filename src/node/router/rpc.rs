@@ -17,7 +17,7 @@ use matrixkv_base::{
     types::CallId,
     wire::{Body, Request, Response},
 };
-use matrixkv_env::{Channel, LinkFailure, Platform, ReplyPath, SentWrites, Transport};
+use matrixkv_env::{Channel, LinkFailure, Platform, ReplyPath, SentWriteRequests, Transport};
 use tokio::sync::{mpsc, oneshot};
 
 /// Why a call got no response.
@@ -72,7 +72,7 @@ pub struct RpcClient {
     pending_calls: Arc<Mutex<PendingCalls>>,
     next_call_id: Arc<AtomicU64>,
     /// The typical round-trip time to the most distant peer, in microseconds.
-    longest_round_trip: Arc<AtomicU64>,
+    farthest_peer_round_trip_micros: Arc<AtomicU64>,
 }
 
 /// Cancels a pending call on drop, and withdraws its request if that is still queued on this node. Otherwise a
@@ -117,7 +117,7 @@ impl RpcClient {
             local_prophet_condition: is_prophet_local,
             pending_calls: pending,
             next_call_id,
-            longest_round_trip,
+            farthest_peer_round_trip_micros: longest_round_trip,
         }
     }
 
@@ -154,7 +154,7 @@ impl RpcClient {
     ) -> Result<Response, CallError> {
         buggify!(Routing, "call-refused", return Err(CallError::NotSent));
         buggify!(Routing, "call-postponed", |pause| return Err(
-            self.fail_and_call_later(pause, channel, address, request)
+            self.fail_now_call_later(pause, channel, address, request)
         ));
         let response = self.call_until(channel, address, request, async { self.env.sleep(timeout).await }).await;
         buggify!(Routing, "call-answer-lost", return Err(CallError::NoResponse));
@@ -172,7 +172,7 @@ impl RpcClient {
     ) -> Result<Response, CallError> {
         buggify!(Relay, "rpc-refused", return Err(CallError::NotSent));
         buggify!(Retries, "rpc-postponed", |pause| return Err(
-            self.fail_and_call_later(pause, channel, address, request)
+            self.fail_now_call_later(pause, channel, address, request)
         ));
         let cancel = pin!(cancel);
         if self.is_local(channel, address) {
@@ -204,17 +204,17 @@ impl RpcClient {
 
     /// Extends the timeout `usual`, which assumes nearby nodes, by two round trips to the most distant peer.
     pub fn add_round_trip_margin(&self, usual: Duration) -> Duration {
-        usual + 2 * Duration::from_micros(self.longest_round_trip.load(Ordering::Relaxed))
+        usual + 2 * Duration::from_micros(self.farthest_peer_round_trip_micros.load(Ordering::Relaxed))
     }
 
     /// Sets the typical round-trip time to the most distant peer, by which timeouts are extended.
     pub(super) fn set_longest_round_trip(&self, time: Duration) {
-        self.longest_round_trip.store(time.as_micros() as u64, Ordering::Relaxed);
+        self.farthest_peer_round_trip_micros.store(time.as_micros() as u64, Ordering::Relaxed);
     }
 
     /// Returns the addresses that this node cannot reach, each with the cause.
     pub fn link_failures(&self) -> Vec<LinkFailure> {
-        self.network.failures()
+        self.network.link_failures()
     }
 
     /// Returns the number of calls on `channel` that are waiting for a response.
@@ -225,7 +225,7 @@ impl RpcClient {
     /// Completes `call` with `response`. The response is ignored unless it came over the request's connection, because
     /// other nodes could guess the call id.
     pub fn on_response(&self, via: &ReplyPath, call: CallId, response: Response) {
-        let ReplyPath::Dialled { channel, address } = via else { return };
+        let ReplyPath::OutboundConnection { channel, address } = via else { return };
         let is_same_connection = self.lock().calls.get(&call).is_some_and(|pending| pending.goes_to(*channel, address));
         if is_same_connection {
             self.finish(call, Ok(response));
@@ -240,7 +240,7 @@ impl RpcClient {
     /// Fails the pending calls to `address` after their connection broke. A pending write that is not in `writes`, the
     /// writes sent over that connection, is left alone: it was issued after the break, and must not get an unknown
     /// outcome.
-    pub fn on_connection_lost(&self, channel: Channel, address: &str, writes: &SentWrites) {
+    pub fn on_connection_lost(&self, channel: Channel, address: &str, writes: &SentWriteRequests) {
         for call in self.calls_to(channel, address) {
             let is_write = self.lock().calls.get(&call).is_some_and(|pending| pending.is_write);
             if !is_write || writes.may_contain(call) {
@@ -258,7 +258,7 @@ impl RpcClient {
 
     /// Returns why no connection to `address` can be opened, if the network has recorded a failure.
     pub(super) fn why_unreachable(&self, channel: Channel, address: &str) -> Option<String> {
-        let mut failures = self.network.failures().into_iter();
+        let mut failures = self.network.link_failures().into_iter();
         failures.find(|failure| failure.channel == channel && failure.address == address).map(|failure| failure.reason)
     }
 
@@ -319,7 +319,7 @@ mod tests {
             rpc.on_connection_lost(
                 channel,
                 "127.0.0.1:1",
-                &SentWrites { recent_call_ids: [CallId(1)].into(), ..SentWrites::default() },
+                &SentWriteRequests { recent_call_ids: [CallId(1)].into(), ..SentWriteRequests::default() },
             );
             rpc.on_send_failed(CallId(2));
         };
@@ -331,11 +331,11 @@ mod tests {
     async fn responses_from_other_connections_are_ignored() {
         let rpc = rpc().await;
         let channel = Channel::Prophet;
-        let dialled = |address: &str| ReplyPath::Dialled { channel, address: address.into() };
+        let dialled = |address: &str| ReplyPath::OutboundConnection { channel, address: address.into() };
         let response =
             |batch| Response::DataDirVersion(Some(DataDirVersion { batch_count: batch, ..DataDirVersion::default() }));
         let responses = async {
-            for (batch, via) in [(1, ReplyPath::Accepted(1)), (2, dialled("127.0.0.1:2")), (3, dialled("127.0.0.1:1"))]
+            for (batch, via) in [(1, ReplyPath::InboundConnection(1)), (2, dialled("127.0.0.1:2")), (3, dialled("127.0.0.1:1"))]
             {
                 rpc.on_response(&via, CallId(1), response(batch));
             }

@@ -10,7 +10,7 @@ use matrixkv_base::{
     wire::{FoundValue, Op, RangeOp, RangeReply, RevisionSpan, ScanDetail},
 };
 
-use super::{OpResult, PageRequest, RequestOrigin, RevisionRequirement, Router};
+use super::{OpResult, ScanPageRequest, RequestOrigin, PageRevisionRequirement, Router};
 use crate::{budget::PAGE_BYTES_MAX, error::Error};
 
 /// Maximum number of keys that a store counts per request, so that a long count does not block other scans.
@@ -25,7 +25,7 @@ pub struct ScanPage {
     /// The keys and values, in scan order. A keys-only scan has empty values, and a count has no rows.
     pub rows: Vec<(Bytes, Bytes)>,
     /// The number of keys in the page.
-    pub count: u64,
+    pub key_count: u64,
     /// Where the next page begins, or `None` if the scan is complete. In a descending scan, this is the end key of the
     /// next page's range.
     pub next_page_key: Option<Bytes>,
@@ -33,7 +33,7 @@ pub struct ScanPage {
 
 impl ScanPage {
     fn from_rows(rows: Vec<(Bytes, Bytes)>, next: Option<Bytes>) -> ScanPage {
-        ScanPage { count: rows.len() as u64, rows, next_page_key: next }
+        ScanPage { key_count: rows.len() as u64, rows, next_page_key: next }
     }
 
     /// Returns the total size of the page's keys and values, in bytes.
@@ -43,22 +43,22 @@ impl ScanPage {
 }
 
 /// A page of rows with their versions.
-pub struct ListedPage {
+pub struct VersionedScanPage {
     /// The keys in scan order, each with its value, version and remaining TTL.
     pub rows: Vec<(Bytes, FoundValue)>,
     /// The key range that the page covers, and the revision at which it was read.
-    pub span: RevisionSpan,
+    pub range_and_revision: RevisionSpan,
 }
 
 impl Router {
     /// Lists the first rows of `range` with their versions, from a single shard.
-    pub(crate) async fn list_first_page(&self, range: &KeyRange, rows_max: u32) -> Result<ListedPage, Error> {
-        let op = RangeOp::List { range: range.clone(), rows_max, bytes_max: WATCH_LIST_PAGE_BYTES.get() as u32 };
-        let OpResult::Range(RangeReply::Listed { rows, next, revision }) = self.send(op.into()).await? else {
+    pub(crate) async fn list_first_page(&self, range: &KeyRange, rows_max: u32) -> Result<VersionedScanPage, Error> {
+        let op = RangeOp::ListForWatch { range: range.clone(), rows_max, bytes_max: WATCH_LIST_PAGE_BYTES.get() as u32 };
+        let OpResult::Range(RangeReply::ListedRows { rows, next, revision }) = self.send(op.into()).await? else {
             return Err(Error::unexpected_reply("a list"));
         };
         let end = next.map_or_else(|| range.end.clone(), Into::into);
-        Ok(ListedPage { rows, span: RevisionSpan { range: KeyRange { start: range.start.clone(), end }, revision } })
+        Ok(VersionedScanPage { rows, range_and_revision: RevisionSpan { range: KeyRange { start: range.start.clone(), end }, revision } })
     }
 
     /// Scans `range` in ascending order across shards, returning at most `rows_max` rows and about `bytes_max` bytes.
@@ -101,7 +101,7 @@ impl Router {
         detail: ScanDetail,
     ) -> Result<ScanPage, Error> {
         let page = |range, rows_max, bytes_max| {
-            self.last_page(origin, range, rows_max, bytes_max, detail)
+            self.scan_last_shard_descending(origin, range, rows_max, bytes_max, detail)
                 .map(|page| page.map(|page| (page.rows, page.next_page_key)))
         };
         collect_pages(vec![range], Order::Descending, rows_max, bytes_max, page).await
@@ -145,10 +145,10 @@ impl Router {
             let part = KeyRange { start: start.into(), end: end.clone() };
             let rows_max = (keys_max - keys).min(COUNT_PAGE_KEYS) as u32;
             let page = self.page(origin, part, rows_max, page_bytes, ScanDetail::Count).await?;
-            keys += page.count;
+            keys += page.key_count;
             next = page.next_page_key.filter(|after| end.is_empty() || **after < *end);
         }
-        Ok(ScanPage { rows: Vec::new(), count: keys, next_page_key: next })
+        Ok(ScanPage { rows: Vec::new(), key_count: keys, next_page_key: next })
     }
 
     /// Reads one ascending page from the first shard of `range`.
@@ -167,14 +167,14 @@ impl Router {
         match response {
             OpResult::Rows { rows, next } if detail != ScanDetail::Count => Ok(ScanPage::from_rows(rows, next)),
             OpResult::Counted { keys, next } if detail == ScanDetail::Count => {
-                Ok(ScanPage { rows: Vec::new(), count: keys, next_page_key: next })
+                Ok(ScanPage { rows: Vec::new(), key_count: keys, next_page_key: next })
             }
             _ => Err(Error::unexpected_reply("a scan")),
         }
     }
 
     /// Reads one descending page from the last shard of `range`.
-    pub(crate) async fn last_page(
+    pub(crate) async fn scan_last_shard_descending(
         &self,
         origin: RequestOrigin,
         range: KeyRange,
@@ -182,8 +182,8 @@ impl Router {
         bytes_max: u32,
         detail: ScanDetail,
     ) -> Result<ScanPage, Error> {
-        let request = PageRequest { range, order: Order::Descending, rows_max, bytes_max, detail };
-        let part = self.read_part(origin, request, RevisionRequirement::None).await?;
+        let request = ScanPageRequest { range, order: Order::Descending, rows_max, bytes_max, detail };
+        let part = self.read_page_from_one_shard(origin, request, PageRevisionRequirement::None).await?;
         Ok(ScanPage::from_rows(part.rows, part.next_page_key))
     }
 }

@@ -5,7 +5,7 @@ use std::{collections::VecDeque, time::Duration};
 use matrixkv_base::{
     log,
     mutex::lock,
-    types::{Attempts, Instant, StoreId},
+    types::{WriteAttemptHistory, Instant, StoreId},
     wire::{Op, SlowAttempts},
 };
 use tracing::field::display;
@@ -22,7 +22,7 @@ const RECENT_SLOW_REQUESTS_MAX: usize = 64;
 
 /// The retry state of one request.
 pub(super) struct RetryState {
-    pub attempts: Attempts,
+    pub attempts: WriteAttemptHistory,
     pub started_at: Instant,
     /// When the last attempt started.
     pub last_attempt_at: Instant,
@@ -34,7 +34,7 @@ pub(super) struct RetryState {
     /// [`matrixkv_base::wire::DataRequest::is_local_read`].
     pub is_local_read: bool,
     /// For a hedged read, the store at which the original attempt is still in flight.
-    pub late_attempt_store: Option<StoreId>,
+    pub original_attempt_store: Option<StoreId>,
     /// For a hedged read, the number of earlier attempts that are still in flight.
     pub hedged_attempts: u8,
     /// How long the last attempt waited in the admission queue.
@@ -45,7 +45,7 @@ pub(super) struct RetryState {
 
 impl RetryState {
     pub fn new(origin: RequestOrigin, started_at: Instant) -> RetryState {
-        let attempts = Attempts::default();
+        let attempts = WriteAttemptHistory::default();
         let queue_time = Duration::ZERO;
         let store = StoreId::NONE;
         RetryState {
@@ -56,7 +56,7 @@ impl RetryState {
             last_error: None,
             origin,
             is_local_read: false,
-            late_attempt_store: None,
+            original_attempt_store: None,
             hedged_attempts: 0,
             queue_time,
             store,
@@ -78,7 +78,7 @@ impl RetryState {
     fn summary(&self, now: Instant) -> SlowAttempts {
         SlowAttempts {
             queue_time: self.queue_time,
-            earlier_attempts: (self.retry_count, self.last_attempt_at.since(self.started_at)),
+            earlier_count_and_duration: (self.retry_count, self.last_attempt_at.since(self.started_at)),
             retry_reason: self.last_error.as_ref().map(Error::to_string).unwrap_or_default(),
             last_attempt: (self.store, now.since(self.last_attempt_at).saturating_sub(self.queue_time)),
         }
@@ -93,14 +93,14 @@ pub(super) struct SlowRequestLog {
     /// The number of slow requests that the rate limit has kept out of the log since the last logged one.
     suppressed_count: u64,
     /// The most recent slow requests, newest first: key hash, finish time and attempt summary.
-    recent_requests: VecDeque<(u64, Instant, SlowAttempts)>,
+    recent_slow_requests: VecDeque<(u64, Instant, SlowAttempts)>,
 }
 
 impl Router {
     /// Returns the attempt summary of the latest slow request for `key`, if it finished at `since` or later.
     pub(crate) fn slow_request_attempts(&self, key: &[u8], since: Instant) -> Option<SlowAttempts> {
         let (hash, state) = (xxh3_64(key), lock(&self.state));
-        let found = state.slow_log.recent_requests.iter().find(|(own, ended, _)| *own == hash && *ended >= since);
+        let found = state.slow_log.recent_slow_requests.iter().find(|(own, ended, _)| *own == hash && *ended >= since);
         found.map(|(.., attempts)| attempts.clone())
     }
 
@@ -113,8 +113,8 @@ impl Router {
         }
         let (shard, term, suppressed) = {
             let mut state = lock(&self.state);
-            state.slow_log.recent_requests.truncate(RECENT_SLOW_REQUESTS_MAX - 1);
-            state.slow_log.recent_requests.push_front((xxh3_64(op.key()), now, retry_state.summary(now)));
+            state.slow_log.recent_slow_requests.truncate(RECENT_SLOW_REQUESTS_MAX - 1);
+            state.slow_log.recent_slow_requests.push_front((xxh3_64(op.key()), now, retry_state.summary(now)));
             if now < state.slow_log.next_log_at {
                 state.slow_log.suppressed_count += 1;
                 return;

@@ -76,8 +76,8 @@ impl Router {
     }
 
     /// Builds a read of the shard of `key` that waits for no lock, and that only a leader with a quorum can serve.
-    pub(crate) fn leader_only_read(&self, key: &[u8]) -> Op {
-        RangeOp::List { range: KeyRange::of_key(key), rows_max: 0, bytes_max: 0 }.into()
+    pub(crate) fn leadership_probe_op(&self, key: &[u8]) -> Op {
+        RangeOp::ListForWatch { range: KeyRange::of_key(key), rows_max: 0, bytes_max: 0 }.into()
     }
 
     /// Searches for a shard's new leader by sending a read to a replica that is not on `old`, the previous leader's
@@ -86,7 +86,7 @@ impl Router {
     async fn query_leader(&self, key: &[u8], old: StoreId, attempt: usize) -> Option<()> {
         let route = {
             let mut state = lock(&self.state);
-            let route = state.route_cache.find_shared_route_before(key)?.clone();
+            let route = state.route_cache.find_route_arc_before(key)?.clone();
             let now = self.env.now();
             // Query the other replicas if the local one cannot be trusted to report a new leader. For example, it may
             // have been removed from the shard without knowing it.
@@ -98,7 +98,7 @@ impl Router {
         let others: Vec<_> = route.shard.peers.iter().filter(|peer| peer.store != old).collect();
         let peer = others[attempt.checked_rem(others.len())?];
         let address = self.address_book().stores.get(&peer.store)?.client_address.clone();
-        let op = self.leader_only_read(key);
+        let op = self.leadership_probe_op(key);
         let timeout = self.rpc.add_round_trip_margin(LEADER_QUERY_TIMEOUT);
         let request = DataRequest::new(route.shard.id, route.shard.epoch, timeout, op);
         let response = self.relay.call(&address, ForwardedRequest::Data(request), timeout).await.ok()?;

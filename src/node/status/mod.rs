@@ -16,7 +16,7 @@ use std::{
 use matrixkv_base::{mutex::lock, types::Instant};
 use matrixkv_core::{
     health::MULTIPLE_CLUSTERS_HELP,
-    restore::{NodeRestoreState, RestoreWait},
+    restore::{NodeRestoreState, RestorePlanWaiter},
 };
 use tokio::sync::Notify;
 
@@ -61,7 +61,7 @@ impl ReadinessCheck {
 
 /// Describes the hosts in the `peers` setting that belong to other clusters.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct OtherClusters {
+pub struct PeersInOtherClusters {
     /// A message that lists the hosts in the `peers` setting that belong to other clusters.
     pub description: String,
     /// Whether most of the hosts in the `peers` setting belong to other clusters. If so, it may be this node that has
@@ -89,11 +89,11 @@ pub struct NodeStatus {
     /// Number of ports that closed during an outage and have not reopened yet.
     ports_closed_by_outage: AtomicUsize,
     /// Whether a shard has responded to this node since the last check for an outage.
-    has_recent_success: AtomicBool,
+    has_recent_shard_response: AtomicBool,
     /// Whether a request has failed since the last check for an outage.
-    has_recent_failure: AtomicBool,
+    has_recent_request_failure: AtomicBool,
     is_disk_full: AtomicBool,
-    peers_in_other_clusters: Mutex<Option<OtherClusters>>,
+    peers_in_other_clusters: Mutex<Option<PeersInOtherClusters>>,
     /// The reason why the node has not joined its cluster yet. `None` if nothing more specific is known than that its
     /// data directory is new.
     why_not_joined: Mutex<Option<Arc<str>>>,
@@ -103,7 +103,7 @@ pub struct NodeStatus {
     pub(crate) rejoin: RejoinTracker,
     /// Whether this node keeps the cluster at its old version, so that an upgrade can still be rolled back.
     pub upgrade_hold: UpgradeHold,
-    pub(crate) store_tick: LastTick,
+    pub(crate) last_store_tick: LastTick,
 }
 
 impl NodeStatus {
@@ -147,7 +147,7 @@ impl NodeStatus {
 
     /// Returns why the node is waiting for a restore, if it is. A waiting node runs neither its store nor Prophet.
     pub fn why_waiting_for_restore(&self) -> Option<String> {
-        self.restore_state().wait.as_ref().map(RestoreWait::wait_reason)
+        self.restore_state().wait_for_plan.as_ref().map(RestorePlanWaiter::wait_reason)
     }
 
     pub(crate) fn begin_shutdown(&self) {
@@ -218,7 +218,7 @@ impl NodeStatus {
     }
 
     /// Counts a port as closed until the returned guard is dropped.
-    pub fn close_port(&self) -> impl Drop {
+    pub fn track_closed_port(&self) -> impl Drop {
         self.ports_closed_by_outage.fetch_add(1, Relaxed);
         std::mem::DropGuard::new(&self.ports_closed_by_outage, |closed_ports| {
             closed_ports.fetch_sub(1, Relaxed);
@@ -227,26 +227,26 @@ impl NodeStatus {
 
     /// Records that a shard has responded to a request.
     #[inline]
-    pub fn record_success(&self) {
+    pub fn record_shard_response(&self) {
         // Load first: every request gets here, and unconditional stores would bounce the cache line between cores.
-        if !self.has_recent_success.load(Relaxed) {
-            self.has_recent_success.store(true, Relaxed);
+        if !self.has_recent_shard_response.load(Relaxed) {
+            self.has_recent_shard_response.store(true, Relaxed);
         }
     }
 
     /// Records that a valid request failed, or that its client gave up waiting.
-    pub fn record_failure(&self) {
-        self.has_recent_failure.store(true, Relaxed);
+    pub fn record_request_failure(&self) {
+        self.has_recent_request_failure.store(true, Relaxed);
     }
 
     /// Returns whether a shard has responded since the last call, and resets the flag.
-    pub fn take_has_recent_success(&self) -> bool {
-        self.has_recent_success.swap(false, Relaxed)
+    pub fn take_has_recent_shard_response(&self) -> bool {
+        self.has_recent_shard_response.swap(false, Relaxed)
     }
 
     /// Returns whether a request has failed since the last call, and resets the flag.
-    pub fn take_has_recent_failure(&self) -> bool {
-        self.has_recent_failure.swap(false, Relaxed)
+    pub fn take_has_recent_request_failure(&self) -> bool {
+        self.has_recent_request_failure.swap(false, Relaxed)
     }
 
     pub(crate) fn set_disk_full(&self, is_full: bool) {
@@ -258,18 +258,18 @@ impl NodeStatus {
         self.is_isolated.load(Relaxed)
     }
 
-    pub(crate) fn set_peers_in_other_clusters(&self, others: Option<OtherClusters>) {
+    pub(crate) fn set_peers_in_other_clusters(&self, others: Option<PeersInOtherClusters>) {
         *lock(&self.peers_in_other_clusters) = others;
     }
 
-    pub(crate) fn peers_in_other_clusters(&self) -> Option<OtherClusters> {
+    pub(crate) fn peers_in_other_clusters(&self) -> Option<PeersInOtherClusters> {
         lock(&self.peers_in_other_clusters).clone()
     }
 
     /// Returns the `/ready` check that reports peers from other clusters, if there are any. Clients of one service
     /// would get inconsistent responses from them.
     pub fn check_peers(&self) -> Option<ReadinessCheck> {
-        let OtherClusters { description, contain_most_configured_peers: are_majority } =
+        let PeersInOtherClusters { description, contain_most_configured_peers: are_majority } =
             self.peers_in_other_clusters()?;
         Some(ReadinessCheck {
             name: "peers",

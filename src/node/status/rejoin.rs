@@ -70,7 +70,7 @@ impl RejoinTracker {
     /// Returns whether this node failed the basic readiness checks during the last strict readiness request, which is
     /// one that also requires the node to have rejoined its cluster. Another node may then have to report ready in this
     /// node's place.
-    pub fn is_out_of_service(&self) -> bool {
+    pub fn has_failed_basic_readiness(&self) -> bool {
         self.fails_basic_readiness.load(Relaxed)
     }
 

@@ -27,7 +27,7 @@ enum UpgradeHoldPhase {
     NotHolding,
     /// The node reports the current cluster version as the newest one that its build supports. That keeps Prophet from
     /// raising the cluster version.
-    Holding,
+    HoldingBackVersion,
     /// An administrator has asked this node to finish the upgrade. It reports the newest cluster version that its build
     /// supports, and asks the nodes that hold back the version with `hold-upgrade` to do the same.
     Finishing,
@@ -40,7 +40,7 @@ impl UpgradeHold {
         planted!(IgnoreHoldUpgrade, let holds = false);
         *lock(&self.0) = UpgradeHoldState {
             build_version: build,
-            phase: if holds { UpgradeHoldPhase::Holding } else { UpgradeHoldPhase::NotHolding },
+            phase: if holds { UpgradeHoldPhase::HoldingBackVersion } else { UpgradeHoldPhase::NotHolding },
         };
     }
 
@@ -68,9 +68,9 @@ impl UpgradeHold {
         // the version of the data directory, because an upgraded data directory cannot be downgraded.
         let kept = version.max(info.data_dir_version);
         match phase {
-            UpgradeHoldPhase::Holding if kept < build => {
+            UpgradeHoldPhase::HoldingBackVersion if kept < build => {
                 info.supported_cluster_version = kept;
-                info.unreported_cluster_version = Some(build);
+                info.held_back_cluster_version = Some(build);
             }
             UpgradeHoldPhase::Finishing if version < build => info.upgrade_target = Some(build),
             _ => {}
@@ -82,7 +82,7 @@ impl UpgradeHold {
     pub fn on_heartbeat_response(&self, stores: &[StoreInfo]) {
         let mut state = lock(&self.0);
         let finishes = |store: &StoreInfo| store.upgrade_target == Some(state.build_version);
-        if state.phase == UpgradeHoldPhase::Holding
+        if state.phase == UpgradeHoldPhase::HoldingBackVersion
             && stores.iter().any(|store| !store.state.is_lost_or_removed() && finishes(store))
         {
             probe!(Upgrades, "a node ends its hold of an upgrade");

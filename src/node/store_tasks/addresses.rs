@@ -15,7 +15,7 @@ use crate::{NodeError, context::Context};
 
 /// Fetches and persists the addresses of all stores, which a new store must do before it participates. Returns `false`
 /// if Prophet does not respond, or if its leader does not list this store yet.
-pub(super) async fn fetch_and_save_all(context: &Context) -> Result<bool, NodeError> {
+pub(super) async fn fetch_and_save_store_addresses(context: &Context) -> Result<bool, NodeError> {
     let Ok(ProphetReply::Cluster { stores, members, .. }) =
         context.router.prophet().call(ProphetRequest::Cluster).await
     else {
@@ -32,7 +32,7 @@ pub(super) async fn fetch_and_save_all(context: &Context) -> Result<bool, NodeEr
 /// find out that the copy is stale.
 ///
 /// Returns the commands that may be executed. Prophet repeats the others in a later heartbeat response.
-pub(super) async fn save_addresses_for_orders(
+pub(super) async fn save_new_replica_addresses(
     context: &Context,
     mut orders: Vec<OperatorCommand>,
 ) -> Result<Vec<OperatorCommand>, NodeError> {
@@ -45,7 +45,7 @@ pub(super) async fn save_addresses_for_orders(
         return Ok(orders);
     }
     probe!(Fencing, "a replica is ordered for a store whose address may not be saved");
-    fetch_and_save_all(context).await?;
+    fetch_and_save_store_addresses(context).await?;
     if context.env.is_simulated() {
         context.saved_address_book.assert_persisted(&context.engine);
     }
@@ -56,7 +56,7 @@ pub(super) async fn save_addresses_for_orders(
 
 /// Requests the addresses of a store that has sent `Alive`, if that store is unknown or has restarted, possibly at new
 /// addresses. If the request is lost, the next `Alive` triggers it again.
-pub(crate) fn request_if_unknown(context: &Context, sender: Identity, via: &ReplyPath) {
+pub(crate) fn request_addresses_if_unknown(context: &Context, sender: Identity, via: &ReplyPath) {
     let address_book = context.address_book();
     let is_known = address_book.stores.get(&sender.store).is_some_and(|known| {
         known.incarnation >= sender.incarnation && context.network.allow_list().allows(&known.raft_address)
@@ -73,7 +73,7 @@ pub(crate) fn request_if_unknown(context: &Context, sender: Identity, via: &Repl
 pub(crate) fn send_own_addresses(context: &Context, via: &ReplyPath) {
     let own = context.address_book().stores.get(&context.identity.get().store).cloned();
     if let Some(own) = own {
-        context.network.reply(via, Body::Addresses(Box::new(own)));
+        context.network.reply(via, Body::StoreAddresses(Box::new(own)));
     }
 }
 

@@ -13,10 +13,10 @@ use matrixkv_base::{
     },
 };
 use matrixkv_core::store::{self, StoreStats};
-use matrixkv_env::{Channel, Space};
+use matrixkv_env::{Channel, DiskSpaceStats};
 use tokio::sync::mpsc;
 
-use super::{addresses, users::PolicySync};
+use super::{addresses, users::ClusterPolicySyncer};
 use crate::{
     NodeError,
     context::Context,
@@ -51,7 +51,7 @@ pub(crate) struct HeartbeatClient {
     pub context: Arc<Context>,
     pub store_mailbox: StoreMailbox,
     pub data_dir: SharedDataDir,
-    pub policy_sync: Arc<PolicySync>,
+    pub policy_sync: Arc<ClusterPolicySyncer>,
 }
 
 impl HeartbeatClient {
@@ -97,7 +97,7 @@ impl HeartbeatClient {
                     self.save_version(version).await?;
                     // If fetching the users or the addresses fails, register again. Prophet may have lost its quorum
                     // meanwhile, and the member from which it is recovered may not have this registration.
-                    if self.policy_sync.refresh().await? && addresses::fetch_and_save_all(&self.context).await? {
+                    if self.policy_sync.refresh().await? && addresses::fetch_and_save_store_addresses(&self.context).await? {
                         self.save_registration(cluster, store, version).await?;
                         return Ok((cluster, store));
                     }
@@ -182,7 +182,7 @@ impl HeartbeatClient {
             for protocol in self.context.protocols {
                 protocol.annotate_store_info(&self.context.config, &mut info);
             }
-            info.restore_first_id = self.context.address_book().last_restore_first_id();
+            info.first_id_after_restore = self.context.address_book().last_restore_first_id();
         }
         info
     }
@@ -319,7 +319,7 @@ impl HeartbeatClient {
                 if report_all {
                     self.store_mailbox.send(store::Input::ReportAllShards);
                 }
-                let orders = addresses::save_addresses_for_orders(&self.context, orders).await?;
+                let orders = addresses::save_new_replica_addresses(&self.context, orders).await?;
                 buggify!(Membership, "shard-orders-late");
                 self.store_mailbox.send(store::Input::OperatorCommands(orders));
             }
@@ -334,7 +334,7 @@ impl HeartbeatClient {
         while let Some(query) = queries.recv().await {
             match query {
                 ProphetQuery::Membership(queries) => {
-                    let response = self.context.router.prophet().call(ProphetRequest::Membership(queries)).await;
+                    let response = self.context.router.prophet().call(ProphetRequest::CheckShardMembership(queries)).await;
                     let Ok(ProphetReply::RemovedReplicas(removals)) = response else { continue };
                     for removal in removals {
                         buggify!(Membership, "replica-removal-late");
@@ -350,13 +350,13 @@ impl HeartbeatClient {
                 }
                 ProphetQuery::SplitIds { shard, replicas } => {
                     let response =
-                        self.context.router.prophet().call(ProphetRequest::SplitIds { shard, replicas }).await;
+                        self.context.router.prophet().call(ProphetRequest::AllocateSplitIds { shard, replicas }).await;
                     let ids = match response {
                         Ok(ProphetReply::SplitIds { shard, replicas }) => Some((shard, replicas)),
                         _ => None,
                     };
                     buggify!(SplitsAndMerges, "split-ids-late");
-                    self.store_mailbox.send(store::Input::SplitIds { shard, ids });
+                    self.store_mailbox.send(store::Input::SplitIdsResponse { shard, ids });
                 }
             }
         }
@@ -371,7 +371,7 @@ impl HeartbeatClient {
             let reserve = self.context.config.limits.disk_reserve;
             let measure = move || ballast::ensure_exists(&*disk, &data_dir, reserve).map(|()| disk.space(&data_dir));
             let space = self.context.env.offload(measure).await.map_err(|error| NodeError::Disk(error.to_string()))?;
-            if let Ok(Space { capacity_bytes: capacity, available_bytes: available }) = space {
+            if let Ok(DiskSpaceStats { capacity_bytes: capacity, available_bytes: available }) = space {
                 self.store_mailbox.send(store::Input::DiskSpace { capacity, available });
             }
             planted!(CheckSpaceOnce, return Ok(()));
@@ -382,7 +382,7 @@ impl HeartbeatClient {
 
     fn trace_fencing_state_saved(&self, written: &AddressBook) {
         if self.context.env.is_simulated() {
-            self.context.env.observe(&TraceEvent::FencingPersisted {
+            self.context.env.observe(&TraceEvent::FencingStatePersisted {
                 own: self.context.identity.get().incarnation,
                 admitted: written.versions.data_dirs.values().map(|version| version.incarnation).collect(),
                 gone: written

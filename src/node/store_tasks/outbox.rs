@@ -135,25 +135,25 @@ impl Outbox {
             }
             Send::DiskFullness { to, fullness } => self.send_to_store(Channel::Raft, to, Body::Fullness(fullness)),
             Send::LeadershipConfirmations { to, confirmations } => {
-                self.send_to_store(Channel::Raft, to, Body::Confirm(confirmations))
+                self.send_to_store(Channel::Raft, to, Body::LeadershipChecks(confirmations))
             }
-            Send::Read(job) => self.readers.spawn_job(job),
-            Send::Scan(scan) => self.scan_runner.begin(scan),
+            Send::RunReadJob(job) => self.readers.spawn_job(job),
+            Send::RunOffloadedScan(scan) => self.scan_runner.begin(scan),
             Send::OverdueLocks(overdue) => {
                 transactions::resolve_overdue_txn(&self.context, &self.transactions, *overdue)
             }
             Send::ConsistentSnapshotResponse { ticket, reply } => {
                 self.store_mailbox.respond(ticket.0, Response::ConsistentSnapshot(reply));
             }
-            Send::PollResponse { ticket, polled } => {
-                self.store_mailbox.respond(ticket.0, Response::Polled(polled));
+            Send::WatchPollResponse { ticket, polled } => {
+                self.store_mailbox.respond(ticket.0, Response::WatchUpdates(polled));
             }
             Send::DiskResponse { ticket, reply } => self.disk_requests.respond(ticket.0, reply),
             Send::LoadReport(activity) => drop(self.queries.try_send(ProphetQuery::ActivityReport(activity))),
             Send::AbsorbRequest { shard, start, right, is_status_check } => {
                 ranges::spawn_merge(&self.context, &self.store_mailbox, shard, &start, *right, is_status_check)
             }
-            Send::Status(change) => {
+            Send::ReplicaStatusChanges(change) => {
                 self.leader_changes.record(&change);
                 self.context.router.update_local_replicas(change.changed_routes, &change.removed, change.quarantined);
             }

@@ -9,7 +9,7 @@ use matrixkv_base::{
     wire::{FrozenShard, OpResult, RangeOp, RangeReply, Response, WatchPoll},
 };
 use matrixkv_core::{
-    shard::deduct_wait,
+    shard::deduct_wait_from_ttls,
     store::{Input, Ticket},
 };
 
@@ -36,7 +36,7 @@ pub(super) fn spawn_merge(
         buggify!(SplitsAndMerges, "merge-late");
         let response = loop {
             let mut op = RangeOp::AbsorbRightNeighbour { via, right: right.clone(), confirm_only }.into();
-            deduct_wait(&mut op, task_context.env.now().since(started_at));
+            deduct_wait_from_ttls(&mut op, task_context.env.now().since(started_at));
             match task_context.router.send(op).await {
                 Ok(OpResult::Range(RangeReply::ContinueAt(further))) => via = further,
                 Ok(OpResult::Range(response)) => break Some(response),
@@ -59,9 +59,9 @@ fn key_before(key: &[u8]) -> Bytes {
 /// Passes a watcher's long-poll request for changes to the store, or responds with an error if the store cannot accept
 /// it.
 pub(crate) fn queue_watch_poll(store: &StoreMailbox, reply_to: ReplyTo, poll: Box<WatchPoll>) {
-    let ticket = store.issue_ticket(reply_to);
+    let ticket = store.issue_reply_ticket(reply_to);
     if !store.send(Input::Poll(Ticket(ticket), poll)) {
         let refusal = Err("the store has not started, or its inbox is full".into());
-        store.respond(ticket, Response::Polled(refusal));
+        store.respond(ticket, Response::WatchUpdates(refusal));
     }
 }

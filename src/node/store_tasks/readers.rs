@@ -23,12 +23,12 @@ use crate::{
 };
 
 /// The maximum number of concurrent read jobs for client requests. Log entries have a separate limit of the same size.
-const CLIENT_JOBS_MAX: usize = 16;
+const CONCURRENT_CLIENT_READS_MAX: usize = 16;
 /// The maximum number of concurrent bulk read jobs. Each job has up to 64 reads in flight.
-const BULK_JOBS_MAX: usize = 4;
+const CONCURRENT_BULK_READS_MAX: usize = 4;
 /// The maximum pause after a bulk job. If clients also needed the disk during the job, bulk work pauses for as long as
 /// the job took.
-const BULK_PAUSE_MAX: Duration = Duration::from_millis(100);
+const PAUSE_AFTER_BULK_READ_MAX: Duration = Duration::from_millis(100);
 
 /// Runs a store's disk reads in the background, with separate permits for each [`ReadQueue`]. The store bounds the
 /// queue lengths.
@@ -55,10 +55,10 @@ impl ReaderPool {
             context,
             store_mailbox: store,
             disk_state,
-            request_permits: semaphore("reads for requests", CLIENT_JOBS_MAX),
-            entry_prefetch_permits: semaphore("reads for entries", CLIENT_JOBS_MAX),
-            bulk_read_permits: semaphore("reads for bulk work", BULK_JOBS_MAX),
-            scan_permits: semaphore("reads for long scans", CLIENT_JOBS_MAX / 2),
+            request_permits: semaphore("reads for requests", CONCURRENT_CLIENT_READS_MAX),
+            entry_prefetch_permits: semaphore("reads for entries", CONCURRENT_CLIENT_READS_MAX),
+            bulk_read_permits: semaphore("reads for bulk work", CONCURRENT_BULK_READS_MAX),
+            scan_permits: semaphore("reads for long scans", CONCURRENT_CLIENT_READS_MAX / 2),
             foreground_jobs_started: Arc::default(),
         }
     }
@@ -72,7 +72,7 @@ impl ReaderPool {
             let queue = job.queue;
             let _permit = pool.queue_permits(queue).acquire().await;
             match queue {
-                ReadQueue::Requests | ReadQueue::CommittedEntries => buggify!(Overload, "cold-read-late"),
+                ReadQueue::ClientReadPrefetches | ReadQueue::CommittedEntries => buggify!(Overload, "cold-read-late"),
                 ReadQueue::Bulk => buggify!(Snapshots, "snapshot-read-late"),
             }
             let began = env.now();
@@ -82,7 +82,7 @@ impl ReaderPool {
             if queue == ReadQueue::Bulk && pool.foreground_jobs_started.load(Ordering::Relaxed) > client_jobs {
                 let _all_permits =
                     pool.bulk_read_permits.try_acquire_many(pool.bulk_read_permits.available_permits() as u32);
-                env.sleep(env.now().since(began).min(BULK_PAUSE_MAX)).await;
+                env.sleep(env.now().since(began).min(PAUSE_AFTER_BULK_READ_MAX)).await;
             }
         });
     }
@@ -95,12 +95,12 @@ impl ReaderPool {
         read: impl FnOnce() -> T + Send + 'static,
     ) -> Option<T> {
         let _permits = (self.scan_permits.acquire().await, self.request_permits.acquire().await);
-        if self.context.env.now() >= until { None } else { Some(self.offload(ReadQueue::Requests, read).await) }
+        if self.context.env.now() >= until { None } else { Some(self.offload(ReadQueue::ClientReadPrefetches, read).await) }
     }
 
     fn queue_permits(&self, queue: ReadQueue) -> &Semaphore {
         match queue {
-            ReadQueue::Requests => &self.request_permits,
+            ReadQueue::ClientReadPrefetches => &self.request_permits,
             ReadQueue::CommittedEntries => &self.entry_prefetch_permits,
             ReadQueue::Bulk => &self.bulk_read_permits,
         }

@@ -11,7 +11,7 @@ use matrixkv_base::{
 };
 use matrixkv_core::{
     engine::{BlockingMode, rows_scanned},
-    store::{DetachedScan, Input, ScanResult, Ticket},
+    store::{OffloadedScan, Input, ScanResult, Ticket},
 };
 use matrixkv_env::CpuWork;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -51,7 +51,7 @@ impl ScanRunner {
         readers: ReaderPool,
         waiting_max: usize,
     ) -> Self {
-        let pages = context.config.limits.cycle_response_bytes_max() / DetachedScan::bytes_max();
+        let pages = context.config.limits.cycle_response_bytes_max() / OffloadedScan::page_bytes_max();
         // Run fewer scans than there are worker threads, so that one thread stays free for the driver loop and for
         // short requests.
         let running = (pages.min(CONCURRENT_SCANS_MAX) as usize).min(context.env.parallelism() - 1);
@@ -70,7 +70,7 @@ impl ScanRunner {
 
     /// Starts `scan` in a new task, which either responds to it or hands it back to the store. Rejects the scan if too
     /// many are pending.
-    pub fn begin(&self, scan: Box<DetachedScan>) {
+    pub fn begin(&self, scan: Box<OffloadedScan>) {
         let Ok(permit) = self.pending_scan_permits.clone().try_acquire_owned() else {
             return self.refuse(scan.ticket, Refusal::overloaded("too many scans are queued in this store".into()));
         };
@@ -82,17 +82,17 @@ impl ScanRunner {
     }
 
     /// Reads the scan's page on the current thread. Returns [`ScanResult::NotCached`] if its rows are not cached.
-    async fn read_cached(&self, scan: &DetachedScan) -> ScanResult {
+    async fn read_cached(&self, scan: &OffloadedScan) -> ScanResult {
         let guard = self.watchdog.begin_cycle();
         let scanned_before = rows_scanned();
         let page = scan.read(BlockingMode::NonBlocking);
         let rows_scanned = rows_scanned() - scanned_before;
         drop(guard);
-        self.context.env.compute(CpuWork { rows_scanned, ..CpuWork::default() }).await;
+        self.context.env.simulate_cpu_work(CpuWork { rows_scanned, ..CpuWork::default() }).await;
         page
     }
 
-    async fn run(&self, mut scan: DetachedScan, until: Instant, _permit: OwnedSemaphorePermit) {
+    async fn run(&self, mut scan: OffloadedScan, until: Instant, _permit: OwnedSemaphorePermit) {
         let ScanRunner { context, store_mailbox: store, disk_state, readers, .. } = self;
         let ticket = scan.ticket;
         let mut running = self.running_permits.acquire().await;
@@ -130,7 +130,7 @@ impl ScanRunner {
         }
         let ScanResult::Page(page) = page else {
             request.timeout = until.since(context.env.now());
-            if !store.send(Input::RetryDetachedScan(ticket, Box::new(request))) {
+            if !store.send(Input::RetryOffloadedScan(ticket, Box::new(request))) {
                 self.refuse(ticket, Refusal::inbox_full());
             }
             return;

@@ -11,7 +11,7 @@ use matrixkv_core::{
     engine::{Batch, EngineError, FlushLag, LiveDataSize},
     store::{Input, Send, Store, StoreConfig},
 };
-use matrixkv_env::{Signal, Space};
+use matrixkv_env::{Signal, DiskSpaceStats};
 use tokio::sync::mpsc;
 
 use super::{
@@ -23,7 +23,7 @@ use crate::{
     corruption::{contacts, disk_requests::DiskRequestHandler, disk_state::DiskState, repair, scrub},
     data::{data_dir::STORE_FILE, fencing_errors},
     driver::{
-        drive::{CycleOutput, DrivenMachine, DriverSetup, drive},
+        drive::{CycleOutput, DrivenMachine, DriverOptions, drive},
         flusher::Flusher,
     },
     monitor::{condition, health_report::HealthReporter},
@@ -64,16 +64,16 @@ pub(crate) async fn run_store(task: StoreTask) -> Result<(), NodeError> {
     may_start.raised().await;
     let (cluster, id) = client.register().await?;
     let incarnation = context.identity.get().incarnation;
-    let mut config = StoreConfig::new(&context.config, last_settings(&context));
+    let mut config = StoreConfig::new(&context.config, last_known_cluster_settings(&context));
     if let Some(plan) = &context.status().restore_state().persisted_record.plan {
-        config.min_unfenced_replica = ReplicaId(plan.first_allocated_id());
+        config.first_replica_after_restore = ReplicaId(plan.first_allocated_id());
     }
     let readers = ReaderPool::new(context.clone(), mailbox.clone(), disk_state.clone());
     let scans =
-        ScanRunner::new(context.clone(), mailbox.clone(), disk_state.clone(), readers.clone(), config.requests_max);
+        ScanRunner::new(context.clone(), mailbox.clone(), disk_state.clone(), readers.clone(), config.pending_requests_max);
     let mut store = Store::open(id, incarnation, config, context.env.rng(), &context.engine.view())?;
     if let Some(marker) = corruption_marker.filter(CorruptionMarker::must_stop_applying_entries) {
-        store.stop_applying_corrupt_shards(marker.shards(), marker.neighbour_witness_count());
+        store.stop_applying_corrupt_shards(marker.shards(), marker.adjacent_replicas_to_suspend());
     } else {
         // Use reader threads only if there are no witnesses (replicas that stop applying entries so as not to read a
         // corrupt page). A reader thread also prefetches the rows of neighbouring shards, so it could hit the corrupt
@@ -89,7 +89,7 @@ pub(crate) async fn run_store(task: StoreTask) -> Result<(), NodeError> {
     let (heartbeats, heartbeat_inbox) = mpsc::channel(HEARTBEAT_QUEUE_LEN);
     let (queries, query_inbox) = mpsc::channel(QUERY_QUEUE_LEN);
     transactions.set_incarnation(incarnation);
-    context.router.set_store(id, cluster);
+    context.router.set_store_and_cluster_ids(id, cluster);
     let mut outbox = Outbox {
         context: context.clone(),
         store_mailbox: mailbox.clone(),
@@ -118,10 +118,10 @@ pub(crate) async fn run_store(task: StoreTask) -> Result<(), NodeError> {
     context.env.spawn("measure delays", condition::sample_node_delays(context.clone(), disk_state.clone(), measured));
     context.env.spawn("report delays", condition::report_condition_to_prophet(context.clone(), reported));
     context.spawn("keep house", client.run_housekeeping());
-    let setup = DriverSetup {
+    let setup = DriverOptions {
         tick_interval: context.config.raft.tick_interval,
         watchdog: context.start_watchdog("the store's disk"),
-        last_tick: context.status().store_tick.clone(),
+        last_tick: context.status().last_store_tick.clone(),
         data_dir: context.config.dir_data.clone(),
         disk_reserve_bytes: context.config.limits.disk_reserve,
         flusher: Flusher::new(&context.config.dir_data, STORE_FILE, &context.config.limits),
@@ -145,7 +145,7 @@ pub(crate) async fn run_store(task: StoreTask) -> Result<(), NodeError> {
 }
 
 /// Returns the last known cluster settings. If there are none, returns the configured ones with splits disabled.
-fn last_settings(context: &Context) -> ClusterSettings {
+fn last_known_cluster_settings(context: &Context) -> ClusterSettings {
     let known = context.address_book().settings.clone();
     known.unwrap_or_else(|| ClusterSettings { shard_capacity: u64::MAX, ..context.config.cluster.clone() })
 }
@@ -164,11 +164,11 @@ impl DrivenMachine for Store {
     }
 
     /// Reports the free disk space after every commit, because a single commit may use up most of it.
-    fn disk_space_input(Space { capacity_bytes: capacity, available_bytes: available }: Space) -> Option<Input> {
+    fn disk_space_input(DiskSpaceStats { capacity_bytes: capacity, available_bytes: available }: DiskSpaceStats) -> Option<Input> {
         Some(Input::DiskSpace { capacity, available })
     }
 
-    fn deduct_queue_time(input: &mut Input, clock: Instant) {
+    fn deduct_queue_time_from_timeout(input: &mut Input, clock: Instant) {
         input.deduct_queue_time(clock);
     }
 
@@ -198,19 +198,19 @@ impl DrivenMachine for Store {
     }
 
     fn advance_before_sync(&mut self, batch: u64) -> Vec<Send> {
-        Store::advance_before_sync(self, batch)
+        Store::advance_with_unsynced_batch(self, batch)
     }
 
-    fn synced(&mut self, batch: u64) {
-        Store::synced(self, batch);
+    fn on_batch_synced(&mut self, batch: u64) {
+        Store::on_batch_synced(self, batch);
     }
 
-    fn pause_copying(&mut self, is_paused: bool) -> bool {
+    fn set_background_io_paused(&mut self, is_paused: bool) -> bool {
         Store::set_background_io_paused(self, is_paused)
     }
 
     fn has_background_work_under_load(&self) -> bool {
-        Store::is_copying_under_load(self)
+        Store::has_bulk_writes_under_load(self)
     }
 
     fn throttle_writes(&mut self, now: Instant, lag: FlushLag) -> usize {

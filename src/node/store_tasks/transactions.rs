@@ -50,7 +50,7 @@ pub(crate) fn submit_consistent_snapshot_step(
             }
         });
     }
-    let ticket = store.issue_ticket(reply_to);
+    let ticket = store.issue_reply_ticket(reply_to);
     if !store.send(Input::ConsistentSnapshot(Ticket(ticket), snapshot, Box::new(step))) {
         // A store that has not started leads no shard, so it holds no part of the consistent snapshot.
         let is_started = store.was_opened();

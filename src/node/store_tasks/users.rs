@@ -36,7 +36,7 @@ const UNTRUSTED_NETWORK_WARNING: &str = "the cluster has users and several nodes
     or set that key on all nodes";
 
 /// Fetches the cluster's users and settings from Prophet, persists them and puts them into effect.
-pub(crate) struct PolicySync {
+pub(crate) struct ClusterPolicySyncer {
     context: Arc<Context>,
     access: Arc<AccessControl>,
     /// The policy (users and settings) that Prophet sent last.
@@ -49,11 +49,11 @@ pub(crate) struct PolicySync {
     fetch_lock: AsyncMutex<()>,
 }
 
-impl PolicySync {
+impl ClusterPolicySyncer {
     /// Starts from `policy`, the policy that is stored in the data directory.
     pub fn new(context: Arc<Context>, access: Arc<AccessControl>, policy: Option<ClusterPolicy>) -> Arc<Self> {
         let stamp_in_use = AtomicU64::new(policy.as_ref().map_or(0, |policy| policy.version));
-        Arc::new(PolicySync {
+        Arc::new(ClusterPolicySyncer {
             context,
             access,
             policy: Mutex::new(policy),
@@ -141,7 +141,7 @@ impl PolicySync {
         let hash = User::hash_all(&users);
         if known != Some(hash) {
             probe!(Users, known.is_some(), "a node learns that the users have changed");
-            self.context.env.observe(&TraceEvent::UsersApplied { hash });
+            self.context.env.observe(&TraceEvent::UserListApplied { hash });
             self.access.set_users(users);
         }
         self.enforced_policy_version.store(self.policy().map_or(0, |policy| policy.version), Ordering::Release);

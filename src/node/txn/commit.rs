@@ -30,7 +30,7 @@ pub(super) struct TxnAttempt {
     pub owner: LockOwner,
     /// The attempt's keys, including the primary key, in sorted order. The flag is set if the attempt may have locked
     /// the key.
-    pub keys_with_lock_flags: Vec<(Bytes, bool)>,
+    pub keys_with_maybe_locked_flag: Vec<(Bytes, bool)>,
     /// A lower bound on the revision of the primary lock's shard after the commit, or zero if unknown.
     pub revision: u64,
     /// Whether a commit command was sent and its outcome is unknown.
@@ -43,7 +43,7 @@ pub(super) struct TxnAttempt {
 impl TxnAttempt {
     /// Returns the keys that the attempt may have locked, excluding the primary key.
     fn locked_keys(&self) -> impl Iterator<Item = &Bytes> {
-        self.keys_with_lock_flags
+        self.keys_with_maybe_locked_flag
             .iter()
             .filter(|(key, may_be_locked)| *may_be_locked && *key != self.owner.primary)
             .map(|(key, _)| key)
@@ -62,7 +62,7 @@ impl Drop for TxnAttempt {
             return;
         }
         let keys = self
-            .keys_with_lock_flags
+            .keys_with_maybe_locked_flag
             .drain(..)
             .filter_map(|(key, may_be_locked)| may_be_locked.then_some(key))
             .collect();
@@ -92,10 +92,10 @@ impl Transactions {
         let owner = lock(&self.active_attempts).begin(store, keys, index, primary_bytes_max);
         TxnAttempt {
             owner,
-            keys_with_lock_flags: Vec::new(),
+            keys_with_maybe_locked_flag: Vec::new(),
             revision: 0,
             may_have_committed: false,
-            cleanup_sender: Some(self.settler.cleanup_sender()),
+            cleanup_sender: Some(self.cleanup_worker.cleanup_sender()),
         }
     }
 
@@ -119,10 +119,10 @@ impl Transactions {
         );
         attempt.may_have_committed = true;
         let response =
-            self.router.send_txn_op(TxnOp::Decide(attempt.owner.clone(), settlements.clone()), deadline).await;
+            self.router.send_txn_op(TxnOp::CommitPrimary(attempt.owner.clone(), settlements.clone()), deadline).await;
         attempt.may_have_committed = response.as_ref().is_err_and(Error::is_outcome_unknown);
         match response? {
-            (TxnReply::Decided { settled, has_primary }, _) if settlements.get(settled.clone()).is_some() => {
+            (TxnReply::CommitDecided { settled, has_primary }, _) if settlements.get(settled.clone()).is_some() => {
                 settlements.drain(settled);
                 if any_write_sets_ttl(&settlements) {
                     self.await_secondaries(attempt, settlements, deadline).await;
@@ -152,7 +152,7 @@ impl Transactions {
     async fn await_secondaries(&self, mut attempt: TxnAttempt, settlements: KeysToUnlock, deadline: Instant) {
         probe!(Transactions, "the answer to a transaction waits for a secondary key's TTL to start");
         let (waiter, written) = oneshot::channel();
-        attempt.submit_cleanup(AttemptCleanup::SettleAndNotify(settlements, waiter));
+        attempt.submit_cleanup(AttemptCleanup::ApplyAndUnlockThenNotify(settlements, waiter));
         // Bound the wait: the transaction has committed, and the client must learn that before its deadline even if a
         // secondary shard is down.
         let env = self.router.env();
@@ -185,8 +185,8 @@ impl Transactions {
         let store = self.router.own_store_id();
         let owner = lock(&self.active_attempts).issue_lock_owner(store, &[(key, ())], 0, primary_bytes_max);
         match self.router.send_txn_op(TxnOp::Commit(owner.clone(), program, Vec::new()), deadline).await {
-            Ok((TxnReply::Evaluated(result), _)) if result.conditions_held => Ok(CommitOutcome::Committed),
-            Ok((TxnReply::Evaluated(_) | TxnReply::Conflict | TxnReply::NeedsMultipleCommands, _)) => {
+            Ok((TxnReply::ProgramEvaluated(result), _)) if result.conditions_held => Ok(CommitOutcome::Committed),
+            Ok((TxnReply::ProgramEvaluated(_) | TxnReply::Conflict | TxnReply::NeedsMultipleRaftCommands, _)) => {
                 Ok(CommitOutcome::Aborted)
             }
             Ok((TxnReply::TxnNumberTooLow(fence), _)) => {
@@ -234,12 +234,12 @@ impl Transactions {
                 if any_write_sets_ttl(&settlements) {
                     self.await_secondaries(attempt, settlements, deadline).await;
                 } else {
-                    attempt.submit_cleanup(AttemptCleanup::SettleBatched(settlements));
+                    attempt.submit_cleanup(AttemptCleanup::ApplyAndUnlockInBatch(settlements));
                 }
                 return Ok(Some(result));
             }
             TxnReply::TxnNumberTooLow(fence) => self.skip_attempt_numbers_through(fence),
-            TxnReply::Conflict | TxnReply::NeedsMultipleCommands => {}
+            TxnReply::Conflict | TxnReply::NeedsMultipleRaftCommands => {}
             _ => {
                 attempt.may_have_committed = true;
                 return Err(unexpected_reply());

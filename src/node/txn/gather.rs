@@ -19,7 +19,7 @@ use matrixkv_base::{
     invariant::invariant,
     planted,
     probe::probe,
-    types::{Attempts, ClusterVersion, Instant},
+    types::{WriteAttemptHistory, ClusterVersion, Instant},
     wire::{
         KeyCondition, KeyUse, LockRequest, ObservedKey, PROGRAM_KEYS_MAX, Program, StoredTxnResults, TxnOp, TxnReply,
         When, WriteId,
@@ -51,13 +51,13 @@ pub(super) struct LockPlan<'a> {
 /// The outcome of locking all keys of a transaction.
 pub(super) enum LockOutcome {
     /// The attempt has locked and read all keys.
-    Locked(LockedAttempt, Vec<ObservedKey>),
+    Locked(AttemptHoldingLocks, Vec<ObservedKey>),
     /// A shard has already recorded the transaction's write id (its idempotency key), so this request is a retry.
     AlreadyExecuted(EarlierExecutionResult),
 }
 
 /// An attempt that holds its locks, with the memory reserved for the values that it has read.
-pub(super) struct LockedAttempt {
+pub(super) struct AttemptHoldingLocks {
     pub attempt: TxnAttempt,
     pub deadline: Instant,
     _memory: Reservation,
@@ -78,12 +78,12 @@ pub struct UnlockedRead {
 }
 
 /// The state of all requested keys, or the reason why reading or locking them stopped early.
-type GatherResult = Result<Vec<ObservedKey>, GatherStopReason>;
+type KeyFetchResult = Result<Vec<ObservedKey>, KeyFetchStopReason>;
 
 /// The reason why a read or lock request returned no keys.
-enum GatherStopReason {
+enum KeyFetchStopReason {
     /// The shard returned something other than the keys, such as a conflict.
-    ReplyWithoutKeys(TxnReply),
+    UnexpectedReply(TxnReply),
     /// The request for the group of keys that starts with this key is making no progress. Meanwhile the transaction may
     /// be holding locks on other keys.
     Stalled(Bytes),
@@ -98,7 +98,7 @@ struct KeyFetchState<'a, T> {
     concurrency: usize,
     /// Whether to stop the whole operation as soon as the request to one shard stalls, instead of waiting for that
     /// shard.
-    stops_on_stall: bool,
+    aborts_if_shard_stalls: bool,
     deadline: Instant,
     /// The number of requests sent so far.
     requests_sent: usize,
@@ -109,7 +109,7 @@ struct KeyFetchState<'a, T> {
 
 impl Transactions {
     /// Reads sorted keys once, without locks. Fails if the values exceed `bytes_max` in total.
-    pub(super) async fn read_unlocked(
+    pub(super) async fn read_without_locking(
         &self,
         keys: &[(Bytes, bool)],
         wants_time: bool,
@@ -134,13 +134,13 @@ impl Transactions {
         deadline: Instant,
     ) -> Result<Option<Vec<ObservedKey>>, Error> {
         let UnlockedRead { key_states: first, is_atomic } =
-            self.read_unlocked(keys, wants_time, usize::MAX, deadline).await?;
+            self.read_without_locking(keys, wants_time, usize::MAX, deadline).await?;
         buggify!(Transactions, "txn-second-read-late");
         let mut is_consistent = !first.iter().any(|observed| observed.may_be_stale);
         planted!(ReadOnce, return Ok(is_consistent.then_some(first)));
         if is_consistent && !is_atomic {
             let again: Vec<_> = keys.iter().map(|(key, _)| (key.clone(), false)).collect();
-            let second = self.read_unlocked(&again, false, usize::MAX, deadline).await?.key_states;
+            let second = self.read_without_locking(&again, false, usize::MAX, deadline).await?.key_states;
             let is_same = |(second, first): (&ObservedKey, &ObservedKey)| {
                 !second.may_be_stale && second.is_unchanged_since(first)
             };
@@ -153,7 +153,7 @@ impl Transactions {
     pub(super) async fn lock_all_without_id(
         &self,
         plan: LockPlan<'_>,
-    ) -> Result<(LockedAttempt, Vec<ObservedKey>), Error> {
+    ) -> Result<(AttemptHoldingLocks, Vec<ObservedKey>), Error> {
         assert!(plan.key_index_and_write_id.is_none(), "a transaction with an id may be a retry");
         match self.lock_all(plan).await? {
             LockOutcome::Locked(locked, observed) => Ok((locked, observed)),
@@ -176,24 +176,24 @@ impl Transactions {
             match gathered {
                 Ok(mut observed) => {
                     attempt.revision = observed.remove(before.len()).revision;
-                    return Ok(LockOutcome::Locked(LockedAttempt { attempt, deadline, _memory: memory }, observed));
+                    return Ok(LockOutcome::Locked(AttemptHoldingLocks { attempt, deadline, _memory: memory }, observed));
                 }
                 // A shard has already seen this sequence number of the client's session, so the request is a retry.
                 // Every shard that the transaction wrote has recorded the number, but only the first one in key order
                 // has stored the results. Take the locks again in key order, so that this shard responds first and
                 // returns the results.
-                Err(GatherStopReason::ReplyWithoutKeys(TxnReply::AlreadyExecuted(_)))
+                Err(KeyFetchStopReason::UnexpectedReply(TxnReply::AlreadyExecuted(_)))
                     if !waits_for_locks && id.is_some_and(|(_, id)| !id.is_stored_in_key_row()) =>
                 {
                     waits_for_locks = true;
                 }
-                Err(GatherStopReason::ReplyWithoutKeys(TxnReply::AlreadyExecuted(recorded))) => {
+                Err(KeyFetchStopReason::UnexpectedReply(TxnReply::AlreadyExecuted(recorded))) => {
                     return Ok(LockOutcome::AlreadyExecuted(EarlierExecutionResult {
                         conditions_held: recorded.is_applied,
                         stored_results: None,
                     }));
                 }
-                Err(GatherStopReason::ReplyWithoutKeys(TxnReply::AlreadyExecutedWithResults(
+                Err(KeyFetchStopReason::UnexpectedReply(TxnReply::AlreadyExecutedWithResults(
                     conditions_held,
                     replay,
                 ))) => {
@@ -203,18 +203,18 @@ impl Transactions {
                         stored_results: Some(replay),
                     }));
                 }
-                Err(GatherStopReason::ReplyWithoutKeys(TxnReply::TxnNumberTooLow(fence))) => {
+                Err(KeyFetchStopReason::UnexpectedReply(TxnReply::TxnNumberTooLow(fence))) => {
                     self.skip_attempt_numbers_through(fence)
                 }
-                Err(GatherStopReason::ReplyWithoutKeys(TxnReply::Conflict)) => {
+                Err(KeyFetchStopReason::UnexpectedReply(TxnReply::Conflict)) => {
                     probe!(Transactions, "a transaction meets another one and takes its keys in order");
                     self.metrics.record_transaction_event("conflict");
                     waits_for_locks = true;
                     planted!(SecondTryNoWait, waits_for_locks = false);
                 }
-                Err(GatherStopReason::Stalled(key)) => {
+                Err(KeyFetchStopReason::Stalled(key)) => {
                     drop((attempt, memory));
-                    Box::pin(self.stall_detector.wait_for_key(&key, self.lock_wait_deadline(deadline))).await?;
+                    Box::pin(self.stall_detector.wait_until_key_is_readable(&key, self.lock_wait_deadline(deadline))).await?;
                     // Retry with two changes. Disable stall detection, since over very slow links every attempt would
                     // look stalled. Also wait for locked keys instead of failing with a conflict, since the locks of
                     // the attempt that was just abandoned may not have been released yet.
@@ -233,12 +233,12 @@ impl Transactions {
         plan: LockPlan<'_>,
         index: usize,
         others: &[(Bytes, KeyUse)],
-    ) -> Result<Option<(LockedAttempt, Vec<ObservedKey>)>, Error> {
+    ) -> Result<Option<(AttemptHoldingLocks, Vec<ObservedKey>)>, Error> {
         let mut attempt = self.begin_attempt(plan.key_uses, index, self.limits.key_bytes_max);
         let (gathered, memory) = self.try_to_lock(&mut attempt, others, plan, true).await?;
         Ok(gathered
             .ok()
-            .map(|observed| (LockedAttempt { attempt, deadline: plan.deadline, _memory: memory }, observed)))
+            .map(|observed| (AttemptHoldingLocks { attempt, deadline: plan.deadline, _memory: memory }, observed)))
     }
 
     /// Waits until the transactions that currently lock any of the keys have finished, by sending each shard a
@@ -249,7 +249,7 @@ impl Transactions {
         let until = self.lock_wait_deadline(deadline);
         let wait = |part: Range<usize>| {
             let conditions =
-                uses[part].iter().map(|(key, _)| (key.clone(), KeyCondition::When(When::Present))).collect();
+                uses[part].iter().map(|(key, _)| (key.clone(), KeyCondition::ExistenceOrVersion(When::Present))).collect();
             let program = Program { conditions, then: Vec::new(), otherwise: Vec::new() };
             // Ignore errors, because this request only waits for locks to be released. If an error persists, the
             // transaction's next attempt reports it.
@@ -272,18 +272,18 @@ impl Transactions {
         keys: &[(Bytes, KeyUse)],
         LockPlan { key_uses: uses, key_index_and_write_id: id, may_use_more_disk: may_grow, waits_for_locks, deadline }: LockPlan<'_>,
         stops_on_stall: bool,
-    ) -> Result<(GatherResult, Reservation), Error> {
+    ) -> Result<(KeyFetchResult, Reservation), Error> {
         if self.stall_detector.has_down_shards() {
             Box::pin(self.stall_detector.wait_for_shards(uses, self.lock_wait_deadline(deadline))).await?;
         }
         let owner = &attempt.owner;
-        attempt.keys_with_lock_flags = keys.iter().map(|(key, _)| (key.clone(), false)).collect();
+        attempt.keys_with_maybe_locked_flag = keys.iter().map(|(key, _)| (key.clone(), false)).collect();
         let mut locking = self.new_key_fetch_state(
             keys,
             if waits_for_locks { 1 } else { CONCURRENT_SHARDS_MAX.get() },
             self.lock_wait_deadline(deadline),
         );
-        locking.stops_on_stall = stops_on_stall;
+        locking.aborts_if_shard_stalls = stops_on_stall;
         planted!(LockOutOfOrder if waits_for_locks && owner.id.number % 2 == 1, locking.unrequested_index_ranges.make_contiguous().reverse());
         let op = |keys: Vec<(Bytes, KeyUse)>| {
             // If the write id is a sequence number of a client session, have every shard that may be written check it,
@@ -303,10 +303,10 @@ impl Transactions {
         let mark_locked = |part: Range<usize>, is_requested| {
             invariant!(
                 !waits_for_locks
-                    || attempt.keys_with_lock_flags[part.end..].iter().all(|(_, may_be_locked)| !may_be_locked),
+                    || attempt.keys_with_maybe_locked_flag[part.end..].iter().all(|(_, may_be_locked)| !may_be_locked),
                 "an attempt waits for a lock while it may hold one on a later key"
             );
-            attempt.keys_with_lock_flags[part].iter_mut().for_each(|(_, may_be_locked)| *may_be_locked = is_requested)
+            attempt.keys_with_maybe_locked_flag[part].iter_mut().for_each(|(_, may_be_locked)| *may_be_locked = is_requested)
         };
         let gathered = self.scatter_gather(&mut locking, op, mark_locked).await.map_err(Error::mark_not_done)?;
         Ok((gathered, locking.memory))
@@ -334,7 +334,7 @@ impl Transactions {
             keys,
             unrequested_index_ranges: pending_ranges,
             concurrency,
-            stops_on_stall: false,
+            aborts_if_shard_stalls: false,
             deadline,
             requests_sent: 0,
             bytes_max,
@@ -351,7 +351,7 @@ impl Transactions {
         gathering: &mut KeyFetchState<'_, T>,
         op: impl Fn(Vec<(Bytes, T)>) -> TxnOp,
         mut mark_locked: impl FnMut(Range<usize>, bool),
-    ) -> Result<GatherResult, Error> {
+    ) -> Result<KeyFetchResult, Error> {
         let keys = gathering.keys;
         let deadline = gathering.deadline;
         let mut all = vec![None; keys.len()];
@@ -363,7 +363,7 @@ impl Transactions {
                 gathering.requests_sent += 1;
                 mark_locked(part.clone(), true);
                 let may_lock_others = part.start > 0 || gathering.concurrency > 1 && part.end < keys.len();
-                let watched = (gathering.stops_on_stall && may_lock_others).then(|| &keys[part.start].0);
+                let watched = (gathering.aborts_if_shard_stalls && may_lock_others).then(|| &keys[part.start].0);
                 self.send_unless_stalled(op(keys[part.clone()].to_vec()), watched, deadline)
                     .map(|response| (part, response))
             };
@@ -381,7 +381,7 @@ impl Transactions {
                 completed
             };
             let stop_reason = match response {
-                Ok(Some((TxnReply::Observed(observed), _))) if (1..=part.len()).contains(&observed.len()) => {
+                Ok(Some((TxnReply::ObservedKeys(observed), _))) if (1..=part.len()).contains(&observed.len()) => {
                     let rest = part.start + observed.len()..part.end;
                     (!rest.is_empty()).then(|| gathering.unrequested_index_ranges.push_front(rest));
                     bytes += observed.iter().map(ObservedKey::bytes).sum::<usize>();
@@ -395,9 +395,9 @@ impl Transactions {
                 }
                 Ok(Some((other, earlier))) => {
                     mark_locked(part, earlier.may_have_happened());
-                    Some(Ok(Err(GatherStopReason::ReplyWithoutKeys(other))))
+                    Some(Ok(Err(KeyFetchStopReason::UnexpectedReply(other))))
                 }
-                Ok(None) => Some(Ok(Err(GatherStopReason::Stalled(keys[part.start].0.clone())))),
+                Ok(None) => Some(Ok(Err(KeyFetchStopReason::Stalled(keys[part.start].0.clone())))),
                 Err(error) => Some(Err(error)),
             };
             stop = stop.or(stop_reason);
@@ -423,7 +423,7 @@ impl Transactions {
         op: TxnOp,
         watched: Option<&Bytes>,
         deadline: Instant,
-    ) -> Result<Option<(TxnReply, Attempts)>, Error> {
+    ) -> Result<Option<(TxnReply, WriteAttemptHistory)>, Error> {
         let stalls = &self.stall_detector;
         let response = pin!(self.router.send_txn_op(op, deadline));
         match watched {

@@ -11,17 +11,17 @@ use matrixkv_base::{
 
 use super::{
     Transactions,
-    gather::{LockPlan, LockedAttempt},
+    gather::{LockPlan, AttemptHoldingLocks},
 };
 use crate::error::Error;
 
 /// The locks that a transaction holds. Dropping this value releases them.
 pub(crate) struct HeldLocks {
-    attempt: LockedAttempt,
-    key_uses: Vec<(Bytes, KeyUse)>,
+    txn_attempt: AttemptHoldingLocks,
+    access_mode_by_key: Vec<(Bytes, KeyUse)>,
     /// The state of the keys when they were locked. It must not be revealed to a client until the commit has succeeded,
     /// because only that proves that the locks were held throughout.
-    pub observed: BTreeMap<Bytes, ObservedKey>,
+    pub observed_key_states: BTreeMap<Bytes, ObservedKey>,
     /// When the last key was locked.
     locked_at: Instant,
 }
@@ -41,7 +41,7 @@ impl Transactions {
                 })
                 .await?;
             let observed = uses.iter().map(|(key, _)| key.clone()).zip(observed).collect();
-            Ok(HeldLocks { attempt: locked, key_uses: uses, observed, locked_at: self.router.env().now() })
+            Ok(HeldLocks { txn_attempt: locked, access_mode_by_key: uses, observed_key_states: observed, locked_at: self.router.env().now() })
         })
     }
 
@@ -49,7 +49,7 @@ impl Transactions {
     /// measured from when [`HeldLocks::observed`] was read, so that a slow script does not extend a TTL that it copies.
     pub fn commit(&self, locks: HeldLocks, mut changes: BTreeMap<Bytes, Change>) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(async move {
-            let HeldLocks { attempt: locked, key_uses: uses, observed, locked_at } = locks;
+            let HeldLocks { txn_attempt: locked, access_mode_by_key: uses, observed_key_states: observed, locked_at } = locks;
             let elapsed = self.router.env().now().since(locked_at).as_millis() as u64;
             let settlements = uses.into_iter().zip(observed.into_values()).map(|((key, key_use), observed)| {
                 let change = key_use

@@ -37,10 +37,10 @@ use self::{
     hot_keys::HotKeys,
     overdue::OverdueLocks,
     settle::TxnCleanupWorker,
-    stalls::StallDetector,
+    stalls::LockStallDetector,
     strategy::{CommitStrategy, CommitStrategyInputs},
 };
-pub(crate) use self::{locks::HeldLocks, strategy::CommitSizeLimit};
+pub(crate) use self::{locks::HeldLocks, strategy::FastPathSizeLimit};
 use crate::{budget::Pool, error::Error, metrics::Metrics, router::Router};
 
 /// A node's transaction coordinator. There must be exactly one per node, because it issues the transaction ids.
@@ -49,10 +49,10 @@ pub(crate) struct Transactions {
     /// The transaction attempts in progress. Shared with the [`Settler`], the background cleanup, which removes each
     /// attempt after releasing its locks.
     active_attempts: Arc<Mutex<ActiveAttempts>>,
-    settler: Arc<TxnCleanupWorker>,
+    cleanup_worker: Arc<TxnCleanupWorker>,
     overdue_locks: Mutex<OverdueLocks>,
     hot_keys: Mutex<HotKeys>,
-    stall_detector: StallDetector,
+    stall_detector: LockStallDetector,
     limits: Limits,
     /// The memory pool for responses, to which the values read by transactions are charged.
     response_pool: Pool,
@@ -66,7 +66,7 @@ pub(crate) struct PreparedTxn {
     id: Option<WriteId>,
     strategy: CommitStrategy,
     /// The size limit for committing the program with one command in one of its shards. See [`CommitSizeLimit`].
-    commit_bytes_max: u64,
+    commit_command_bytes_max: u64,
     /// Whether the program is accepted on a disk that has only its reserved space left, as deletes are.
     uses_disk_reserve: bool,
     /// When the program was prepared. Time elapsed since then is deducted from TTLs with an absolute expiry.
@@ -96,8 +96,8 @@ impl Transactions {
     pub fn new(router: Router, limits: &Limits, response_pool: Pool, metrics: Arc<Metrics>) -> Transactions {
         let active = Arc::<Mutex<ActiveAttempts>>::default();
         Transactions {
-            settler: Arc::new(TxnCleanupWorker::new(router.clone(), active.clone())),
-            stall_detector: StallDetector::new(router.clone()),
+            cleanup_worker: Arc::new(TxnCleanupWorker::new(router.clone(), active.clone())),
+            stall_detector: LockStallDetector::new(router.clone()),
             overdue_locks: Mutex::default(),
             hot_keys: Mutex::default(),
             limits: limits.clone(),
@@ -118,7 +118,7 @@ impl Transactions {
         &self,
         program: Program,
         id: Option<WriteId>,
-        size_limit: CommitSizeLimit,
+        size_limit: FastPathSizeLimit,
         check: impl FnOnce(&Program, &[(&Bytes, KeyUse)]) -> Result<(), Error>,
     ) -> Result<PreparedTxn, Error> {
         let commit_bytes_max = size_limit.bytes_max(self.router.entry_bytes_max());
@@ -128,7 +128,7 @@ impl Transactions {
             let ends = uses.first().zip(uses.last());
             let committing_shard = || {
                 let shards = self.router.group_by_shard(&uses);
-                let may_be_any = !matches!(size_limit, CommitSizeLimit::WholeRaftEntry);
+                let may_be_any = !matches!(size_limit, FastPathSizeLimit::WholeRaftEntry);
                 match &shards[..] {
                     [] | [_] => None,
                     _ if may_be_any => Some(lock(&self.hot_keys).choose_commit_shard(&uses, &shards)),
@@ -148,7 +148,7 @@ impl Transactions {
             op: Arc::new(TxnOp::Run(program, in_one_shard)),
             id,
             strategy,
-            commit_bytes_max,
+            commit_command_bytes_max: commit_bytes_max,
             uses_disk_reserve: false,
             prepared_at: self.router.env().now(),
         })
@@ -157,7 +157,7 @@ impl Transactions {
     /// Returns the number of attempts that this node is coordinating, cleaning up after, or resolving for another
     /// coordinator.
     pub fn unfinished_count(&self) -> usize {
-        lock(&self.active_attempts).count() + self.settler.queued_count() + lock(&self.overdue_locks).resolving_count()
+        lock(&self.active_attempts).count() + self.cleanup_worker.queued_count() + lock(&self.overdue_locks).resolving_count()
     }
 
     /// Returns the deadline for a transaction that starts now.

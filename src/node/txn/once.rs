@@ -30,7 +30,7 @@ impl Transactions {
         keys: &'a [(Bytes, bool)],
         bytes_max: usize,
     ) -> BoxFuture<'a, Result<UnlockedRead, Error>> {
-        Box::pin(async move { self.read_unlocked(keys, false, bytes_max, self.single_attempt_deadline()).await })
+        Box::pin(async move { self.read_without_locking(keys, false, bytes_max, self.single_attempt_deadline()).await })
     }
 
     /// Attempts a transaction once, without retries, and returns the results of the steps that were executed. The list
@@ -45,14 +45,14 @@ impl Transactions {
                         op => op,
                     };
                     match self.router.send_txn_op(op, self.deadline()).await?.0 {
-                        TxnReply::Evaluated(result) => result,
-                        TxnReply::Conflict | TxnReply::NeedsMultipleCommands => return Ok(Vec::new()),
+                        TxnReply::ProgramEvaluated(result) => result,
+                        TxnReply::Conflict | TxnReply::NeedsMultipleRaftCommands => return Ok(Vec::new()),
                         _ => return Err(unexpected_reply()),
                     }
                 }
-                CommitStrategy::FastPath(commit_range) if !is_stepwise => {
+                CommitStrategy::MultiShardFastPath(commit_range) if !is_stepwise => {
                     let uses = txn.program().keys();
-                    let may_grow = !txn.program().only_removes();
+                    let may_grow = !txn.program().only_deletes_keys();
                     let plan = LockPlan {
                         key_uses: &uses,
                         key_index_and_write_id: None,
@@ -66,10 +66,10 @@ impl Transactions {
                             self.metrics.record_transaction_event("conflict");
                             return Ok(Vec::new());
                         }
-                        FastPathOutcome::TooLarge => return Ok(Vec::new()),
+                        FastPathOutcome::CommitTooLarge => return Ok(Vec::new()),
                     }
                 }
-                CommitStrategy::FastPath(_) | CommitStrategy::ReadOnly | CommitStrategy::LockAll => {
+                CommitStrategy::MultiShardFastPath(_) | CommitStrategy::ReadOnly | CommitStrategy::LockAll => {
                     return Ok(Vec::new());
                 }
             };

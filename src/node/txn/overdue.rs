@@ -31,7 +31,7 @@ const LONG_HELD_LOCKS_MAX: usize = 256;
 /// The destination of a lock resolution request. Each destination has its own queue, so one that is down does not delay
 /// the others.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum ResolverTarget {
+pub(super) enum LockResolutionTarget {
     Coordinator(StoreId),
     /// The request goes to the shard that holds the transaction's primary lock. `None` if this node does not know which
     /// shard that is.
@@ -43,9 +43,9 @@ pub(super) enum ResolverTarget {
 pub(super) struct OverdueLocks {
     /// The transactions being resolved, each with its reported keys from all shards.
     resolving: BTreeMap<TxnId, BTreeSet<Bytes>>,
-    permits_by_target: BTreeMap<ResolverTarget, Weak<Semaphore>>,
+    permits_by_target: BTreeMap<LockResolutionTarget, Weak<Semaphore>>,
     /// The coordinators whose latest status query got no response, each with the time at which that query failed.
-    failed_queries: BTreeMap<StoreId, Instant>,
+    coordinator_query_failed_at: BTreeMap<StoreId, Instant>,
     /// The long-held locks to show in health checks, each with the time of its latest report.
     long_held_locks: BTreeMap<TxnId, (LongHeldLock, Instant)>,
 }
@@ -61,7 +61,7 @@ impl OverdueLocks {
 
     /// Claims the transaction for the calling task to resolve. Returns `false` if another task has already claimed it,
     /// or if too many transactions are being resolved.
-    pub fn begin_resolving(&mut self, id: TxnId, keys: Vec<Bytes>) -> bool {
+    pub fn begin_resolving_txn(&mut self, id: TxnId, keys: Vec<Bytes>) -> bool {
         let is_new = !self.resolving.contains_key(&id);
         if is_new && self.resolving.len() >= CONCURRENT_RESOLUTIONS_MAX {
             return false;
@@ -76,7 +76,7 @@ impl OverdueLocks {
     }
 
     /// Returns the semaphore that limits concurrent requests to `target`.
-    pub fn request_semaphore_for(&mut self, target: ResolverTarget) -> Arc<Semaphore> {
+    pub fn request_semaphore_for(&mut self, target: LockResolutionTarget) -> Arc<Semaphore> {
         if let Some(queue) = self.permits_by_target.get(&target).and_then(Weak::upgrade) {
             return queue;
         }
@@ -89,14 +89,14 @@ impl OverdueLocks {
     /// Records whether a status query to `coordinator` got a response.
     pub fn record_coordinator_query(&mut self, coordinator: StoreId, has_responded: bool, now: Instant) {
         match has_responded {
-            true => self.failed_queries.remove(&coordinator),
-            false => self.failed_queries.insert(coordinator, now),
+            true => self.coordinator_query_failed_at.remove(&coordinator),
+            false => self.coordinator_query_failed_at.insert(coordinator, now),
         };
     }
 
     /// Returns whether the latest status query to `coordinator` got no response, and failed after `time`.
     pub fn is_unresponsive_since(&self, coordinator: StoreId, time: Instant) -> bool {
-        self.failed_queries.get(&coordinator).is_some_and(|failed_at| *failed_at > time)
+        self.coordinator_query_failed_at.get(&coordinator).is_some_and(|failed_at| *failed_at > time)
     }
 
     /// Returns the number of transactions being resolved.
@@ -104,7 +104,7 @@ impl OverdueLocks {
         self.resolving.len()
     }
 
-    pub fn end_resolving(&mut self, id: TxnId) {
+    pub fn finish_resolving_txn(&mut self, id: TxnId) {
         assert!(self.resolving.remove(&id).is_some(), "only a claimed transaction is resolved");
     }
 
@@ -126,7 +126,7 @@ mod tests {
     fn one_resolver_task_collects_the_keys_of_all_shards() {
         let id = TxnId { number: 1, store: StoreId(1), incarnation: Incarnation(1) };
         let mut overdue = OverdueLocks::default();
-        assert_eq!(["z", "a", "z"].map(|key| overdue.begin_resolving(id, vec![key.into()])), [true, false, false]);
+        assert_eq!(["z", "a", "z"].map(|key| overdue.begin_resolving_txn(id, vec![key.into()])), [true, false, false]);
         assert_eq!(overdue.keys_of(id), ["a", "z"]);
     }
 
@@ -136,11 +136,11 @@ mod tests {
         let other = StoreId(2);
         let at = |seconds| Instant::default() + Duration::from_secs(seconds);
         let mut overdue = OverdueLocks::default();
-        let queue = overdue.request_semaphore_for(ResolverTarget::Coordinator(paused));
+        let queue = overdue.request_semaphore_for(LockResolutionTarget::Coordinator(paused));
         let _permits = queue.try_acquire_many(RESOLVE_REQUESTS_PER_TARGET_MAX.get() as u32).unwrap();
-        assert_eq!(overdue.request_semaphore_for(ResolverTarget::Coordinator(paused)).available_permits(), 0);
+        assert_eq!(overdue.request_semaphore_for(LockResolutionTarget::Coordinator(paused)).available_permits(), 0);
         assert_eq!(
-            overdue.request_semaphore_for(ResolverTarget::Coordinator(other)).available_permits(),
+            overdue.request_semaphore_for(LockResolutionTarget::Coordinator(other)).available_permits(),
             RESOLVE_REQUESTS_PER_TARGET_MAX.get()
         );
         overdue.record_coordinator_query(paused, false, at(2));

@@ -12,7 +12,7 @@ use matrixkv_base::{
 };
 use matrixkv_env::Channel;
 
-use super::{Transactions, overdue::ResolverTarget};
+use super::{Transactions, overdue::LockResolutionTarget};
 
 /// How long a coordinator has to confirm that a transaction is still running.
 const COORDINATOR_TIMEOUT: Duration = Duration::from_millis(600);
@@ -34,14 +34,14 @@ impl Transactions {
     ) -> Option<bool> {
         let id = owner.id;
         lock(&self.overdue_locks).record_overdue_lock(id, long_lock, self.router.env().now());
-        if !lock(&self.overdue_locks).begin_resolving(id, keys) {
+        if !lock(&self.overdue_locks).begin_resolving_txn(id, keys) {
             return None;
         }
         let is_active = self.is_active_on_coordinator(id).await;
         buggify!(Transactions, "txn-resolution-late");
         probe!(Transactions, is_active, "a resolver spares a coordinator that works");
         let is_committed = if is_active { None } else { self.resolve(&owner).await };
-        lock(&self.overdue_locks).end_resolving(id);
+        lock(&self.overdue_locks).finish_resolving_txn(id);
         is_committed
     }
 
@@ -53,7 +53,7 @@ impl Transactions {
         let Some(address) = address else { return false };
         buggify!(Transactions, "txn-coordinator-check-refused", return false);
         let queued = self.router.env().now();
-        let queue = lock(&self.overdue_locks).request_semaphore_for(ResolverTarget::Coordinator(id.store));
+        let queue = lock(&self.overdue_locks).request_semaphore_for(LockResolutionTarget::Coordinator(id.store));
         let _permit = queue.acquire().await;
         if lock(&self.overdue_locks).is_unresponsive_since(id.store, queued) {
             return false;
@@ -73,11 +73,11 @@ impl Transactions {
     /// Finishes or aborts an abandoned transaction that this task has claimed with `begin_resolving`. Returns whether
     /// it has committed, or `None` on an error.
     async fn resolve(&self, owner: &LockOwner) -> Option<bool> {
-        let target = ResolverTarget::PrimaryLock(self.router.shard_of(&owner.primary));
+        let target = LockResolutionTarget::PrimaryLock(self.router.shard_of(&owner.primary));
         let queue = lock(&self.overdue_locks).request_semaphore_for(target);
         let _permit = queue.acquire().await;
         let keys = lock(&self.overdue_locks).keys_of(owner.id);
-        Box::pin(self.settler.resolve(owner, keys)).await.ok()
+        Box::pin(self.cleanup_worker.resolve(owner, keys)).await.ok()
     }
 
     /// Returns the long-held locks in the shards that this node leads.

@@ -8,7 +8,7 @@ use matrixkv_base::{
     buggify::buggify,
     planted,
     probe::probe,
-    types::{Attempts, Instant},
+    types::{WriteAttemptHistory, Instant},
     wire::{
         Change, CommittedKeyChange, KeyEvaluationState, KeyUse, KeysToUnlock, ObservedKey, Program, ProgramResult,
         RetryRecord, StoredTxnResults, TxnReply, WriteId, encoded_bytes,
@@ -18,7 +18,7 @@ use matrixkv_base::{
 use super::{
     PreparedTxn, Transactions,
     commit::CommitOutcome,
-    gather::{EarlierExecutionResult, LockOutcome, LockPlan, LockedAttempt},
+    gather::{EarlierExecutionResult, LockOutcome, LockPlan, AttemptHoldingLocks},
     strategy::{CommitStrategy, fits_fast_path},
     unexpected_reply,
 };
@@ -35,7 +35,7 @@ pub(super) enum FastPathOutcome {
     /// Another transaction has locked a key, or the shard has rejected the primary lock.
     Conflict,
     /// The values read from the other shards do not fit into the commit command.
-    TooLarge,
+    CommitTooLarge,
 }
 
 impl Transactions {
@@ -47,7 +47,7 @@ impl Transactions {
                 return Box::pin(self.run_with_multiple_commands(txn, None, deadline)).await;
             }
             match self.router.send_txn_op(txn.op.clone(), deadline).await? {
-                (TxnReply::Evaluated(result), _) => Ok(result),
+                (TxnReply::ProgramEvaluated(result), _) => Ok(result),
                 first_response => Box::pin(self.run_with_multiple_commands(txn, Some(first_response), deadline)).await,
             }
         })
@@ -69,7 +69,7 @@ impl Transactions {
     async fn run_with_multiple_commands(
         &self,
         txn: &PreparedTxn,
-        first_response: Option<(TxnReply, Attempts)>,
+        first_response: Option<(TxnReply, WriteAttemptHistory)>,
         deadline: Instant,
     ) -> Result<ProgramResult, Error> {
         let program = txn.program();
@@ -80,7 +80,7 @@ impl Transactions {
             return Ok(self.evaluate(program, &keys, &observed)?.0);
         };
         let may_grow =
-            !txn.uses_disk_reserve && (txn.id.is_some_and(WriteId::is_stored_in_key_row) || !program.only_removes());
+            !txn.uses_disk_reserve && (txn.id.is_some_and(WriteId::is_stored_in_key_row) || !program.only_deletes_keys());
         let id = txn.id.map(|id| (id_index, id));
         let mut plan = LockPlan {
             key_uses: &uses,
@@ -89,14 +89,14 @@ impl Transactions {
             waits_for_locks: false,
             deadline,
         };
-        let mut attempts = Attempts::default();
+        let mut attempts = WriteAttemptHistory::default();
         if let Some(first_response) = first_response {
-            let (reply @ (TxnReply::Conflict | TxnReply::NeedsMultipleCommands), earlier) = first_response else {
+            let (reply @ (TxnReply::Conflict | TxnReply::NeedsMultipleRaftCommands), earlier) = first_response else {
                 return Err(unexpected_reply());
             };
             attempts = earlier;
             plan.waits_for_locks = reply == TxnReply::Conflict;
-        } else if let CommitStrategy::FastPath(commit_range) = &txn.strategy {
+        } else if let CommitStrategy::MultiShardFastPath(commit_range) = &txn.strategy {
             let mut outcome = self.run_fast_path(txn, plan, commit_range, deadline).await?;
             if let FastPathOutcome::Conflict = outcome {
                 self.metrics.record_transaction_event("conflict");
@@ -150,8 +150,8 @@ impl Transactions {
             return Ok(FastPathOutcome::Conflict);
         };
         let found_bytes = observed.iter().map(ObservedKey::bytes).sum();
-        if !fits_fast_path(program, plan.key_uses, found_bytes, txn.commit_bytes_max) {
-            return Ok(FastPathOutcome::TooLarge);
+        if !fits_fast_path(program, plan.key_uses, found_bytes, txn.commit_command_bytes_max) {
+            return Ok(FastPathOutcome::CommitTooLarge);
         }
         buggify!(Transactions, "txn-commit-late");
         let locked = others.into_iter().map(|(key, _)| key).zip(observed).collect();
@@ -175,7 +175,7 @@ impl Transactions {
         &self,
         txn: &PreparedTxn,
         plan: LockPlan<'_>,
-        attempts: &mut Attempts,
+        attempts: &mut WriteAttemptHistory,
     ) -> Result<ProgramResult, Error> {
         let program = txn.program();
         loop {
@@ -193,7 +193,7 @@ impl Transactions {
                 // An evaluation error depends on the values that were read, and those are consistent only if the locks
                 // were held throughout. Confirm that with a commit that writes nothing, before returning the error.
                 Err(error) => {
-                    return Box::pin(self.commit_or_fail(locked, unlock_only_settlements(plan.key_uses)))
+                    return Box::pin(self.commit_or_fail(locked, keys_to_unlock_without_writes(plan.key_uses)))
                         .await
                         .and(Err(error));
                 }
@@ -201,7 +201,7 @@ impl Transactions {
             let waited = self.millis_since_prepared(txn);
             let settlements = slots.into_iter().enumerate().map(|(index, mut slot)| {
                 if let Some(change) = &mut slot.change {
-                    change.deduct_wait(waited);
+                    change.deduct_elapsed_from_ttl(waited);
                 }
                 // If the write id is a sequence number of a client session, record it in every shard that the
                 // transaction writes. A shard that has not seen this number would still execute delayed requests of the
@@ -211,7 +211,7 @@ impl Transactions {
                 let id = plan.key_index_and_write_id.filter(is_wanted);
                 let is_changed = slot.change.is_some() || id.is_some();
                 let retry_record = id
-                    .map_or(RetryRecord::Nothing, |(_, id)| RetryRecord::ConditionOutcome(id, result.conditions_held));
+                    .map_or(RetryRecord::NoRecord, |(_, id)| RetryRecord::ConditionOutcome(id, result.conditions_held));
                 (
                     slot.key,
                     is_changed.then_some(CommittedKeyChange {
@@ -226,14 +226,14 @@ impl Transactions {
                 && let Some(replay) = self.results_to_store(&settlements, program, &result)
                 && let Some(effect) = &mut settlements[index].1
             {
-                effect.retry_record = RetryRecord::Results(id, result.conditions_held, replay);
+                effect.retry_record = RetryRecord::OutcomeAndStepResults(id, result.conditions_held, replay);
             }
-            match self.decide(locked, settlements).await? {
+            match self.commit_locked_attempt(locked, settlements).await? {
                 CommitOutcome::Committed => return Ok(result),
                 CommitOutcome::Unknown if plan.key_index_and_write_id.is_none() => {
                     return Err(lost_commit_response_error());
                 }
-                CommitOutcome::Unknown => attempts.record(true),
+                CommitOutcome::Unknown => attempts.record_attempt(true),
                 CommitOutcome::Aborted => probe!(Transactions, "a transaction that was aborted begins again"),
             }
         }
@@ -292,7 +292,7 @@ impl Transactions {
                 };
                 let (locked, observed) = Box::pin(self.lock_all_without_id(plan)).await?;
                 if let CommitOutcome::Committed =
-                    self.decide(locked, unlock_only_settlements(keys)).await.map_err(Error::mark_not_done)?
+                    self.commit_locked_attempt(locked, keys_to_unlock_without_writes(keys)).await.map_err(Error::mark_not_done)?
                 {
                     return Ok(observed);
                 }
@@ -301,10 +301,10 @@ impl Transactions {
     }
 
     /// Checks the sizes of the writes, and commits an attempt that has locked all its keys.
-    async fn decide(&self, locked: LockedAttempt, settlements: KeysToUnlock) -> Result<CommitOutcome, Error> {
+    async fn commit_locked_attempt(&self, locked: AttemptHoldingLocks, settlements: KeysToUnlock) -> Result<CommitOutcome, Error> {
         let mut bytes = 0;
         for (key, effect) in &settlements {
-            self.check_value_size(effect.as_ref().and_then(|effect| effect.change.as_ref()).map_or(0, Change::bytes))?;
+            self.check_value_size(effect.as_ref().and_then(|effect| effect.change.as_ref()).map_or(0, Change::written_value_bytes))?;
             bytes += key.len() + effect.as_ref().map_or(0, CommittedKeyChange::bytes);
         }
         self.check_write_size(bytes)?;
@@ -313,9 +313,9 @@ impl Transactions {
     }
 
     /// Commits like [`Self::decide`], but reports an abort as an error. Used for transactions that are not retried.
-    pub(super) async fn commit_or_fail(&self, locked: LockedAttempt, settlements: KeysToUnlock) -> Result<(), Error> {
+    pub(super) async fn commit_or_fail(&self, locked: AttemptHoldingLocks, settlements: KeysToUnlock) -> Result<(), Error> {
         let is_read = settlements.iter().all(|(_, effect)| effect.is_none());
-        let result = self.decide(locked, settlements).await.and_then(|decision| match decision {
+        let result = self.commit_locked_attempt(locked, settlements).await.and_then(|decision| match decision {
             CommitOutcome::Committed => Ok(()),
             CommitOutcome::Aborted => {
                 Err(Error::new(Cause::Contended, "the transaction took too long, and was aborted"))
@@ -327,7 +327,7 @@ impl Transactions {
 }
 
 /// Returns the settlements with which a transaction unlocks `keys` without writing them.
-fn unlock_only_settlements<T>(keys: &[(Bytes, T)]) -> KeysToUnlock {
+fn keys_to_unlock_without_writes<T>(keys: &[(Bytes, T)]) -> KeysToUnlock {
     keys.iter().map(|(key, _)| (key.clone(), None)).collect()
 }
 

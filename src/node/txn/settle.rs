@@ -55,10 +55,10 @@ pub(super) enum AttemptCleanup {
     SettleCommitted(KeysToUnlock, bool),
     /// The transaction was committed by a single [`TxnOp::Commit`] (the fast path). These keys, which it had locked
     /// beforehand, still have to be written and unlocked. That work may be batched with that of other transactions.
-    SettleBatched(KeysToUnlock),
+    ApplyAndUnlockInBatch(KeysToUnlock),
     /// The transaction has committed, and its primary lock still exists. Apply these writes while the client waits, and
     /// then notify it by dropping the sender.
-    SettleAndNotify(KeysToUnlock, oneshot::Sender<()>),
+    ApplyAndUnlockThenNotify(KeysToUnlock, oneshot::Sender<()>),
 }
 
 /// The channel through which finished attempts are handed over for cleanup. The receiving task runs as long as any
@@ -116,11 +116,11 @@ impl TxnCleanupWorker {
                 .is_some_and(|((first, _), (last, _))| self.router.are_in_same_shard(first, last))
         };
         match cleanup {
-            AttemptCleanup::SettleBatched(keys) if is_one_shard(&keys) => {
+            AttemptCleanup::ApplyAndUnlockInBatch(keys) if is_one_shard(&keys) => {
                 let mut pending = lock(&self.pending_settlements);
                 pending.push((keys[0].0.clone(), (owner, keys)));
                 if pending.len() == 1 {
-                    self.router.env().spawn("end of a transaction", self.clone().settle_pending());
+                    self.router.env().spawn("end of a transaction", self.clone().apply_and_unlock_pending());
                 }
             }
             cleanup => self.router.env().spawn("end of a transaction", self.clone().clean_up(owner, cleanup)),
@@ -131,17 +131,17 @@ impl TxnCleanupWorker {
         // Ignore errors. If the cleanup fails, the leaders of the shards with the locked keys will eventually have the
         // transaction resolved.
         let _ = match cleanup {
-            AttemptCleanup::Release(keys) => self.settle(owner.id, unlock_only_settlements(keys)).await,
+            AttemptCleanup::Release(keys) => self.apply_and_unlock(owner.id, keys_to_unlock_without_writes(keys)).await,
             AttemptCleanup::ResolveUnknownOutcome(keys) => self.resolve(&owner, keys).await.map(drop),
             AttemptCleanup::SettleCommitted(keys, has_primary) => {
-                self.settle_committed_txn(&owner, keys, has_primary).await
+                self.finish_committed_txn(&owner, keys, has_primary).await
             }
-            AttemptCleanup::SettleBatched(keys) => {
-                let has_primary = has_effects(&keys);
-                self.settle_committed_txn(&owner, keys, has_primary).await
+            AttemptCleanup::ApplyAndUnlockInBatch(keys) => {
+                let has_primary = has_committed_writes(&keys);
+                self.finish_committed_txn(&owner, keys, has_primary).await
             }
-            AttemptCleanup::SettleAndNotify(keys, waiter) => {
-                let writes = self.settle(owner.id, keys).inspect(|_| drop(waiter));
+            AttemptCleanup::ApplyAndUnlockThenNotify(keys, waiter) => {
+                let writes = self.apply_and_unlock(owner.id, keys).inspect(|_| drop(waiter));
                 self.remove_primary_locks_after(writes, vec![(owner.primary.clone(), owner.id)]).await
             }
         };
@@ -150,7 +150,7 @@ impl TxnCleanupWorker {
 
     /// Waits briefly for the node's next request, in order to share its disk sync. Then writes and unlocks the
     /// secondary keys of the queued committed transactions, in batches per shard.
-    async fn settle_pending(self: Arc<Self>) {
+    async fn apply_and_unlock_pending(self: Arc<Self>) {
         self.router.next_request_notifier().wait_for_next_request(self.router.env(), SECONDARY_WRITE_BATCH_DELAY).await;
         buggify!(Transactions, "txn-secondaries-late");
         let mut all = std::mem::take(&mut *lock(&self.pending_settlements));
@@ -160,16 +160,16 @@ impl TxnCleanupWorker {
         let bytes_max = SECONDARY_WRITE_BATCH_BYTES_MAX.get().min(self.router.entry_bytes_max() / 2) as usize;
         let commands =
             shards.into_iter().flat_map(|shard| split_into_batches(all.by_ref().take(shard.len()), bytes_max));
-        stream::iter(Vec::from_iter(commands)).for_each_concurrent(None, |batch| self.settle_batch(batch)).await;
+        stream::iter(Vec::from_iter(commands)).for_each_concurrent(None, |batch| self.apply_and_unlock_batch(batch)).await;
     }
 
-    async fn settle_batch(&self, batch: Vec<(LockOwner, KeysToUnlock)>) {
+    async fn apply_and_unlock_batch(&self, batch: Vec<(LockOwner, KeysToUnlock)>) {
         probe!(Transactions, batch.len() > 1, "several transactions are settled by one command");
         let numbers: Vec<_> = batch.iter().map(|(owner, _)| owner.id.number).collect();
         let mut keys = Vec::with_capacity(batch.len());
         let mut primaries = Vec::with_capacity(batch.len());
         for (LockOwner { id, primary }, settlements) in batch {
-            if has_effects(&settlements) {
+            if has_committed_writes(&settlements) {
                 primaries.push((primary, id));
             }
             keys.extend(settlements.into_iter().map(|(key, effect)| (key, (id, effect))));
@@ -184,8 +184,8 @@ impl TxnCleanupWorker {
     }
 
     /// Applies a transaction's writes, if any, and unlocks its keys, in all shards involved.
-    async fn settle(&self, id: TxnId, settlements: KeysToUnlock) -> Result<(), Error> {
-        self.release_locks(&settlements, |settlements| TxnOp::Settle(id, settlements)).await
+    async fn apply_and_unlock(&self, id: TxnId, settlements: KeysToUnlock) -> Result<(), Error> {
+        self.release_locks(&settlements, |settlements| TxnOp::ApplyAndUnlock(id, settlements)).await
     }
 
     /// Sends `op` for the sorted `keys`, repeating it until each shard has released all of its keys.
@@ -223,14 +223,14 @@ impl TxnCleanupWorker {
     }
 
     /// Writes and unlocks the keys of a committed transaction, and then removes its primary lock if it has one.
-    async fn settle_committed_txn(
+    async fn finish_committed_txn(
         &self,
         owner: &LockOwner,
         settlements: KeysToUnlock,
         has_primary: bool,
     ) -> Result<(), Error> {
         let primaries = Vec::from_iter(has_primary.then(|| (owner.primary.clone(), owner.id)));
-        self.remove_primary_locks_after(self.settle(owner.id, settlements), primaries).await
+        self.remove_primary_locks_after(self.apply_and_unlock(owner.id, settlements), primaries).await
     }
 
     /// Awaits `writes` and, if they succeed, queues the primary locks in `primaries` for removal. The queue is shared
@@ -270,10 +270,10 @@ impl TxnCleanupWorker {
         keys.retain(|key| *key != owner.primary);
         let deadline = self.router.env().now() + self.router.request_deadline();
         match self.router.send_txn_op(TxnOp::Resolve(owner.clone()), deadline).await?.0 {
-            TxnReply::NoPrimaryLock => self.settle(owner.id, unlock_only_settlements(keys)).await.map(|()| false),
+            TxnReply::NoPrimaryLock => self.apply_and_unlock(owner.id, keys_to_unlock_without_writes(keys)).await.map(|()| false),
             TxnReply::Committed(effects) => {
-                let all: BTreeMap<_, _> = unlock_only_settlements(keys).into_iter().chain(effects).collect();
-                self.settle_committed_txn(owner, all.into_iter().collect(), true).await.map(|()| true)
+                let all: BTreeMap<_, _> = keys_to_unlock_without_writes(keys).into_iter().chain(effects).collect();
+                self.finish_committed_txn(owner, all.into_iter().collect(), true).await.map(|()| true)
             }
             _ => Err(unexpected_reply()),
         }
@@ -301,7 +301,7 @@ fn split_into_batches(
     commands
 }
 
-fn has_effects(settlements: &KeysToUnlock) -> bool {
+fn has_committed_writes(settlements: &KeysToUnlock) -> bool {
     settlements.iter().any(|(_, effect)| effect.is_some())
 }
 
@@ -313,7 +313,7 @@ pub(super) fn any_write_sets_ttl(settlements: &KeysToUnlock) -> bool {
     })
 }
 
-fn unlock_only_settlements(keys: impl IntoIterator<Item = Bytes>) -> KeysToUnlock {
+fn keys_to_unlock_without_writes(keys: impl IntoIterator<Item = Bytes>) -> KeysToUnlock {
     keys.into_iter().map(|key| (key, None)).collect()
 }
 
@@ -326,7 +326,7 @@ mod tests {
     #[test]
     fn batches_hold_whole_transactions_within_the_size_limit() {
         let id = TxnId { number: 1, store: StoreId(1), incarnation: Incarnation(1) };
-        let txn = |bytes| (LockOwner { id, primary: Bytes::new() }, unlock_only_settlements([vec![0; bytes].into()]));
+        let txn = |bytes| (LockOwner { id, primary: Bytes::new() }, keys_to_unlock_without_writes([vec![0; bytes].into()]));
         let commands = split_into_batches([400, 400, 400, 2000, 10, 10].map(txn).into_iter(), 1000);
         assert_eq!(commands.iter().map(Vec::len).collect::<Vec<_>>(), [2, 1, 1, 2]);
     }

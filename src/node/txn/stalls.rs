@@ -26,18 +26,18 @@ const STUCK_LOCK_TIMEOUT: Duration = Duration::from_millis(1200);
 /// have been merged away.
 const SHARD_DOWN_MARK_TTL: Duration = Duration::from_secs(60);
 /// The maximum number of shards marked as down.
-const DOWN_SHARDS_MAX: usize = 4096;
+const SHARDS_MARKED_DOWN_MAX: usize = 4096;
 
 /// Detects stalled lock requests, and tracks the shards that this node's transactions have found to be down.
-pub(super) struct StallDetector {
+pub(super) struct LockStallDetector {
     router: Router,
     /// The shards marked as down, each with the time at which a transaction last found it down.
     down_shards: Mutex<BTreeMap<ShardId, Instant>>,
 }
 
-impl StallDetector {
-    pub(super) fn new(router: Router) -> StallDetector {
-        StallDetector { router, down_shards: Mutex::default() }
+impl LockStallDetector {
+    pub(super) fn new(router: Router) -> LockStallDetector {
+        LockStallDetector { router, down_shards: Mutex::default() }
     }
 
     /// Returns whether any shard is marked as down.
@@ -59,7 +59,7 @@ impl StallDetector {
         let Some(shard) = self.router.shard_of(key) else { return };
         let mut down = lock(&self.down_shards);
         down.insert(shard, self.router.env().now());
-        if down.len() > DOWN_SHARDS_MAX {
+        if down.len() > SHARDS_MARKED_DOWN_MAX {
             down.pop_first();
         }
     }
@@ -83,7 +83,7 @@ impl StallDetector {
             if within(
                 env,
                 self.router.rpc().add_round_trip_margin(STUCK_LOCK_TIMEOUT),
-                Box::pin(self.wait_for_key(key, deadline)),
+                Box::pin(self.wait_until_key_is_readable(key, deadline)),
             )
             .await
             .is_none()
@@ -107,13 +107,13 @@ impl StallDetector {
 
     /// Waits until the shard of `key` is available, and the transaction that currently locks the key has finished. It
     /// waits by reading the key, because a read is not held up by transactions that lock the key later.
-    pub async fn wait_for_key(&self, key: &Bytes, deadline: Instant) -> Result<(), Error> {
-        let read = Op::Read(Read { key: key.clone(), requested_fields: ReadDetail::Value });
+    pub async fn wait_until_key_is_readable(&self, key: &Bytes, deadline: Instant) -> Result<(), Error> {
+        let read = Op::Read(Read { key: key.clone(), requested_fields: ReadDetail::ValueOnly });
         self.router.send_until(read, deadline).await.map(drop)
     }
 
     async fn wait_for_leader(&self, key: &Bytes, deadline: Instant) -> Result<(), Error> {
-        self.router.send_until(self.router.leader_only_read(key), deadline).await?;
+        self.router.send_until(self.router.leadership_probe_op(key), deadline).await?;
         if let Some(shard) = self.router.shard_of(key) {
             lock(&self.down_shards).remove(&shard);
         }

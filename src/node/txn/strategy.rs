@@ -27,7 +27,7 @@ pub(super) enum CommitStrategy {
     OneShard,
     /// The fast path: all keys outside this index range are locked first. The shard of the keys in the range then
     /// evaluates and commits the transaction in one command.
-    FastPath(Range<usize>),
+    MultiShardFastPath(Range<usize>),
     /// Two-phase commit: this node locks all keys and evaluates the program. The other strategies fall back to this
     /// one.
     LockAll,
@@ -36,10 +36,10 @@ pub(super) enum CommitStrategy {
 /// Selects the size limit up to which one shard may evaluate and commit a multi-shard transaction in a single command
 /// ([`CommitStrategy::FastPath`]).
 #[derive(Clone, Copy)]
-pub(crate) enum CommitSizeLimit {
+pub(crate) enum FastPathSizeLimit {
     /// The lowest size limit for committing a multi-shard transaction in one command. It is low because the whole
     /// transaction is sent again after each conflict.
-    Small,
+    Lowest,
     /// A limit above [`Self::Small`], for a program that is [attempted only once](super::once) and so is never sent
     /// again.
     SingleAttempt,
@@ -48,12 +48,12 @@ pub(crate) enum CommitSizeLimit {
     WholeRaftEntry,
 }
 
-impl CommitSizeLimit {
+impl FastPathSizeLimit {
     pub(super) fn bytes_max(self, entry_bytes_max: u64) -> u64 {
         match self {
-            CommitSizeLimit::Small => FAST_PATH_BYTES_MAX.get().min(entry_bytes_max / 2),
-            CommitSizeLimit::SingleAttempt => SINGLE_ATTEMPT_COMMIT_BYTES_MAX.min(entry_bytes_max / 2),
-            CommitSizeLimit::WholeRaftEntry => entry_bytes_max / 4 * 3,
+            FastPathSizeLimit::Lowest => FAST_PATH_BYTES_MAX.get().min(entry_bytes_max / 2),
+            FastPathSizeLimit::SingleAttempt => SINGLE_ATTEMPT_COMMIT_BYTES_MAX.min(entry_bytes_max / 2),
+            FastPathSizeLimit::WholeRaftEntry => entry_bytes_max / 4 * 3,
         }
     }
 }
@@ -92,7 +92,7 @@ impl CommitStrategy {
         {
             return CommitStrategy::LockAll;
         }
-        (inputs.find_committing_shard)().map_or(CommitStrategy::LockAll, CommitStrategy::FastPath)
+        (inputs.find_committing_shard)().map_or(CommitStrategy::LockAll, CommitStrategy::MultiShardFastPath)
     }
 }
 
@@ -121,7 +121,7 @@ mod tests {
             has_write_id: has_id,
             is_one_shard,
             find_committing_shard: || committing_shard,
-            commit_bytes_max: CommitSizeLimit::Small.bytes_max(8 << 20),
+            commit_bytes_max: FastPathSizeLimit::Lowest.bytes_max(8 << 20),
         };
         CommitStrategy::choose(&program, &program.keys(), inputs)
     }
@@ -135,7 +135,7 @@ mod tests {
             CommitStrategy::ReadOnly
         );
         assert_eq!(choose(puts(1 << 20), true, None), CommitStrategy::OneShard);
-        assert_eq!(choose(puts(1), false, Some(0..1)), CommitStrategy::FastPath(0..1));
+        assert_eq!(choose(puts(1), false, Some(0..1)), CommitStrategy::MultiShardFastPath(0..1));
         assert_eq!(choose(puts(1), true, Some(0..1)), CommitStrategy::LockAll);
         assert_eq!(choose(puts(1 << 20), false, Some(0..1)), CommitStrategy::LockAll);
     }

@@ -95,13 +95,13 @@ impl CompressedResumeToken {
             start: token.start.clone(),
             end_shared_prefix_len,
             end_suffix: token.end[end_shared_prefix_len..].to_vec(),
-            unwatched_digest: digest(unwatched_ranges(&token.spans, &token.start, &token.end)),
+            unwatched_digest: hash_revision_spans(unwatched_ranges(&token.delivered_revisions_by_range, &token.start, &token.end)),
             boundaries: Vec::new(),
             keys: Vec::new(),
             revisions: Vec::new(),
             digests: Vec::new(),
         };
-        let spans: Vec<_> = token.spans.within(&token.start, &token.end).collect();
+        let spans: Vec<_> = token.delivered_revisions_by_range.within(&token.start, &token.end).collect();
         let mut keys_bytes = 0;
         let mut before = 0;
         for group in spans.chunks(group_spans) {
@@ -115,7 +115,7 @@ impl CompressedResumeToken {
             }
             let mut revision = first.unwrap_or(NOT_YET_LISTED_REVISION);
             if group.len() > 1 {
-                abridged.digests.push(digest(group.iter().copied()).to_le_bytes());
+                abridged.digests.push(hash_revision_spans(group.iter().copied()).to_le_bytes());
                 revision = HASHED_GROUP_SENTINEL_REVISION;
             }
             abridged.revisions.push(revision.wrapping_sub(before).cast_signed());
@@ -142,7 +142,7 @@ impl CompressedResumeToken {
             return Err(BadToken::Corrupt);
         }
         Ok((
-            Token { cluster, start, end, has_initial_list, is_listing, spans: RevisionsByRange::default() },
+            Token { cluster, start, end, has_initial_list, is_listing, delivered_revisions_by_range: RevisionsByRange::default() },
             Some(Box::new(abridged)),
         ))
     }
@@ -164,7 +164,7 @@ impl CompressedResumeToken {
             let expected = if revision == HASHED_GROUP_SENTINEL_REVISION { digests.next() } else { None };
             let [Some(start), Some(end)] = *ends else { continue };
             match revision {
-                HASHED_GROUP_SENTINEL_REVISION if expected == Some(digest(current_spans.within(start, end))) => {
+                HASHED_GROUP_SENTINEL_REVISION if expected == Some(hash_revision_spans(current_spans.within(start, end))) => {
                     current_spans.within(start, end).for_each(|(start, end, position)| spans.set(start, end, position));
                 }
                 NOT_YET_LISTED_REVISION if token.is_listing => spans.set(start, end, None),
@@ -175,7 +175,7 @@ impl CompressedResumeToken {
         // Mark the ranges that the user may not read as unwatched, but only if they are the same as when the token was
         // issued. If the user's permissions have changed, some of those keys may have been watched, so they keep their
         // position and must pass the permission check.
-        if self.unwatched_digest == digest(unwatched_ranges(&current_spans, &token.start, &token.end)) {
+        if self.unwatched_digest == hash_revision_spans(unwatched_ranges(&current_spans, &token.start, &token.end)) {
             unwatched_ranges(&current_spans, &token.start, &token.end)
                 .for_each(|(start, end, position)| spans.set(start, end, position));
         }
@@ -212,7 +212,7 @@ fn hash_boundary_key(key: &[u8]) -> BoundaryKeyHash {
     (xxh3_64(key) as u32).to_le_bytes()
 }
 
-fn digest<'a>(spans: impl Iterator<Item = (&'a [u8], &'a [u8], Option<u64>)>) -> u64 {
+fn hash_revision_spans<'a>(spans: impl Iterator<Item = (&'a [u8], &'a [u8], Option<u64>)>) -> u64 {
     spans.fold(0, |digest, (start, end, revision)| {
         let revision = revision.unwrap_or(NOT_YET_LISTED_REVISION).to_le_bytes();
         [start, end, &revision].iter().fold(digest, |digest, bytes| xxh3_64_with_seed(bytes, digest))
@@ -240,7 +240,7 @@ mod tests {
         format!("{shard:0KEY_BYTES$}").into()
     }
 
-    fn shards(count: u64) -> Vec<RevisionSpan> {
+    fn shard_revision_spans(count: u64) -> Vec<RevisionSpan> {
         let range = |shard| KeyRange { start: key(shard), end: key(shard + 1) };
         (0..count).map(|shard| RevisionSpan { range: range(shard), revision: shard * 77_773 % 1_000_000 }).collect()
     }
@@ -251,21 +251,21 @@ mod tests {
         let mut spans = RevisionsByRange::default();
         spans.set(&start, &end, Some(UNWATCHED_REVISION));
         current.iter().for_each(|span| spans.set(&span.range.start, &span.range.end, Some(span.revision)));
-        Token { cluster: u64::MAX, start, end, has_initial_list: true, is_listing: true, spans }
+        Token { cluster: u64::MAX, start, end, has_initial_list: true, is_listing: true, delivered_revisions_by_range: spans }
     }
 
     fn round_trip_token(token: &Token, current: &[RevisionSpan]) -> Token {
         let text = encode_length_limited_token(token, &|key| key.len() == KEY_BYTES);
         assert!(text.len() <= EVENT_ID_BYTES_MAX, "{}", text.len());
         let (decoded, abridged) = CompressedResumeToken::decode(&text).unwrap();
-        Token { spans: abridged.unwrap().reconstruct_range_revisions(&decoded, current), ..decoded }
+        Token { delivered_revisions_by_range: abridged.unwrap().reconstruct_range_revisions(&decoded, current), ..decoded }
     }
 
     /// Resumes from the compressed form of `token`, and returns the shards whose position is lost, so that a watcher
     /// must read them again. Asserts that all other shards keep their exact positions.
     fn shards_with_lost_position(token: &Token, current: &[RevisionSpan], count: u64) -> Vec<u64> {
-        let spans = round_trip_token(token, current).spans;
-        let differs = |shard: &u64| spans.get(&key(*shard)) != token.spans.get(&key(*shard));
+        let spans = round_trip_token(token, current).delivered_revisions_by_range;
+        let differs = |shard: &u64| spans.get(&key(*shard)) != token.delivered_revisions_by_range.get(&key(*shard));
         (0..count)
             .filter(differs)
             .inspect(|shard| assert_eq!(spans.get(&key(*shard)), Some(UNKNOWN_POSITION_REVISION)))
@@ -274,9 +274,9 @@ mod tests {
 
     #[test]
     fn hundreds_of_shards_resume_exactly_unless_they_were_merged() {
-        let mut current = shards(700);
+        let mut current = shard_revision_spans(700);
         let mut token = token_at(&current);
-        token.spans.set(&[&key(698)[..], b"page"].concat(), &key(700), None);
+        token.delivered_revisions_by_range.set(&[&key(698)[..], b"page"].concat(), &key(700), None);
         current.iter_mut().for_each(|span| span.revision += 1);
         assert_eq!(round_trip_token(&token, &current), token);
         current[7].range.end = current.remove(8).range.end;
@@ -286,7 +286,7 @@ mod tests {
     #[test]
     fn changed_shard_invalidates_only_its_own_group_of_a_compressed_token() {
         for count in [1000, 20_000] {
-            let mut current = shards(count);
+            let mut current = shard_revision_spans(count);
             let token = token_at(&current);
             assert_eq!(round_trip_token(&token, &current), token);
             current[500].revision += 1;
@@ -297,13 +297,13 @@ mod tests {
 
     #[test]
     fn only_keys_that_were_never_watched_stay_unwatched() {
-        let mut current = shards(2000);
+        let mut current = shard_revision_spans(2000);
         current.remove(500);
         let token = token_at(&current);
         current.iter_mut().for_each(|span| span.revision += 1);
-        assert_eq!(round_trip_token(&token, &current).spans.get(&key(500)), Some(UNWATCHED_REVISION));
+        assert_eq!(round_trip_token(&token, &current).delivered_revisions_by_range.get(&key(500)), Some(UNWATCHED_REVISION));
         current.remove(100);
-        assert_eq!(round_trip_token(&token, &current).spans.get(&key(100)), Some(UNKNOWN_POSITION_REVISION));
+        assert_eq!(round_trip_token(&token, &current).delivered_revisions_by_range.get(&key(100)), Some(UNKNOWN_POSITION_REVISION));
     }
 
     #[test]
@@ -315,7 +315,7 @@ mod tests {
     proptest! {
         #[test]
         fn any_compressed_token_expands_to_a_valid_token(groups in vec((0..7_u64, -5..5_i64), 1..6), is_listing in any::<bool>()) {
-            let current = shards(4);
+            let current = shard_revision_spans(4);
             let abridged = CompressedResumeToken {
                 is_listing,
                 boundaries: groups[1..].iter().map(|(shard, _)| hash_boundary_key(&key(*shard))).collect(),
@@ -324,7 +324,7 @@ mod tests {
                 ..CompressedResumeToken::new(&token_at(&current), 1, &|_| true)
             };
             let (decoded, _) = CompressedResumeToken::decode(&encode_with_checksum(TOKEN_FORMAT_VERSION, &abridged)).unwrap();
-            let token = Token { spans: abridged.reconstruct_range_revisions(&decoded, &current), ..decoded };
+            let token = Token { delivered_revisions_by_range: abridged.reconstruct_range_revisions(&decoded, &current), ..decoded };
             prop_assert_eq!(Token::decode(&token.encode()), Ok(token));
         }
     }

@@ -21,7 +21,7 @@ const TOKEN_SPAN_OVERHEAD_BYTES: usize = 80;
 const SPAN_COPIES_PER_WATCHER: usize = 3;
 /// Bytes of memory that each watcher may use for its resume token without being charged. `limits.watchers-max` already
 /// bounds this memory.
-const UNCHARGED_SPAN_BYTES: usize = 2 << 10;
+const UNCHARGED_RESUME_TOKEN_BYTES: usize = 2 << 10;
 
 /// Approximate factor by which a page of rows grows when it is encoded as events.
 const EVENT_ENCODING_GROWTH_FACTOR: usize = 4;
@@ -99,14 +99,14 @@ impl WatcherPermit {
 
     /// Resizes the watcher's memory reservation for a resume token with `spans` key ranges. Their boundary keys are
     /// assumed to be about as long as those of `range`.
-    pub fn reserve_spans(&mut self, range: &KeyRange, spans: usize) -> Result<(), Error> {
+    pub fn reserve_resume_token_memory(&mut self, range: &KeyRange, spans: usize) -> Result<(), Error> {
         let bytes = SPAN_COPIES_PER_WATCHER * spans * (TOKEN_SPAN_OVERHEAD_BYTES + range.start.len() + range.end.len());
         let reason = "overloaded: the node has no memory for the resume tokens of more watchers (limits.memory-max)";
         let counted = self
             .watches
             .pools
             .resume_token_memory
-            .resize(&mut self.resume_token_memory, bytes.saturating_sub(UNCHARGED_SPAN_BYTES));
+            .resize(&mut self.resume_token_memory, bytes.saturating_sub(UNCHARGED_RESUME_TOKEN_BYTES));
         counted.map_err(|_| Error::new(Cause::NoMemory, reason))
     }
 }

@@ -40,18 +40,18 @@ impl Watches {
             self.router.require_unreserved().await?;
         }
         let (mut token, issuer) = self.initial_token(caller, start).await?;
-        for keys in self.newly_readable(caller, &token) {
-            token.spans.set(&keys.start, &keys.end, Some(UNKNOWN_POSITION_REVISION));
+        for keys in self.newly_readable_ranges(caller, &token) {
+            token.delivered_revisions_by_range.set(&keys.start, &keys.end, Some(UNKNOWN_POSITION_REVISION));
         }
         if is_reserved && let Some(hidden) = part_in_reserved(&whole) {
-            token.spans.set(&hidden.start, &hidden.end, Some(UNWATCHED_REVISION));
+            token.delivered_revisions_by_range.set(&hidden.start, &hidden.end, Some(UNWATCHED_REVISION));
         }
         let ranges =
-            merge_adjacent(matching_ranges(&token.spans, &whole, |position| position != Some(UNWATCHED_REVISION)));
+            merge_adjacent(matching_ranges(&token.delivered_revisions_by_range, &whole, |position| position != Some(UNWATCHED_REVISION)));
         require_readable(caller, &ranges)?;
         let mut permit = WatcherPermit::acquire(self, &subscriber)?;
         let (subscription, current, feed_positions) = self.change_feed.subscribe(ranges).await?;
-        permit.reserve_spans(&whole, token.spans.boundaries().max(feed_positions.len()))?;
+        permit.reserve_resume_token_memory(&whole, token.delivered_revisions_by_range.boundary_count().max(feed_positions.len()))?;
         buggify!(Watches, "watch-start-late");
         // A resume token records the node incarnation that issued it. If no node knows that incarnation, the cluster
         // was restored from earlier copies, and the token's revisions are invalid. Check that before `set_token_issuer`
@@ -60,10 +60,10 @@ impl Watches {
         if let Some(issuer) = issuer
             && !self.is_issuer_known_in_cluster(issuer).await
         {
-            for keys in matching_ranges(&token.spans, &whole, |position| {
+            for keys in matching_ranges(&token.delivered_revisions_by_range, &whole, |position| {
                 position.is_some_and(|position| position != UNWATCHED_REVISION)
             }) {
-                token.spans.set(&keys.start, &keys.end, Some(UNKNOWN_POSITION_REVISION));
+                token.delivered_revisions_by_range.set(&keys.start, &keys.end, Some(UNKNOWN_POSITION_REVISION));
             }
         }
         let mut cursor = WatchCursor::new(token, feed_positions.clone());
@@ -77,16 +77,16 @@ impl Watches {
                 // Send a `read-again` event for the ranges whose position in the resume token is lost. This watch began
                 // by listing its keys, and will list these ranges again. It therefore needs no revision to resume from
                 // for each shard, and a single event can cover many shards.
-                cursor.send_read_again_event(&whole, 0, |position| position == UNKNOWN_POSITION_REVISION);
+                cursor.send_resync_event(&whole, 0, |position| position == UNKNOWN_POSITION_REVISION);
             }
             // Tell the watcher to read a range again if its position there is ahead of the shard's current revision.
             // That happens if a recovery from quorum loss has rolled back writes that the watcher has already seen.
             for RevisionSpan { range, revision } in &current {
-                cursor.send_read_again_event(range, *revision, |position| {
+                cursor.send_resync_event(range, *revision, |position| {
                     position > *revision && position != UNWATCHED_REVISION
                 });
             }
-            cursor.finish_listing_if_complete();
+            cursor.send_listed_event_if_due();
         }
         probe!(Watches, cursor.needs_catch_up(), "a watcher resumes behind the feed of its node");
         Ok(Watcher::new(self.clone(), subscriber, subscription, cursor, permit, token_format))
@@ -107,13 +107,13 @@ impl Watches {
     /// Returns the token at which a watch starts and, for a resumed watch, the node incarnation that issued the
     /// client's token.
     async fn initial_token(&self, caller: &Caller, start: WatchStart) -> Result<(Token, Option<TokenIssuer>), Error> {
-        let cluster = self.router.cluster();
+        let cluster = self.router.cluster_id();
         if cluster.is_none() {
             return Err(Error::new(Cause::Starting, "this node has not joined its cluster yet"));
         }
         let (range, has_initial_list) = match start {
             WatchStart::ChangesFromNow(range) => (range, false),
-            WatchStart::List(range) => (range, true),
+            WatchStart::ListThenChanges(range) => (range, true),
             WatchStart::Resume(mut token, abridged) => {
                 let issuer = TokenIssuer::from_cluster_field(token.cluster, cluster)?;
                 if let Some(abridged) = abridged {
@@ -123,7 +123,7 @@ impl Watches {
                     {
                         current.extend(self.store_client.current_positions(&range).await?);
                     }
-                    token.spans = abridged.reconstruct_range_revisions(&token, &current);
+                    token.delivered_revisions_by_range = abridged.reconstruct_range_revisions(&token, &current);
                 }
                 return Ok((token, issuer));
             }
@@ -140,7 +140,7 @@ impl Watches {
                 end: range.end,
                 has_initial_list,
                 is_listing: has_initial_list,
-                spans,
+                delivered_revisions_by_range: spans,
             },
             None,
         ))
@@ -152,9 +152,9 @@ impl Watches {
     }
 
     /// Returns the ranges of a watch that `caller` may read now, but could not read when the watch began.
-    pub(super) fn newly_readable(&self, caller: &Caller, token: &Token) -> Vec<KeyRange> {
+    pub(super) fn newly_readable_ranges(&self, caller: &Caller, token: &Token) -> Vec<KeyRange> {
         let whole = KeyRange { start: token.start.clone(), end: token.end.clone() };
-        let unwatched = matching_ranges(&token.spans, &whole, |position| position == Some(UNWATCHED_REVISION));
+        let unwatched = matching_ranges(&token.delivered_revisions_by_range, &whole, |position| position == Some(UNWATCHED_REVISION));
         self.router.exclude_reserved_range(
             unwatched.into_iter().flat_map(|range| caller.readable_ranges(range).unwrap_or_default()).collect(),
         )

@@ -65,14 +65,14 @@ impl EventBuffer {
         self.chunks
     }
 
-    fn put(&mut self, text: &[u8]) {
+    fn append_bytes(&mut self, text: &[u8]) {
         self.total_bytes += text.len();
         self.unfinished_chunk.extend_from_slice(text);
     }
 
     fn put_line(&mut self, name: &str, text: &str) {
         for part in [name, ": ", text, "\n"] {
-            self.put(part.as_bytes());
+            self.append_bytes(part.as_bytes());
         }
     }
 
@@ -83,7 +83,7 @@ impl EventBuffer {
         }
         if event.lines.len() <= COPIED_EVENT_BYTES_MAX.get() {
             self.unfinished_chunk.reserve(event.lines.len() + 128);
-            return self.put(&event.lines);
+            return self.append_bytes(&event.lines);
         }
         self.put_without_copy(Bytes::from_owner(EventBytesOwner(event.clone())));
     }
@@ -132,7 +132,7 @@ impl WatchCursor {
     /// it must fetch the changes in between from the stores. Also stops tracking the key ranges in which it has caught
     /// up.
     pub fn needs_catch_up(&mut self) -> bool {
-        let spans = &self.token.spans;
+        let spans = &self.token.delivered_revisions_by_range;
         let is_reached = |RevisionSpan { range, revision }: &mut RevisionSpan| {
             spans
                 .within(&range.start, &range.end)
@@ -150,7 +150,7 @@ impl WatchCursor {
     /// the stores.
     pub fn catch_up_spans(&self) -> impl Iterator<Item = RevisionSpan> {
         self.catch_up_targets.iter().rev().flat_map(|target| {
-            self.token.spans.within(&target.range.start, &target.range.end).filter_map(|(start, end, position)| {
+            self.token.delivered_revisions_by_range.within(&target.range.start, &target.range.end).filter_map(|(start, end, position)| {
                 let revision = position.filter(|position| *position < target.revision)?;
                 Some(RevisionSpan { range: KeyRange { start: start.to_vec(), end: end.to_vec() }, revision })
             })
@@ -172,7 +172,7 @@ impl WatchCursor {
 
     /// Returns the first key range whose existing keys the watch still has to list.
     pub fn next_unlisted_range(&self) -> Option<KeyRange> {
-        let Token { start, end, is_listing: true, spans, .. } = &self.token else { return None };
+        let Token { start, end, is_listing: true, delivered_revisions_by_range: spans, .. } = &self.token else { return None };
         let (start, end, _) = spans.within(start, end).find(|(.., position)| position.is_none())?;
         Some(KeyRange { start: start.to_vec(), end: end.to_vec() })
     }
@@ -183,15 +183,15 @@ impl WatchCursor {
             QueueEntry::Change(event) => self.apply_change(event),
             QueueEntry::Row(row) => {
                 self.set_position(
-                    KeyRange { start: row.response_range.start.clone(), end: row.keys.end.clone() },
+                    KeyRange { start: row.polled_key_range.start.clone(), end: row.affected_range.end.clone() },
                     Some(row.revision),
                 );
                 self.encoded_events.put_event(row);
-                self.end_event();
+                self.end_event_with_resume_token();
             }
-            QueueEntry::PageEnd(page) => {
+            QueueEntry::ListPageEnd(page) => {
                 self.set_position(page.range.clone(), Some(page.revision));
-                self.finish_listing_if_complete();
+                self.send_listed_event_if_due();
             }
             QueueEntry::Progress(spans) => spans.iter().for_each(|span| self.advance(&span.range, span.revision)),
             QueueEntry::Gap(gap) => self.apply_gap(gap),
@@ -199,7 +199,7 @@ impl WatchCursor {
     }
 
     /// Sends the `listed` event if the watch was listing its existing keys and has finished.
-    pub fn finish_listing_if_complete(&mut self) {
+    pub fn send_listed_event_if_due(&mut self) {
         if self.token.is_listing && self.next_unlisted_range().is_none() {
             self.token.is_listing = false;
             self.ranges_advanced_since_event = None;
@@ -212,7 +212,7 @@ impl WatchCursor {
         for part in self.watched_ranges_where(range, |_| true) {
             self.set_position(part, Some(UNWATCHED_REVISION));
         }
-        self.finish_listing_if_complete();
+        self.send_listed_event_if_due();
     }
 
     fn apply_change(&mut self, event: &Arc<EncodedEvent>) {
@@ -221,18 +221,18 @@ impl WatchCursor {
             position.is_some_and(|position| position < event.revision)
         };
         if !event.is_range_delete {
-            if is_new(self.token.spans.get(&event.keys.start)) {
-                self.advance_past_event(event, (!event.is_last_of_revision).then_some(&event.keys.end));
+            if is_new(self.token.delivered_revisions_by_range.get(&event.affected_range.start)) {
+                self.advance_past_event(event, (!event.is_last_of_revision).then_some(&event.affected_range.end));
                 invariant!(
-                    self.token.spans.get(&event.keys.start) == Some(event.revision),
+                    self.token.delivered_revisions_by_range.get(&event.affected_range.start) == Some(event.revision),
                     "the resume token does not match the event's revision"
                 );
                 self.encoded_events.put_event(event);
-                self.end_event();
+                self.end_event_with_resume_token();
             }
             return;
         }
-        let deleted = merge_adjacent(self.watched_ranges_where(&event.keys, is_new));
+        let deleted = merge_adjacent(self.watched_ranges_where(&event.affected_range, is_new));
         for (index, KeyRange { start, end }) in deleted.iter().enumerate() {
             self.advance_past_event(event, (!event.is_last_of_revision || index + 1 < deleted.len()).then_some(end));
             self.encoded_events.key_event_count += 1;
@@ -251,9 +251,9 @@ impl WatchCursor {
     /// the token advances only for the keys before `end`.
     fn advance_past_event(&mut self, event: &EncodedEvent, end: Option<&Vec<u8>>) {
         match end {
-            None => self.advance(&event.response_range, event.revision),
+            None => self.advance(&event.polled_key_range, event.revision),
             Some(end) => {
-                self.advance(&KeyRange { start: event.response_range.start.clone(), end: end.clone() }, event.revision)
+                self.advance(&KeyRange { start: event.polled_key_range.start.clone(), end: end.clone() }, event.revision)
             }
         }
     }
@@ -263,10 +263,10 @@ impl WatchCursor {
         MissedRevisions { range, last_delivered_revision: from, to_revision: to }: &MissedRevisions,
     ) {
         if to < from {
-            return self.send_read_again_event(range, *to, |position| position != UNWATCHED_REVISION);
+            return self.send_resync_event(range, *to, |position| position != UNWATCHED_REVISION);
         }
         self.advance(range, *from);
-        self.send_read_again_event(range, *to, |position| position == *from && position < *to);
+        self.send_resync_event(range, *to, |position| position == *from && position < *to);
         // The change feed has skipped the revisions between `from` and `to`. For some keys, this watcher may have
         // reached a revision strictly between the two. For those keys, try to fetch the missed changes, which a replica
         // may still have, instead of sending a `read-again` event that makes the client read the keys anew.
@@ -275,7 +275,7 @@ impl WatchCursor {
 
     /// Sends a `read-again` event for the keys in `range` whose revision in the resume token satisfies `is_lost`. Those
     /// keys then skip to `revision`, or are listed again if the watch began by listing its keys.
-    pub fn send_read_again_event(&mut self, range: &KeyRange, revision: u64, is_lost: impl Fn(u64) -> bool) {
+    pub fn send_resync_event(&mut self, range: &KeyRange, revision: u64, is_lost: impl Fn(u64) -> bool) {
         for lost in merge_adjacent(self.watched_ranges_where(range, |position| position.is_some_and(&is_lost))) {
             planted!(WatchSkipsCompactedChanges, {
                 self.set_position(lost, Some(revision));
@@ -296,7 +296,7 @@ impl WatchCursor {
             position < revision
         };
         for behind in self.watched_ranges_where(range, |position| position.is_some_and(is_behind)) {
-            invariant!(self.token.spans.get(&behind.start) <= Some(revision), "a watcher's revision moved backwards");
+            invariant!(self.token.delivered_revisions_by_range.get(&behind.start) <= Some(revision), "a watcher's revision moved backwards");
             self.set_position(behind, Some(revision));
         }
     }
@@ -304,11 +304,11 @@ impl WatchCursor {
     /// Returns the parts of `range` that lie within the watch and whose revision in the resume token satisfies `fits`.
     fn watched_ranges_where(&self, range: &KeyRange, fits: impl Fn(Option<u64>) -> bool) -> Vec<KeyRange> {
         let watched = KeyRange { start: self.token.start.clone(), end: self.token.end.clone() };
-        watched.intersection(range).map(|shared| matching_ranges(&self.token.spans, &shared, fits)).unwrap_or_default()
+        watched.intersection(range).map(|shared| matching_ranges(&self.token.delivered_revisions_by_range, &shared, fits)).unwrap_or_default()
     }
 
     fn set_position(&mut self, range: KeyRange, revision: Option<u64>) {
-        self.token.spans.set(&range.start, &range.end, revision);
+        self.token.delivered_revisions_by_range.set(&range.start, &range.end, revision);
         self.ranges_advanced_since_event.take_if(|changed| changed.len() == TOKEN_DELTA_RANGES_MAX.get());
         if let Some(changed) = &mut self.ranges_advanced_since_event {
             changed.push(range);
@@ -324,13 +324,13 @@ impl WatchCursor {
     }
 
     fn send_event(&mut self, event: &Event) {
-        self.encoded_events.put(&event.lines());
-        self.end_event();
+        self.encoded_events.append_bytes(&event.lines());
+        self.end_event_with_resume_token();
     }
 
     /// Terminates the current event with the resume token: in full in the `id` field, or as a delta in the `step`
     /// field.
-    fn end_event(&mut self) {
+    fn end_event_with_resume_token(&mut self) {
         let is_short = self.token.fits_in_event_id();
         let was_short = mem::replace(&mut self.last_token_was_short, is_short);
         // Decide whether this event carries the full resume token in its `id` field, or only a delta. A short token is
@@ -346,7 +346,7 @@ impl WatchCursor {
                 self.encoded_events.put_line("step", &step);
             }
         }
-        self.encoded_events.put(b"\n");
+        self.encoded_events.append_bytes(b"\n");
     }
 
     fn write_event_id(&mut self, is_short: bool) {
@@ -365,7 +365,7 @@ impl WatchCursor {
             // rows that it has for them. Merely listing them again would not tell it which keys were deleted in the
             // meantime.
             for unlisted in self.watched_ranges_where(&KeyRange::all(), |position| position.is_none()) {
-                token.spans.set(&unlisted.start, &unlisted.end, Some(UNKNOWN_POSITION_REVISION));
+                token.delivered_revisions_by_range.set(&unlisted.start, &unlisted.end, Some(UNKNOWN_POSITION_REVISION));
             }
         }
         self.encoded_events.put_line("id", &encode_length_limited_token(&token, is_shard_boundary));

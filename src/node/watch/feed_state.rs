@@ -23,12 +23,12 @@ const WATCHED_RANGES_PER_SHARD_MAX: Threshold<usize> = threshold!("shard-spans",
 
 /// The task of the node's change feed that is currently responsible for fetching the changes to a key range.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum AssignedTask {
+pub(super) enum RangeFetchTask {
     #[default]
-    None,
+    Unassigned,
     /// The poll request with this id is fetching the range's changes from a store. A later poll of the same shard takes
     /// the range over.
-    Poll(u64),
+    PollStore(u64),
     /// A search for the shard's leader, or for a replica that still has changes that the leader has compacted.
     ReplicaSearch,
 }
@@ -38,12 +38,12 @@ pub(super) enum AssignedTask {
 pub(super) struct FeedState {
     watchers: RangeIndex<Arc<WatcherQueue>>,
     /// For each key, the revision up to which its changes have been queued. `None` if the feed does not follow the key.
-    queued_revisions: RangeMap<Option<u64>>,
-    assignments: RangeMap<AssignedTask>,
+    last_queued_revision_by_range: RangeMap<Option<u64>>,
+    assignments: RangeMap<RangeFetchTask>,
     /// Watched key ranges that are waiting for their next poll for changes.
     pub ranges_to_poll: Vec<KeyRange>,
     /// Sequence number of the store response that is being dispatched. See [`WatcherQueue::push`].
-    response_seq: u64,
+    current_store_response_seq: u64,
     event_memory: Arc<QueuedEventMemory>,
 }
 
@@ -52,10 +52,10 @@ impl FeedState {
         let (positions, assignments) = Default::default();
         FeedState {
             watchers: RangeIndex::default(),
-            queued_revisions: positions,
+            last_queued_revision_by_range: positions,
             assignments,
             ranges_to_poll: Vec::new(),
-            response_seq: 0,
+            current_store_response_seq: 0,
             event_memory: memory,
         }
     }
@@ -64,8 +64,8 @@ impl FeedState {
     /// which must come from the stores and cover `ranges`.
     pub fn subscribe(&mut self, ranges: &[KeyRange], number: u64, queue: &Arc<WatcherQueue>, current: &[RevisionSpan]) {
         for RevisionSpan { range, revision } in current {
-            for new in matching_ranges(&self.queued_revisions, range, |position| position.is_none()) {
-                self.queued_revisions.set(&new.start, &new.end, Some(*revision));
+            for new in matching_ranges(&self.last_queued_revision_by_range, range, |position| position.is_none()) {
+                self.last_queued_revision_by_range.set(&new.start, &new.end, Some(*revision));
                 self.ranges_to_poll.push(new);
             }
         }
@@ -77,8 +77,8 @@ impl FeedState {
     }
 
     /// Returns the revision that the change feed has reached for each part of `range` that it follows.
-    pub fn spans<'a>(&'a self, range: &'a KeyRange) -> impl Iterator<Item = RevisionSpan> {
-        let spans = self.queued_revisions.within(&range.start, &range.end);
+    pub fn revision_spans<'a>(&'a self, range: &'a KeyRange) -> impl Iterator<Item = RevisionSpan> {
+        let spans = self.last_queued_revision_by_range.within(&range.start, &range.end);
         spans.filter_map(|(start, end, revision)| {
             Some(RevisionSpan { revision: revision?, range: range_of(start, end) })
         })
@@ -88,13 +88,13 @@ impl FeedState {
     /// even if none of its keys changed.
     pub fn queue_progress_event(&self, ranges: &[KeyRange], queue: &WatcherQueue) {
         queue
-            .push(QueueEntry::Progress(ranges.iter().flat_map(|range| self.spans(range)).collect()), self.response_seq);
+            .push(QueueEntry::Progress(ranges.iter().flat_map(|range| self.revision_spans(range)).collect()), self.current_store_response_seq);
     }
 
     /// Returns whether `shard` has so many separately watched key ranges that the next subscription should follow the
     /// whole shard.
     pub fn should_follow_whole_shard(&self, shard: &KeyRange) -> bool {
-        self.queued_revisions.within(&shard.start, &shard.end).nth(2 * WATCHED_RANGES_PER_SHARD_MAX.get() - 1).is_some()
+        self.last_queued_revision_by_range.within(&shard.start, &shard.end).nth(2 * WATCHED_RANGES_PER_SHARD_MAX.get() - 1).is_some()
     }
 
     /// Returns the watched key ranges in `shard` for its next poll, each with the revision that the change feed has
@@ -106,8 +106,8 @@ impl FeedState {
         let wanted: Vec<_> = wanted.collect();
         if wanted.len() < WATCHED_RANGES_PER_SHARD_MAX.get() {
             for KeyRange { start, end } in shard.subtract(wanted) {
-                self.queued_revisions.set(&start, &end, None);
-                self.assignments.set(&start, &end, AssignedTask::None);
+                self.last_queued_revision_by_range.set(&start, &end, None);
+                self.assignments.set(&start, &end, RangeFetchTask::Unassigned);
             }
         }
         invariant!(
@@ -117,31 +117,31 @@ impl FeedState {
                 .all(|own| self.has_known_revisions(&own)),
             "the change feed has no revision for some watched keys"
         );
-        let free = matching_ranges(&self.assignments, shard, |task| task != AssignedTask::ReplicaSearch);
-        free.iter().flat_map(|range| self.spans(range)).collect()
+        let free = matching_ranges(&self.assignments, shard, |task| task != RangeFetchTask::ReplicaSearch);
+        free.iter().flat_map(|range| self.revision_spans(range)).collect()
     }
 
     /// Returns whether every key that the change feed follows is either waiting for a poll or assigned to a task in
     /// flight.
     pub fn are_all_ranges_scheduled(&self) -> bool {
-        let idle = matching_ranges(&self.assignments, &KeyRange::all(), |task| task == AssignedTask::None);
+        let idle = matching_ranges(&self.assignments, &KeyRange::all(), |task| task == RangeFetchTask::Unassigned);
         idle.iter()
-            .flat_map(|range| self.spans(range))
+            .flat_map(|range| self.revision_spans(range))
             .all(|span| span.range.subtract(self.ranges_to_poll.clone()).is_empty())
     }
 
     fn has_known_revisions(&self, range: &KeyRange) -> bool {
-        self.queued_revisions.within(&range.start, &range.end).all(|(.., position)| position.is_some())
+        self.last_queued_revision_by_range.within(&range.start, &range.end).all(|(.., position)| position.is_some())
     }
 
-    pub fn assign_ranges(&mut self, range: &KeyRange, task: AssignedTask) {
+    pub fn assign_range_to_task(&mut self, range: &KeyRange, task: RangeFetchTask) {
         self.assignments.set(&range.start, &range.end, task);
     }
 
     /// Unassigns and returns the parts of `range` that are still assigned to `task`.
-    pub fn unassign_ranges(&mut self, range: &KeyRange, task: AssignedTask) -> Vec<KeyRange> {
+    pub fn unassign_range_from_task(&mut self, range: &KeyRange, task: RangeFetchTask) -> Vec<KeyRange> {
         let own = matching_ranges(&self.assignments, range, |other| other == task);
-        own.iter().for_each(|range| self.assign_ranges(range, AssignedTask::None));
+        own.iter().for_each(|range| self.assign_range_to_task(range, RangeFetchTask::Unassigned));
         own
     }
 
@@ -156,9 +156,9 @@ impl FeedState {
         if !changes.is_empty() {
             self.begin_response_dispatch();
         }
-        let spans: Vec<_> = self.spans(range).filter(|span| (from..to).contains(&span.revision)).collect();
+        let spans: Vec<_> = self.revision_spans(range).filter(|span| (from..to).contains(&span.revision)).collect();
         for RevisionSpan { range, revision } in spans {
-            self.queued_revisions.set(&range.start, &range.end, Some(to));
+            self.last_queued_revision_by_range.set(&range.start, &range.end, Some(to));
             let later = changes.iter().filter(|change| change.revision > revision);
             let changes: Vec<_> = later.filter_map(|change| change.within(&range)).collect();
             let part = Arc::new(range);
@@ -167,7 +167,7 @@ impl FeedState {
                     || Arc::new(EncodedEvent::from_change(change, changes.get(index + 1), &part, &self.event_memory));
                 let mut event = None;
                 for queue in self.watchers.watchers(&affected_keys(change)) {
-                    queue.push(QueueEntry::Change(event.get_or_insert_with(new).clone()), self.response_seq);
+                    queue.push(QueueEntry::Change(event.get_or_insert_with(new).clone()), self.current_store_response_seq);
                 }
             }
         }
@@ -178,12 +178,12 @@ impl FeedState {
     /// missed changes.
     pub fn skip_lost_changes(&mut self, from: u64, current: &RevisionSpan) {
         self.begin_response_dispatch();
-        for range in matching_ranges(&self.queued_revisions, &current.range, |position| position == Some(from)) {
-            self.queued_revisions.set(&range.start, &range.end, Some(current.revision));
+        for range in matching_ranges(&self.last_queued_revision_by_range, &current.range, |position| position == Some(from)) {
+            self.last_queued_revision_by_range.set(&range.start, &range.end, Some(current.revision));
             let gap = Arc::new(MissedRevisions { range, last_delivered_revision: from, to_revision: current.revision });
             self.watchers
                 .watchers(&gap.range)
-                .for_each(|queue| queue.push(QueueEntry::Gap(gap.clone()), self.response_seq));
+                .for_each(|queue| queue.push(QueueEntry::Gap(gap.clone()), self.current_store_response_seq));
         }
     }
 
@@ -197,7 +197,7 @@ impl FeedState {
     /// Starts dispatching a new store response. While queued events exceed the node's memory limit, evicts the watchers
     /// with the largest backlog.
     fn begin_response_dispatch(&mut self) {
-        self.response_seq += 1;
+        self.current_store_response_seq += 1;
         if !self.event_memory.is_over_limit() {
             return;
         }
@@ -281,7 +281,7 @@ mod tests {
         );
         feed.hub.unsubscribe(&[KeyRange::of_prefix(b"a")], 2);
         assert_eq!(feed.hub.spans_to_poll(&KeyRange::all()), []);
-        assert_eq!(feed.hub.queued_revisions.boundaries(), 0);
+        assert_eq!(feed.hub.last_queued_revision_by_range.boundary_count(), 0);
     }
 
     #[test]

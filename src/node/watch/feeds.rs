@@ -25,7 +25,7 @@ use matrixkv_base::{
 use tokio::sync::{Notify, Semaphore};
 
 use super::{
-    feed_state::{AssignedTask, FeedState},
+    feed_state::{RangeFetchTask, FeedState},
     queue::{QueuedEventMemory, WatcherQueue},
     stores::{POLL_SPANS_MAX, WatchStoreClient},
 };
@@ -36,7 +36,7 @@ use crate::{error::Error, router::Router};
 const LONG_POLL_WAIT: Duration = Duration::from_secs(1);
 /// The limit on in-flight polls for changes that carry fewer key ranges than one poll can hold. Once it is reached, the
 /// key ranges that need a new poll are collected for one [`POLL_BATCH_INTERVAL`], and then polled together.
-const UNDERFILLED_POLLS_MAX: Threshold<usize> = threshold!("short-polls", 64);
+const POLL_BATCHING_THRESHOLD: Threshold<usize> = threshold!("short-polls", 64);
 /// While many polls for changes are in flight, the watched key ranges that need a new poll are collected for this long,
 /// and then polled together.
 const POLL_BATCH_INTERVAL: Duration = Duration::from_millis(20);
@@ -123,7 +123,7 @@ impl ChangeFeed {
         let queue = Arc::new(WatcherQueue::new(self.event_memory.clone()));
         let mut state = lock(&self.state);
         state.subscribe(&ranges, id, &queue, &current);
-        let feed_positions = ranges.iter().flat_map(|range| state.spans(range)).collect();
+        let feed_positions = ranges.iter().flat_map(|range| state.revision_spans(range)).collect();
         if !self.is_running.swap(true, Relaxed) {
             self.router.env().spawn("watch feed", FeedWorker::new(self.clone()).run());
         } else if !state.ranges_to_poll.is_empty() {
@@ -156,7 +156,7 @@ impl ChangeFeed {
             Err(error) => lock(&self.state).fail_watchers(&span.range, &error.to_string()),
         }
         min_duration.await;
-        FeedTaskResult::ReplicaSearch(span.range)
+        FeedTaskResult::ReplicaSearchFinished(span.range)
     }
 
     /// Asks the other replicas for changes that the leader no longer has in its history. If none has them, skips them
@@ -181,15 +181,15 @@ impl ChangeFeed {
                 },
             }
         }
-        FeedTaskResult::ReplicaSearch(span.range)
+        FeedTaskResult::ReplicaSearchFinished(span.range)
     }
 }
 
 /// The result of a finished task of the change feed. A task either polls a store for changes, or searches for a
 /// replica: a shard's leader, or a replica that still has changes which another one has already discarded.
 enum FeedTaskResult {
-    Poll { id: u64, store: StoreId, spans: Vec<RevisionSpan>, response: Option<Vec<SpanUpdate>> },
-    ReplicaSearch(KeyRange),
+    PollFinished { id: u64, store: StoreId, spans: Vec<RevisionSpan>, response: Option<Vec<SpanUpdate>> },
+    ReplicaSearchFinished(KeyRange),
 }
 
 /// The change feed's background task, which polls the stores for changes and searches for shard leaders. It exits when
@@ -228,7 +228,7 @@ impl FeedWorker {
                 );
                 if self.in_flight.is_empty() {
                     invariant!(
-                        state.spans(&KeyRange::all()).next().is_none(),
+                        state.revision_spans(&KeyRange::all()).next().is_none(),
                         "the change feed stopped while keys are watched"
                     );
                     invariant!(
@@ -254,7 +254,7 @@ impl FeedWorker {
     fn send_polls(&mut self, state: &mut FeedState, mut busy: Vec<KeyRange>) {
         let router = self.change_feed.router.clone();
         let now = router.env().now();
-        if self.underfilled_polls_in_flight < UNDERFILLED_POLLS_MAX.get()
+        if self.underfilled_polls_in_flight < POLL_BATCHING_THRESHOLD.get()
             || now.since(self.last_batch_at) >= POLL_BATCH_INTERVAL
         {
             self.last_batch_at = now;
@@ -285,12 +285,12 @@ impl FeedWorker {
     fn send_poll(&mut self, state: &mut FeedState, store: StoreId, spans: Vec<RevisionSpan>) {
         let feeds = self.change_feed.clone();
         let id = feeds.next_id.fetch_add(1, Relaxed);
-        spans.iter().for_each(|span| state.assign_ranges(&span.range, AssignedTask::Poll(id)));
+        spans.iter().for_each(|span| state.assign_range_to_task(&span.range, RangeFetchTask::PollStore(id)));
         self.underfilled_polls_in_flight += usize::from(spans.len() < POLL_SPANS_MAX.get());
         let poll = async move {
             let response = feeds.store_client.poll(store, spans.clone(), LONG_POLL_WAIT, false).await;
             buggify!(Watches, "watch-poll-answer-late", response);
-            FeedTaskResult::Poll { id, store, spans, response }
+            FeedTaskResult::PollFinished { id, store, spans, response }
         };
         self.in_flight.push(poll.boxed());
     }
@@ -299,15 +299,15 @@ impl FeedWorker {
     /// ranges that must be polled again immediately.
     fn handle_task_result(&mut self, state: &mut FeedState, done: FeedTaskResult) -> Vec<KeyRange> {
         let (number, store, spans, response) = match done {
-            FeedTaskResult::Poll { id, store, spans, response } => (id, store, spans, response),
-            FeedTaskResult::ReplicaSearch(range) => {
-                let released = state.unassign_ranges(&range, AssignedTask::ReplicaSearch);
+            FeedTaskResult::PollFinished { id, store, spans, response } => (id, store, spans, response),
+            FeedTaskResult::ReplicaSearchFinished(range) => {
+                let released = state.unassign_range_from_task(&range, RangeFetchTask::ReplicaSearch);
                 state.ranges_to_poll.extend(released);
                 return Vec::new();
             }
         };
         self.underfilled_polls_in_flight -= usize::from(spans.len() < POLL_SPANS_MAX.get());
-        let poll = AssignedTask::Poll(number);
+        let poll = RangeFetchTask::PollStore(number);
         let has_failed = response.is_none();
         probe!(Watches, has_failed, "the poll of a watch gets no answer");
         let mut is_busy = false;
@@ -318,18 +318,18 @@ impl FeedWorker {
                     state.dispatch_changes(&range, spans[span as usize].revision, &changes, to)
                 }
                 PollOutcome::Compacted => state
-                    .unassign_ranges(&range, poll)
+                    .unassign_range_from_task(&range, poll)
                     .iter()
-                    .for_each(|released| self.start_change_recovery(state, released)),
+                    .for_each(|released| self.start_fetching_missed_changes(state, released)),
                 PollOutcome::NotServedHere(route)
                     if self.change_feed.router.record_redirect(&range.start, store, route.as_deref()) => {}
                 PollOutcome::NotServedHere(_) => state
-                    .unassign_ranges(&range, poll)
+                    .unassign_range_from_task(&range, poll)
                     .iter()
                     .for_each(|released| self.start_leader_search(state, released, NO_LEADER_BACKOFF)),
             }
         }
-        let mut rest: Vec<_> = spans.iter().flat_map(|span| state.unassign_ranges(&span.range, poll)).collect();
+        let mut rest: Vec<_> = spans.iter().flat_map(|span| state.unassign_range_from_task(&span.range, poll)).collect();
         if has_failed {
             rest.drain(..).for_each(|released| self.start_leader_search(state, &released, NO_RESPONSE_BACKOFF));
         } else if !is_busy {
@@ -339,15 +339,15 @@ impl FeedWorker {
     }
 
     fn start_leader_search(&mut self, state: &mut FeedState, range: &KeyRange, min_duration: Duration) {
-        state.assign_ranges(range, AssignedTask::ReplicaSearch);
+        state.assign_range_to_task(range, RangeFetchTask::ReplicaSearch);
         self.in_flight
-            .extend(state.spans(range).map(|span| self.change_feed.clone().find_leader(span, min_duration).boxed()));
+            .extend(state.revision_spans(range).map(|span| self.change_feed.clone().find_leader(span, min_duration).boxed()));
     }
 
-    fn start_change_recovery(&mut self, state: &mut FeedState, range: &KeyRange) {
-        state.assign_ranges(range, AssignedTask::ReplicaSearch);
+    fn start_fetching_missed_changes(&mut self, state: &mut FeedState, range: &KeyRange) {
+        state.assign_range_to_task(range, RangeFetchTask::ReplicaSearch);
         self.in_flight.extend(
-            state.spans(range).map(|span| self.change_feed.clone().recover_changes_from_replicas(span).boxed()),
+            state.revision_spans(range).map(|span| self.change_feed.clone().recover_changes_from_replicas(span).boxed()),
         );
     }
 }

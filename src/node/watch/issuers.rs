@@ -36,10 +36,10 @@ const TOKEN_ISSUER_MARKER_BIT: u64 = 1 << 63;
 const PEER_ISSUERS_MAX: usize = 4096;
 /// Maximum number of attempts to ask an unresponsive store whether it knows the node incarnation that issued a resume
 /// token.
-const ISSUER_LOOKUP_ATTEMPTS_MAX: usize = 2;
+const TOKEN_ISSUER_LOOKUP_ATTEMPTS_MAX: usize = 2;
 /// Timeout for asking another store whether it knows the node incarnation that issued a resume token. Also the minimum
 /// interval between two attempts.
-const ISSUER_LOOKUP_TIMEOUT: Duration = Duration::from_millis(800);
+const TOKEN_ISSUER_LOOKUP_TIMEOUT: Duration = Duration::from_millis(800);
 
 /// Identifies the node incarnation that issued a resume token: a hash of the node and its incarnation number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,17 +69,17 @@ impl TokenIssuer {
 
 /// The token issuers (node incarnations) that this node knows. Cheap to clone.
 #[derive(Clone, Default)]
-pub(crate) struct IssuerRegistry(Arc<Mutex<KnownIssuers>>);
+pub(crate) struct TokenIssuerRegistry(Arc<Mutex<KnownTokenIssuers>>);
 
 #[derive(Default)]
-struct KnownIssuers {
+struct KnownTokenIssuers {
     /// This node's incarnations, as recorded in its data directory. The current one is last.
     own_incarnations: Vec<TokenIssuer>,
     /// Incarnations of other nodes, oldest first.
     peer_issuers: VecDeque<TokenIssuer>,
 }
 
-impl IssuerRegistry {
+impl TokenIssuerRegistry {
     pub fn set_own_incarnations(&self, own: Vec<TokenIssuer>) {
         lock(&self.0).own_incarnations = own;
     }
@@ -105,7 +105,7 @@ impl Watches {
             .own_incarnations
             .last()
             .expect("the data directory lists the current incarnation");
-        issuer.0 | (self.router.cluster().0 & CLUSTER_ID_MASK)
+        issuer.0 | (self.router.cluster_id().0 & CLUSTER_ID_MASK)
     }
 
     /// Returns whether this node knows of `issuer`, the run of a node that issued a watch's resume token. Does not ask
@@ -134,12 +134,12 @@ impl Watches {
             let stores = address_book.stores.values().filter(|store| !store.state.is_lost_or_removed());
             stores.map(|store| store.id).collect()
         };
-        for round in 1..=ISSUER_LOOKUP_ATTEMPTS_MAX {
+        for round in 1..=TOKEN_ISSUER_LOOKUP_ATTEMPTS_MAX {
             let started_at = self.router.env().now();
             let query = |store: StoreId| async move {
                 let response = self
                     .router
-                    .call_store(store, ForwardedRequest::KnowsWatchTokenIssuer(issuer.0), ISSUER_LOOKUP_TIMEOUT)
+                    .call_store(store, ForwardedRequest::KnowsWatchTokenIssuer(issuer.0), TOKEN_ISSUER_LOOKUP_TIMEOUT)
                     .await;
                 (store, response)
             };
@@ -156,10 +156,10 @@ impl Watches {
             }
             // Wait out the rest of the timeout before retrying: a call over a broken link fails immediately, but
             // finding a relay takes time.
-            if round < ISSUER_LOOKUP_ATTEMPTS_MAX && !unanswered.is_empty() {
+            if round < TOKEN_ISSUER_LOOKUP_ATTEMPTS_MAX && !unanswered.is_empty() {
                 self.router
                     .env()
-                    .sleep(ISSUER_LOOKUP_TIMEOUT.saturating_sub(self.router.env().now().since(started_at)))
+                    .sleep(TOKEN_ISSUER_LOOKUP_TIMEOUT.saturating_sub(self.router.env().now().since(started_at)))
                     .await;
             }
         }

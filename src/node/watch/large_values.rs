@@ -44,7 +44,7 @@ impl LargeValueCache {
     }
 
     /// Returns the additional bytes that encoding `value` would take, or zero if it is small or already shared.
-    pub fn unshared_bytes(&self, key: &Bytes, version: u64, value: &[u8]) -> usize {
+    pub fn bytes_needed_to_encode(&self, key: &Bytes, version: u64, value: &[u8]) -> usize {
         let is_shared = || {
             lock(&self.by_version)
                 .get(&(key.clone(), version))
@@ -141,7 +141,7 @@ mod tests {
             let key = Bytes::from_static(b"k\xff");
             let value = Bytes::from(piece.repeat(WATCH_LIST_PAGE_BYTES.get() / piece.len() + 1));
             let cache = LargeValueCache::default();
-            let announced = cache.unshared_bytes(&key, 7, &value);
+            let announced = cache.bytes_needed_to_encode(&key, 7, &value);
             let event = Event::Put { key, value, version: 7, ttl_ms: Some(5), listed: true };
             let (large_value, rest) = cache.encode_event(&event);
             let text = large_value.as_ref().unwrap().encoded_event_bytes();

@@ -34,7 +34,7 @@ use matrixkv_base::{config::Limits, types::KeyRange};
 use matrixkv_client::api::watch::Token;
 use matrixkv_env::Signal;
 
-pub(crate) use self::issuers::{IssuerRegistry, TokenIssuer};
+pub(crate) use self::issuers::{TokenIssuerRegistry, TokenIssuer};
 pub use self::{abridged::CompressedResumeToken, watcher::Watcher};
 use self::{admission::WatchResourcePools, feeds::ChangeFeed, stores::WatchStoreClient};
 use crate::{
@@ -49,7 +49,7 @@ pub(crate) struct Watches {
     router: Router,
     store_client: WatchStoreClient,
     change_feed: Arc<ChangeFeed>,
-    pub resume_token_issuers: IssuerRegistry,
+    pub resume_token_issuers: TokenIssuerRegistry,
     pools: WatchResourcePools,
     access: Arc<AccessControl>,
     limits: Limits,
@@ -71,7 +71,7 @@ pub enum WatchStart {
     /// Streams the changes to this range from now on.
     ChangesFromNow(KeyRange),
     /// Lists the existing keys in this range, and streams their changes.
-    List(KeyRange),
+    ListThenChanges(KeyRange),
     /// Resumes an earlier watch from its token. If the token was compressed, its per-range revisions must first be
     /// reconstructed from the second field.
     Resume(Token, Option<Box<CompressedResumeToken>>),
@@ -80,7 +80,7 @@ pub enum WatchStart {
 impl WatchStart {
     fn range(&self) -> KeyRange {
         match self {
-            WatchStart::ChangesFromNow(range) | WatchStart::List(range) => range.clone(),
+            WatchStart::ChangesFromNow(range) | WatchStart::ListThenChanges(range) => range.clone(),
             WatchStart::Resume(token, _) => KeyRange { start: token.start.clone(), end: token.end.clone() },
         }
     }
@@ -107,7 +107,7 @@ impl Watches {
         let feeds = ChangeFeed::new(router.clone(), limits);
         Watches {
             store_client: WatchStoreClient::new(router.clone()),
-            resume_token_issuers: IssuerRegistry::default(),
+            resume_token_issuers: TokenIssuerRegistry::default(),
             pools: WatchResourcePools::new(limits, feeds.event_memory.bytes_max),
             limits: limits.clone(),
             router,

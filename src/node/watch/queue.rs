@@ -68,11 +68,11 @@ impl QueuedEventMemory {
 /// An event that is encoded once and shared by all watchers that receive it.
 pub(crate) struct EncodedEvent {
     /// The affected key, or the deleted range.
-    pub keys: KeyRange,
+    pub affected_range: KeyRange,
     /// Whether the event is a range deletion.
     pub is_range_delete: bool,
     /// The key range that the store's response covered. All earlier events in this range have already been delivered.
-    pub response_range: Arc<KeyRange>,
+    pub polled_key_range: Arc<KeyRange>,
     pub revision: u64,
     /// Whether this is the last event of its revision within `response_range`.
     pub is_last_of_revision: bool,
@@ -132,9 +132,9 @@ impl EncodedEvent {
         let (large_value, lines) = memory.large_values.encode_event(event);
         let lines = lines.into();
         let item = EncodedEvent {
-            keys,
+            affected_range: keys,
             is_range_delete,
-            response_range: part.clone(),
+            polled_key_range: part.clone(),
             revision,
             is_last_of_revision,
             large_value,
@@ -147,7 +147,7 @@ impl EncodedEvent {
 
     /// Returns the bytes charged for this event. Large values are charged separately.
     fn bytes(&self) -> usize {
-        EVENT_OVERHEAD_BYTES + self.keys.start.len() + self.keys.end.len() + self.lines.len()
+        EVENT_OVERHEAD_BYTES + self.affected_range.start.len() + self.affected_range.end.len() + self.lines.len()
     }
 }
 
@@ -182,7 +182,7 @@ pub(crate) enum QueueEntry {
     /// An existing key and its value, sent while a watch lists its keys at the start.
     Row(Arc<EncodedEvent>),
     /// Marks the end of a page of listed keys: all its rows have been delivered.
-    PageEnd(Arc<RevisionSpan>),
+    ListPageEnd(Arc<RevisionSpan>),
     /// Marks progress: all changes to these key ranges up to their revisions have been delivered.
     Progress(Arc<[RevisionSpan]>),
     Gap(Arc<MissedRevisions>),

@@ -13,7 +13,7 @@ use matrixkv_base::{
 
 use crate::{
     error::Error,
-    router::{ListedPage, Router, WATCH_LIST_PAGE_BYTES},
+    router::{VersionedScanPage, Router, WATCH_LIST_PAGE_BYTES},
 };
 
 /// Approximate maximum number of spans (key ranges with a revision) in one poll for changes. Kept small, because all of
@@ -51,7 +51,7 @@ impl WatchStoreClient {
     async fn read_positions_sequentially(&self, mut rest: KeyRange) -> Result<Vec<RevisionSpan>, Error> {
         let mut spans = Vec::new();
         while rest.end.is_empty() || rest.start < rest.end {
-            let ListedPage { span, .. } = self.router.list_first_page(&rest, 0).await?;
+            let VersionedScanPage { range_and_revision: span, .. } = self.router.list_first_page(&rest, 0).await?;
             rest.start.clone_from(&span.range.end);
             spans.push(span);
             if rest.start.is_empty() {
@@ -84,7 +84,7 @@ impl WatchStoreClient {
         let timeout =
             wait + self.router.tick_interval() + self.router.rpc().add_round_trip_margin(POLL_RESPONSE_TIMEOUT);
         match self.router.call_store(store, ForwardedRequest::Poll(Box::new(poll)), timeout).await {
-            Ok(Response::Polled(Ok(mut parts))) => {
+            Ok(Response::WatchUpdates(Ok(mut parts))) => {
                 let is_part = |part: &SpanUpdate| {
                     let is_empty = !part.range.end.is_empty() && part.range.end <= part.range.start;
                     !is_empty && spans.get(part.span_index as usize).is_some_and(|span| span.range.covers(&part.range))

@@ -8,7 +8,7 @@ use matrixkv_base::{
     types::reserved::RESERVED_RANGE_START,
     wire::{ChangeEvent, ChangeKind, FoundValue, RevisionSpan},
 };
-use matrixkv_client::api::watch::{Event, Message, Parser, Position, RangeMap};
+use matrixkv_client::api::watch::{Event, EventWithResumeToken, Parser, Position, RangeMap};
 use proptest::{collection::vec, prelude::*};
 
 use super::{
@@ -32,12 +32,12 @@ fn new_event_memory() -> Arc<QueuedEventMemory> {
 fn token(revisions: impl IntoIterator<Item = Option<u64>>, has_initial_list: bool) -> Token {
     let mut spans = RangeMap::default();
     (0..KEYS).zip(revisions).for_each(|(key, revision)| spans.set(&[key], &[key + 1], revision));
-    Token { cluster: 1, start: vec![0], end: vec![KEYS], has_initial_list, is_listing: has_initial_list, spans }
+    Token { cluster: 1, start: vec![0], end: vec![KEYS], has_initial_list, is_listing: has_initial_list, delivered_revisions_by_range: spans }
 }
 
 /// Returns the messages that `entries` produce in a watch that starts at `token`, each with the client's resulting
 /// token. Omits the initial `position` event.
-fn messages(token: Token, entries: &[QueueEntry]) -> Vec<(Message, Token)> {
+fn messages(token: Token, entries: &[QueueEntry]) -> Vec<(EventWithResumeToken, Token)> {
     let mut cursor = WatchCursor::new(token, Vec::new());
     cursor.send_with_full_token(&Event::Position, true);
     entries.iter().for_each(|entry| cursor.apply_entry(entry));
@@ -129,7 +129,7 @@ fn initial_list_resumes_after_its_last_row_and_skips_older_changes() {
         )))
     };
     let change = |revision| ChangeEvent { revision, key: vec![5].into(), kind: ChangeKind::Delete };
-    let list = [row(5), row(9), QueueEntry::PageEnd(Arc::new(RevisionSpan { range: range(0, KEYS), revision: 7 }))];
+    let list = [row(5), row(9), QueueEntry::ListPageEnd(Arc::new(RevisionSpan { range: range(0, KEYS), revision: 7 }))];
     let all = [entries(&[change(6)]), list.into(), entries(&[change(7), change(8)])].concat();
     let sent = messages(token([], true), &all);
     assert_eq!(
@@ -167,7 +167,7 @@ fn read_again_up_to_the_etcd_range_reports_the_end_key_of_the_watch() {
     spans.set(&[], RESERVED_RANGE_START, Some(5));
     spans.set(RESERVED_RANGE_START, &[], Some(UNWATCHED_REVISION));
     let all =
-        Token { cluster: 1, start: Vec::new(), end: Vec::new(), has_initial_list: false, is_listing: false, spans };
+        Token { cluster: 1, start: Vec::new(), end: Vec::new(), has_initial_list: false, is_listing: false, delivered_revisions_by_range: spans };
     let gap = QueueEntry::Gap(Arc::new(MissedRevisions { range: before, last_delivered_revision: 5, to_revision: 9 }));
     assert_eq!(events(all, &[gap]), [Event::ReadAgain { start: Bytes::new(), end: Bytes::new() }]);
 }
@@ -217,7 +217,7 @@ fn latest_event_id_never_marks_a_delivered_row_as_unlisted() {
         if let Some(id) = text.lines().find_map(|line| line.strip_prefix("id: ")) {
             last_id = id.into();
         }
-        let position = Token::decode(&last_id).unwrap().spans.get(&[key]);
+        let position = Token::decode(&last_id).unwrap().delivered_revisions_by_range.get(&[key]);
         assert!(position == Some(key.into()) || position == Some(UNKNOWN_POSITION_REVISION), "{key}: {position:?}");
     }
 }

@@ -30,7 +30,7 @@ use crate::{
     access::Caller,
     budget::Reservation,
     error::{Cause, Error},
-    router::{ListedPage, overlaps_reserved},
+    router::{VersionedScanPage, overlaps_reserved},
 };
 
 /// Interval between the `position` events that a watcher sends as keep-alives.
@@ -59,14 +59,14 @@ pub struct Watcher {
     fetched_page_permit: Option<Reservation>,
     /// The number of bytes that the large values in the last fetched page needed, if that much memory could not be
     /// reserved, and zero otherwise. Such a page is dropped, and fetched again once this much memory is available.
-    bytes_to_reserve: usize,
+    bytes_needed_to_refetch_page: usize,
     /// Number of queued changes to send before the next page of existing keys is listed, so that neither the changes
     /// nor the listing starve the other.
-    changes_before_next_page: usize,
+    changes_before_next_list_page: usize,
     /// When the next `position` event is due.
-    next_position_at: Instant,
+    next_position_event_at: Instant,
     /// Whether the resume token has changed since the last `position` event.
-    token_changed: bool,
+    has_resume_token_changed: bool,
     has_ended: bool,
     /// Whether the watch overlaps the etcd layer's key range, which must be hidden if it becomes reserved.
     overlaps_etcd_range: bool,
@@ -76,10 +76,10 @@ pub struct Watcher {
 /// of a watch's initial key listing, which are checked when they are fetched.
 fn reveals_reserved_key(entry: &QueueEntry) -> bool {
     match entry {
-        QueueEntry::Change(event) => is_reserved_key(&event.keys.start),
+        QueueEntry::Change(event) => is_reserved_key(&event.affected_range.start),
         QueueEntry::Progress(spans) => spans.iter().any(|span| starts_or_ends_in_reserved_range(&span.range)),
         QueueEntry::Gap(gap) => starts_or_ends_in_reserved_range(&gap.range),
-        QueueEntry::Row(_) | QueueEntry::PageEnd(_) => false,
+        QueueEntry::Row(_) | QueueEntry::ListPageEnd(_) => false,
     }
 }
 
@@ -107,7 +107,7 @@ impl Watcher {
         token_format: TokenFormat,
     ) -> Watcher {
         Watcher {
-            next_position_at: watches.router.env().now() + KEEP_ALIVE_INTERVAL,
+            next_position_event_at: watches.router.env().now() + KEEP_ALIVE_INTERVAL,
             overlaps_etcd_range: overlaps_reserved(&subscription.ranges),
             watches,
             subscriber,
@@ -117,9 +117,9 @@ impl Watcher {
             token_format,
             fetched_entries: VecDeque::new(),
             fetched_page_permit: None,
-            bytes_to_reserve: 0,
-            changes_before_next_page: 0,
-            token_changed: false,
+            bytes_needed_to_refetch_page: 0,
+            changes_before_next_list_page: 0,
+            has_resume_token_changed: false,
             has_ended: false,
         }
     }
@@ -145,7 +145,7 @@ impl Watcher {
             self.cursor.send_with_full_token(&Event::Error { code, error }, true);
         }
         let output = mem::take(&mut self.cursor.encoded_events);
-        self.token_changed |= output.key_event_count > 0;
+        self.has_resume_token_changed |= output.key_event_count > 0;
         self.watches.metrics.record_watch_events(output.key_event_count, output.resync_event_count);
         Some(output.into_chunks())
     }
@@ -183,7 +183,7 @@ impl Watcher {
                 (self.fetched_entries, self.fetched_page_permit) = (VecDeque::new(), None);
             }
             let now = self.watches.router.env().now();
-            let is_position_due = now >= self.next_position_at;
+            let is_position_due = now >= self.next_position_event_at;
             if is_position_due {
                 self.subscription.request_progress_event();
             }
@@ -193,7 +193,7 @@ impl Watcher {
                 self.cursor.apply_entry(&checked);
             }
             if is_position_due {
-                self.send_position(now)?;
+                self.send_position_event(now)?;
             }
             if self.cursor.encoded_events.total_bytes > 0 {
                 return Ok(());
@@ -210,7 +210,7 @@ impl Watcher {
             } else {
                 within(
                     self.watches.router.env(),
-                    self.next_position_at.since(now),
+                    self.next_position_event_at.since(now),
                     self.subscription.queue.wait_for_change(),
                 )
                 .await;
@@ -230,7 +230,7 @@ impl Watcher {
         planted!(KeepStreamWithoutRights, return Ok(()));
         if !is_same {
             require_readable(&caller, &self.subscription.ranges)?;
-            if !self.watches.newly_readable(&caller, &self.cursor.token).is_empty() {
+            if !self.watches.newly_readable_ranges(&caller, &self.cursor.token).is_empty() {
                 return Err(Error::new(Cause::Unavailable, "the user may read more keys of this watch now"));
             }
             self.subscriber.caller = caller;
@@ -263,42 +263,42 @@ impl Watcher {
     }
 
     fn pop_queue(&mut self) -> Option<QueueEntry> {
-        if self.cursor.needs_catch_up() || self.cursor.token.is_listing && self.changes_before_next_page == 0 {
+        if self.cursor.needs_catch_up() || self.cursor.token.is_listing && self.changes_before_next_list_page == 0 {
             return None;
         }
-        self.changes_before_next_page = self.changes_before_next_page.saturating_sub(1);
+        self.changes_before_next_list_page = self.changes_before_next_list_page.saturating_sub(1);
         self.subscription.queue.pop()
     }
 
     /// Sends a `position` event, which tells the client its current resume token. The token's size depends on how many
     /// key ranges it tracks, so this also adjusts the memory reserved for it.
-    fn send_position(&mut self, now: Instant) -> Result<(), Error> {
-        self.next_position_at = now + KEEP_ALIVE_INTERVAL;
-        self.token_changed |= self.watches.set_token_issuer(&mut self.cursor, self.token_format);
-        self.cursor.send_with_full_token(&Event::Position, mem::take(&mut self.token_changed));
+    fn send_position_event(&mut self, now: Instant) -> Result<(), Error> {
+        self.next_position_event_at = now + KEEP_ALIVE_INTERVAL;
+        self.has_resume_token_changed |= self.watches.set_token_issuer(&mut self.cursor, self.token_format);
+        self.cursor.send_with_full_token(&Event::Position, mem::take(&mut self.has_resume_token_changed));
         let token = &self.cursor.token;
         self.permit
-            .reserve_spans(&KeyRange { start: token.start.clone(), end: token.end.clone() }, token.spans.boundaries())
+            .reserve_resume_token_memory(&KeyRange { start: token.start.clone(), end: token.end.clone() }, token.delivered_revisions_by_range.boundary_count())
     }
 
     /// Waits for a permit to fetch one page of events, and for memory for that page's large values. Returns the memory
     /// reservation, or `None` if a keep-alive event becomes due first.
-    async fn reserve_page(&mut self) -> Option<Reservation> {
+    async fn reserve_page_memory(&mut self) -> Option<Reservation> {
         let env = self.watches.router.env();
         let pools = &self.watches.pools;
         // Reserve the memory for large values before the permit for the page. Otherwise a watcher that is waiting for
         // that memory would hold a permit that other watchers need.
         let both = async {
-            (pools.large_value_bytes.reserve(self.bytes_to_reserve).await, pools.unsent_page_slots.reserve(1).await)
+            (pools.large_value_bytes.reserve(self.bytes_needed_to_refetch_page).await, pools.unsent_page_slots.reserve(1).await)
         };
-        let (large_value_memory, page) = within(env, self.next_position_at.since(env.now()), both).await?;
+        let (large_value_memory, page) = within(env, self.next_position_event_at.since(env.now()), both).await?;
         self.fetched_page_permit = Some(page);
         Some(large_value_memory)
     }
 
     /// Runs `request` under a fetch permit, which covers the response's memory until the caller has accounted for it.
     /// Returns the response and the permit, or no permit if the request outlasted [`PAGE_FETCH_PERMIT_HOLD_MAX`].
-    fn fetch_with_permit<F: Future>(
+    fn fetch_with_memory_permit<F: Future>(
         &self,
         request: F,
     ) -> impl Future<Output = (F::Output, Option<Reservation>)> + use<F> {
@@ -316,16 +316,16 @@ impl Watcher {
 
     /// Grows `reserved` to cover `bytes` of large values. Returns `false` if the pool lacks the memory, in which case
     /// the caller must drop the page that it has fetched.
-    fn reserve_large_values(&mut self, reserved: &mut Reservation, bytes: usize) -> bool {
+    fn reserve_large_value_memory(&mut self, reserved: &mut Reservation, bytes: usize) -> bool {
         let pool = &self.watches.pools.large_value_bytes;
         // Cap the reservation at half the pool, so that one slow watcher cannot block all others. A page that is larger
         // than twice the pool takes the whole pool instead, because two such pages at once would use far too much
         // memory.
-        self.bytes_to_reserve = if bytes > 2 * pool.size() { pool.size() } else { bytes.min(pool.size() / 2) };
-        if pool.resize(reserved, self.bytes_to_reserve.max(reserved.size())).is_err() {
+        self.bytes_needed_to_refetch_page = if bytes > 2 * pool.size() { pool.size() } else { bytes.min(pool.size() / 2) };
+        if pool.resize(reserved, self.bytes_needed_to_refetch_page.max(reserved.size())).is_err() {
             return false;
         }
-        self.bytes_to_reserve = 0;
+        self.bytes_needed_to_refetch_page = 0;
         true
     }
 
@@ -347,11 +347,11 @@ impl Watcher {
 
     /// Fetches the next page of the initial list into `fetched`.
     async fn fetch_list_page(&mut self, range: KeyRange) -> Result<(), Error> {
-        if let Some(mut reserved) = self.reserve_page().await {
+        if let Some(mut reserved) = self.reserve_page_memory().await {
             let (page, _permit) =
-                self.fetch_with_permit(self.watches.router.list_first_page(&range, INITIAL_LIST_PAGE_ROWS.get())).await;
+                self.fetch_with_memory_permit(self.watches.router.list_first_page(&range, INITIAL_LIST_PAGE_ROWS.get())).await;
             buggify!(Watches, "watch-list-late", page);
-            let ListedPage { rows, span } = page?;
+            let VersionedScanPage { rows, range_and_revision: span } = page?;
             let has_reached = starts_or_ends_in_reserved_range(&span.range)
                 || rows.last().is_some_and(|(key, _)| is_reserved_key(key));
             if self.overlaps_etcd_range && has_reached && self.unwatch_etcd_range_if_reserved().await? {
@@ -362,35 +362,35 @@ impl Watcher {
             }
             let memory = &self.watches.change_feed.event_memory.clone();
             let large_bytes =
-                rows.iter().map(|(key, row)| memory.large_values.unshared_bytes(key, row.version, &row.value));
-            if self.reserve_large_values(&mut reserved, large_bytes.sum()) {
+                rows.iter().map(|(key, row)| memory.large_values.bytes_needed_to_encode(key, row.version, &row.value));
+            if self.reserve_large_value_memory(&mut reserved, large_bytes.sum()) {
                 let page = Arc::new(span.range.clone());
                 let rows = rows
                     .into_iter()
                     .map(|(key, found)| EncodedEvent::from_row(key, found, &page, span.revision, memory));
                 self.fetched_entries.extend(rows.map(|row| QueueEntry::Row(Arc::new(row))));
-                self.fetched_entries.push_back(QueueEntry::PageEnd(Arc::new(span)));
+                self.fetched_entries.push_back(QueueEntry::ListPageEnd(Arc::new(span)));
                 self.attach_reservation(reserved);
             }
         }
-        self.changes_before_next_page = self.subscription.queue.entry_count();
+        self.changes_before_next_list_page = self.subscription.queue.entry_count();
         Ok(())
     }
 
     /// Fetches the next changes that the watcher has missed into `fetched`: those after its resume token and before the
     /// first change in its queue.
     async fn catch_up(&mut self) -> Result<(), Error> {
-        let Some(mut reserved) = self.reserve_page().await else { return Ok(()) };
+        let Some(mut reserved) = self.reserve_page_memory().await else { return Ok(()) };
         let deadline = self.watches.router.env().now() + self.watches.limits.request_deadline;
         loop {
             let (updates, permit) = self
-                .fetch_with_permit(self.watches.store_client.fetch_missed_changes(self.cursor.catch_up_spans()))
+                .fetch_with_memory_permit(self.watches.store_client.fetch_missed_changes(self.cursor.catch_up_spans()))
                 .await;
             buggify!(Watches, "watch-catch-up-late", updates);
             let updates = updates?;
             if !updates.is_empty() {
                 let large_bytes = updates.iter().map(|(_, part)| self.uncached_large_value_bytes(&part.outcome)).sum();
-                if self.reserve_large_values(&mut reserved, large_bytes) {
+                if self.reserve_large_value_memory(&mut reserved, large_bytes) {
                     updates.into_iter().for_each(|(from, part)| self.enqueue_fetched(from, part));
                     self.attach_reservation(reserved);
                 }
@@ -412,7 +412,7 @@ impl Watcher {
         let PollOutcome::Changes(changes, _) = outcome else { return 0 };
         let large_values = &self.watches.change_feed.event_memory.large_values;
         let bytes = changes.iter().map(|change| match &change.kind {
-            ChangeKind::Put { value, version, .. } => large_values.unshared_bytes(&change.key, *version, value),
+            ChangeKind::Put { value, version, .. } => large_values.bytes_needed_to_encode(&change.key, *version, value),
             _ => 0,
         });
         bytes.sum()

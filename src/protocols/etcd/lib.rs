@@ -44,14 +44,14 @@ mod mvcc;
 mod watch;
 mod write;
 
-pub use api::{Caller, Connection, KeyspaceReport, KeyspaceSizes, Layer, Peer, client};
+pub use api::{Caller, Connection, KeyspaceReport, KeyspaceSizes, EtcdLayer, ConnectedClient, client};
 pub use format::{
     Cause, Code, Error, Status, fence_off_log_appliers,
     grpc::{Socket, Spawner},
     proto, rows,
 };
 pub use host::{
-    DiskSpacePolicy, Freshness, Host, Node, Pending, Permit, Pool, RowPage, Scan, ScanQueue, StaleRead, Storage,
+    DiskSpacePolicy, StalenessBound, Host, Node, ResultFuture, Permit, MemoryPoolKind, RowPage, Scan, ScanQueue, StaleRead, Storage,
     WRITE_REQUEST_BYTES_MAX,
 };
 pub use prost::Message;

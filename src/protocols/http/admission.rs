@@ -15,7 +15,7 @@ use super::{
 };
 
 /// Bytes reserved for a cluster status response while it is being collected and its real size is unknown.
-const STATUS_RESERVATION_BYTES: usize = 32 << 10;
+const STATUS_RESPONSE_RESERVED_BYTES: usize = 32 << 10;
 
 /// Passes `request` to `call` under the limits of its route. Returns 503 if the route's pool is exhausted.
 pub(super) async fn call_with_limits<F: Future<Output = Response>>(
@@ -48,7 +48,7 @@ async fn serve_scan_page(
 
 /// Serves a cluster status request, and charges the response to `pool` until the client has read it.
 async fn serve_cluster_status(pool: &Pool, handler: impl Future<Output = Response>) -> Result<Response, PoolExhausted> {
-    let collecting = pool.try_reserve_capped(STATUS_RESERVATION_BYTES)?;
+    let collecting = pool.try_reserve_capped(STATUS_RESPONSE_RESERVED_BYTES)?;
     let response = handler.await;
     drop(collecting);
     if !response.status().is_success() {

@@ -21,7 +21,7 @@ use super::{
     event_source::{self, EventSource},
     export, export_changes, json_keys, kv, monitor, operate, parse, ranges, recovery,
     request::ignored_params,
-    responses::{add_hint, error_response, failure_response, json, json_body, key_read_error, wants_hint},
+    responses::{add_route_hint, error_response, failure_response, json, json_body, key_read_error, wants_route_hint},
     restored,
     routing::{
         Endpoint, dispatch, endpoints, finish_response, head_as_get, is_success_or_redirect, unknown_path, wrong_method,
@@ -33,18 +33,18 @@ use super::{
 enum Route {
     /// A key route with one method, such as `POST /set`. Its handler is called directly, which saves the allocation of
     /// an [`Endpoint`]'s future.
-    Key(Method, KeyHandler),
+    Key(Method, KeyEndpoint),
     /// The path is a prefix that is followed by a key. [`kv::kv`] handles all methods.
     KeyInPath,
     /// A path with one endpoint per method. The method is checked first, and the handler's arguments check the role.
-    MethodFirst(&'static [Endpoint<Gateway>]),
+    MethodCheckedFirst(&'static [Endpoint<Gateway>]),
     /// A path with one endpoint per HTTP method, like `MethodFirst`. The caller's role is checked before the method, so an
     /// unauthorized caller gets 401 or 403 rather than 405.
-    RoleFirst(&'static [Endpoint<Gateway>]),
+    RoleCheckedFirst(&'static [Endpoint<Gateway>]),
 }
 
 /// Identifies the handler of a [`Route::Key`].
-enum KeyHandler {
+enum KeyEndpoint {
     Set,
     Get,
     Delete,
@@ -61,56 +61,56 @@ macro_rules! route {
 
 /// All paths of the API and the web console. The table is searched in order, so the key routes come first.
 static ROUTES: &[(&str, Route)] = &[
-    ("/set", Route::Key(Method::POST, KeyHandler::Set)),
-    ("/get", Route::Key(Method::GET, KeyHandler::Get)),
-    ("/delete", Route::Key(Method::POST, KeyHandler::Delete)),
-    ("/txn", Route::Key(Method::POST, KeyHandler::Txn)),
-    ("/batch", Route::Key(Method::POST, KeyHandler::Batch)),
+    ("/set", Route::Key(Method::POST, KeyEndpoint::Set)),
+    ("/get", Route::Key(Method::GET, KeyEndpoint::Get)),
+    ("/delete", Route::Key(Method::POST, KeyEndpoint::Delete)),
+    ("/txn", Route::Key(Method::POST, KeyEndpoint::Txn)),
+    ("/batch", Route::Key(Method::POST, KeyEndpoint::Batch)),
     (kv::PATH, Route::KeyInPath),
-    route!(MethodFirst "/scan": GET scan::scan(Authorized, Uri, HeaderMap)),
-    route!(MethodFirst "/cuts": POST consistent_snapshots::create(Authorized),
+    route!(MethodCheckedFirst "/scan": GET scan::scan(Authorized, Uri, HeaderMap)),
+    route!(MethodCheckedFirst "/cuts": POST consistent_snapshots::create(Authorized),
         DELETE consistent_snapshots::release(Authorized, Uri)),
-    route!(MethodFirst "/export": GET export::export(Exporter, Uri), POST export::export_from_body(Exporter, Uri, Body)),
-    route!(MethodFirst "/export/metadata": GET export::metadata(Exporter)),
-    route!(MethodFirst "/export/revisions": POST export_changes::export_shard_revisions(Exporter, Body)),
-    route!(MethodFirst "/export/changes": POST export_changes::export_changed_keys(Exporter, Body)),
-    route!(MethodFirst "/export/rows": POST export_changes::export_snapshot_rows(Exporter, Body)),
-    route!(MethodFirst "/time": GET export::get_cluster_time(Authorized)),
-    route!(MethodFirst "/backups": POST export::backup_command(Exporter, Body)),
-    route!(MethodFirst "/import": POST kv::import(Authorized, Uri, HeaderMap, Body)),
-    route!(MethodFirst "/split": POST operate::split(AdminGateway, Body)),
-    route!(MethodFirst "/presplit": POST ranges::presplit(AdminGateway, Body)),
-    route!(MethodFirst "/merge": POST ranges::merge(AdminGateway, Body)),
-    route!(MethodFirst "/delete-range": POST ranges::delete_range(Authorized, Body)),
-    route!(MethodFirst "/watch": GET ranges::watch(Authorized, Method, Uri, HeaderMap, Body),
+    route!(MethodCheckedFirst "/export": GET export::export(Exporter, Uri), POST export::export_from_body(Exporter, Uri, Body)),
+    route!(MethodCheckedFirst "/export/metadata": GET export::metadata(Exporter)),
+    route!(MethodCheckedFirst "/export/revisions": POST export_changes::export_shard_revisions(Exporter, Body)),
+    route!(MethodCheckedFirst "/export/changes": POST export_changes::export_changed_keys(Exporter, Body)),
+    route!(MethodCheckedFirst "/export/rows": POST export_changes::export_snapshot_rows(Exporter, Body)),
+    route!(MethodCheckedFirst "/time": GET export::get_cluster_time(Authorized)),
+    route!(MethodCheckedFirst "/backups": POST export::backup_command(Exporter, Body)),
+    route!(MethodCheckedFirst "/import": POST kv::import(Authorized, Uri, HeaderMap, Body)),
+    route!(MethodCheckedFirst "/split": POST operate::split(AdminGateway, Body)),
+    route!(MethodCheckedFirst "/presplit": POST ranges::presplit(AdminGateway, Body)),
+    route!(MethodCheckedFirst "/merge": POST ranges::merge(AdminGateway, Body)),
+    route!(MethodCheckedFirst "/delete-range": POST ranges::delete_range(Authorized, Body)),
+    route!(MethodCheckedFirst "/watch": GET ranges::watch(Authorized, Method, Uri, HeaderMap, Body),
         POST ranges::watch(Authorized, Method, Uri, HeaderMap, Body)),
-    route!(MethodFirst "/explain": GET operate::explain(ViewerGateway, Uri)),
-    route!(MethodFirst "/recovery": GET recovery::preview(ViewerGateway, Uri)),
-    route!(MethodFirst "/restored": GET restored::get_restore_status(ViewerGateway), POST restored::confirm(AdminGateway, Body)),
-    route!(MethodFirst "/verify": GET verify::progress(ViewerGateway), POST verify::start_verification(AdminGateway, Body)),
-    route!(MethodFirst "/upgrade": GET upgrade::get_upgrade_status(ViewerGateway), POST upgrade::finish(AdminGateway, Body)),
-    route!(MethodFirst "/keyspaces": GET list_keyspaces(ViewerGateway)),
-    route!(MethodFirst "/top": GET top::get_usage_report(AdminGateway)),
-    route!(MethodFirst "/timeline": GET timeline::get_timeline(ViewerGateway)),
-    route!(MethodFirst "/shards": GET list_shards(ViewerGateway, Uri)),
-    route!(MethodFirst "/status": GET status(ViewerGateway, Uri)),
-    route!(MethodFirst "/stores": GET list_stores(ViewerGateway)),
-    route!(MethodFirst "/health": GET monitor::health()),
-    route!(MethodFirst "/ready": GET ready(Authorized, Uri, HeaderMap)),
-    route!(MethodFirst "/metrics": GET metrics_text(Authorized)),
-    route!(MethodFirst "/version": GET version(Authorized)),
-    route!(MethodFirst "/openapi.json": GET openapi()),
-    route!(RoleFirst "/operators": GET operate::operators(ViewerGateway), POST operate::submit_command(AdminGateway, Body)),
-    route!(RoleFirst "/config": GET settings::show(ViewerGateway), POST settings::set(AdminGateway, Body)),
-    route!(RoleFirst "/users": GET users::list_users(AdminGateway), POST users::handle_user_change(AdminGateway, Body)),
-    route!(RoleFirst "/prophet": GET prophet(ViewerGateway), POST operate::recover_prophet(AdminGateway, Body)),
-    route!(MethodFirst "/": GET console::redirect_from_root()),
-    route!(MethodFirst "/ui": GET console::add_trailing_slash()),
-    route!(MethodFirst "/ui/": GET console::page(Authorized)),
-    route!(MethodFirst "/ui/app.js": GET console::script()),
-    route!(MethodFirst "/ui/style.css": GET console::style()),
-    route!(MethodFirst "/ui/icon.svg": GET console::icon()),
-    route!(MethodFirst "/ui/events": GET console::events(ViewerGateway)),
+    route!(MethodCheckedFirst "/explain": GET operate::explain(ViewerGateway, Uri)),
+    route!(MethodCheckedFirst "/recovery": GET recovery::preview(ViewerGateway, Uri)),
+    route!(MethodCheckedFirst "/restored": GET restored::get_restore_status(ViewerGateway), POST restored::confirm(AdminGateway, Body)),
+    route!(MethodCheckedFirst "/verify": GET verify::get_verification_progress(ViewerGateway), POST verify::start_verification(AdminGateway, Body)),
+    route!(MethodCheckedFirst "/upgrade": GET upgrade::get_upgrade_status(ViewerGateway), POST upgrade::finish(AdminGateway, Body)),
+    route!(MethodCheckedFirst "/keyspaces": GET list_keyspaces(ViewerGateway)),
+    route!(MethodCheckedFirst "/top": GET top::get_usage_report(AdminGateway)),
+    route!(MethodCheckedFirst "/timeline": GET timeline::get_timeline(ViewerGateway)),
+    route!(MethodCheckedFirst "/shards": GET list_shards(ViewerGateway, Uri)),
+    route!(MethodCheckedFirst "/status": GET get_cluster_status(ViewerGateway, Uri)),
+    route!(MethodCheckedFirst "/stores": GET list_stores(ViewerGateway)),
+    route!(MethodCheckedFirst "/health": GET monitor::health()),
+    route!(MethodCheckedFirst "/ready": GET get_readiness(Authorized, Uri, HeaderMap)),
+    route!(MethodCheckedFirst "/metrics": GET get_metrics_text(Authorized)),
+    route!(MethodCheckedFirst "/version": GET get_version(Authorized)),
+    route!(MethodCheckedFirst "/openapi.json": GET get_openapi_spec()),
+    route!(RoleCheckedFirst "/operators": GET operate::operators(ViewerGateway), POST operate::submit_command(AdminGateway, Body)),
+    route!(RoleCheckedFirst "/config": GET settings::show(ViewerGateway), POST settings::set(AdminGateway, Body)),
+    route!(RoleCheckedFirst "/users": GET users::list_users(AdminGateway), POST users::handle_user_change(AdminGateway, Body)),
+    route!(RoleCheckedFirst "/prophet": GET get_prophet_status(ViewerGateway), POST operate::recover_prophet(AdminGateway, Body)),
+    route!(MethodCheckedFirst "/": GET console::redirect_from_root()),
+    route!(MethodCheckedFirst "/ui": GET console::add_trailing_slash()),
+    route!(MethodCheckedFirst "/ui/": GET console::serve_console_html(Authorized)),
+    route!(MethodCheckedFirst "/ui/app.js": GET console::serve_console_script()),
+    route!(MethodCheckedFirst "/ui/style.css": GET console::serve_console_stylesheet()),
+    route!(MethodCheckedFirst "/ui/icon.svg": GET console::serve_console_icon()),
+    route!(MethodCheckedFirst "/ui/events": GET console::events(ViewerGateway)),
 ];
 
 fn find_route(path: &str) -> Option<&'static Route> {
@@ -145,7 +145,7 @@ const HEALTH_CHECK_PATHS: [&str; 5] = ["/health", "/ready", "/metrics", "/status
 /// How long after its start a new node delays key requests while it waits for replicas, instead of rejecting them. A
 /// cluster whose nodes start together needs a few seconds to create its replicas, and a user's first `curl` does not
 /// retry.
-const STARTUP_WAIT_MAX: Duration = Duration::from_secs(15);
+const STARTUP_REQUEST_DELAY_MAX: Duration = Duration::from_secs(15);
 const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl ApiHandler {
@@ -172,7 +172,7 @@ impl ApiHandler {
             }
         }
         if let Some(start) = self.gateway.status.refusing_reads_since() {
-            Box::pin(self.wait_until_serving(start + STARTUP_WAIT_MAX)).await;
+            Box::pin(self.wait_until_serving(start + STARTUP_REQUEST_DELAY_MAX)).await;
         }
         let (head, body) = request.into_parts();
         let gateway = match authorize(&head, &self.gateway) {
@@ -181,15 +181,15 @@ impl ApiHandler {
         };
         let Some(Route::Key(method, handler)) = route else { return Box::pin(kv::kv(gateway, head, body)).await };
         let response = match handler {
-            KeyHandler::Set => {
+            KeyEndpoint::Set => {
                 json_keys::set(&gateway, &head, body).await.unwrap_or_else(|error| error_response(&error))
             }
-            KeyHandler::Get => json_keys::get(&gateway, &head).await.unwrap_or_else(|error| key_read_error(&error)),
-            KeyHandler::Delete => {
+            KeyEndpoint::Get => json_keys::get(&gateway, &head).await.unwrap_or_else(|error| key_read_error(&error)),
+            KeyEndpoint::Delete => {
                 json_keys::delete(&gateway, &head, body).await.unwrap_or_else(|error| error_response(&error))
             }
-            KeyHandler::Txn => txn::txn(&gateway, &head, body).await.unwrap_or_else(|error| error_response(&error)),
-            KeyHandler::Batch => {
+            KeyEndpoint::Txn => txn::txn(&gateway, &head, body).await.unwrap_or_else(|error| error_response(&error)),
+            KeyEndpoint::Batch => {
                 batch::batch(gateway, &head, body).await.unwrap_or_else(|error| error_response(&error))
             }
         };
@@ -206,8 +206,8 @@ impl ApiHandler {
     async fn call_endpoint(&self, route: Option<&'static Route>, request: Request) -> Response {
         let method = request.method().clone();
         let response = match route {
-            Some(Route::MethodFirst(endpoints)) => dispatch(endpoints, &self.gateway, request).await,
-            Some(Route::RoleFirst(endpoints)) => {
+            Some(Route::MethodCheckedFirst(endpoints)) => dispatch(endpoints, &self.gateway, request).await,
+            Some(Route::RoleCheckedFirst(endpoints)) => {
                 let (head, body) = request.into_parts();
                 if let Err(error) = authorize(&head, &self.gateway) {
                     return finish_response(&method, unauthorized(&error));
@@ -221,7 +221,7 @@ impl ApiHandler {
 }
 
 impl Handler for ApiHandler {
-    fn refuse_unless_probe(&self, request: &Request, error: Error) -> Option<Response> {
+    fn reject_unless_health_probe(&self, request: &Request, error: Error) -> Option<Response> {
         if HEALTH_CHECK_PATHS.contains(&request.uri().path()) {
             return None;
         }
@@ -253,7 +253,7 @@ impl Handler for ApiHandler {
     }
 }
 
-async fn openapi() -> Response {
+async fn get_openapi_spec() -> Response {
     json_body(StatusCode::OK, OPENAPI.into())
 }
 
@@ -273,8 +273,8 @@ async fn list_shards(gateway: ViewerGateway, uri: Uri) -> Response {
     }
 }
 
-async fn status(gateway: ViewerGateway, uri: Uri) -> Response {
-    let to_stop = match parse::node_to_stop(&uri) {
+async fn get_cluster_status(gateway: ViewerGateway, uri: Uri) -> Response {
+    let to_stop = match parse::parse_can_stop_node(&uri) {
         Ok(node) => node,
         Err(error) => return error_response(&error),
     };
@@ -296,23 +296,23 @@ async fn list_keyspaces(gateway: ViewerGateway) -> Result<Response, ApiError> {
     Ok(json(StatusCode::OK, &Keyspaces { keyspaces: gateway.keyspaces().await?, error: String::new() }))
 }
 
-async fn prophet(gateway: ViewerGateway) -> Response {
+async fn get_prophet_status(gateway: ViewerGateway) -> Response {
     json(StatusCode::OK, &views::prophet_status_json(&gateway.cluster_status().await))
 }
 
-async fn ready(Authorized(gateway): Authorized, uri: Uri, headers: HeaderMap) -> Response {
+async fn get_readiness(Authorized(gateway): Authorized, uri: Uri, headers: HeaderMap) -> Response {
     let mut response = monitor::readiness(&gateway, &uri, MetricsAudience::Clients).await;
-    if wants_hint(&headers) {
-        add_hint(&mut response, gateway.route_hint(None));
+    if wants_route_hint(&headers) {
+        add_route_hint(&mut response, gateway.route_hint(None));
     }
     response
 }
 
-async fn metrics_text(Authorized(gateway): Authorized) -> Response {
+async fn get_metrics_text(Authorized(gateway): Authorized) -> Response {
     monitor::metrics_text(&gateway, MetricsAudience::Clients)
 }
 
-async fn version(Authorized(gateway): Authorized) -> Response {
+async fn get_version(Authorized(gateway): Authorized) -> Response {
     let cluster_version = gateway.cluster_version().map_or(0, |version| version.0);
     json(StatusCode::OK, &views::version_json(cluster_version))
 }

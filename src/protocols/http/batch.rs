@@ -26,7 +26,7 @@ use http::{HeaderName, StatusCode, header, request::Parts};
 use matrixkv_base::{
     planted,
     probe::probe,
-    wire::{ConditionResult, FoundValue, Op, OpResult, ReadDetail},
+    wire::{ConditionalWriteResult, FoundValue, Op, OpResult, ReadDetail},
 };
 use matrixkv_client::api::batch::{MEDIA_TYPE, append_field, encoded_field_bytes_max};
 use matrixkv_node::{
@@ -40,7 +40,7 @@ use super::{
     bodies::{RequestBody, attach_reservation, read_body},
     error::ApiError,
     request::batch::BatchParser,
-    responses::{add_hint, condition_failed_message, wants_hint},
+    responses::{add_route_hint, condition_failed_message, wants_route_hint},
 };
 
 /// Bytes of each batch response that are not charged to the node's memory budget, so that small batches still work
@@ -50,7 +50,7 @@ const UNCHARGED_RESPONSE_BYTES_MAX: usize = 16 << 10;
 /// the batch starts, so that lack of memory cannot lose the outcome of a write.
 const LINE_OVERHEAD_BYTES: usize = 256;
 /// Target size of a response chunk, in bytes. A chunk ends with the first line that reaches this size.
-const CHUNK_BYTES: usize = 64 << 10;
+const RESPONSE_CHUNK_BYTES: usize = 64 << 10;
 
 /// Headers of a batch response. `x-accel-buffering` makes nginx forward each line immediately.
 const BATCH_RESPONSE_HEADERS: [(HeaderName, &str); 2] =
@@ -66,15 +66,15 @@ pub(super) async fn batch(gateway: Gateway, head: &Parts, body: Body) -> Result<
     let limits = &gateway.limits;
     let caller = gateway.caller();
     let unix_time = gateway.env.unix_time();
-    let parts = BatchParser { body: &body.bytes, limits, caller, unix_time, detail }.parse_parts()?;
+    let parts = BatchParser { body: &body.bytes, limits, caller, unix_time, read_detail: detail }.parse_parts()?;
     let mut line_memory = Reservation::default();
     let line_bytes = parts.len() * LINE_OVERHEAD_BYTES;
     let reserved =
         gateway.budget.response_bytes.resize(&mut line_memory, line_bytes.saturating_sub(UNCHARGED_RESPONSE_BYTES_MAX));
     reserved.map_err(|full| ApiError::for_key("", full))?;
-    let wants_hints = wants_hint(&head.headers);
+    let wants_hints = wants_route_hint(&head.headers);
     let lines = BatchResponseWriter {
-        wants_hints,
+        wants_route_hints: wants_hints,
         uncharged_bytes_left: UNCHARGED_RESPONSE_BYTES_MAX.saturating_sub(line_bytes),
         ..BatchResponseWriter::default()
     };
@@ -95,7 +95,7 @@ pub(super) async fn batch(gateway: Gateway, head: &Parts, body: Body) -> Result<
     };
     let mut response = (BATCH_RESPONSE_HEADERS, body).into_response();
     if wants_hints {
-        add_hint(&mut response, gateway.route_hint(None));
+        add_route_hint(&mut response, gateway.route_hint(None));
     }
     Ok(response)
 }
@@ -118,7 +118,7 @@ async fn run_parts(
         while let Some(completed) = next.take() {
             planted!(NumberResponsesByCompletion, let completed = CompletedPart { operation_index: count - running.len() - 1, ..completed });
             lines.write_part(&gateway, completed);
-            if lines.json.len() < CHUNK_BYTES {
+            if lines.json.len() < RESPONSE_CHUNK_BYTES {
                 next = running.next().now_or_never().flatten();
             }
         }
@@ -158,7 +158,7 @@ struct BatchResponseWriter {
     /// How many more bytes this response may use without charging them to the node's memory budget. Starts at
     /// [`UNCHARGED_RESPONSE_BYTES_MAX`].
     uncharged_bytes_left: usize,
-    wants_hints: bool,
+    wants_route_hints: bool,
 }
 
 impl BatchResponseWriter {
@@ -181,7 +181,7 @@ impl BatchResponseWriter {
         }
         // Look up the route hint only after the operation has run, because running it refreshes a stale entry in the
         // route cache.
-        if self.wants_hints
+        if self.wants_route_hints
             && let Some(hint) = gateway.route_hint(Some(&key)).filter(|hint| hint.remote_leader.is_some())
             && let hint = hint.to_string()
             && self.reserve(gateway, hint.len()).is_ok()
@@ -200,7 +200,7 @@ impl BatchResponseWriter {
         append_field(&mut self.json, "value", value);
     }
 
-    fn write_write_result(&mut self, ConditionResult { is_applied: is_done, version }: ConditionResult) {
+    fn write_write_result(&mut self, ConditionalWriteResult { is_applied: is_done, version }: ConditionalWriteResult) {
         if is_done {
             self.json.extend_from_slice(br#","status":200"#);
         } else {

@@ -9,7 +9,7 @@ use http_body_util::BodyExt;
 use hyper::body::Body as _;
 use matrixkv_env::within;
 use matrixkv_node::{
-    budget::{CHARGED_BYTES_MIN, ClientResourcePools, PoolExhausted, Reservation},
+    budget::{CHARGED_RESPONSE_BYTES_MIN, ClientResourcePools, PoolExhausted, Reservation},
     gateway::Gateway,
 };
 use serde::de::DeserializeOwned;
@@ -29,7 +29,7 @@ pub(super) async fn charge_response(
     response: Response,
 ) -> Result<Response, PoolExhausted> {
     let bytes = response.body().size_hint().lower();
-    if bytes < CHARGED_BYTES_MIN {
+    if bytes < CHARGED_RESPONSE_BYTES_MIN {
         return Ok(response);
     }
     // A value near the size limit can exceed the whole pool once it is encoded as JSON. Cap the reservation, so that
@@ -157,7 +157,7 @@ async fn collect_body(
         if needed > bytes.capacity() {
             let capacity = needed.max(2 * bytes.capacity()).min(len_max);
             let more = capacity - bytes.capacity();
-            let is_short = len_max as u64 <= CHARGED_BYTES_MIN;
+            let is_short = len_max as u64 <= CHARGED_RESPONSE_BYTES_MIN;
             let use_fallback_pool =
                 |full| if is_short { budget.short_request_reserve_bytes.try_reserve(more) } else { Err(full) };
             let reservation = budget.request_body_bytes.try_reserve(more).or_else(use_fallback_pool);

@@ -67,19 +67,19 @@ pub(super) async fn add_trailing_slash() -> Response {
 
 /// Serves the console's HTML. The page requires authorization so that the browser prompts for a token here, and then
 /// sends it with the page's other requests.
-pub(super) async fn page(_: Authorized) -> Response {
+pub(super) async fn serve_console_html(_: Authorized) -> Response {
     static_file("text/html; charset=utf-8", include_str!("ui/index.html"))
 }
 
-pub(super) async fn script() -> Response {
+pub(super) async fn serve_console_script() -> Response {
     static_file("text/javascript; charset=utf-8", SCRIPT)
 }
 
-pub(super) async fn style() -> Response {
+pub(super) async fn serve_console_stylesheet() -> Response {
     static_file("text/css; charset=utf-8", include_str!("ui/style.css"))
 }
 
-pub(super) async fn icon() -> Response {
+pub(super) async fn serve_console_icon() -> Response {
     static_file("image/svg+xml", include_str!("ui/icon.svg"))
 }
 
@@ -107,7 +107,7 @@ pub(super) async fn events(gateway: ViewerGateway) -> Response {
             Some((traffic_events(&gateway, &mut sent, &mut cursor).await, (gateway, sent, cursor)))
         },
     );
-    (event_source::HEADERS, Body::from_stream(stream::select(state, traffic).map(Ok::<_, Infallible>))).into_response()
+    (event_source::EVENT_STREAM_HEADERS, Body::from_stream(stream::select(state, traffic).map(Ok::<_, Infallible>))).into_response()
 }
 
 /// Waits until it is time to poll the cluster again for a web console. Returns `None` if the user has lost access or
@@ -157,9 +157,9 @@ impl NodeTraffic {
 async fn traffic_events(gateway: &ViewerGateway, sent: &mut SentEventHashes, cursor: &mut TelemetryCursor) -> String {
     let (nodes, mut timeline) =
         join(gateway.health_checker().request_counts_by_store(), timeline::collect_timeline(gateway)).await;
-    let mut text = event("traffic", &nodes.into_iter().map(NodeTraffic::new).collect::<Vec<_>>());
+    let mut text = format_sse_event("traffic", &nodes.into_iter().map(NodeTraffic::new).collect::<Vec<_>>());
     // The call to `timeline::collect` has also fetched the other nodes' latest load samples into the local telemetry.
-    text += &event("samples", &SamplesEvent::collect_after(&gateway.metrics.telemetry, gateway.env.now(), cursor));
+    text += &format_sse_event("samples", &SamplesEvent::collect_after(&gateway.metrics.telemetry, gateway.env.now(), cursor));
     keep_latest_of_each_kind(&mut timeline.events);
     append_event_if_changed(&mut text, sent, "timeline", &timeline);
     text
@@ -196,7 +196,7 @@ async fn cluster_state_events(gateway: &ViewerGateway, sent: &mut SentEventHashe
     )
     .await;
     append_event_if_changed(&mut text, sent, "stores", &views::stores_json(&cluster));
-    append_event_if_changed(&mut text, sent, "consoles", &diagnosis.other_consoles(cluster.store));
+    append_event_if_changed(&mut text, sent, "consoles", &diagnosis.other_console_addresses(cluster.store));
     append_event_if_changed(&mut text, sent, "shards", &views::cluster_shards_json(cluster, &diagnosis));
     let sizes: BTreeMap<_, _> = diagnosis.shard_sizes().map(|(shard, size)| (shard.0, size)).collect();
     append_event_if_changed(&mut text, sent, "sizes", &sizes);
@@ -222,14 +222,14 @@ fn append_event_if_changed(
     name: &'static str,
     content: &impl Serialize,
 ) {
-    let event = event(name, content);
+    let event = format_sse_event(name, content);
     let hash = xxh3_64(event.as_bytes());
     if sent.insert(name, hash) != Some(hash) {
         text.push_str(&event);
     }
 }
 
-fn event(name: &str, content: &impl Serialize) -> String {
+fn format_sse_event(name: &str, content: &impl Serialize) -> String {
     let content = serde_json::to_string(content).expect("responses serialize to JSON");
     format!("event: {name}\ndata: {content}\n\n")
 }

@@ -52,7 +52,7 @@ impl ApiError {
 
     /// Creates the error for a route that not all nodes support yet. The status is 404, which is also what a node of
     /// the previous release returns. A 503 would make clients retry until the upgrade has finished.
-    pub(super) fn needs_version(error: impl Into<String>) -> ApiError {
+    pub(super) fn needs_newer_cluster_version(error: impl Into<String>) -> ApiError {
         ApiError { code: ErrorCode::NeedsVersion, ..Self::new(StatusCode::NOT_FOUND, "", error) }
     }
 

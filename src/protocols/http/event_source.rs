@@ -16,14 +16,14 @@ use matrixkv_client::api::{
 
 use super::request::keys::LAST_EVENT_ID;
 
-const MEDIA_TYPE: &str = "text/event-stream";
+const EVENT_STREAM_MEDIA_TYPE: &str = "text/event-stream";
 
 /// The routes that respond with server-sent events.
 const EVENT_STREAM_PATHS: [&str; 2] = ["/watch", "/ui/events"];
 
 /// Response headers of every event stream. Without `x-accel-buffering`, nginx buffers the events.
-pub(super) const HEADERS: [(HeaderName, &str); 3] = [
-    (header::CONTENT_TYPE, MEDIA_TYPE),
+pub(super) const EVENT_STREAM_HEADERS: [(HeaderName, &str); 3] = [
+    (header::CONTENT_TYPE, EVENT_STREAM_MEDIA_TYPE),
     (header::CACHE_CONTROL, "no-store"),
     (HeaderName::from_static("x-accel-buffering"), "no"),
 ];
@@ -47,7 +47,7 @@ impl EventSource {
             return None;
         }
         let headers = request.headers();
-        let accepts_only_events = headers.get(header::ACCEPT)?.as_bytes().eq_ignore_ascii_case(MEDIA_TYPE.as_bytes());
+        let accepts_only_events = headers.get(header::ACCEPT)?.as_bytes().eq_ignore_ascii_case(EVENT_STREAM_MEDIA_TYPE.as_bytes());
         accepts_only_events.then(|| EventSource { last_event_id: headers.get(LAST_EVENT_ID).cloned() })
     }
 
@@ -76,7 +76,7 @@ impl EventSource {
         }
         stream.push(b'\n');
         // Close the connection, so that a load balancer can send the retry to another node.
-        (HEADERS, [(header::CONNECTION, "close")], stream).into_response()
+        (EVENT_STREAM_HEADERS, [(header::CONNECTION, "close")], stream).into_response()
     }
 }
 

@@ -31,7 +31,7 @@ use super::{
 };
 
 fn exported_user(user: &User) -> ExportedUser {
-    let users::User { name, role, read, write, keyspace, prefixes_apply, backup, .. } = super::users::describe(user);
+    let users::User { name, role, read, write, keyspace, prefixes_apply, backup, .. } = super::users::to_api_user(user);
     let token_hash = user.token_hash.iter().map(|byte| format!("{byte:02x}")).collect();
     let (keyspace, limited_keyspace) = if prefixes_apply { (None, keyspace) } else { (keyspace, None) };
     ExportedUser { name, token_hash, role, read, write, keyspace, limited_keyspace, backup }
@@ -39,7 +39,7 @@ fn exported_user(user: &User) -> ExportedUser {
 
 /// The parsed parameters of a request for an export page.
 struct ExportParams {
-    from: Bytes,
+    start_key: Bytes,
     view: Option<PinnedViewId>,
     snapshot: Option<ConsistentSnapshotId>,
     bytes_max: u32,
@@ -59,7 +59,7 @@ pub(super) async fn export_from_body(gateway: Exporter, uri: Uri, body: Body) ->
 }
 
 async fn export_page(gateway: &Exporter, params: Result<ExportParams, ApiError>) -> Response {
-    let ExportParams { from, view, snapshot, bytes_max } = match params {
+    let ExportParams { start_key: from, view, snapshot, bytes_max } = match params {
         Ok(params) => params,
         Err(error) => return error_response(&error),
     };
@@ -121,9 +121,9 @@ pub(super) async fn metadata(gateway: Exporter) -> Result<Response, ApiError> {
 /// Handles `GET /time`: returns the latest Unix time that the clocks of a majority of the nodes have reached.
 pub(super) async fn get_cluster_time(Authorized(gateway): Authorized) -> Result<Response, ApiError> {
     if gateway.is_below_version(ClusterVersion::SAFE_DEFAULTS) {
-        return Err(ApiError::needs_version("some nodes run a build without /time, or hold the upgrade open"));
+        return Err(ApiError::needs_newer_cluster_version("some nodes run a build without /time, or hold the upgrade open"));
     }
-    Ok(json(StatusCode::OK, &ClusterTime { unix_ms: gateway.cluster_time().await?, error: String::new() }))
+    Ok(json(StatusCode::OK, &ClusterTime { unix_ms: gateway.majority_unix_millis().await?, error: String::new() }))
 }
 
 /// Handles `POST /backups`: records a completed backup or a restore point, or prepares the cluster for a restore.
@@ -133,11 +133,11 @@ pub(super) async fn backup_command(gateway: Exporter, body: Body) -> Result<Resp
         BackupCommand::Done {} => gateway.record_backup().await?,
         BackupCommand::Point { age_ms } => gateway.record_restore_point(Duration::from_millis(age_ms)).await?,
         BackupCommand::Restore { .. } if gateway.is_below_version(ClusterVersion::SAFE_DEFAULTS) => {
-            return Err(ApiError::needs_version(
+            return Err(ApiError::needs_newer_cluster_version(
                 "some nodes run a build without this command, or hold the upgrade open",
             ));
         }
-        BackupCommand::Restore { generation } => gateway.raise_generation_above(generation).await?,
+        BackupCommand::Restore { generation } => gateway.raise_key_version_generation_above(generation).await?,
     }
     Ok(ok_response())
 }
@@ -164,7 +164,7 @@ fn parse_export_params(uri: &Uri, mut from: Bytes, gateway: &Gateway) -> Result<
             }
             "view" if snapshot.is_some() && value.is_empty() => {}
             "view" if snapshot.is_some() => return Err(ApiError::bad_request("", "view and cut exclude each other")),
-            "view" => view = Some(parse_view(&value).ok_or_else(|| invalid("the view id from the previous page"))?),
+            "view" => view = Some(parse_pinned_view_id(&value).ok_or_else(|| invalid("the view id from the previous page"))?),
             "bytes" => {
                 let bytes = value.parse().ok().filter(|bytes| (1..=BYTES_MAX).contains(bytes));
                 bytes_max = bytes.ok_or_else(|| invalid(&format!("1 to {BYTES_MAX}")))?;
@@ -178,12 +178,12 @@ fn parse_export_params(uri: &Uri, mut from: Bytes, gateway: &Gateway) -> Result<
     if !from.is_empty() {
         parse::check_key_bytes("", &from, &gateway.limits)?;
     }
-    Ok(ExportParams { from, view, snapshot, bytes_max })
+    Ok(ExportParams { start_key: from, view, snapshot, bytes_max })
 }
 
 /// Parses the query parameter `view`, the id of the point-in-time view that a store keeps open between the pages of an
 /// export. It has the form `STORE.INCARNATION.NUMBER`, where the incarnation identifies one run of the node.
-fn parse_view(text: &str) -> Option<PinnedViewId> {
+fn parse_pinned_view_id(text: &str) -> Option<PinnedViewId> {
     let numbers: Result<Vec<u64>, _> = text.split('.').map(str::parse).collect();
     let [store, incarnation, number] = numbers.ok()?[..] else { return None };
     Some(PinnedViewId { store: StoreId(store), incarnation: Incarnation(incarnation), number })

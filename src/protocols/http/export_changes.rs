@@ -34,14 +34,14 @@ fn escape_all(keys: &[Bytes]) -> Vec<String> {
 /// Handles `POST /export/revisions`: returns each shard's revision and locked keys in a consistent snapshot.
 pub(super) async fn export_shard_revisions(gateway: Exporter, body: Body) -> Result<Response, ApiError> {
     let RevisionsRequest { cut } = read_request(&gateway, body).await?;
-    let found = gateway.revisions(parse::snapshot_id(&cut)?).await?;
+    let found = gateway.snapshot_shard_revisions(parse::snapshot_id(&cut)?).await?;
     let stores = found.stores.iter().map(|(store, incarnation)| format!("{}.{}", store.0, incarnation.0)).collect();
     let shards = found.shard_views.iter().map(|entry| ShardRevision {
         start: escape(&entry.range.start),
         revision: entry.revision,
         locked: escape_all(&entry.locked_keys),
     });
-    let times = found.shard_clock_times.iter().map(|entry| (entry.shard.0, entry.time)).collect();
+    let times = found.shard_clock_times.iter().map(|entry| (entry.shard.0, entry.shard_time_millis)).collect();
     let stamp = found.shard_clock_times.iter().map(|entry| entry.ttl_base_unix_millis).max();
     let cluster_id = gateway.cluster().0;
     Ok(json(

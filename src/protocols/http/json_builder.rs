@@ -18,7 +18,7 @@ use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use matrixkv_base::threshold::{Threshold, threshold};
 use matrixkv_client::row_format;
 use matrixkv_node::{
-    budget::{CHARGED_BYTES_MIN, Pool, PoolExhausted, Reservation},
+    budget::{CHARGED_RESPONSE_BYTES_MIN, Pool, PoolExhausted, Reservation},
     gateway::Gateway,
 };
 use serde::Serialize;
@@ -51,7 +51,7 @@ pub(super) struct JsonBuilder<'a> {
     reservations: Vec<Reservation>,
     /// The segments of the response that precede `tail`. Each has the encoding to apply when it is sent, or `None` if
     /// it is already valid JSON.
-    parts: VecDeque<(Option<StringEncoding>, Bytes)>,
+    response_segments: VecDeque<(Option<StringEncoding>, Bytes)>,
     /// Total length of `parts` after escaping, in bytes.
     length: usize,
     /// The end of the response so far, which follows `parts`. It is already valid JSON, and no memory has been reserved
@@ -68,7 +68,7 @@ impl JsonBuilder<'_> {
             chargeable_bytes_left: gateway.limits.request_bodies_bytes_max(),
             buffered_bytes_max: gateway.limits.header_bytes_max + 7 * ESCAPE_CHUNK_BYTES.get(),
             reservations: Vec::new(),
-            parts: VecDeque::new(),
+            response_segments: VecDeque::new(),
             length: 0,
             trailing_json: Vec::with_capacity(256),
             expected_len: 0,
@@ -133,7 +133,7 @@ impl JsonBuilder<'_> {
         while !rest.is_empty() {
             self.length += encoding.escape_next_chunk(&mut rest).len();
         }
-        self.parts.push_back((Some(encoding), bytes.clone()));
+        self.response_segments.push_back((Some(encoding), bytes.clone()));
         self.reserve_memory(self.buffered_bytes_max.min(self.length - before))
     }
 
@@ -147,12 +147,12 @@ impl JsonBuilder<'_> {
 
     /// Returns the finished response, with status 200.
     pub fn finish(mut self) -> Result<Response, PoolExhausted> {
-        if self.parts.is_empty() && (self.trailing_json.len() as u64) < CHARGED_BYTES_MIN {
+        if self.response_segments.is_empty() && (self.trailing_json.len() as u64) < CHARGED_RESPONSE_BYTES_MIN {
             return Ok(json_body(StatusCode::OK, self.trailing_json.into()));
         }
         self.flush_pending_text()?;
         let body = StreamedJsonBody {
-            parts: self.parts,
+            parts: self.response_segments,
             remaining_bytes: self.length,
             reservations: Arc::new(self.reservations),
         };
@@ -163,7 +163,7 @@ impl JsonBuilder<'_> {
     fn flush_pending_text(&mut self) -> Result<(), PoolExhausted> {
         self.reserve_memory(self.trailing_json.len())?;
         self.length += self.trailing_json.len();
-        self.parts.push_back((None, mem::take(&mut self.trailing_json).into_boxed_slice().into()));
+        self.response_segments.push_back((None, mem::take(&mut self.trailing_json).into_boxed_slice().into()));
         Ok(())
     }
 

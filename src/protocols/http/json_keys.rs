@@ -21,13 +21,13 @@ use super::{
 };
 
 pub(super) async fn set(gateway: &Gateway, head: &Parts, body: Body) -> Result<Response, ApiError> {
-    let ttl = parse::query_ttl(&head.uri, true, "/set takes ttl=DURATION; key and value are in its body")?;
+    let ttl = parse::parse_query_ttl(&head.uri, true, "/set takes ttl=DURATION; key and value are in its body")?;
     write(gateway, head, ttl, body, parse::parse_set_body).await
 }
 
 pub(super) async fn delete(gateway: &Gateway, head: &Parts, body: Body) -> Result<Response, ApiError> {
-    let ttl = parse::query_ttl(&head.uri, false, "/delete takes no parameters; the key is in its body")?;
-    write(gateway, head, ttl, body, parse::delete).await
+    let ttl = parse::parse_query_ttl(&head.uri, false, "/delete takes no parameters; the key is in its body")?;
+    write(gateway, head, ttl, body, parse::parse_delete_body).await
 }
 
 /// Handles `/set` and `/delete`. `parse` extracts the key and the change from the body.
@@ -49,7 +49,7 @@ async fn write(
         return Box::pin(write.run(gateway, &name, key, edit)).await;
     }
     // Fast path for a write without conditions, TTL, idempotency key or client session.
-    let op = Op::Write(wire::Write::plain(key, edit));
+    let op = Op::Write(wire::Write::unconditional(key, edit));
     let _in_flight = gateway.admit(op.name()).map_err(|full| ApiError::for_key(&name, full))?;
     Ok(key_response(&name, gateway.execute(op).await, false))
 }

@@ -23,7 +23,7 @@ use super::{
     parse::{self, TTL_HEADER, check_key_bytes, check_value_bytes},
     request::{conditions::Conditions, ranges},
     responses::{
-        add_hint, conditional_read_response, error_response, format_etag, key_read_error, key_response, wants_hint,
+        add_route_hint, conditional_read_response, error_response, format_etag, key_read_error, key_response, wants_route_hint,
     },
     routing::{is_success_or_redirect, join_methods},
     write::WriteOptions,
@@ -43,7 +43,7 @@ pub(super) async fn kv(gateway: Gateway, Parts { method, uri, headers, .. }: Par
         Err(error) => return error_response(&error),
     };
     let name = String::from_utf8_lossy(&key).into_owned();
-    let hinted_key = wants_hint(&headers).then(|| key.clone());
+    let hinted_key = wants_route_hint(&headers).then(|| key.clone());
     let response = match METHODS.iter().find(|known| **known == method) {
         Some(&Method::GET | &Method::HEAD) => get(&gateway, &method, &headers, &name, key).await,
         Some(&Method::PUT | &Method::POST) => write(&gateway, &headers, &name, key, Some(ttl), body).await,
@@ -60,7 +60,7 @@ pub(super) async fn kv(gateway: Gateway, Parts { method, uri, headers, .. }: Par
     // Look up the route hint only after the request has run, because running it refreshes a stale entry in the route
     // cache.
     if let Some(key) = hinted_key {
-        add_hint(&mut response, gateway.route_hint(Some(&key)));
+        add_route_hint(&mut response, gateway.route_hint(Some(&key)));
     }
     response
 }
@@ -86,7 +86,7 @@ fn parse_ttl(uri: &Uri, method: &Method) -> Result<Ttl, ApiError> {
         return Err(ApiError::bad_request("", "a ? in a key is %3F"));
     }
     let takes_ttl = matches!(*method, Method::PUT | Method::POST);
-    parse::query_ttl(uri, takes_ttl, "/kv/KEY takes ttl=DURATION for a PUT or POST alone; a ? in a key is %3F")
+    parse::parse_query_ttl(uri, takes_ttl, "/kv/KEY takes ttl=DURATION for a PUT or POST alone; a ? in a key is %3F")
 }
 
 /// Handles `POST /import?key-bytes=&ttl=`, which is a `PUT` for keys too long for a URL. The body is the key followed

@@ -26,7 +26,7 @@ use super::{
 
 /// Handles `POST /split {"key": ...}`: splits a shard so that the key becomes the first key of a new shard.
 pub(super) async fn split(gateway: AdminGateway, body: Body) -> Result<Response, ApiError> {
-    let key = parse::split(&read_body(&gateway, body).await?, &gateway.limits)?;
+    let key = parse::parse_split_key(&read_body(&gateway, body).await?, &gateway.limits)?;
     Ok(key_response(&key, gateway.split(key.clone().into(), true).await, false))
 }
 
@@ -69,12 +69,12 @@ pub(super) async fn operators(gateway: ViewerGateway) -> Result<Response, ApiErr
 /// Fetches the running and recent operators from Prophet's leader.
 pub(super) async fn fetch_operators(gateway: &ViewerGateway) -> Result<Operators, Error> {
     let listed = gateway.operators().await?;
-    let decision = |wire::Decision { description: what, age_ms }| Decision { what, age_ms };
+    let decision = |wire::SchedulingDecision { description: what, age_ms }| Decision { what, age_ms };
     Ok(Operators {
         running: listed.running.into_iter().map(operator).collect(),
-        recent: listed.recent.into_iter().map(operator).collect(),
+        recent: listed.recently_finished.into_iter().map(operator).collect(),
         decisions: listed.recent_store_decisions.into_iter().map(decision).collect(),
-        total: listed.started_count,
+        total: listed.started_operator_count,
     })
 }
 

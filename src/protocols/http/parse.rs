@@ -10,7 +10,7 @@ use matrixkv_base::{
 };
 use serde_json::{Map, Value};
 
-use super::{error::ApiError, request::json::fields};
+use super::{error::ApiError, request::json::parse_object_fields};
 
 /// The response header that reports a key's remaining TTL.
 pub(super) const TTL_HEADER: HeaderName = HeaderName::from_static("ttl");
@@ -23,7 +23,7 @@ pub(super) const IDEMPOTENCY_KEY_BYTES_MAX: usize = 255;
 
 /// Parses the body of `POST /set` into the key and the change.
 pub(super) fn parse_set_body(body: &[u8], limits: &Limits) -> Result<(String, Edit), ApiError> {
-    let mut fields = fields(body, &["key", "value"])?;
+    let mut fields = parse_object_fields(body, &["key", "value"])?;
     let key = key_field(&mut fields, limits)?;
     let value = take_string_field(&mut fields, "value", &key)?;
     check_value_bytes(&key, value.len(), limits)?;
@@ -31,13 +31,13 @@ pub(super) fn parse_set_body(body: &[u8], limits: &Limits) -> Result<(String, Ed
 }
 
 /// Parses the body of `POST /delete` into the key and the change.
-pub(super) fn delete(body: &[u8], limits: &Limits) -> Result<(String, Edit), ApiError> {
-    Ok((key_field(&mut fields(body, &["key"])?, limits)?, Edit::Remove))
+pub(super) fn parse_delete_body(body: &[u8], limits: &Limits) -> Result<(String, Edit), ApiError> {
+    Ok((key_field(&mut parse_object_fields(body, &["key"])?, limits)?, Edit::Remove))
 }
 
 /// Parses the `ttl` query parameter of a write. Rejects every other parameter, and also `ttl` unless `takes_ttl` is
 /// set. `hint` is included in the error message.
-pub(super) fn query_ttl(uri: &Uri, takes_ttl: bool, hint: &str) -> Result<Ttl, ApiError> {
+pub(super) fn parse_query_ttl(uri: &Uri, takes_ttl: bool, hint: &str) -> Result<Ttl, ApiError> {
     let mut parsed = Ttl::Forever;
     for (name, value) in parameters(uri)? {
         if name != "ttl" || !takes_ttl {
@@ -58,7 +58,7 @@ pub(super) fn parse_ttl_duration(value: &str) -> Result<Ttl, ApiError> {
 
 /// Returns the request's `Idempotency-Key` header, if any. Fails if it is empty, too long, or repeated with different
 /// values.
-pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Option<HeaderValue>, ApiError> {
+pub(super) fn parse_idempotency_key(headers: &HeaderMap) -> Result<Option<HeaderValue>, ApiError> {
     let name = headers.get(IDEMPOTENCY_KEY);
     if let Some(bytes) = name.map(HeaderValue::len).filter(|bytes| !(1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(bytes)) {
         return Err(ApiError::bad_request(
@@ -80,8 +80,8 @@ pub(super) fn snapshot_id(value: &str) -> Result<ConsistentSnapshotId, ApiError>
 }
 
 /// Parses the body of `POST /split`, and returns the split key.
-pub(super) fn split(body: &[u8], limits: &Limits) -> Result<String, ApiError> {
-    key_field(&mut fields(body, &["key"])?, limits)
+pub(super) fn parse_split_key(body: &[u8], limits: &Limits) -> Result<String, ApiError> {
+    key_field(&mut parse_object_fields(body, &["key"])?, limits)
 }
 
 /// Parses the shard id from `GET /explain?shard=ID`.
@@ -157,7 +157,7 @@ pub(super) fn parse_readiness_params(uri: &Uri) -> Result<ReadinessParams, ApiEr
 }
 
 /// Parses the optional node name from `GET /status?can-stop=NODE`.
-pub(super) fn node_to_stop(uri: &Uri) -> Result<Option<String>, ApiError> {
+pub(super) fn parse_can_stop_node(uri: &Uri) -> Result<Option<String>, ApiError> {
     let mut node = None;
     for (name, value) in decode_query_parameters(uri)? {
         match name.as_str() {
@@ -196,12 +196,12 @@ pub(super) fn decode_query_parameters(uri: &Uri) -> Result<Vec<(String, String)>
     pairs
         .map(|pair| {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            Ok((decode(name)?, decode(value)?))
+            Ok((percent_decode(name)?, percent_decode(value)?))
         })
         .collect()
 }
 
-fn decode(text: &str) -> Result<String, ApiError> {
+fn percent_decode(text: &str) -> Result<String, ApiError> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.bytes();
     while let Some(byte) = rest.next() {

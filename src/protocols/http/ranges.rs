@@ -40,7 +40,7 @@ pub(super) async fn watch(
         let _in_flight = gateway.admit("watch").map_err(|full| ApiError::for_key("", full))?;
         let token_format = if method == Method::POST { TokenFormat::Full } else { TokenFormat::LengthLimited };
         let watcher = gateway.watch(start, token_format).await?;
-        let mut response = (event_source::HEADERS, [(header::CONNECTION, "close")], ()).into_response();
+        let mut response = (event_source::EVENT_STREAM_HEADERS, [(header::CONNECTION, "close")], ()).into_response();
         if method != Method::HEAD {
             response.extensions_mut().insert(stream::stream_watch_events(gateway.env.clone(), watcher));
         }

@@ -50,12 +50,12 @@ pub(super) fn conditional_read_response(key: &str, status: StatusCode, version: 
 }
 
 /// Returns whether the request headers ask for a [`RouteHint`].
-pub(super) fn wants_hint(headers: &HeaderMap) -> bool {
+pub(super) fn wants_route_hint(headers: &HeaderMap) -> bool {
     headers.get(WANT_ROUTE_HINT).is_some_and(|value| value != "0")
 }
 
 /// Adds the `Route-Hint` header to a response, if there is a hint.
-pub(super) fn add_hint(response: &mut Response, hint: Option<RouteHint>) {
+pub(super) fn add_route_hint(response: &mut Response, hint: Option<RouteHint>) {
     if let Some(hint) = hint {
         response
             .headers_mut()

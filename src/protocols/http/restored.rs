@@ -34,7 +34,7 @@ fn describe_restore_state(restore: &NodeRestoreState) -> Restored {
         range: Range::new(&loss.range.start, &loss.range.end),
         is_empty: loss.is_entirely_lost,
     };
-    match (&restore.wait, &restore.persisted_record.plan) {
+    match (&restore.wait_for_plan, &restore.persisted_record.plan) {
         (Some(wait), _) => Restored {
             name: wait.restore_name().into(),
             state: RestoreState::Waiting,
@@ -44,7 +44,7 @@ fn describe_restore_state(restore: &NodeRestoreState) -> Restored {
             why: wait.wait_reason(),
         },
         (None, Some(plan)) => Restored {
-            name: plan.name.clone(),
+            name: plan.restore_name.clone(),
             state: RestoreState::Decided,
             given_up: plan
                 .cluster_knowledge

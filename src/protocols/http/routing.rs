@@ -24,7 +24,7 @@ const PATHS_WITH_PARAMETERS: [&str; 8] =
     ["/scan", "/watch", "/export", "/explain", "/recovery", "/shards", "/status", "/ready"];
 
 /// Maximum length of a placeholder body such as `{}` or `null`, which is treated as no body.
-const PLACEHOLDER_BODY_BYTES_MAX: u64 = 4;
+const IGNORABLE_BODY_BYTES_MAX: u64 = 4;
 
 /// Builds the [`Endpoint`]s of a path from a list such as `GET show(Viewer), POST change(Admin, Body)`. Each entry has a
 /// method, an async handler, and the types of the handler's [`HandlerArgument`]s. It also declares a coverage probe for the
@@ -59,7 +59,7 @@ pub(super) struct Endpoint<S> {
 /// A running handler, with its type erased.
 pub(super) type ResponseFuture = BoxFuture<'static, Response>;
 
-pub(super) fn boxed(response: impl Future<Output: IntoResponse> + Send + 'static) -> ResponseFuture {
+pub(super) fn box_response_future(response: impl Future<Output: IntoResponse> + Send + 'static) -> ResponseFuture {
     Box::pin(response.map(IntoResponse::into_response))
 }
 
@@ -118,7 +118,7 @@ pub(super) async fn dispatch<S>(endpoints: &[Endpoint<S>], state: &S, request: R
     };
     let start = |request: Request| {
         let (head, mut body) = request.into_parts();
-        (endpoint.call_handler)(&head, &mut body, state).unwrap_or_else(|error| boxed(ready(unauthorized(&error))))
+        (endpoint.call_handler)(&head, &mut body, state).unwrap_or_else(|error| box_response_future(ready(unauthorized(&error))))
     };
     let response = call_route_handler(request, start).await;
     (endpoint.fire_coverage_probe)(&response);
@@ -148,7 +148,7 @@ async fn call_route_handler(request: Request, handler: impl FnOnce(Request) -> R
         return handler(request).await;
     }
     let path = request.uri().path();
-    let has_body = request.body().size_hint().lower() > PLACEHOLDER_BODY_BYTES_MAX;
+    let has_body = request.body().size_hint().lower() > IGNORABLE_BODY_BYTES_MAX;
     let has_query = request.uri().query().is_some_and(|query| !query.is_empty());
     let has_ignored_input = has_body || has_query && !PATHS_WITH_PARAMETERS.contains(&path);
     // Reject a GET with a body, since the client has probably put its parameters there. The route would otherwise run

@@ -25,13 +25,13 @@ pub(super) struct SamplesEvent {
     is_first: bool,
     /// Upper bounds of the latency buckets in a sample's `requests`, in milliseconds. The last bucket is unbounded.
     limits: Vec<f64>,
-    runs: Vec<IncarnationSamples>,
+    runs: Vec<IncarnationLoadSamples>,
 }
 
 /// The new load samples from one incarnation of a node (one run of its process, from start to exit).
 #[derive(Serialize)]
 #[serde(rename_all = "kebab-case")]
-struct IncarnationSamples {
+struct IncarnationLoadSamples {
     store_id: u64,
     version: String,
     started: i64,
@@ -91,7 +91,7 @@ impl SamplesEvent {
                 }
             }
             let started = info.started_at_ms.saturating_add(epoch);
-            runs.push(IncarnationSamples { store_id: info.store.0, version: info.version, started, samples });
+            runs.push(IncarnationLoadSamples { store_id: info.store.0, version: info.version, started, samples });
         }
         let limits = latency_buckets().map(|seconds| seconds * 1000.0).collect();
         SamplesEvent { now: telemetry::monotonic_millis(now) + epoch, is_first, limits, runs }

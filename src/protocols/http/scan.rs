@@ -149,7 +149,7 @@ pub(super) async fn scan(Authorized(gateway): Authorized, uri: Uri, headers: Hea
     match scanned {
         Ok((found, snapshot)) if detail == ScanDetail::Count => json(
             StatusCode::OK,
-            &Scanned { count: Some(found.count), ..empty_page_with_cursor(found.next_page_key, None, snapshot) },
+            &Scanned { count: Some(found.key_count), ..empty_page_with_cursor(found.next_page_key, None, snapshot) },
         ),
         Ok((found, snapshot)) => encode_page(&gateway, &found.rows, found.next_page_key, snapshot, detail, order)
             .unwrap_or_else(|error| error_response(&error.into())),

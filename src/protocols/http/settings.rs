@@ -17,11 +17,11 @@ use super::{
 
 /// Handles `GET /config`: lists all cluster settings with their current values.
 pub(super) async fn show(gateway: ViewerGateway) -> Result<Response, ApiError> {
-    let settings = gateway.settings().await?.describe().into_iter().map(setting).collect();
+    let settings = gateway.settings().await?.describe().into_iter().map(to_api_setting).collect();
     Ok(json(StatusCode::OK, &Settings { settings, error: String::new() }))
 }
 
-fn setting(SettingInfo { key, value, valid_values: valid, meaning }: SettingInfo) -> Setting {
+fn to_api_setting(SettingInfo { key, value, valid_values: valid, meaning }: SettingInfo) -> Setting {
     Setting { key: key.into(), value, valid, meaning: meaning.into() }
 }
 

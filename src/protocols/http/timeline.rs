@@ -19,13 +19,13 @@ pub(super) async fn get_timeline(gateway: ViewerGateway) -> Response {
 /// Fetches the latest telemetry from all nodes, and returns its events as a timeline.
 pub(super) async fn collect_timeline(gateway: &ViewerGateway) -> Timeline {
     let telemetry = &gateway.metrics.telemetry;
-    let responses = gateway.health_checker().copy_telemetry(telemetry, usize::MAX).await;
+    let responses = gateway.health_checker().fetch_peer_telemetry(telemetry, usize::MAX).await;
     let missing_nodes =
         responses.into_iter().filter(|(_, has_responded)| !has_responded).map(|(info, _)| info.name).collect();
     let mut events = telemetry.events();
     // Show command events only to administrators, because they contain keys and user names.
     if gateway.reauthenticate().caller().require_role(Role::Admin).is_err() {
-        events.retain(|event| event.kind != EventKind::Command);
+        events.retain(|event| event.kind != EventKind::AdminCommand);
     }
     Timeline { events: merge_duplicate_reports(events), missing_nodes, error: String::new() }
 }

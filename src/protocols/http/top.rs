@@ -49,7 +49,7 @@ pub(super) async fn collect_usage_report(gateway: &AdminGateway) -> Top {
                 *rate = (rate.0 + requests as f64 / seconds, rate.1 + bytes as f64 / seconds);
             }
         }
-        all.slow_requests.extend(slow.into_iter().map(|slow| slow_request(&info.name, slow, &names)));
+        all.slow_requests.extend(slow.into_iter().map(|slow| to_api_slow_request(&info.name, slow, &names)));
     }
     all.slow_requests.sort_by_key(|slow| Reverse(slow.began_ms));
     all.slow_requests.truncate(SLOW_REQUESTS_MAX);
@@ -81,7 +81,7 @@ fn printable_name(name: &[u8]) -> String {
     name.utf8_chunks().map(part).collect()
 }
 
-fn slow_request(node: &str, slow: wire::SlowRequest, names: &BTreeMap<StoreId, String>) -> SlowRequest {
+fn to_api_slow_request(node: &str, slow: wire::SlowRequest, names: &BTreeMap<StoreId, String>) -> SlowRequest {
     let wire::SlowRequest {
         started_at: began,
         took,
@@ -97,16 +97,16 @@ fn slow_request(node: &str, slow: wire::SlowRequest, names: &BTreeMap<StoreId, S
     let took_ms = took.as_millis() as u64;
     let spent = attempts.map_or_else(
         || "in several steps, or waiting for other keys".into(),
-        |tries| describe_time_spent(tries, names),
+        |tries| describe_latency_breakdown(tries, names),
     );
     SlowRequest { node: node.into(), began_ms, took_ms, kind, outcome, user, address, key: printable_name(&key), spent }
 }
 
 /// Describes in words where a slow request spent its time.
-fn describe_time_spent(attempts: SlowAttempts, names: &BTreeMap<StoreId, String>) -> String {
+fn describe_latency_breakdown(attempts: SlowAttempts, names: &BTreeMap<StoreId, String>) -> String {
     let SlowAttempts {
         queue_time: queued,
-        earlier_attempts: (count, before),
+        earlier_count_and_duration: (count, before),
         retry_reason,
         last_attempt: (store, waited),
     } = attempts;

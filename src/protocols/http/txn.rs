@@ -11,7 +11,7 @@ use super::{
     error::ApiError,
     json_builder::JsonBuilder,
     parse,
-    request::{program::program, session::ClientSession},
+    request::{program::parse_txn_program, session::ClientSession},
 };
 
 /// Bytes charged per condition or step in addition to its JSON. Covers its entry in the program, its lock and its
@@ -23,12 +23,12 @@ const RESULTS_MISSING_MESSAGE: &str = "an earlier attempt has done these steps, 
                         newer ones have displaced them, or the cluster is being upgraded";
 
 pub(super) async fn txn(gateway: &Gateway, head: &Parts, body: Body) -> Result<Response, ApiError> {
-    let name = parse::idempotency_key(&head.headers)?;
+    let name = parse::parse_idempotency_key(&head.headers)?;
     let session = ClientSession::from_headers(&head.headers)?;
     let mut body = read_body(gateway, body).await?;
     let uncharged_capacity = gateway.limits.request_bodies_bytes_max() - body.len();
     // Free the body's bytes but keep its reservation, which from here on covers the parsed keys and values.
-    let program = program(&std::mem::take(&mut body.bytes), &gateway.limits)?;
+    let program = parse_txn_program(&std::mem::take(&mut body.bytes), &gateway.limits)?;
     let Program { conditions, then, otherwise } = &program;
     let entries = conditions.len() + then.len() + otherwise.len();
     // Reserve memory for the transaction's conditions and steps. The request body already has a reservation in the same
@@ -38,8 +38,8 @@ pub(super) async fn txn(gateway: &Gateway, head: &Parts, body: Body) -> Result<R
     let _entries =
         gateway.budget.request_body_bytes.try_reserve(charged_bytes).map_err(|full| ApiError::for_key("", full))?;
     let _in_flight = gateway.admit("txn").map_err(|full| ApiError::for_key("", full))?;
-    let then = BranchSummary::from_steps(then);
-    let otherwise = BranchSummary::from_steps(otherwise);
+    let then = TxnBranchSummary::from_steps(then);
+    let otherwise = TxnBranchSummary::from_steps(otherwise);
     let id = match session {
         Some(session) => {
             Some(WriteId::in_session(session.to_write_sequence(gateway.caller(), gateway.env.unix_time())?, &program))
@@ -59,16 +59,16 @@ pub(super) async fn txn(gateway: &Gateway, head: &Parts, body: Body) -> Result<R
 }
 
 /// The properties of a transaction branch that are needed to encode the response, after the program has been consumed.
-struct BranchSummary {
+struct TxnBranchSummary {
     has_write: bool,
     /// For each step, whether its result includes a number: the sum of an add, or the length after an append.
     has_numeric_result_by_step: SmallVec<bool, 16>,
 }
 
-impl BranchSummary {
-    fn from_steps(steps: &[Step]) -> BranchSummary {
+impl TxnBranchSummary {
+    fn from_steps(steps: &[Step]) -> TxnBranchSummary {
         let has_number = |step: &Step| matches!(step, Step::Write(_, Edit::Add(_) | Edit::Append(_), _));
-        BranchSummary {
+        TxnBranchSummary {
             has_write: steps.iter().any(|step| !matches!(step, Step::Get(_))),
             has_numeric_result_by_step: steps.iter().map(has_number).collect(),
         }
@@ -79,7 +79,7 @@ impl BranchSummary {
 fn encode_response(
     gateway: &Gateway,
     ProgramResult { conditions_held, results }: ProgramResult,
-    branch: &BranchSummary,
+    branch: &TxnBranchSummary,
 ) -> Result<Response, PoolExhausted> {
     let mut json = JsonBuilder::new(gateway);
     json.push_raw(if conditions_held { r#"{"branch":"then","results":"# } else { r#"{"branch":"else","results":"# });

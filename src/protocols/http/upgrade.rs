@@ -74,7 +74,7 @@ fn upgrade_status(gateway: &ViewerGateway, status: &ClusterStatus) -> Result<Upg
         name: store.name.clone(),
         build: store.newest_supported_version().0,
         folder: store.data_dir_version.0,
-        holds: store.unreported_cluster_version.is_some(),
+        holds: store.held_back_cluster_version.is_some(),
     };
     let nodes: Vec<_> = status.stores.iter().filter(|store| !store.state.is_lost_or_removed()).map(node).collect();
     let newest_version =
@@ -96,13 +96,13 @@ mod tests {
         let status = |build, heartbeat_age_ms, state| {
             let stores =
                 [StoreInfo { supported_cluster_version: build, heartbeat_age_ms, state, ..StoreInfo::default() }];
-            require_newest_builds(&stores, ClusterVersion::BUILD.0)
+            require_newest_builds(&stores, ClusterVersion::NEWEST_SUPPORTED.0)
                 .map_err(|error| error_response(&error).status().as_u16())
         };
-        assert_eq!(status(ClusterVersion::OLDEST, None, StoreState::Up), Err(503));
-        assert_eq!(status(ClusterVersion::OLDEST, Some(5), StoreState::Up), Err(400));
-        assert_eq!(status(ClusterVersion::OLDEST, None, StoreState::Down), Err(400));
-        assert_eq!(status(ClusterVersion::OLDEST, None, StoreState::Removed), Ok(()));
-        assert_eq!(status(ClusterVersion::BUILD, None, StoreState::Up), Ok(()));
+        assert_eq!(status(ClusterVersion::OLDEST_SUPPORTED, None, StoreState::Up), Err(503));
+        assert_eq!(status(ClusterVersion::OLDEST_SUPPORTED, Some(5), StoreState::Up), Err(400));
+        assert_eq!(status(ClusterVersion::OLDEST_SUPPORTED, None, StoreState::Down), Err(400));
+        assert_eq!(status(ClusterVersion::OLDEST_SUPPORTED, None, StoreState::Removed), Ok(()));
+        assert_eq!(status(ClusterVersion::NEWEST_SUPPORTED, None, StoreState::Up), Ok(()));
     }
 }

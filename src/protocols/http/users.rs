@@ -17,7 +17,7 @@ use strum::VariantNames;
 use super::{bodies::read_json, error::ApiError, responses::json};
 
 /// Returns the API's description of a user, which has no token hash.
-pub(super) fn describe(user: &User) -> users::User {
+pub(super) fn to_api_user(user: &User) -> users::User {
     let prefixes = |may_write| {
         let grants = user.grants.iter().filter(move |grant| grant.may_write == may_write);
         grants.map(|grant| String::from_utf8_lossy(&grant.prefix).into_owned()).collect()
@@ -33,14 +33,14 @@ pub(super) fn describe(user: &User) -> users::User {
         read: prefixes(false),
         write: prefixes(true),
         keyspace: user.keyspace.clone(),
-        prefixes_apply: user.prefixes_apply,
+        prefixes_apply: user.grants_restrict_etcd_keys,
         backup: user.may_back_up,
         old_tokens_end: user.old_tokens.iter().map(|old| old.expires_at.as_secs()).max(),
     }
 }
 
 pub(super) async fn list_users(gateway: AdminGateway) -> Result<Response, ApiError> {
-    let users = gateway.users().await?.iter().map(describe).collect();
+    let users = gateway.users().await?.iter().map(to_api_user).collect();
     Ok(json(StatusCode::OK, &Users { users, error: String::new() }))
 }
 
@@ -70,7 +70,7 @@ fn parse_user_change(change: Change, now: Duration) -> Result<ParsedUserChange, 
         Change::Remove { name } => ParsedUserChange::PutOrRemove(name, None),
         Change::Put { name, token_hash, role, read, write, keyspace, prefixes_apply, backup } => {
             if let Some(invalid) = keyspace.as_ref().filter(|keyspace| !User::is_valid_name(keyspace)) {
-                return Err(ApiError::bad_request("", format!("the keyspace {invalid:.100?}: {}", User::VALID_NAMES)));
+                return Err(ApiError::bad_request("", format!("the keyspace {invalid:.100?}: {}", User::VALID_NAME_HINT)));
             }
             let is_shared = users::is_shared_keyspace(&name, keyspace.as_deref());
             let prefixes_apply = prefixes_apply.unwrap_or(is_shared);
@@ -78,8 +78,8 @@ fn parse_user_change(change: Change, now: Duration) -> Result<ParsedUserChange, 
                 return Err(ApiError::bad_request("", "prefixes-apply: requires the keyspace of another user"));
             }
             let user =
-                User::new(name.clone(), parse_token_hash(&token_hash)?, to_stored_role(role), grants(read, write));
-            ParsedUserChange::PutOrRemove(name, Some(User { may_back_up: backup, keyspace, prefixes_apply, ..user }))
+                User::new(name.clone(), parse_token_hash(&token_hash)?, to_stored_role(role), grants_from_prefixes(read, write));
+            ParsedUserChange::PutOrRemove(name, Some(User { may_back_up: backup, keyspace, grants_restrict_etcd_keys: prefixes_apply, ..user }))
         }
         Change::Rotate { name, token_hash, keep_old } => {
             let keep_old = parse_user_duration(&keep_old)
@@ -93,7 +93,7 @@ fn parse_user_change(change: Change, now: Duration) -> Result<ParsedUserChange, 
 
 /// Converts the rights of a grant or revoke command. Fails if they are empty.
 fn non_empty_rights(users::Rights { role, read, write, backup }: users::Rights) -> Result<Rights, ApiError> {
-    let rights = Rights { role: role.map(to_stored_role), grants: grants(read, write), may_back_up: backup };
+    let rights = Rights { role: role.map(to_stored_role), grants: grants_from_prefixes(read, write), may_back_up: backup };
     if rights.role.is_none() && rights.grants.is_empty() && !backup {
         return Err(ApiError::bad_request("", "rights: a role, a prefix to read or write, or backup is needed"));
     }
@@ -108,7 +108,7 @@ fn to_stored_role(role: users::Role) -> Role {
     }
 }
 
-fn grants(read: Vec<String>, write: Vec<String>) -> Vec<Grant> {
+fn grants_from_prefixes(read: Vec<String>, write: Vec<String>) -> Vec<Grant> {
     let grant = |may_write| move |prefix: String| Grant { prefix: prefix.into(), may_write };
     read.into_iter().map(grant(false)).chain(write.into_iter().map(grant(true))).collect()
 }

@@ -14,7 +14,7 @@ use matrixkv_node::{
 
 use super::{error::ApiError, ranges::read_json_object, responses::json};
 
-pub(super) async fn progress(gateway: ViewerGateway) -> Result<Response, ApiError> {
+pub(super) async fn get_verification_progress(gateway: ViewerGateway) -> Result<Response, ApiError> {
     require_registered(&gateway)?;
     Ok(progress_response(&gateway, gateway.disk_reports().await).await)
 }
@@ -34,7 +34,7 @@ fn require_registered(gateway: &Gateway) -> Result<(), ApiError> {
 
 /// Builds the progress response. Once no store is still reading, it also compares the replicas of each shard.
 async fn progress_response(gateway: &ViewerGateway, reports: Vec<(StoreInfo, Option<DiskReport>)>) -> Response {
-    let mut stores: Vec<_> = reports.into_iter().map(store_progress).collect();
+    let mut stores: Vec<_> = reports.into_iter().map(store_verification_progress).collect();
     stores.sort_by_key(|store| store.store_id);
     let mut replicas = None;
     if stores.iter().all(|store| store.state != ScrubState::Reading) {
@@ -49,7 +49,7 @@ fn shard_ids(shards: impl IntoIterator<Item = ShardId>) -> Vec<u64> {
     shards.into_iter().map(|shard| shard.0).collect()
 }
 
-fn store_progress((info, report): (StoreInfo, Option<DiskReport>)) -> VerifiedStore {
+fn store_verification_progress((info, report): (StoreInfo, Option<DiskReport>)) -> VerifiedStore {
     let state = match report.as_ref().map(|report| (&report.verification, &report.corrupt_file)) {
         None => ScrubState::Silent,
         Some((None, _) | (_, Some(_))) => ScrubState::Idle,

@@ -66,7 +66,7 @@ pub(super) fn store_shards_json(store: StoreId, routes: Vec<ShardRoute>, quarant
 /// Lists all shards of the cluster. A shard that `diagnosis` reports as unavailable is shown without a leader.
 pub(super) fn cluster_shards_json(mut cluster: ClusterStatus, diagnosis: &Diagnosis) -> Shards {
     cluster.routes.iter_mut().for_each(|route| diagnosis.correct_leader(route));
-    let mut shards = store_shards_json(cluster.store, cluster.routes, &cluster.quarantined);
+    let mut shards = store_shards_json(cluster.store, cluster.routes, &cluster.quarantined_replicas);
     for shard in shards.shards.iter_mut().flatten() {
         shard.unserved = diagnosis.unavailable_reason(ShardId(shard.shard_id)).map(|reason| match reason {
             health::UnavailableReason::NoMajority => Unserved::NoMajority,
@@ -126,7 +126,7 @@ fn hot_key_json(wire::HotKey { key, shard, per_second }: &wire::HotKey) -> HotKe
 }
 
 fn problem_json(
-    wire::Problem { code, severity, what, since_ms, action_under_way: under_way, remedy }: wire::Problem,
+    wire::Problem { code, severity, what, since_ms, under_way, remedy }: wire::Problem,
 ) -> Problem {
     let severity = match severity {
         wire::Severity::Outage => Severity::Outage,

@@ -7,7 +7,7 @@ use http::{HeaderMap, HeaderValue, StatusCode, header};
 use matrixkv_base::{
     planted,
     probe::probe,
-    wire::{self, ConditionResult, Edit, Ttl, When, WriteReplyDetail},
+    wire::{self, ConditionalWriteResult, Edit, Ttl, When, WriteReplyDetail},
 };
 use matrixkv_env::within;
 use matrixkv_node::{
@@ -17,7 +17,7 @@ use matrixkv_node::{
 
 use super::{
     error::ApiError,
-    parse::{check_key_bytes, idempotency_key},
+    parse::{check_key_bytes, parse_idempotency_key},
     request::{conditions::Conditions, session::ClientSession},
     responses::{condition_failed_message, error_response, format_etag, key_response},
 };
@@ -38,7 +38,7 @@ pub(super) struct WriteOptions {
 
 impl WriteOptions {
     pub fn new(headers: &HeaderMap, ttl: Ttl) -> Result<WriteOptions, ApiError> {
-        let name = idempotency_key(headers)?;
+        let name = parse_idempotency_key(headers)?;
         let conditions = Conditions::for_write(headers)?;
         let session = ClientSession::from_headers(headers)?;
         // A client session stores only one result for each write. Reject conditions that may take several write
@@ -76,7 +76,7 @@ impl WriteOptions {
         let deadline = gateway.env.now() + gateway.limits.request_deadline;
         let mut result = gateway.write(write).await;
         for attempt in 1.. {
-            let ConditionResult { is_applied: is_done, version } = match result {
+            let ConditionalWriteResult { is_applied: is_done, version } = match result {
                 Ok(written) => written.condition_result,
                 failed => return Ok(key_response(name, failed, false)),
             };
@@ -105,8 +105,8 @@ impl WriteOptions {
     /// the shard stores the result for deduplication. If the client retries the request, each attempt therefore gets
     /// the same result as before.
     fn build_attempt(&self, key: &Bytes, edit: &Edit, when: When, attempt: u8) -> wire::Write {
-        let plain = wire::Write::plain(key.clone(), edit.clone());
-        let write = wire::Write { when, ttl: self.ttl, detail: WriteReplyDetail::Version, ..plain };
+        let plain = wire::Write::unconditional(key.clone(), edit.clone());
+        let write = wire::Write { when, ttl: self.ttl, reply_detail: WriteReplyDetail::Version, ..plain };
         match &self.idempotency_key {
             // Append one zero byte per attempt. Header values cannot contain zero bytes, so the result cannot collide
             // with another request's idempotency key.

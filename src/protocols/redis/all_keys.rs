@@ -79,7 +79,7 @@ pub(super) async fn count_all_keys(gateway: &Gateway) -> Result<Reply, Error> {
                 SCAN_PAGE_BYTES_MAX,
             )
             .await?;
-        count += counted.count as i64;
+        count += counted.key_count as i64;
         next = counted.next_page_key;
     }
     Ok(Reply::Number(count))
@@ -89,7 +89,7 @@ pub(super) async fn count_all_keys(gateway: &Gateway) -> Result<Reply, Error> {
 pub(super) struct KeyspaceStats {
     pub keys: usize,
     /// The number of keys with a TTL. This number and the mean TTL are estimated from a sample.
-    pub with_ttl: usize,
+    pub keys_with_ttl: usize,
     pub mean_ttl_millis: u64,
 }
 
@@ -124,19 +124,19 @@ pub(super) async fn keyspace_stats(gateway: &Gateway) -> Result<Option<KeyspaceS
         ttls.extend(found.and_then(|found| found.millis_left));
     }
     let mean_ttl_millis = ttls.iter().sum::<u64>() / ttls.len().max(1) as u64;
-    Ok(Some(KeyspaceStats { keys: count, with_ttl: count * ttls.len() / sample.len().max(1), mean_ttl_millis }))
+    Ok(Some(KeyspaceStats { keys: count, keys_with_ttl: count * ttls.len() / sample.len().max(1), mean_ttl_millis }))
 }
 
 /// A scan filter that keeps the keys matching a pattern, and reserves memory for them.
 struct MatchingKeys<'a> {
-    batch: &'a CommandBatch,
+    command_batch: &'a CommandBatch,
     pattern: &'a GlobPattern,
     /// The reservation for the keys kept so far, or the error that stopped the scan.
-    memory: Mutex<Result<Reservation, CommandError>>,
+    memory_reservation: Mutex<Result<Reservation, CommandError>>,
 }
 
 impl KeyFilter for MatchingKeys<'_> {
-    fn page_limits(&self) -> (u32, u32) {
+    fn page_row_and_byte_limits(&self) -> (u32, u32) {
         (SCAN_PAGE_ROWS_MAX.get() as u32, SCAN_PAGE_BYTES_MAX as u32)
     }
 
@@ -146,12 +146,12 @@ impl KeyFilter for MatchingKeys<'_> {
 
     fn reserve_memory(&self, keys: usize, bytes: usize) -> Result<(), Error> {
         let bytes = bytes + keys * KEY_OVERHEAD_BYTES;
-        if bytes > KEYS_REPLY_BYTES_MAX.min(self.batch.gateway.budget.response_bytes.size()) {
+        if bytes > KEYS_REPLY_BYTES_MAX.min(self.command_batch.gateway.budget.response_bytes.size()) {
             return Err(Error::invalid("too many keys match; use SCAN instead"));
         }
-        let mut memory = lock(&self.memory);
+        let mut memory = lock(&self.memory_reservation);
         if let Ok(reservation) = &mut *memory
-            && let Err(error) = self.batch.try_reserve_reply(reservation, bytes)
+            && let Err(error) = self.command_batch.try_reserve_reply(reservation, bytes)
         {
             *memory = Err(error);
         }
@@ -161,14 +161,14 @@ impl KeyFilter for MatchingKeys<'_> {
 
 /// Handles `KEYS`.
 pub(super) async fn keys(batch: &CommandBatch, pattern: &GlobPattern) -> Result<ReservedReply, CommandError> {
-    let matching = MatchingKeys { batch, pattern, memory: Mutex::new(Ok(Reservation::default())) };
+    let matching = MatchingKeys { command_batch: batch, pattern, memory_reservation: Mutex::new(Ok(Reservation::default())) };
     let found = batch.gateway.all_keys(pattern.range(batch.gateway.limits.key_bytes_max), &matching).await;
-    let memory = matching.memory.into_inner().expect("lock poisoned")?;
+    let memory = matching.memory_reservation.into_inner().expect("lock poisoned")?;
     let keys = found?.into_iter().map(empty_key::to_client_key).map(Reply::Text);
     Ok(ReservedReply { reply: Reply::List(keys.collect()), memory })
 }
 
 /// Handles `FLUSHDB` and `FLUSHALL`, by deleting all keys that the caller may write.
-pub(super) async fn flush(gateway: &Gateway) -> Result<Reply, Error> {
-    gateway.delete_all().await.map(|()| Reply::OK)
+pub(super) async fn flush_db(gateway: &Gateway) -> Result<Reply, Error> {
+    gateway.delete_all_writable_keys().await.map(|()| Reply::OK)
 }

@@ -107,7 +107,7 @@ async fn run(shared: Arc<ServerState>, gateway: Gateway, connection: Connection)
 
 /// The requests that have been received and have no reply yet.
 #[derive(Default)]
-struct PendingRequests {
+struct UnansweredRequests {
     reader: RequestParser,
     requests: Vec<Request>,
     /// The memory in bytes used by `requests`, and by the commands and watched keys waiting for `EXEC`.
@@ -117,7 +117,7 @@ struct PendingRequests {
     memory: Reservation,
 }
 
-impl PendingRequests {
+impl UnansweredRequests {
     /// Resizes the reservation to cover all pending requests, and returns whether enough memory was available.
     fn reserve_memory(&mut self, gateway: &Gateway) -> bool {
         let bytes = (self.buffered_request_bytes + self.reader.partial_request_bytes())
@@ -160,7 +160,7 @@ impl PendingRequests {
                 None => {
                     let is_short =
                         self.buffered_request_bytes + self.reader.partial_request_bytes() < BATCH_BYTES_MAX.get();
-                    if !(fits && is_short && gateway.budget.request_body_bytes.leaves_half_free(0) && socket.try_read())
+                    if !(fits && is_short && gateway.budget.request_body_bytes.would_stay_half_free(0) && socket.try_read())
                     {
                         break;
                     }
@@ -175,7 +175,7 @@ impl PendingRequests {
 }
 
 async fn serve_requests(session: &mut Session, socket: &mut Socket) -> Result<(), DisconnectReason> {
-    let mut pending = PendingRequests::default();
+    let mut pending = UnansweredRequests::default();
     let mut is_pipeline = false;
     let mut closing_since = None;
     let mut pipeline_limits = PipelineLimits::new(session.pipeline_order());
@@ -252,7 +252,7 @@ async fn execute_batch(
 ) -> io::Result<()> {
     let mut pipeline = Pipeline::default();
     for request in requests {
-        if matches!(request, Request::Skipped(_, SkipReason::NoMemory)) {
+        if matches!(request, Request::ArgsDiscarded(_, SkipReason::NoMemory)) {
             // This request was skipped for lack of memory, and may have been a write. Record it as a failed write,
             // which makes the pipeline's later writes fail too. The commands queued before it must not be affected, so
             // run them first.
@@ -268,7 +268,7 @@ async fn execute_batch(
                 std::mem::take(&mut pipeline).run(batch, session.resp_version(), socket).await?;
                 let reply = match other {
                     Ok(command) => session.run(command, batch).await,
-                    Err(error) => session.refuse(error).into(),
+                    Err(error) => session.reject_command(error).into(),
                 };
                 socket.push_reply(reply, session.resp_version());
                 if session.should_close() {
@@ -287,10 +287,10 @@ fn parse_request(request: Request, session: &mut Session, batch: &CommandBatch) 
     let (name, reason) = match request {
         Request::Args(args) => {
             let command = parse(&args, batch.gateway.env.unix_time().as_millis() as u64)?;
-            session.check_database(&command, batch)?;
+            session.check_selected_database(&command, batch)?;
             return Ok(command);
         }
-        Request::Skipped(name, reason) => (name, reason),
+        Request::ArgsDiscarded(name, reason) => (name, reason),
     };
     let failure = match reason {
         SkipReason::TooLong => Error::invalid(format!(

@@ -25,7 +25,7 @@ const CURSOR_TABLE_BYTES_MAX: usize = 4 << 20;
 const SCAN_RESTARTS_MAX: u64 = 3;
 
 const CURSOR_SERIAL_MODULUS: u64 = 1 << 38;
-const CURSOR_ISSUER_MODULUS: u64 = 1 << 12;
+const CURSOR_STORE_ID_MODULUS: u64 = 1 << 12;
 /// The lowest valid `SCAN` cursor number. All cursors lie between 2^52 and 2^53, so clients that parse them as
 /// floating-point numbers represent them exactly.
 const CURSOR_NUMBER_MIN: u64 = 1 << 52;
@@ -44,20 +44,20 @@ impl ScanCursorFields {
     fn parse(number: u64) -> Option<ScanCursorFields> {
         let rest = number.checked_sub(CURSOR_NUMBER_MIN).filter(|rest| *rest < CURSOR_NUMBER_MIN)?;
         Some(ScanCursorFields {
-            restart_count: rest / CURSOR_SERIAL_MODULUS / CURSOR_ISSUER_MODULUS,
-            issuer: rest / CURSOR_SERIAL_MODULUS % CURSOR_ISSUER_MODULUS,
+            restart_count: rest / CURSOR_SERIAL_MODULUS / CURSOR_STORE_ID_MODULUS,
+            issuer: rest / CURSOR_SERIAL_MODULUS % CURSOR_STORE_ID_MODULUS,
             resume_key_serial: rest % CURSOR_SERIAL_MODULUS,
         })
     }
 
     fn to_cursor_number(self) -> u64 {
         CURSOR_NUMBER_MIN
-            + (self.restart_count * CURSOR_ISSUER_MODULUS + self.issuer) * CURSOR_SERIAL_MODULUS
+            + (self.restart_count * CURSOR_STORE_ID_MODULUS + self.issuer) * CURSOR_SERIAL_MODULUS
             + self.resume_key_serial
     }
 
     fn may_be_issued_by(self, store: StoreId) -> bool {
-        self.issuer == store.0 % CURSOR_ISSUER_MODULUS
+        self.issuer == store.0 % CURSOR_STORE_ID_MODULUS
     }
 }
 
@@ -73,7 +73,7 @@ pub(super) struct ScanPosition {
 /// Maps the serial number of each `SCAN` cursor that this node has issued to the key at which its scan resumes.
 #[derive(Default)]
 struct CursorTable {
-    by_serial: BTreeMap<u64, Bytes>,
+    resume_keys_by_serial: BTreeMap<u64, Bytes>,
     stale_cursor_serials: BTreeSet<u64>,
     bytes: usize,
 }
@@ -86,24 +86,24 @@ impl CursorTable {
     /// Stores the resume `key` of a new cursor, evicting other cursors if necessary, and returns the cursor's serial
     /// number. If the table is empty, numbering starts at `first`.
     fn add_cursor(&mut self, key: Bytes, first: u64, recent: &RecentCursors) -> u64 {
-        let serial = self.by_serial.last_key_value().map_or(first, |(last, _)| last + 1) % CURSOR_SERIAL_MODULUS;
+        let serial = self.resume_keys_by_serial.last_key_value().map_or(first, |(last, _)| last + 1) % CURSOR_SERIAL_MODULUS;
         if serial == 0 {
             // Clear the table when the serial wraps around, since eviction relies on ascending serials.
             *self = CursorTable::default();
         }
         let mut recent = lock(&recent.0);
         if recent.len() == RECENT_CURSORS_MAX {
-            self.stale_cursor_serials.extend(recent.pop_front().filter(|oldest| self.by_serial.contains_key(oldest)));
+            self.stale_cursor_serials.extend(recent.pop_front().filter(|oldest| self.resume_keys_by_serial.contains_key(oldest)));
         }
         recent.push_back(serial);
         self.bytes += key.len();
-        while (self.by_serial.len() >= CURSORS_MAX || self.bytes > CURSOR_TABLE_BYTES_MAX)
+        while (self.resume_keys_by_serial.len() >= CURSORS_MAX || self.bytes > CURSOR_TABLE_BYTES_MAX)
             && let Some(evicted) =
-                self.stale_cursor_serials.pop_first().or_else(|| self.by_serial.keys().next().copied())
+                self.stale_cursor_serials.pop_first().or_else(|| self.resume_keys_by_serial.keys().next().copied())
         {
-            self.bytes -= self.by_serial.remove(&evicted).map_or(0, |key| key.len());
+            self.bytes -= self.resume_keys_by_serial.remove(&evicted).map_or(0, |key| key.len());
         }
-        self.by_serial.insert(serial, key);
+        self.resume_keys_by_serial.insert(serial, key);
         serial
     }
 }
@@ -124,7 +124,7 @@ impl ScanCursors {
         let serial = lock(&self.0).add_cursor(key, gateway.random_below(CURSOR_SERIAL_MODULUS), recent);
         ScanCursorFields {
             restart_count: restarts,
-            issuer: gateway.store().0 % CURSOR_ISSUER_MODULUS,
+            issuer: gateway.store().0 % CURSOR_STORE_ID_MODULUS,
             resume_key_serial: serial,
         }
         .to_cursor_number()
@@ -134,7 +134,7 @@ impl ScanCursors {
     /// store id. The cursor stays valid, since the reply may be lost and the request retried.
     pub fn lookup_local(&self, store: StoreId, number: u64) -> Option<Bytes> {
         let cursor = ScanCursorFields::parse(number).filter(|cursor| cursor.may_be_issued_by(store))?;
-        lock(&self.0).by_serial.get(&cursor.resume_key_serial).cloned()
+        lock(&self.0).resume_keys_by_serial.get(&cursor.resume_key_serial).cloned()
     }
 
     /// Returns the position for a cursor issued by any node, or `None` if its scan cannot be continued.
@@ -160,15 +160,15 @@ mod tests {
     fn oldest_cursor_is_evicted() {
         let mut cursors = CursorTable::default();
         let first = cursors.add_cursor("a".into(), 7, &RecentCursors::default());
-        assert_eq!(cursors.by_serial[&first], "a");
+        assert_eq!(cursors.resume_keys_by_serial[&first], "a");
         for _ in 0..CURSORS_MAX {
             cursors.add_cursor("b".into(), 7, &RecentCursors::default());
         }
-        assert_eq!((cursors.by_serial.get(&first), cursors.by_serial.len()), (None, CURSORS_MAX));
+        assert_eq!((cursors.resume_keys_by_serial.get(&first), cursors.resume_keys_by_serial.len()), (None, CURSORS_MAX));
         for _ in 0..5 {
             cursors.add_cursor(vec![0; CURSOR_TABLE_BYTES_MAX / 4].into(), 7, &RecentCursors::default());
         }
-        assert_eq!((cursors.bytes, cursors.by_serial.len()), (CURSOR_TABLE_BYTES_MAX, 4));
+        assert_eq!((cursors.bytes, cursors.resume_keys_by_serial.len()), (CURSOR_TABLE_BYTES_MAX, 4));
     }
 
     #[test]
@@ -179,14 +179,14 @@ mod tests {
         for _ in 0..2 * CURSORS_MAX {
             cursors.add_cursor("b".into(), 7, &busy);
         }
-        assert_eq!((&cursors.by_serial[&slow][..], cursors.by_serial.len()), (&b"a"[..], CURSORS_MAX));
+        assert_eq!((&cursors.resume_keys_by_serial[&slow][..], cursors.resume_keys_by_serial.len()), (&b"a"[..], CURSORS_MAX));
     }
 
     #[test]
     fn the_highest_cursor_is_exact_as_a_floating_point_number() {
         let highest = ScanCursorFields {
             restart_count: SCAN_RESTARTS_MAX,
-            issuer: CURSOR_ISSUER_MODULUS - 1,
+            issuer: CURSOR_STORE_ID_MODULUS - 1,
             resume_key_serial: CURSOR_SERIAL_MODULUS - 1,
         };
         assert_eq!(ScanCursorFields::parse(highest.to_cursor_number() as f64 as u64), Some(highest));

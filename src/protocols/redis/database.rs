@@ -41,7 +41,7 @@ impl DatabaseSelection {
     }
 
     /// Rejects a command that accesses the selected database, unless that is database 0.
-    pub fn check(&self, command: &Command, gateway: &Gateway) -> Result<(), Error> {
+    pub fn check_database_access(&self, command: &Command, gateway: &Gateway) -> Result<(), Error> {
         if !self.is_other_database_selected || !uses_selected_database(command) {
             return Ok(());
         }

@@ -25,7 +25,7 @@ pub(super) fn add(left: &[u8], right: &[u8]) -> Result<String, DecimalError> {
         return Err(DecimalError::NotFinite);
     };
     let sum = (left + right).with_scale_round(DECIMAL_PLACES, RoundingMode::HalfEven);
-    if magnitude(&sum) > EXPONENT_MAX {
+    if order_of_magnitude(&sum) > EXPONENT_MAX {
         return Err(DecimalError::NotFinite);
     }
     let text = sum.to_plain_string();
@@ -44,14 +44,14 @@ fn parse_decimal(text: &[u8]) -> Result<Option<BigDecimal>, DecimalError> {
     match text.parse::<BigDecimal>() {
         // Accept zero with any exponent, however large.
         Ok(number) if number.is_zero() => Ok(Some(BigDecimal::zero())),
-        Ok(number) if magnitude(&number).abs() <= EXPONENT_MAX => Ok(Some(number)),
+        Ok(number) if order_of_magnitude(&number).abs() <= EXPONENT_MAX => Ok(Some(number)),
         _ => Err(DecimalError::NotFloat),
     }
 }
 
 /// Returns the order of magnitude: the number of digits before the decimal point, or the negated number of zeros after
 /// it.
-fn magnitude(number: &BigDecimal) -> i128 {
+fn order_of_magnitude(number: &BigDecimal) -> i128 {
     i128::from(number.digits()) - i128::from(number.fractional_digit_count())
 }
 

@@ -13,7 +13,7 @@ use matrixkv_node::error::Error;
 use super::{
     resp::Reply,
     single_key::SingleKeyCommand,
-    slot::{CommandClock, WorkingKey},
+    slot::{WallClockReading, WorkingKey},
 };
 
 /// The limit on the zero padding that the `SETRANGE` commands of one transaction may generate, as a multiple of the
@@ -97,7 +97,7 @@ impl KeyCommand {
     pub fn bytes(&self) -> usize {
         self.key_uses()
             .map(|(key, _)| key.len())
-            .chain(self.single_key_commands().iter().map(|(_, command)| command.bytes()))
+            .chain(self.single_key_commands().iter().map(|(_, command)| command.value_argument_bytes()))
             .sum()
     }
 
@@ -130,7 +130,7 @@ pub(super) fn is_storable(key: &[u8], limits: &Limits) -> bool {
 /// The working copy of a transaction's keys, with the effects of the commands evaluated so far.
 pub(super) struct TxnWorkingSet {
     working_keys: BTreeMap<Bytes, WorkingKey>,
-    pub clock: CommandClock,
+    pub clock: WallClockReading,
     pub limits: Limits,
     /// The total bytes by which values have grown beyond the data in the commands, such as the zero padding of
     /// `SETRANGE`.
@@ -142,7 +142,7 @@ pub(super) struct TxnWorkingSet {
 impl TxnWorkingSet {
     /// Creates a working copy from the `observed` state of the keys. It must contain every key that the commands use,
     /// except for keys of an invalid length.
-    pub fn new(observed: &BTreeMap<Bytes, ObservedKey>, clock: CommandClock, limits: &Limits) -> TxnWorkingSet {
+    pub fn new(observed: &BTreeMap<Bytes, ObservedKey>, clock: WallClockReading, limits: &Limits) -> TxnWorkingSet {
         let working_keys = observed.iter().map(|(key, observed)| (key.clone(), WorkingKey::new(observed))).collect();
         TxnWorkingSet { working_keys, clock, limits: limits.clone(), value_growth_bytes: 0, written_bytes: 0 }
     }
@@ -153,11 +153,11 @@ impl TxnWorkingSet {
             return Ok(Reply::Error(format!("ERR {reason}")));
         }
         let reply = match command {
-            KeyCommand::PerKey((parts, combine)) => combine.merge(self.run_per_key(parts)),
+            KeyCommand::PerKey((parts, combine)) => combine.merge(self.run_single_key_commands(parts)),
             KeyCommand::SetAllIfAbsent(parts) => {
                 let are_all_absent = !parts.iter().any(|(key, _)| self.working_keys[key].exists());
                 if are_all_absent {
-                    self.run_per_key(parts);
+                    self.run_single_key_commands(parts);
                 }
                 Reply::Number(are_all_absent.into())
             }
@@ -194,13 +194,13 @@ impl TxnWorkingSet {
             .collect()
     }
 
-    fn run_per_key(&mut self, parts: &[(Bytes, SingleKeyCommand)]) -> Vec<Reply> {
+    fn run_single_key_commands(&mut self, parts: &[(Bytes, SingleKeyCommand)]) -> Vec<Reply> {
         let clock = self.clock;
         let value_bytes_max = self.limits.value_bytes_max;
         let run = |(key, command): &(Bytes, SingleKeyCommand)| {
             let before = self.working_keys[key].value_length();
             let reply = self.edit(key, |working_key| command.apply(working_key, clock, value_bytes_max));
-            self.value_growth_bytes += self.working_keys[key].value_length().saturating_sub(before + command.bytes());
+            self.value_growth_bytes += self.working_keys[key].value_length().saturating_sub(before + command.value_argument_bytes());
             reply
         };
         parts.iter().map(run).collect()

@@ -6,7 +6,7 @@ use super::resp::Reply;
 
 /// Returns the error reply for a failed command. `is_unpipelined` is whether the client waits for this reply before it
 /// sends anything else.
-pub(super) fn reply(error: &Error, is_unpipelined: bool) -> Reply {
+pub(super) fn to_error_reply(error: &Error, is_unpipelined: bool) -> Reply {
     if error.outcome() == Outcome::Unknown {
         return Reply::Error(format!("UNKNOWN the command may have happened: {error}"));
     }

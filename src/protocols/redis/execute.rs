@@ -21,7 +21,7 @@ impl CommandBatch {
         keys.iter().try_for_each(|(key, command)| self.gateway.caller().require_key_access(key, command.is_read()))?;
         check_part_sizes(keys, &self.gateway.limits).map_err(|error| Error::invalid(error.to_string()))?;
         let [(key, command)] = &keys[..] else {
-            return Box::pin(self.transact_one(TxnCommand::OnKeys(KeyCommand::PerKey(on_keys.clone())))).await;
+            return Box::pin(self.run_command_as_txn(TxnCommand::OnKeys(KeyCommand::PerKey(on_keys.clone())))).await;
         };
         let mut memory = Reservation::default();
         let reply = self.run_single_key_command(key, command, &mut memory).await?;
@@ -41,19 +41,19 @@ impl CommandBatch {
     ) -> Result<Reply, CommandError> {
         let Some(op) = command.to_op(key, || self.clock()) else {
             let command = KeyCommand::PerKey((vec![(key.clone(), command.clone())], ReplyCombiner::SingleKey));
-            let reserved = Box::pin(self.transact_one(TxnCommand::OnKeys(command))).await?;
+            let reserved = Box::pin(self.run_command_as_txn(TxnCommand::OnKeys(command))).await?;
             *memory = reserved.memory;
             return Ok(reserved.reply);
         };
         let is_read = command.is_read();
         let _in_flight = self.acquire_request_slot(is_read).await?;
         let work = async {
-            if let Op::Write(write @ Write { detail: WriteReplyDetail::OldValue, .. }) = &op
+            if let Op::Write(write @ Write { reply_detail: WriteReplyDetail::OldValue, .. }) = &op
                 && let Some(reply) = Box::pin(self.reserve_for_old_value(write, memory)).await?
             {
                 return Ok(reply);
             }
-            Ok::<_, CommandError>(command.reply(self.gateway.execute(op).await?))
+            Ok::<_, CommandError>(command.op_result_to_reply(self.gateway.execute(op).await?))
         };
         self.with_deadline(is_read, work).await
     }
@@ -68,17 +68,17 @@ impl CommandBatch {
     ) -> Result<Option<Reply>, CommandError> {
         let pool = &self.gateway.budget.response_bytes;
         let longest = self.gateway.limits.value_bytes_max;
-        if pool.leaves_half_free(longest) && pool.resize(memory, longest).is_ok() {
+        if pool.would_stay_half_free(longest) && pool.resize(memory, longest).is_ok() {
             return Ok(None);
         }
-        let found = plain_read(&self.gateway, &write.key).await?.found;
+        let found = plain_read(&self.gateway, &write.key).await?.found_value;
         let (version, old) = found.map(|found| (found.version, found.value)).unzip();
         let reply = Reply::text_or_nil(old);
         // Reserve memory only if no other commands of the pipeline are running concurrently. Replies are sent in order,
         // so this one would keep its memory until the earlier commands have replied, and they may need that memory to
         // do so.
-        let may_reserve = self.running_pipeline_lanes == 1;
-        if !may_reserve && self.needs_reservation(reply.bytes()) {
+        let may_reserve = self.parallel_command_sequence_count == 1;
+        if !may_reserve && self.needs_memory_reservation(reply.bytes()) {
             return Err(CommandError::NeedsMemory(reply.bytes()));
         }
         self.try_reserve_reply(memory, reply.bytes())?;

@@ -10,7 +10,7 @@ use matrixkv_node::error::Error;
 
 /// The maximum length of a pattern, in bytes.
 const PATTERN_BYTES_MAX: usize = 16 << 10;
-const BYTE_VALUES: usize = 256;
+const DISTINCT_BYTE_VALUES: usize = 256;
 
 /// A glob pattern, compiled to a nondeterministic automaton. The pattern consists of elements that each match exactly
 /// one byte, so `*` does not count as an element. State `n` of the automaton means that the first `n` elements have
@@ -21,7 +21,7 @@ pub(super) struct GlobPattern {
     element_count: usize,
     /// For each byte value, the bitmap of the states whose next element matches that byte. Each bitmap has the length
     /// of `star_mask`.
-    byte_masks: Vec<u64>,
+    state_masks_by_byte: Vec<u64>,
     /// The bitmap of the automaton states at which the pattern has a `*`. These states stay active on any input byte.
     star_mask: Vec<u64>,
 }
@@ -36,7 +36,7 @@ impl GlobPattern {
         }
         let words = pattern.len() / 64 + 1;
         let mut elements = 0;
-        let mut byte_masks = vec![0; BYTE_VALUES * words];
+        let mut byte_masks = vec![0; DISTINCT_BYTE_VALUES * words];
         let mut star_mask = vec![0; words];
         let prefix = literal_prefix(pattern);
         loop {
@@ -44,7 +44,7 @@ impl GlobPattern {
             let bit = 1 << (elements % 64);
             let mut take = |byte: u8| byte_masks[usize::from(byte) * words + word] |= bit;
             pattern = match pattern {
-                [] => return Ok(GlobPattern { prefix, element_count: elements, byte_masks, star_mask }),
+                [] => return Ok(GlobPattern { prefix, element_count: elements, state_masks_by_byte: byte_masks, star_mask }),
                 [b'*', rest @ ..] => {
                     star_mask[word] |= bit;
                     pattern = rest;
@@ -81,7 +81,7 @@ impl GlobPattern {
         let mut states = vec![0_u64; self.element_count / 64 + 1];
         states[0] = 1;
         for byte in text {
-            let mask = &self.byte_masks[usize::from(*byte) * self.star_mask.len()..];
+            let mask = &self.state_masks_by_byte[usize::from(*byte) * self.star_mask.len()..];
             let mut carry = 0;
             let mut any = 0;
             for ((state, mask), stars) in states.iter_mut().zip(mask).zip(&self.star_mask) {
@@ -114,12 +114,12 @@ fn literal_prefix(mut pattern: &[u8]) -> Vec<u8> {
 
 /// Parses the character class at the start of `pattern`, after its `[`. Returns the bytes that it matches, and the rest
 /// of the pattern. An unterminated class extends to the end of the pattern.
-fn parse_class(pattern: &[u8]) -> ([bool; BYTE_VALUES], &[u8]) {
+fn parse_class(pattern: &[u8]) -> ([bool; DISTINCT_BYTE_VALUES], &[u8]) {
     let (is_negated, mut rest) = match pattern {
         [b'^', rest @ ..] => (true, rest),
         rest => (false, rest),
     };
-    let mut members = [is_negated; BYTE_VALUES];
+    let mut members = [is_negated; DISTINCT_BYTE_VALUES];
     loop {
         let range: RangeInclusive<u8>;
         (range, rest) = match rest {

@@ -13,13 +13,13 @@ use matrixkv_base::{
 const GROUP_KEYS_MAX: Threshold<usize> = threshold!("pipeline-stretch-keys", PROGRAM_KEYS_MAX);
 /// The maximum number of keys in the next group of pipelined commands after a group has failed. Merely halving the
 /// group would lock hundreds of keys in vain several times in a row.
-const KEYS_AFTER_FAILURE_MAX: usize = 16;
+const GROUP_KEYS_AFTER_FAILURE_MAX: usize = 16;
 /// How long a pipelined command may be retried as part of a group of commands. After that it runs alone, with most of
 /// its timeout still left.
-const PIPELINE_GROUP_RETRY_TIMEOUT: Duration = Duration::from_millis(500);
+const COMMAND_GROUP_RETRY_TIMEOUT: Duration = Duration::from_millis(500);
 /// If a group of pipelined commands on several shards takes this long, the limit on its size is halved, so that the
 /// next group does not time out.
-const SLOW_GROUP_THRESHOLD: Duration = Duration::from_millis(1250);
+const SLOW_COMMAND_GROUP_THRESHOLD: Duration = Duration::from_millis(1250);
 /// After a success, the maximum number of keys in a single-shard group of pipelined commands grows by itself divided by
 /// this number. Growth is fast, since a failed single-shard group wastes only one request.
 const ONE_SHARD_LIMIT_GROWTH_DIVISOR: usize = 4;
@@ -35,26 +35,26 @@ const KEY_LIMIT_FIXED_POINT_SCALE: usize = 64;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PipelineOrder {
     /// All commands of a connection take effect in order.
-    Connection,
+    PerConnection,
     /// Two commands take effect in the order they were sent only if they have keys in the same shard.
     PerShard,
 }
 
 impl PipelineOrder {
     pub fn from_config(config: &Config) -> PipelineOrder {
-        if config.redis_pipeline_order == "shard" { PipelineOrder::PerShard } else { PipelineOrder::Connection }
+        if config.redis_pipeline_order == "shard" { PipelineOrder::PerShard } else { PipelineOrder::PerConnection }
     }
 }
 
 /// A group of consecutive pipelined commands that take effect atomically.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct CommandGroup {
-    pub commands: usize,
+    pub command_count: usize,
     /// The number of keys in the commands, counting duplicates.
     pub key_count: usize,
     pub is_one_shard: bool,
     /// Whether the commands may write the same key more than once.
-    pub has_repeated_writes: bool,
+    pub has_repeated_key_writes: bool,
 }
 
 /// A connection's `redis.pipeline-order`, and its adaptive limits on the number of keys in a group of pipelined
@@ -95,18 +95,18 @@ impl PipelineLimits {
     /// Adjusts the size limits after a round of attempts. Each attempt is a group of pipelined commands, given with the
     /// number of its commands that completed. `waited` is how long the first command has been waiting. If a group
     /// completed no command, the next group is smaller, so that retries terminate.
-    pub fn adapt(&mut self, attempts: impl Iterator<Item = (CommandGroup, usize)>, waited: Duration) {
+    pub fn adjust_after_attempts(&mut self, attempts: impl Iterator<Item = (CommandGroup, usize)>, waited: Duration) {
         self.single_shard_key_limit.grow_by_fraction(ONE_SHARD_LIMIT_GROWTH_DIVISOR);
         self.cross_shard_key_limit.grow_by_fraction(MULTI_SHARD_LIMIT_GROWTH_DIVISOR);
-        for (group, completed) in attempts.filter(|(group, _)| group.commands > 1) {
-            if completed == 0 && waited >= PIPELINE_GROUP_RETRY_TIMEOUT {
+        for (group, completed) in attempts.filter(|(group, _)| group.command_count > 1) {
+            if completed == 0 && waited >= COMMAND_GROUP_RETRY_TIMEOUT {
                 self.single_shard_key_limit.lower_to(1);
                 self.cross_shard_key_limit.lower_to(1);
-            } else if completed < group.commands {
+            } else if completed < group.command_count {
                 let limit =
                     if group.is_one_shard { &mut self.single_shard_key_limit } else { &mut self.cross_shard_key_limit };
-                limit.lower_to((group.key_count / 2).min(KEYS_AFTER_FAILURE_MAX).max(completed));
-            } else if !group.is_one_shard && waited >= SLOW_GROUP_THRESHOLD {
+                limit.lower_to((group.key_count / 2).min(GROUP_KEYS_AFTER_FAILURE_MAX).max(completed));
+            } else if !group.is_one_shard && waited >= SLOW_COMMAND_GROUP_THRESHOLD {
                 self.cross_shard_key_limit.lower_to(group.key_count / 2);
             }
         }
@@ -118,21 +118,21 @@ mod tests {
     use super::*;
 
     /// Simulates one attempt of a multi-shard group of commands of the maximum size, and returns the new size limit.
-    fn limit_after(pipeline_limits: &mut PipelineLimits, succeeds: bool, waited: Duration) -> usize {
+    fn key_limit_after_attempt(pipeline_limits: &mut PipelineLimits, succeeds: bool, waited: Duration) -> usize {
         let keys = pipeline_limits.keys_max(false);
-        let group = CommandGroup { commands: keys, key_count: keys, is_one_shard: false, has_repeated_writes: false };
-        pipeline_limits.adapt([(group, if succeeds { keys } else { 0 })].into_iter(), waited);
+        let group = CommandGroup { command_count: keys, key_count: keys, is_one_shard: false, has_repeated_key_writes: false };
+        pipeline_limits.adjust_after_attempts([(group, if succeeds { keys } else { 0 })].into_iter(), waited);
         pipeline_limits.keys_max(false)
     }
 
     #[test]
     fn groups_shrink_quickly_on_conflicts_and_grow_slowly() {
-        let mut pipeline_limits = PipelineLimits::new(PipelineOrder::Connection);
-        assert_eq!([(); 5].map(|()| limit_after(&mut pipeline_limits, false, Duration::ZERO)), [16, 8, 4, 2, 1]);
+        let mut pipeline_limits = PipelineLimits::new(PipelineOrder::PerConnection);
+        assert_eq!([(); 5].map(|()| key_limit_after_attempt(&mut pipeline_limits, false, Duration::ZERO)), [16, 8, 4, 2, 1]);
         assert_eq!(pipeline_limits.keys_max(true), PROGRAM_KEYS_MAX, "one shard's commands still share a request");
-        let limits = [(); 130].map(|()| limit_after(&mut pipeline_limits, true, Duration::ZERO));
+        let limits = [(); 130].map(|()| key_limit_after_attempt(&mut pipeline_limits, true, Duration::ZERO));
         assert_eq!((limits[10], limits[129]), (1, PROGRAM_KEYS_MAX));
-        assert_eq!(limit_after(&mut pipeline_limits, true, SLOW_GROUP_THRESHOLD), PROGRAM_KEYS_MAX / 2);
-        assert_eq!(limit_after(&mut pipeline_limits, false, PIPELINE_GROUP_RETRY_TIMEOUT), 1);
+        assert_eq!(key_limit_after_attempt(&mut pipeline_limits, true, SLOW_COMMAND_GROUP_THRESHOLD), PROGRAM_KEYS_MAX / 2);
+        assert_eq!(key_limit_after_attempt(&mut pipeline_limits, false, COMMAND_GROUP_RETRY_TIMEOUT), 1);
     }
 }

@@ -39,7 +39,7 @@ fn contains_any(wanted: &[Bytes], names: &[&str]) -> bool {
 /// send `INFO` whenever they connect.
 pub(super) async fn info(wanted: &[Bytes], gateway: &Gateway, stats: &PortStats, scripts: &Scripts) -> Reply {
     let is_wanted = |name| wanted.is_empty() || contains_any(wanted, &["all", "default", "everything", name]);
-    let mut sections = Vec::from(sections(gateway, stats, scripts));
+    let mut sections = Vec::from(build_info_sections(gateway, stats, scripts));
     sections.retain(|(name, _)| is_wanted(name));
     if contains_any(wanted, &["all", "everything", "keyspace"]) {
         sections.push(("Keyspace", keyspace(gateway).await.into_iter().collect()));
@@ -50,7 +50,7 @@ pub(super) async fn info(wanted: &[Bytes], gateway: &Gateway, stats: &PortStats,
     Reply::text(sections.into_iter().map(text).collect::<Vec<_>>().join("\r\n"))
 }
 
-fn sections(gateway: &Gateway, stats: &PortStats, scripts: &Scripts) -> [(&'static str, Vec<String>); 7] {
+fn build_info_sections(gateway: &Gateway, stats: &PortStats, scripts: &Scripts) -> [(&'static str, Vec<String>); 7] {
     let count = |name: &str, count: &AtomicU64| format!("{name}:{}", count.load(Ordering::Relaxed));
     let uptime = gateway.env.now().since(stats.started_at).as_secs();
     let memory = gateway.env.resident_bytes();
@@ -100,6 +100,6 @@ async fn keyspace(gateway: &Gateway) -> Option<String> {
     let mut page = Reservation::default();
     gateway.budget.request_body_bytes.resize(&mut page, all_keys::SCAN_PAGE_BYTES_MAX).ok()?;
     let stats = within(&gateway.env, KEY_COUNT_TIMEOUT, all_keys::keyspace_stats(gateway)).await?.ok()??;
-    let all_keys::KeyspaceStats { keys, with_ttl, mean_ttl_millis } = stats;
+    let all_keys::KeyspaceStats { keys, keys_with_ttl: with_ttl, mean_ttl_millis } = stats;
     (keys > 0).then(|| format!("db0:keys={keys},expires={with_ttl},avg_ttl={mean_ttl_millis}"))
 }

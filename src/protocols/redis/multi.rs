@@ -64,7 +64,7 @@ impl MultiQueue {
 #[derive(Default)]
 pub(super) struct WatchedKeys {
     observed_keys: ObservedKeys,
-    memory: usize,
+    memory_bytes: usize,
     /// Whether a `WATCH` has failed. `EXEC` must then abort, since a pipelining client still assumes that its keys are
     /// watched.
     has_watch_failed: bool,
@@ -77,9 +77,9 @@ impl WatchedKeys {
         keys().try_for_each(|key| batch.gateway.caller().require_key_access(&key, true))?;
         let new = keys().filter(|key| !self.observed_keys.contains_key(key)).map(|key| (key, false)).collect();
         for (key, observed) in self.read_keys(new, batch).await.map_err(CommandError::into_failure)? {
-            let found = observed.found.map(|found| FoundValue { value: Bytes::new(), ..found });
-            self.memory += ARG_OVERHEAD_BYTES + key.len();
-            self.observed_keys.insert(key, ObservedKey { found, ..observed });
+            let found = observed.found_value.map(|found| FoundValue { value: Bytes::new(), ..found });
+            self.memory_bytes += ARG_OVERHEAD_BYTES + key.len();
+            self.observed_keys.insert(key, ObservedKey { found_value: found, ..observed });
         }
         Ok(())
     }
@@ -107,7 +107,7 @@ impl WatchedKeys {
     }
 
     pub fn memory_bytes(&self) -> usize {
-        self.memory
+        self.memory_bytes
     }
 
     /// Returns the state of the watched keys, or `None` if a `WATCH` has failed.

@@ -108,7 +108,7 @@ impl ClientEntry {
         format!(
             "id={id} addr={} name={name} age={age} idle={idle} flags=N db=0 cmd={command} user={user} resp={protocol} \
              tot-cmds={command_count}\n",
-            with_port(&self.address)
+            with_placeholder_port(&self.address)
         )
     }
 }
@@ -119,7 +119,7 @@ fn escape_field(text: &[u8]) -> String {
 }
 
 /// Appends port 0 to `host`. Clients expect a port, but the node does not record it.
-fn with_port(host: &str) -> String {
+fn with_placeholder_port(host: &str) -> String {
     if host.contains(':') { format!("[{host}]:0") } else { format!("{host}:0") }
 }
 
@@ -138,7 +138,7 @@ pub(super) fn slowlog(args: &[Bytes], gateway: &Gateway) -> Reply {
     let entry = |SlowRequest { id, started_at: began, took, kind, user, address, key, .. }| {
         let numbers = [id, began.as_secs(), took.as_micros() as u64].map(|number| Reply::Number(number as i64));
         let request = Reply::List(vec![Reply::text(kind), Reply::Text(key)]);
-        Reply::List(numbers.into_iter().chain([request, Reply::text(with_port(&address)), Reply::text(user)]).collect())
+        Reply::List(numbers.into_iter().chain([request, Reply::text(with_placeholder_port(&address)), Reply::text(user)]).collect())
     };
     Reply::List(gateway.slow_requests().into_iter().take(count).map(entry).collect())
 }

@@ -10,7 +10,7 @@ use super::{
     empty_key::to_stored_key,
     name::CommandName,
     resp::Reply,
-    single_key::{ExpireCondition, SetReply, SingleKeyCommand, TimeUnit},
+    single_key::{ExpireCondition, SetReplyKind, SingleKeyCommand, TimeUnit},
     slot::Expiry,
 };
 
@@ -156,7 +156,7 @@ impl CommandArgs<'_> {
             (CommandName::Mset, _) => KeyCommand::PerKey((self.parse_mset_pairs()?, ReplyCombiner::ConstantOk)),
             (CommandName::MsetNx, _) => match &self.parse_mset_pairs()?[..] {
                 [(_, SingleKeyCommand::Set { value, .. })] => {
-                    one(set(value, When::Absent, Expiry::Forever, SetReply::Number))
+                    one(set(value, When::Absent, Expiry::Forever, SetReplyKind::OneIfApplied))
                 }
                 pairs => KeyCommand::SetAllIfAbsent(pairs.to_vec()),
             },
@@ -165,7 +165,7 @@ impl CommandArgs<'_> {
                 to: to_stored_key(to),
                 may_replace: self.name == CommandName::Rename,
             },
-            (CommandName::Copy, _) => self.copy()?,
+            (CommandName::Copy, _) => self.parse_copy_command()?,
             _ => return Ok(self.parse_single_key_command()?.map(one)),
         }))
     }
@@ -174,13 +174,13 @@ impl CommandArgs<'_> {
     fn parse_mset_pairs(&self) -> Result<Vec<(Bytes, SingleKeyCommand)>, InvalidCommand> {
         let (pairs, rest) = self.args.as_chunks::<2>();
         let set =
-            |[key, value]: &[Bytes; 2]| (to_stored_key(key), set(value, When::Always, Expiry::Forever, SetReply::Ok));
+            |[key, value]: &[Bytes; 2]| (to_stored_key(key), set(value, When::Always, Expiry::Forever, SetReplyKind::Ok));
         let pairs: BTreeMap<_, _> = pairs.iter().map(set).collect();
         if rest.is_empty() { Ok(pairs.into_iter().collect()) } else { Err(wrong_arity_error(self.name)) }
     }
 
     /// Parses `COPY from to [DB 0] [REPLACE]`.
-    fn copy(&self) -> Result<KeyCommand, InvalidCommand> {
+    fn parse_copy_command(&self) -> Result<KeyCommand, InvalidCommand> {
         let ([from, to], options) = self.split_required_args();
         let mut options = options.iter();
         let mut may_replace = false;
@@ -200,7 +200,7 @@ impl CommandArgs<'_> {
     }
 
     /// Parses an expiry. `unit` is `EX`, `PX`, `EXAT` or `PXAT`.
-    fn expiry(&self, unit: &str, length: &Bytes) -> Result<Expiry, InvalidCommand> {
+    fn parse_expiry(&self, unit: &str, length: &Bytes) -> Result<Expiry, InvalidCommand> {
         let length = integer_argument(length)?;
         let invalid = || {
             let name = self.name.to_string().to_ascii_lowercase();
@@ -250,29 +250,29 @@ impl CommandArgs<'_> {
                 usize::try_from(integer_argument(at)?).map_err(|_| "ERR offset is out of range")?,
                 part.clone(),
             ),
-            (CommandName::Set, _) => self.set()?,
-            (CommandName::SetNx, [_, value]) => set(value, When::Absent, Expiry::Forever, SetReply::Number),
-            (CommandName::GetSet, [_, value]) => set(value, When::Always, Expiry::Forever, SetReply::OldValue),
+            (CommandName::Set, _) => self.parse_set_command()?,
+            (CommandName::SetNx, [_, value]) => set(value, When::Absent, Expiry::Forever, SetReplyKind::OneIfApplied),
+            (CommandName::GetSet, [_, value]) => set(value, When::Always, Expiry::Forever, SetReplyKind::OldValue),
             (CommandName::SetEx, [_, length, value]) => {
-                set(value, When::Always, self.expiry("EX", length)?, SetReply::Ok)
+                set(value, When::Always, self.parse_expiry("EX", length)?, SetReplyKind::Ok)
             }
             (CommandName::PsetEx, [_, length, value]) => {
-                set(value, When::Always, self.expiry("PX", length)?, SetReply::Ok)
+                set(value, When::Always, self.parse_expiry("PX", length)?, SetReplyKind::Ok)
             }
-            (CommandName::GetEx, _) => self.get_and_expire()?,
-            (CommandName::Expire, _) => self.expire("EX")?,
-            (CommandName::Pexpire, _) => self.expire("PX")?,
-            (CommandName::ExpireAt, _) => self.expire("EXAT")?,
-            (CommandName::PexpireAt, _) => self.expire("PXAT")?,
+            (CommandName::GetEx, _) => self.parse_getex_command()?,
+            (CommandName::Expire, _) => self.parse_expire_command("EX")?,
+            (CommandName::Pexpire, _) => self.parse_expire_command("PX")?,
+            (CommandName::ExpireAt, _) => self.parse_expire_command("EXAT")?,
+            (CommandName::PexpireAt, _) => self.parse_expire_command("PXAT")?,
             _ => return Ok(None),
         }))
     }
 
-    fn set(&self) -> Result<SingleKeyCommand, InvalidCommand> {
+    fn parse_set_command(&self) -> Result<SingleKeyCommand, InvalidCommand> {
         let ([_, value], options) = self.split_required_args();
         let mut when = When::Always;
         let mut ttl_option = None;
-        let mut reply = SetReply::Ok;
+        let mut reply = SetReplyKind::Ok;
         let mut options = options.iter();
         let mut expected = None;
         while let Some(option) = options.next() {
@@ -282,14 +282,14 @@ impl CommandArgs<'_> {
                 "IFEQ" if when == When::Always && expected.is_none() => {
                     expected = Some(options.next().ok_or(InvalidCommand::Syntax)?)
                 }
-                "GET" => reply = SetReply::OldValue,
+                "GET" => reply = SetReplyKind::OldValue,
                 word => parse_ttl_option(&mut ttl_option, word, "KEEPTTL", &mut options)?,
             }
         }
         let expiry = match ttl_option {
             None => Expiry::Forever,
             Some((_, None)) => Expiry::Keep,
-            Some((unit, Some(length))) => self.expiry(&unit, length)?,
+            Some((unit, Some(length))) => self.parse_expiry(&unit, length)?,
         };
         Ok(match expected {
             Some(expected) => {
@@ -299,7 +299,7 @@ impl CommandArgs<'_> {
         })
     }
 
-    fn get_and_expire(&self) -> Result<SingleKeyCommand, InvalidCommand> {
+    fn parse_getex_command(&self) -> Result<SingleKeyCommand, InvalidCommand> {
         let mut ttl_option = None;
         let mut options = self.args[1..].iter();
         while let Some(option) = options.next() {
@@ -309,12 +309,12 @@ impl CommandArgs<'_> {
             None => SingleKeyCommand::Get,
             Some((_, None)) => SingleKeyCommand::GetAndExpire(Expiry::Forever),
             Some((unit, Some(length))) => {
-                self.expiry(&unit, length).map_or_else(SingleKeyCommand::InvalidGetEx, SingleKeyCommand::GetAndExpire)
+                self.parse_expiry(&unit, length).map_or_else(SingleKeyCommand::InvalidGetEx, SingleKeyCommand::GetAndExpire)
             }
         })
     }
 
-    fn expire(&self, unit: &str) -> Result<SingleKeyCommand, InvalidCommand> {
+    fn parse_expire_command(&self, unit: &str) -> Result<SingleKeyCommand, InvalidCommand> {
         let ([_, length], options) = self.split_required_args();
         let mut given = [false; 4];
         for option in options {
@@ -337,7 +337,7 @@ impl CommandArgs<'_> {
             [_, false, false, true] => ExpireCondition::NewTtlIsShorter,
             [_, true, false, true] => ExpireCondition::ShortensExistingTtl,
         };
-        Ok(SingleKeyCommand::Expire(self.expiry(unit, length)?, condition))
+        Ok(SingleKeyCommand::Expire(self.parse_expiry(unit, length)?, condition))
     }
 }
 
@@ -360,7 +360,7 @@ fn parse_ttl_option<'a>(
     Ok(())
 }
 
-fn set(value: &Bytes, when: When, expiry: Expiry, reply: SetReply) -> SingleKeyCommand {
+fn set(value: &Bytes, when: When, expiry: Expiry, reply: SetReplyKind) -> SingleKeyCommand {
     SingleKeyCommand::Set { value: value.clone(), when, expiry, reply }
 }
 

@@ -56,7 +56,7 @@ pub(super) enum Request {
     /// A command with its arguments.
     Args(Vec<Bytes>),
     /// A command whose arguments were discarded, with the reason.
-    Skipped(CommandName, SkipReason),
+    ArgsDiscarded(CommandName, SkipReason),
 }
 
 /// The reason why a request's arguments are discarded.
@@ -72,7 +72,7 @@ impl Request {
     /// Discards the arguments, keeping only the command name.
     pub fn skip(self, reason: SkipReason) -> Request {
         let Request::Args(args) = &self else { return self };
-        Request::Skipped(args.first().map_or(CommandName::Unknown, |word| CommandName::from_bytes(word)), reason)
+        Request::ArgsDiscarded(args.first().map_or(CommandName::Unknown, |word| CommandName::from_bytes(word)), reason)
     }
 
     /// Returns the estimated memory in bytes that the request occupies until it has a reply.
@@ -158,7 +158,7 @@ impl RequestParser {
         }
         self.args_memory_bytes = 0;
         Ok(Some(match self.skip_reason.take() {
-            Some(reason) => Request::Skipped(self.name.take().unwrap_or(CommandName::Unknown), reason),
+            Some(reason) => Request::ArgsDiscarded(self.name.take().unwrap_or(CommandName::Unknown), reason),
             None => Request::Args(std::mem::take(&mut self.args)),
         }))
     }
@@ -333,7 +333,7 @@ mod tests {
                 [
                     words(&[b"GET", b"a\r\nb\0"]),
                     words(&[b"PING", b"x"]),
-                    Request::Skipped(CommandName::Unknown, SkipReason::TooLong),
+                    Request::ArgsDiscarded(CommandName::Unknown, SkipReason::TooLong),
                     words(&[b""])
                 ],
                 "{split}"
@@ -367,8 +367,8 @@ mod tests {
             reader.skip(SkipReason::NoMemory);
             input.extend_from_slice(&[&whole[split..], b"del b c d\r\nPING\r\n"].concat());
             for expected in [
-                Request::Skipped(CommandName::Set, SkipReason::NoMemory),
-                Request::Skipped(CommandName::Del, SkipReason::TooLong),
+                Request::ArgsDiscarded(CommandName::Set, SkipReason::NoMemory),
+                Request::ArgsDiscarded(CommandName::Del, SkipReason::TooLong),
                 Request::Args(vec!["PING".into()]),
             ] {
                 assert_eq!(

@@ -13,15 +13,15 @@ use super::{parse::to_keyword, resp::Reply};
 const MASTER_NAME: &str = "matrixkv";
 
 /// A host and a port at which clients reach the Redis port of this node.
-pub(super) struct Address {
+pub(super) struct AdvertisedRedisAddress {
     pub host: String,
     pub port: u16,
 }
 
-impl Address {
-    fn parse(address: &str) -> Address {
+impl AdvertisedRedisAddress {
+    fn parse(address: &str) -> AdvertisedRedisAddress {
         let (host, port) = address.rsplit_once(':').unwrap_or_default();
-        Address { host: host.trim_matches(['[', ']']).to_owned(), port: port.parse().unwrap_or_default() }
+        AdvertisedRedisAddress { host: host.trim_matches(['[', ']']).to_owned(), port: port.parse().unwrap_or_default() }
     }
 
     fn is_loopback(&self) -> bool {
@@ -32,29 +32,29 @@ impl Address {
 /// The addresses that this node may report to Sentinel clients.
 pub(super) struct SentinelAddresses {
     /// The address on which the Redis port is listening.
-    pub listen_address: Address,
+    pub listen_address: AdvertisedRedisAddress,
     /// The address configured as `redis.advertise-addr`, if any.
-    advertised: Option<Address>,
+    advertised: Option<AdvertisedRedisAddress>,
 }
 
 impl SentinelAddresses {
     /// Determines the addresses to report to Sentinel clients. If the port is `bound` to all interfaces, the host is
     /// taken from `peer_address`, the address at which other nodes reach this one.
     pub fn new(bound: &str, peer_address: &str, advertised: Option<&str>) -> SentinelAddresses {
-        let mut direct = Address::parse(bound);
+        let mut direct = AdvertisedRedisAddress::parse(bound);
         if direct.host.is_empty() || direct.host.parse::<IpAddr>().is_ok_and(|host| host.is_unspecified()) {
-            direct.host = Address::parse(peer_address).host;
+            direct.host = AdvertisedRedisAddress::parse(peer_address).host;
         }
-        SentinelAddresses { listen_address: direct, advertised: advertised.map(Address::parse) }
+        SentinelAddresses { listen_address: direct, advertised: advertised.map(AdvertisedRedisAddress::parse) }
     }
 
     /// Returns the address to report to this client. A client on the local subnet gets the direct address instead of an
     /// advertised loopback address, since other containers cannot reach a port that Docker publishes on the host's
     /// loopback interface.
-    fn for_client(&self, gateway: &Gateway) -> &Address {
+    fn for_client(&self, gateway: &Gateway) -> &AdvertisedRedisAddress {
         match &self.advertised {
             Some(advertised)
-                if advertised.is_loopback() && gateway.env.network().is_neighbour(gateway.client_address()) =>
+                if advertised.is_loopback() && gateway.env.network().is_in_local_subnet(gateway.client_address()) =>
             {
                 &self.listen_address
             }
@@ -90,7 +90,7 @@ async fn can_serve(gateway: &Gateway) -> bool {
     !gateway.stop_signal.is_raised() && gateway.can_serve().await
 }
 
-fn master_info(address: &Address, serves: bool) -> Reply {
+fn master_info(address: &AdvertisedRedisAddress, serves: bool) -> Reply {
     let fields = [
         ("name", MASTER_NAME),
         ("ip", &address.host),

@@ -30,7 +30,7 @@ pub(super) fn stateless_reply(name: CommandName, args: &[Bytes], now: Duration) 
 }
 
 /// Returns the reply to `HELLO`.
-pub(super) fn hello(protocol: u8, client: u64) -> Reply {
+pub(super) fn hello_reply(protocol: u8, client: u64) -> Reply {
     let text = |text: &str| Reply::text(text);
     Reply::Map(vec![
         (text("server"), text("redis")),

@@ -28,11 +28,11 @@ use super::{
     script::Scripts,
     sentinel::{self, SentinelAddresses},
     server,
-    transaction::{Transaction, TxnCommand, replies_too_long},
+    transaction::{Transaction, TxnCommand, replies_too_long_error},
 };
 
 /// The maximum length in bytes of a client name or user name, which stays in memory for the lifetime of the connection.
-const NAME_BYTES_MAX: usize = 1024;
+const CLIENT_OR_USER_NAME_BYTES_MAX: usize = 1024;
 const NO_PASSWORD_ERROR: &str = "ERR AUTH <password> called without any password configured for the default user. \
                            Are you sure your configuration is correct?";
 
@@ -167,7 +167,7 @@ impl Session {
     }
 
     /// Rejects a request with `error`. Inside `MULTI`, this also makes `EXEC` abort the transaction.
-    pub fn refuse(&mut self, error: Reply) -> Reply {
+    pub fn reject_command(&mut self, error: Reply) -> Reply {
         if let Some(queue) = &mut self.queue {
             queue.abort();
         }
@@ -209,8 +209,8 @@ impl Session {
     }
 
     /// Rejects a command on keys if the client believes that it has selected a database other than 0.
-    pub fn check_database(&mut self, command: &Command, batch: &CommandBatch) -> Result<(), Reply> {
-        let Err(failure) = self.database.check(command, &batch.gateway) else { return Ok(()) };
+    pub fn check_selected_database(&mut self, command: &Command, batch: &CommandBatch) -> Result<(), Reply> {
+        let Err(failure) = self.database.check_database_access(command, &batch.gateway) else { return Ok(()) };
         if let Command::Other(name, _) = command {
             self.record_failure(*name, &failure);
         }
@@ -238,7 +238,7 @@ impl Session {
         let (name, result) = match command {
             Command::Invalid(reason) => return Reply::from(reason).into(),
             Command::OnKeys(name, command) => {
-                (name, batch.retry_on_memory_shortage(|| batch.transact_one(TxnCommand::OnKeys(command.clone()))).await)
+                (name, batch.retry_on_memory_shortage(|| batch.run_command_as_txn(TxnCommand::OnKeys(command.clone()))).await)
             }
             Command::Other(name, args) => (name, self.run_non_key_command(name, &args, batch).await),
         };
@@ -282,7 +282,7 @@ impl Session {
             _ if name.covers_all_keys() => self.run_keyspace_command(name, args, batch).await,
             _ => match self.prepare_txn_command(name, args, batch).await? {
                 TxnCommand::Replied(reply) => Ok(reply.into()),
-                txn_command => batch.retry_on_memory_shortage(|| batch.transact_one(txn_command.clone())).await,
+                txn_command => batch.retry_on_memory_shortage(|| batch.run_command_as_txn(txn_command.clone())).await,
             },
         }
     }
@@ -306,7 +306,7 @@ impl Session {
                     Err(reason) => reason.into(),
                 }
             }
-            CommandName::Script => scripts.command(args, batch).await.map_err(CommandError::into_failure)?,
+            CommandName::Script => scripts.handle_script_command(args, batch).await.map_err(CommandError::into_failure)?,
             CommandName::Info => info::info(args, &batch.gateway, stats, scripts).await,
             CommandName::Sentinel => sentinel::sentinel(args, addresses, &batch.gateway).await,
             CommandName::Client if to_keyword(&args[0]) == "LIST" => {
@@ -347,7 +347,7 @@ impl Session {
                 Reply::Error("ERR the transaction is too long".into())
             }
         };
-        self.refuse(error)
+        self.reject_command(error)
     }
 
     async fn exec(&mut self, batch: &CommandBatch) -> Result<ReservedReply, Error> {
@@ -406,7 +406,7 @@ impl Session {
             if let TxnCommand::Replied(reply) = &txn_command {
                 bytes += reply.bytes();
                 if bytes > self.gateway.limits.body_bytes_max {
-                    return Err(replies_too_long(self.gateway.limits.body_bytes_max));
+                    return Err(replies_too_long_error(self.gateway.limits.body_bytes_max));
                 }
                 batch
                     .wait_to_reserve_memory(
@@ -444,7 +444,7 @@ impl Session {
             }
             (CommandName::FlushDb | CommandName::FlushAll, [] | [_]) if args.iter().all(is_mode) => {
                 batch.ensure_no_failed_write()?;
-                all_keys::flush(&batch.gateway).await.map(ReservedReply::from)
+                all_keys::flush_db(&batch.gateway).await.map(ReservedReply::from)
             }
             _ => Ok(Reply::from(InvalidCommand::Syntax).into()),
         }
@@ -499,7 +499,7 @@ impl Session {
     /// accepted with any password if the name is given explicitly, so that clients configured with a password still
     /// work.
     fn login(&mut self, user: Option<&Bytes>, secret: &Bytes) -> Result<Reply, Reply> {
-        if user.is_some_and(|user| user.len() > NAME_BYTES_MAX) {
+        if user.is_some_and(|user| user.len() > CLIENT_OR_USER_NAME_BYTES_MAX) {
             return Err(self.reject_login("no user has such a long name"));
         }
         let name = user.map(|user| String::from_utf8_lossy(user).into_owned());
@@ -542,7 +542,7 @@ impl Session {
             let syntax_error =
                 || Reply::Error(format!("ERR Syntax error in HELLO option '{}'", printable_prefix(option, 64)));
             match (&option.to_ascii_uppercase()[..], args.next()) {
-                (b"SETNAME", Some(text)) if text.len() > NAME_BYTES_MAX => return name_too_long(text),
+                (b"SETNAME", Some(text)) if text.len() > CLIENT_OR_USER_NAME_BYTES_MAX => return name_too_long(text),
                 (b"SETNAME", Some(text)) => name = Some(text.clone()),
                 (b"AUTH", Some(user)) => {
                     let Some(secret) = args.next() else { return syntax_error() };
@@ -555,12 +555,12 @@ impl Session {
         }
         self.resp_version = protocol;
         self.name = name.unwrap_or_else(|| self.name.clone());
-        server::hello(self.resp_version, self.id)
+        server::hello_reply(self.resp_version, self.id)
     }
 
     fn client_command(&mut self, subcommand: &str, args: &[Bytes]) -> Reply {
         match (subcommand, args) {
-            ("SETNAME", [name]) if name.len() > NAME_BYTES_MAX => name_too_long(name),
+            ("SETNAME", [name]) if name.len() > CLIENT_OR_USER_NAME_BYTES_MAX => name_too_long(name),
             ("SETNAME", [name]) => {
                 self.name = name.clone();
                 Reply::OK
@@ -618,5 +618,5 @@ impl Session {
 }
 
 fn name_too_long(name: &Bytes) -> Reply {
-    Reply::Error(format!("ERR name: {} bytes; the maximum is {NAME_BYTES_MAX}", name.len()))
+    Reply::Error(format!("ERR name: {} bytes; the maximum is {CLIENT_OR_USER_NAME_BYTES_MAX}", name.len()))
 }

@@ -10,7 +10,7 @@ use super::{
     decimal,
     parse::InvalidCommand,
     resp::Reply,
-    slot::{CommandClock, Expiry, WorkingKey, expires_at_ms, millis_left},
+    slot::{WallClockReading, Expiry, WorkingKey, expires_at_ms, millis_left},
 };
 
 /// Bytes of the longest integer, with its sign.
@@ -34,9 +34,9 @@ pub(super) enum ExpireCondition {
 
 /// The kind of reply that a variant of `SET` returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum SetReply {
+pub(super) enum SetReplyKind {
     Ok,
-    Number,
+    OneIfApplied,
     OldValue,
 }
 
@@ -63,14 +63,14 @@ pub(super) enum SingleKeyCommand {
         value: Bytes,
         when: When,
         expiry: Expiry,
-        reply: SetReply,
+        reply: SetReplyKind,
     },
     /// `SET` with `IFEQ`, which writes only if the key has the expected value.
     SetIf {
         expected: Bytes,
         value: Bytes,
         expiry: Expiry,
-        reply: SetReply,
+        reply: SetReplyKind,
     },
     SetRange(usize, Bytes),
     Add(i64),
@@ -94,10 +94,10 @@ fn error(reason: impl Display) -> Reply {
 impl ExpireCondition {
     /// Returns whether the condition allows replacing the TTL `old` by `new`. `new` is `None` if it has already
     /// expired.
-    fn holds(self, old: Ttl, new: Option<Ttl>, clock: CommandClock) -> bool {
+    fn holds(self, old: Ttl, new: Option<Ttl>, clock: WallClockReading) -> bool {
         // Compare the new expiry with the old one. The result is `None` if the key has no TTL.
         let order = match (new, old) {
-            (Some(Ttl::Until { expires_at_ms: new, .. }), Ttl::Until { expires_at_ms: old, .. }) => Some(new.cmp(&old)),
+            (Some(Ttl::ExpiresAt { expires_at_ms: new, .. }), Ttl::ExpiresAt { expires_at_ms: old, .. }) => Some(new.cmp(&old)),
             _ => millis_left(old, clock).map(|old| new.and_then(|new| millis_left(new, clock)).cmp(&Some(old))),
         };
         match self {
@@ -122,7 +122,7 @@ impl SingleKeyCommand {
     pub fn key_use(&self) -> KeyUse {
         use SingleKeyCommand::*;
         let ignores_value = match self {
-            Set { reply, .. } => *reply != SetReply::OldValue,
+            Set { reply, .. } => *reply != SetReplyKind::OldValue,
             _ => matches!(
                 self,
                 Exists | Type | TimeLeft(_) | ExpireTime(_) | Expire(..) | Persist | Remove | InvalidGetEx(_)
@@ -137,7 +137,7 @@ impl SingleKeyCommand {
     }
 
     /// Returns the total size of the command's value arguments, in bytes.
-    pub fn bytes(&self) -> usize {
+    pub fn value_argument_bytes(&self) -> usize {
         match self {
             SingleKeyCommand::Set { value, .. }
             | SingleKeyCommand::SetRange(_, value)
@@ -150,22 +150,22 @@ impl SingleKeyCommand {
     }
 
     /// Returns the single store operation that implements the command, if there is one.
-    pub fn to_op(&self, key: &Bytes, clock: impl FnOnce() -> CommandClock) -> Option<Op> {
+    pub fn to_op(&self, key: &Bytes, clock: impl FnOnce() -> WallClockReading) -> Option<Op> {
         use WriteReplyDetail::{NumericResult, OldValue, Version};
         let write = |when, edit, expiry: Expiry, detail| {
             let (edit, ttl) = expiry.with_edit(edit, clock())?;
-            Some(Op::Write(Write { key: key.clone(), when, edit, ttl, id: None, detail }))
+            Some(Op::Write(Write { key: key.clone(), when, edit, ttl, id: None, reply_detail: detail }))
         };
         match self.clone() {
             SingleKeyCommand::Get => Some(Op::get(key.clone())),
-            SingleKeyCommand::Set { value, when: When::Always, expiry: Expiry::Forever, reply: SetReply::Ok } => {
+            SingleKeyCommand::Set { value, when: When::Always, expiry: Expiry::Forever, reply: SetReplyKind::Ok } => {
                 Some(Op::set(key.clone(), value))
             }
             SingleKeyCommand::Set { value, when, expiry, reply } => write(
                 when,
                 Edit::Put(value),
                 expiry,
-                if reply == SetReply::OldValue { OldValue } else { NumericResult },
+                if reply == SetReplyKind::OldValue { OldValue } else { NumericResult },
             ),
             SingleKeyCommand::Add(by) => write(When::Always, Edit::Add(by), Expiry::Keep, NumericResult),
             SingleKeyCommand::Append(tail) => write(When::Always, Edit::Append(tail), Expiry::Keep, NumericResult),
@@ -183,14 +183,14 @@ impl SingleKeyCommand {
     }
 
     /// Converts the store's response to [`Self::to_op`] into the Redis reply.
-    pub fn reply(&self, result: OpResult) -> Reply {
+    pub fn op_result_to_reply(&self, result: OpResult) -> Reply {
         match (self, result) {
             (SingleKeyCommand::Get, OpResult::Found(found, _)) => Reply::text_or_nil(found.map(|found| found.value)),
-            (SingleKeyCommand::Set { reply: SetReply::Ok, .. }, OpResult::Written(written)) => {
+            (SingleKeyCommand::Set { reply: SetReplyKind::Ok, .. }, OpResult::Written(written)) => {
                 if written.condition_result.is_applied { Reply::OK } else { Reply::Nil }
             }
             (
-                SingleKeyCommand::Set { reply: SetReply::Number, .. }
+                SingleKeyCommand::Set { reply: SetReplyKind::OneIfApplied, .. }
                 | SingleKeyCommand::Expire(..)
                 | SingleKeyCommand::Remove,
                 OpResult::Written(written),
@@ -207,9 +207,9 @@ impl SingleKeyCommand {
     }
 
     /// Returns the transaction step that implements the command, if there is one and the command's reply is small.
-    pub fn to_txn_step(&self, key: &Bytes, clock: CommandClock) -> Option<Step> {
+    pub fn to_txn_step(&self, key: &Bytes, clock: WallClockReading) -> Option<Step> {
         let (edit, ttl) = match self.clone() {
-            SingleKeyCommand::Set { value, when: When::Always, expiry, reply: SetReply::Ok } => {
+            SingleKeyCommand::Set { value, when: When::Always, expiry, reply: SetReplyKind::Ok } => {
                 expiry.with_edit(Edit::Put(value), clock)?
             }
             SingleKeyCommand::Add(by) => (Edit::Add(by), Ttl::Keep),
@@ -221,7 +221,7 @@ impl SingleKeyCommand {
     }
 
     /// Converts the result of [`Self::to_txn_step`] into the Redis reply.
-    pub fn step_reply(&self, result: Option<StepResult>) -> Reply {
+    pub fn step_result_to_reply(&self, result: Option<StepResult>) -> Reply {
         match (self, result) {
             (SingleKeyCommand::Set { .. }, Some(_)) => Reply::OK,
             (SingleKeyCommand::Add(_), Some(StepResult::Written { number, .. })) => Reply::Number(number),
@@ -231,7 +231,7 @@ impl SingleKeyCommand {
     }
 
     /// Applies the command to the working copy of its key, and returns the reply.
-    pub fn apply(&self, working_key: &mut WorkingKey, clock: CommandClock, value_bytes_max: usize) -> Reply {
+    pub fn apply(&self, working_key: &mut WorkingKey, clock: WallClockReading, value_bytes_max: usize) -> Reply {
         let exists = working_key.exists();
         match self {
             SingleKeyCommand::Get => Reply::text_or_nil(working_key.value().cloned()),
@@ -241,8 +241,8 @@ impl SingleKeyCommand {
             SingleKeyCommand::Length => Reply::Number(working_key.value_length() as i64),
             SingleKeyCommand::Exists => Reply::Number(exists.into()),
             SingleKeyCommand::Type => Reply::status(if exists { "string" } else { "none" }),
-            SingleKeyCommand::TimeLeft(unit) => unit.reply(exists, millis_left(working_key.ttl(), clock)),
-            SingleKeyCommand::ExpireTime(unit) => unit.reply(exists, expires_at_ms(working_key.ttl(), clock)),
+            SingleKeyCommand::TimeLeft(unit) => unit.to_ttl_reply(exists, millis_left(working_key.ttl(), clock)),
+            SingleKeyCommand::ExpireTime(unit) => unit.to_ttl_reply(exists, expires_at_ms(working_key.ttl(), clock)),
             SingleKeyCommand::Set { value, when, expiry, reply } => {
                 apply_set_command(working_key, when.holds(exists.then_some(0)), value, expiry.ttl(clock), *reply)
             }
@@ -291,7 +291,7 @@ impl SingleKeyCommand {
 
 impl TimeUnit {
     /// Formats a time in this unit as `TTL` does: -2 for a missing key, and -1 for a key without a TTL.
-    fn reply(self, exists: bool, millis: Option<u64>) -> Reply {
+    fn to_ttl_reply(self, exists: bool, millis: Option<u64>) -> Reply {
         Reply::Number(match (millis, self) {
             (None, _) if exists => -1,
             (None, _) => -2,
@@ -307,17 +307,17 @@ fn apply_set_command(
     holds: bool,
     value: &Bytes,
     ttl: Option<Ttl>,
-    reply: SetReply,
+    reply: SetReplyKind,
 ) -> Reply {
     let old = working_key.value().cloned();
     if holds {
         working_key.put(value.clone(), ttl);
     }
     match reply {
-        SetReply::Ok if holds => Reply::OK,
-        SetReply::Ok => Reply::Nil,
-        SetReply::Number => Reply::Number(holds.into()),
-        SetReply::OldValue => Reply::text_or_nil(old),
+        SetReplyKind::Ok if holds => Reply::OK,
+        SetReplyKind::Ok => Reply::Nil,
+        SetReplyKind::OneIfApplied => Reply::Number(holds.into()),
+        SetReplyKind::OldValue => Reply::text_or_nil(old),
     }
 }
 
@@ -373,12 +373,12 @@ mod tests {
 
     use super::*;
 
-    const CLOCK: CommandClock = CommandClock { unix_millis: 400 };
+    const CLOCK: WallClockReading = WallClockReading { unix_millis: 400 };
 
     fn working_key(value: &'static str, millis_left: Option<u64>, expires_at_ms: Option<u64>) -> WorkingKey {
         let found = Some(FoundValue { value: value.into(), version: 1, millis_left });
         WorkingKey::new(&ObservedKey {
-            found,
+            found_value: found,
             expires_at_ms,
             revision: 1,
             last_removal_revision: 0,

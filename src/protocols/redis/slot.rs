@@ -6,7 +6,7 @@ use matrixkv_base::wire::{Change, Edit, ObservedKey, Ttl};
 
 /// A reading of the wall clock, against which expiry times are evaluated.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct CommandClock {
+pub(super) struct WallClockReading {
     /// The Unix time in milliseconds.
     pub unix_millis: u64,
 }
@@ -25,14 +25,14 @@ pub(super) enum Expiry {
 
 impl Expiry {
     /// Converts the expiry into a TTL for the store. Returns `None` if it is in the past.
-    pub fn ttl(self, clock: CommandClock) -> Option<Ttl> {
+    pub fn ttl(self, clock: WallClockReading) -> Option<Ttl> {
         match self {
             Expiry::Keep => Some(Ttl::Keep),
             Expiry::Forever => Some(Ttl::Forever),
             Expiry::Millis(millis) => Some(Ttl::Millis(millis)),
             Expiry::At(expires_at_ms) if expires_at_ms > clock.unix_millis => {
                 let millis = (expires_at_ms - clock.unix_millis).min(Ttl::MILLIS_MAX);
-                Some(Ttl::Until { millis, expires_at_ms })
+                Some(Ttl::ExpiresAt { millis, expires_at_ms })
             }
             Expiry::At(_) | Expiry::AlreadyExpired => None,
         }
@@ -41,7 +41,7 @@ impl Expiry {
     /// Returns the edit and TTL with which the store applies `edit` with this expiry. An expiry in the past becomes a
     /// delete. If `edit` also writes a value in that case, returns `None`: `WATCH` must notice that the key was created
     /// and deleted, and a single edit cannot express that.
-    pub fn with_edit(self, edit: Edit, clock: CommandClock) -> Option<(Edit, Ttl)> {
+    pub fn with_edit(self, edit: Edit, clock: WallClockReading) -> Option<(Edit, Ttl)> {
         match self.ttl(clock) {
             Some(ttl) => Some((edit, ttl)),
             None => (edit == Edit::Keep).then_some((Edit::Remove, Ttl::Forever)),
@@ -65,9 +65,9 @@ impl WorkingKey {
         WorkingKey { value: None, ttl: Ttl::Forever, has_new_value: false, has_new_ttl: false };
 
     pub fn new(observed: &ObservedKey) -> WorkingKey {
-        let Some(found) = &observed.found else { return WorkingKey::MISSING };
+        let Some(found) = &observed.found_value else { return WorkingKey::MISSING };
         let ttl = match (found.millis_left, observed.expires_at_ms) {
-            (Some(millis), Some(expires_at_ms)) => Ttl::Until { millis, expires_at_ms },
+            (Some(millis), Some(expires_at_ms)) => Ttl::ExpiresAt { millis, expires_at_ms },
             (Some(millis), None) => Ttl::Millis(millis),
             (None, _) => Ttl::Forever,
         };
@@ -151,11 +151,11 @@ impl WorkingKey {
 }
 
 /// Returns the remaining time of `ttl` in milliseconds, or `None` if it never expires.
-pub(super) fn millis_left(ttl: Ttl, clock: CommandClock) -> Option<u64> {
+pub(super) fn millis_left(ttl: Ttl, clock: WallClockReading) -> Option<u64> {
     match ttl {
         // The expiry is further away than the longest TTL that the store supports, so the stored remaining time is
         // capped. Compute the real one from the absolute expiry.
-        Ttl::Until { expires_at_ms, .. } if expires_at_ms > clock.unix_millis + Ttl::MILLIS_MAX => {
+        Ttl::ExpiresAt { expires_at_ms, .. } if expires_at_ms > clock.unix_millis + Ttl::MILLIS_MAX => {
             Some(expires_at_ms - clock.unix_millis)
         }
         _ => ttl.millis(),
@@ -163,9 +163,9 @@ pub(super) fn millis_left(ttl: Ttl, clock: CommandClock) -> Option<u64> {
 }
 
 /// Returns the expiry of `ttl` as Unix time in milliseconds, or `None` if it never expires.
-pub(super) fn expires_at_ms(ttl: Ttl, clock: CommandClock) -> Option<u64> {
+pub(super) fn expires_at_ms(ttl: Ttl, clock: WallClockReading) -> Option<u64> {
     match ttl {
-        Ttl::Until { expires_at_ms, .. } => Some(expires_at_ms),
+        Ttl::ExpiresAt { expires_at_ms, .. } => Some(expires_at_ms),
         _ => ttl.millis().map(|millis| clock.unix_millis + millis),
     }
 }

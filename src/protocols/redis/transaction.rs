@@ -88,7 +88,7 @@ impl Transaction {
             .flat_map(KeyCommand::key_uses)
             .chain(self.script_calls().flat_map(ScriptCall::declared_key_uses))
         {
-            keys.entry(key.clone()).and_modify(|known| *known = known.and(key_use)).or_insert(key_use);
+            keys.entry(key.clone()).and_modify(|known| *known = known.union(key_use)).or_insert(key_use);
         }
         keys
     }
@@ -108,7 +108,7 @@ impl Transaction {
 
 impl CommandBatch {
     /// Runs one command as a transaction.
-    pub async fn transact_one(&self, txn_command: TxnCommand) -> Result<ReservedReply, CommandError> {
+    pub async fn run_command_as_txn(&self, txn_command: TxnCommand) -> Result<ReservedReply, CommandError> {
         let reply_bytes_max = self.gateway.budget.response_bytes.size();
         let transaction =
             Transaction { txn_commands: vec![txn_command], watched: ObservedKeys::new(), reply_bytes_max };
@@ -154,7 +154,7 @@ impl CommandBatch {
         keys: BTreeMap<Bytes, KeyUse>,
         memory: &mut Reservation,
     ) -> Result<Option<Vec<Reply>>, CommandError> {
-        if let Some(program) = self.compile_program(transaction) {
+        if let Some(program) = self.compile_txn_program(transaction) {
             match self.run_program(transaction, program, memory).await {
                 // The shards have rejected the transaction, so evaluate it on this node instead. On a shard, one
                 // invalid step aborts all the others, whereas in Redis the other commands still take effect.
@@ -175,7 +175,7 @@ impl CommandBatch {
                     continue;
                 }
                 let Some((key, change)) = outcome.changes.into_iter().next() else { return Ok(outcome.replies) };
-                let ObservedKey { found, revision, .. } =
+                let ObservedKey { found_value: found, revision, .. } =
                     observed.remove(&key).expect("every changed key was read first");
                 let version = found.map(|found| found.version);
                 // The commands created the key and then deleted it. Committing only their net effect, the deletion of a
@@ -201,8 +201,8 @@ impl CommandBatch {
             } else {
                 let locked = Box::pin(self.with_deadline(true, self.gateway.lock(keys.clone())));
                 let locked =
-                    self.with_precommit_deadline(locked).await.map_err(|error| self.retry_on_no_memory(error))?;
-                let outcome = self.evaluate(transaction, locked.observed(), memory).await?;
+                    self.with_precommit_deadline(locked).await.map_err(|error| self.make_memory_error_retryable(error))?;
+                let outcome = self.evaluate(transaction, locked.observed_key_states(), memory).await?;
                 if let Err(bytes) = self.reserve_generated_values(transaction, &outcome, &mut values) {
                     drop((locked, outcome));
                     self.wait_to_reserve_memory(&self.gateway.budget.request_body_bytes, &mut values, bytes).await?;
@@ -217,11 +217,11 @@ impl CommandBatch {
 
     /// Compiles all commands into one `Program` (a conditional transaction that the shards evaluate themselves).
     /// Returns `None` if any command or watched key cannot be expressed that way.
-    fn compile_program(&self, transaction: &Transaction) -> Option<Program> {
+    fn compile_txn_program(&self, transaction: &Transaction) -> Option<Program> {
         let clock = self.clock();
         let mut program = Program::default();
         for (key, observed) in &transaction.watched {
-            program.conditions.push((key.clone(), KeyCondition::When(When::Version(observed.found.as_ref()?.version))));
+            program.conditions.push((key.clone(), KeyCondition::ExistenceOrVersion(When::Version(observed.found_value.as_ref()?.version))));
         }
         for txn_command in &transaction.txn_commands {
             let parts = match txn_command {
@@ -249,7 +249,7 @@ impl CommandBatch {
         let mut results = ran.results.into_iter().flatten();
         let reply = |txn_command: &TxnCommand| match txn_command {
             TxnCommand::OnKeys(KeyCommand::PerKey((parts, combine))) => {
-                combine.merge(parts.iter().map(|(_, command)| command.step_reply(results.next())).collect())
+                combine.merge(parts.iter().map(|(_, command)| command.step_result_to_reply(results.next())).collect())
             }
             TxnCommand::Replied(reply) => reply.clone(),
             _ => unreachable!("compile_program rejects this kind of command"),
@@ -269,7 +269,7 @@ impl CommandBatch {
             let observed = self.with_deadline(true, plain_read(&self.gateway, key)).await?;
             // If the TTL is very long, fall through to a read that also returns the absolute expiry time. The store
             // caps the remaining TTL that it reports, so the real expiry may be later.
-            let is_far = observed.found.as_ref().and_then(|found| found.millis_left) > Some(Ttl::MILLIS_MAX / 2);
+            let is_far = observed.found_value.as_ref().and_then(|found| found.millis_left) > Some(Ttl::MILLIS_MAX / 2);
             if !is_far {
                 return Ok(ObservedKeys::from([(key.clone(), observed)]));
             }
@@ -278,12 +278,12 @@ impl CommandBatch {
         let has_script = transaction.script_calls().next().is_some();
         self.with_deadline(true, self.gateway.read_atomic(keys.collect(), has_script))
             .await
-            .map_err(|error| self.retry_on_no_memory(error))
+            .map_err(|error| self.make_memory_error_retryable(error))
     }
 
     /// Converts an out-of-memory error from reading a transaction's keys into [`CommandError::NeedsMemory`]. The
     /// command is then retried once there is enough memory for the largest read that a transaction may make.
-    fn retry_on_no_memory(&self, error: CommandError) -> CommandError {
+    fn make_memory_error_retryable(&self, error: CommandError) -> CommandError {
         match error {
             CommandError::Failed(failure) if failure.is(Cause::NoMemory) => {
                 CommandError::NeedsMemory(self.gateway.budget.response_bytes.size() / 2)
@@ -338,9 +338,9 @@ impl CommandBatch {
         outcome: &EvaluatedTransaction,
         values: &mut Reservation,
     ) -> Result<(), usize> {
-        let sent = UNCHARGED_BUFFER_BYTES_MAX / self.running_pipeline_lanes
+        let sent = UNCHARGED_BUFFER_BYTES_MAX / self.parallel_command_sequence_count
             + transaction.commands().map(KeyCommand::bytes).sum::<usize>();
-        let generated_bytes = outcome.changes.values().map(Change::bytes).sum::<usize>().saturating_sub(sent);
+        let generated_bytes = outcome.changes.values().map(Change::written_value_bytes).sum::<usize>().saturating_sub(sent);
         self.gateway.budget.request_body_bytes.resize(values, generated_bytes).map_err(|_| {
             *values = Reservation::default();
             generated_bytes
@@ -353,7 +353,7 @@ impl CommandBatch {
         let when = version.map_or(When::Absent, When::Version);
         Ok(self
             .gateway
-            .write(Write { when, detail: WriteReplyDetail::NumericResult, ..write })
+            .write(Write { when, reply_detail: WriteReplyDetail::NumericResult, ..write })
             .await?
             .condition_result
             .is_applied)
@@ -376,14 +376,14 @@ fn evaluate_commands(
         };
         bytes += reply.bytes();
         if bytes > replies_max {
-            return Err(replies_too_long(replies_max));
+            return Err(replies_too_long_error(replies_max));
         }
         replies.push(reply);
     }
     Ok(EvaluatedTransaction { replies: Some(replies), changes: draft.changes() })
 }
 
-pub(super) fn replies_too_long(bytes_max: usize) -> Error {
+pub(super) fn replies_too_long_error(bytes_max: usize) -> Error {
     Error::invalid(format!("the replies would be too long: the maximum is {bytes_max} bytes"))
 }
 
@@ -398,7 +398,7 @@ pub(super) fn to_edit_and_ttl(change: Change) -> (Edit, Ttl) {
 
 fn to_write(key: Bytes, change: Change) -> Write {
     let (edit, ttl) = to_edit_and_ttl(change);
-    Write { ttl, ..Write::plain(key, edit) }
+    Write { ttl, ..Write::unconditional(key, edit) }
 }
 
 /// Reads `key` with an ordinary single-key read. The result has the key's version and remaining TTL, but no information
@@ -406,7 +406,7 @@ fn to_write(key: Bytes, change: Change) -> Write {
 pub(super) async fn plain_read(gateway: &Gateway, key: &Bytes) -> Result<ObservedKey, Error> {
     let found = gateway.read(Read { key: key.clone(), requested_fields: ReadDetail::VersionAndTtl }).await?;
     Ok(ObservedKey {
-        found,
+        found_value: found,
         expires_at_ms: None,
         revision: 0,
         last_removal_revision: 0,

@@ -32,7 +32,7 @@ pub(super) fn to_etcd_error(error: Error) -> layer::Error {
 }
 
 /// Maps `status` to the node error under which the metrics count the failed request.
-pub(super) fn metrics_error(status: &Status) -> Error {
+pub(super) fn to_node_error_for_metrics(status: &Status) -> Error {
     match status.code {
         _ if *status == Status::TIMED_OUT => Error::unknown_outcome(Cause::Unavailable, ""),
         Code::UNAVAILABLE | Code::DEADLINE_EXCEEDED | Code::RESOURCE_EXHAUSTED | Code::DATA_LOSS => {

@@ -9,10 +9,10 @@ use matrixkv_base::{
     buggify::{InjectedDelay, buggify, yield_after},
     wire::ProgramResult,
 };
-use matrixkv_etcd::{Error, Host, Pending};
+use matrixkv_etcd::{Error, Host, ResultFuture};
 
 /// Injects faults into a read of rows.
-pub(super) fn inject_read_faults<'a, T: Send + 'a>(call: Pending<'a, T>) -> Pending<'a, T> {
+pub(super) fn inject_read_faults<'a, T: Send + 'a>(call: ResultFuture<'a, T>) -> ResultFuture<'a, T> {
     buggify!(Etcd, "etcd-read-refused", return injected_refusal());
     buggify!(Etcd, "etcd-read-late", |pause| return delay_start(pause, call));
     buggify!(Etcd, "etcd-read-answer-late", |pause| return delay_response(pause, call));
@@ -22,8 +22,8 @@ pub(super) fn inject_read_faults<'a, T: Send + 'a>(call: Pending<'a, T>) -> Pend
 /// Injects faults into the transaction that `call` starts.
 pub(super) fn inject_write_faults<H: Host + Clone>(
     host: &H,
-    call: impl FnOnce(&H) -> Pending<'_, ProgramResult> + Send + 'static,
-) -> Pending<'_, ProgramResult> {
+    call: impl FnOnce(&H) -> ResultFuture<'_, ProgramResult> + Send + 'static,
+) -> ResultFuture<'_, ProgramResult> {
     buggify!(Etcd, "etcd-write-refused", return injected_refusal());
     buggify!(Etcd, "etcd-write-postponed", |pause| return fail_and_run_later(pause, host, call));
     buggify!(Etcd, "etcd-write-answer-lost", return lose_response(call(host)));
@@ -36,8 +36,8 @@ pub(super) fn inject_write_faults<H: Host + Clone>(
 /// Injects faults into the request to another node that `call` starts.
 pub(super) fn inject_call_faults<H: Host + Clone>(
     host: &H,
-    call: impl FnOnce(&H) -> Pending<'_, Bytes> + Send + 'static,
-) -> Pending<'_, Bytes> {
+    call: impl FnOnce(&H) -> ResultFuture<'_, Bytes> + Send + 'static,
+) -> ResultFuture<'_, Bytes> {
     buggify!(Etcd, "etcd-call-refused", return injected_refusal());
     buggify!(Etcd, "etcd-call-postponed", |pause| return fail_and_run_later(pause, host, call));
     buggify!(Etcd, "etcd-call-answer-lost", return lose_response(call(host)));
@@ -46,19 +46,19 @@ pub(super) fn inject_call_faults<H: Host + Clone>(
     call(host)
 }
 
-fn injected_refusal<'a, T: Send + 'a>() -> Pending<'a, T> {
+fn injected_refusal<'a, T: Send + 'a>() -> ResultFuture<'a, T> {
     ready(Err(Error::unavailable("the simulator has refused the call"))).boxed()
 }
 
-fn delay_start<'a, T: 'a>(pause: InjectedDelay, call: Pending<'a, T>) -> Pending<'a, T> {
+fn delay_start<'a, T: 'a>(pause: InjectedDelay, call: ResultFuture<'a, T>) -> ResultFuture<'a, T> {
     pause.then(|()| call).boxed()
 }
 
-fn delay_response<'a, T: Send + 'a>(pause: InjectedDelay, call: Pending<'a, T>) -> Pending<'a, T> {
+fn delay_response<'a, T: Send + 'a>(pause: InjectedDelay, call: ResultFuture<'a, T>) -> ResultFuture<'a, T> {
     call.then(|response| yield_after(pause, response)).boxed()
 }
 
-fn lose_response<'a, T: 'a>(call: Pending<'a, T>) -> Pending<'a, T> {
+fn lose_response<'a, T: 'a>(call: ResultFuture<'a, T>) -> ResultFuture<'a, T> {
     call.map(|_| Err(Error::UNKNOWN)).boxed()
 }
 
@@ -66,8 +66,8 @@ fn lose_response<'a, T: 'a>(call: Pending<'a, T>) -> Pending<'a, T> {
 fn fail_and_run_later<H: Host + Clone, T: Send + 'static>(
     pause: InjectedDelay,
     host: &H,
-    call: impl FnOnce(&H) -> Pending<'_, T> + Send + 'static,
-) -> Pending<'static, T> {
+    call: impl FnOnce(&H) -> ResultFuture<'_, T> + Send + 'static,
+) -> ResultFuture<'static, T> {
     let own_host = host.clone();
     let task = async move {
         pause.await;

@@ -8,7 +8,7 @@ use matrixkv_base::{
     types::{Instant, KeyRange, StoreId},
     wire::{EtcdMessage, EtcdPort, ForwardedRequest, Response, StoreInfo},
 };
-use matrixkv_etcd::{Error, Host, Node, Pending, Permit, Pool, rows::RESERVED_RANGE_START};
+use matrixkv_etcd::{Error, Host, Node, ResultFuture, Permit, MemoryPoolKind, rows::RESERVED_RANGE_START};
 use matrixkv_node::{
     gateway::Gateway,
     router::{CallError, Router},
@@ -67,7 +67,7 @@ impl Host for NodeHost {
         self.gateway.status.is_stopping()
     }
 
-    fn readiness(&self) -> Pending<'_, ()> {
+    fn check_readiness(&self) -> ResultFuture<'_, ()> {
         let to_result = |checks: Vec<ReadinessCheck>| match checks
             .into_iter()
             .find(ReadinessCheck::fails)
@@ -79,12 +79,12 @@ impl Host for NodeHost {
         self.gateway.readiness(false).map(to_result).boxed()
     }
 
-    fn reserve_memory(&self, pool: Pool, bytes: usize) -> Option<Permit<'static>> {
+    fn reserve_memory(&self, pool: MemoryPoolKind, bytes: usize) -> Option<Permit<'static>> {
         let pool = match pool {
-            Pool::Requests => &self.gateway.budget.request_body_bytes,
-            Pool::RangeReads if !self.gateway.budget.response_bytes.leaves_quarter_free(bytes) => return None,
-            Pool::Responses | Pool::RangeReads => &self.gateway.budget.response_bytes,
-            Pool::Events => &self.gateway.budget.queued_response_bytes,
+            MemoryPoolKind::Requests => &self.gateway.budget.request_body_bytes,
+            MemoryPoolKind::RangeReads if !self.gateway.budget.response_bytes.would_stay_quarter_free(bytes) => return None,
+            MemoryPoolKind::Responses | MemoryPoolKind::RangeReads => &self.gateway.budget.response_bytes,
+            MemoryPoolKind::Events => &self.gateway.budget.queued_response_bytes,
         };
         Some(Box::new(pool.try_reserve_capped(bytes).ok()?))
     }
@@ -105,11 +105,11 @@ impl Host for NodeHost {
         self.router.routes().find(key).map(|route| route.shard.epoch.quorum_losses_including_merged())
     }
 
-    fn is_key_range_reserved(&self) -> Pending<'_, bool> {
+    fn is_key_range_reserved(&self) -> ResultFuture<'_, bool> {
         self.router.is_etcd_range_reserved().map(|is_reserved| is_reserved.map_err(to_etcd_error)).boxed()
     }
 
-    fn reserve_etcd_key_range(&self) -> Pending<'_, ()> {
+    fn reserve_etcd_key_range(&self) -> ResultFuture<'_, ()> {
         // The etcd layer reserves its key range before it executes the client's write. So if reserving fails, even with
         // an unknown outcome, the client's write has certainly not happened.
         async move { self.gateway.reserve_etcd_range().await.map_err(|error| to_etcd_error(error.mark_not_done())) }
@@ -136,7 +136,7 @@ impl Host for NodeHost {
     }
 
     fn cluster_and_node_id(&self) -> (u64, u64) {
-        (self.router.cluster().0, self.router.own_store_id().0)
+        (self.router.cluster_id().0, self.router.own_store_id().0)
     }
 
     fn nodes(&self) -> Vec<Node> {
@@ -146,7 +146,7 @@ impl Host for NodeHost {
             id: store.id.0,
             name: store.name.clone(),
             peer_url: format!("http://{}", store.raft_address),
-            url: match &store.etcd_port {
+            client_url: match &store.etcd_port {
                 EtcdPort::Unknown => None,
                 EtcdPort::Closed => Some(String::new()),
                 EtcdPort::ServedAt(url) => Some(url.clone()),
@@ -164,7 +164,7 @@ impl Host for NodeHost {
         self.router.has_led_since(key, time)
     }
 
-    fn leadership_version(&self) -> u64 {
+    fn leadership_change_stamp(&self) -> u64 {
         self.router.etcd_leadership_fingerprint()
     }
 
@@ -172,7 +172,7 @@ impl Host for NodeHost {
         self.router.rpc().add_round_trip_margin(usual)
     }
 
-    fn call(&self, node: u64, message: Bytes, timeout: Duration) -> Pending<'_, Bytes> {
+    fn call(&self, node: u64, message: Bytes, timeout: Duration) -> ResultFuture<'_, Bytes> {
         let reply = move |response| match response {
             Ok(Response::Etcd(EtcdMessage(reply))) => Ok(reply),
             Err(CallError::NotSent) | Ok(Response::NotForwarded) => {

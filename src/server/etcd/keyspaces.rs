@@ -6,7 +6,7 @@ use futures_util::future::BoxFuture;
 use matrixkv_base::wire::Program;
 use matrixkv_client::api::keyspaces::Keyspace;
 use matrixkv_etcd::{
-    KeyspaceReport, Layer, fence_off_log_appliers,
+    KeyspaceReport, EtcdLayer, fence_off_log_appliers,
     rows::{self, RESTORE_REVISION_BUMP},
 };
 use matrixkv_node::{
@@ -16,13 +16,13 @@ use matrixkv_node::{
 
 /// Gives the node access to the keyspaces of the etcd layer. The reference is weak to avoid a cycle: the layer holds
 /// the router, and the router holds this value.
-pub(super) struct LayerKeyspaces(pub Weak<Layer>);
+pub(super) struct EtcdKeyspacesHandle(pub Weak<EtcdLayer>);
 
-impl Keyspaces for LayerKeyspaces {
+impl Keyspaces for EtcdKeyspacesHandle {
     fn report(&self) -> BoxFuture<'_, Result<Vec<Keyspace>, Error>> {
         Box::pin(async {
             let Some(layer) = self.0.upgrade() else { return Ok(Vec::new()) };
-            let reports = layer.keyspace_reports().await.map_err(unavailable)?;
+            let reports = layer.keyspace_reports().await.map_err(to_unavailable_error)?;
             Ok(reports.into_iter().map(keyspace_stats).collect())
         })
     }
@@ -34,7 +34,7 @@ impl Keyspaces for LayerKeyspaces {
     fn wait_for_post_restore_repair(&self) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(async {
             let Some(layer) = self.0.upgrade() else { return Ok(()) };
-            layer.wait_for_repair_after_restore().await.map_err(unavailable)
+            layer.wait_for_repair_after_restore().await.map_err(to_unavailable_error)
         })
     }
 
@@ -42,12 +42,12 @@ impl Keyspaces for LayerKeyspaces {
         rows::is_keyspace_row(key, value)
     }
 
-    fn fence_writers(&self, program: Program) -> Program {
+    fn with_etcd_write_fence(&self, program: Program) -> Program {
         fence_off_log_appliers(program)
     }
 }
 
-fn unavailable(error: matrixkv_etcd::Error) -> Error {
+fn to_unavailable_error(error: matrixkv_etcd::Error) -> Error {
     Error::new(Cause::Unavailable, error.to_string())
 }
 

@@ -18,7 +18,7 @@ use matrixkv_base::{
     wire::{self, EtcdMessage, EtcdPort, StoreInfo},
 };
 use matrixkv_env::Task;
-use matrixkv_etcd::{Connection, Layer};
+use matrixkv_etcd::{Connection, EtcdLayer};
 use matrixkv_node::{
     NodeHandles, PeerResponse, Protocol, Service,
     error::Error,
@@ -26,7 +26,7 @@ use matrixkv_node::{
     port::{DynHandler, Port, PortContext, PortType},
 };
 
-use self::{error::to_etcd_error, host::NodeHost, keyspaces::LayerKeyspaces, peer::Client};
+use self::{error::to_etcd_error, host::NodeHost, keyspaces::EtcdKeyspacesHandle, peer::Client};
 
 /// The delay before retrying to resume the leases at startup.
 const LEASE_RESUME_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -51,15 +51,15 @@ impl Protocol for Etcd {
     fn start(&self, node: &NodeHandles) -> Arc<dyn Service> {
         let router = node.router_bypassing_gateway();
         let host = Box::new(NodeHost::new(node.gateway.clone(), router.clone()));
-        let layer = Arc::new(Layer::new(host.clone(), host, node.config, client_url(node.config)));
-        router.set_keyspaces(Box::new(LayerKeyspaces(Arc::downgrade(&layer))));
+        let layer = Arc::new(EtcdLayer::new(host.clone(), host, node.config, client_url(node.config)));
+        router.set_keyspaces(Box::new(EtcdKeyspacesHandle(Arc::downgrade(&layer))));
         Arc::new(EtcdService { gateway: node.gateway.clone(), layer })
     }
 }
 
 struct EtcdService {
     gateway: Gateway,
-    layer: Arc<Layer>,
+    layer: Arc<EtcdLayer>,
 }
 
 impl Service for EtcdService {
@@ -74,14 +74,14 @@ impl Service for EtcdService {
         })
     }
 
-    fn peer_request(self: Arc<Self>, request: &wire::Request) -> Option<PeerResponse> {
+    fn handle_peer_request(self: Arc<Self>, request: &wire::Request) -> Option<PeerResponse> {
         let wire::Request::Etcd(EtcdMessage(call)) = request else { return None };
         let call = call.clone();
         let response = async move { wire::Response::Etcd(EtcdMessage(self.layer.handle_call(call).await)) };
         Some(PeerResponse::Pending(Box::pin(response)))
     }
 
-    fn hand_over_duties(&self) -> BoxFuture<'_, ()> {
+    fn hand_over_before_shutdown(&self) -> BoxFuture<'_, ()> {
         Box::pin(self.layer.hand_over_sequencers())
     }
 }
@@ -101,7 +101,7 @@ fn client_url(config: &Config) -> Option<String> {
 
 /// Keeps the lease timers running until the node stops. Starts once any node of the cluster serves etcd clients,
 /// because this node may then become the leader of a keyspace's shard.
-async fn supervise_lease_timers(gateway: &Gateway, layer: &Layer) {
+async fn supervise_lease_timers(gateway: &Gateway, layer: &EtcdLayer) {
     let supervise = async {
         gateway.status.until_etcd_api_discovered().await;
         layer.supervise().await
@@ -110,7 +110,7 @@ async fn supervise_lease_timers(gateway: &Gateway, layer: &Layer) {
 }
 
 /// Serves etcd clients until the node stops.
-async fn serve_clients(gateway: Gateway, port: Port, port_context: &PortContext, layer: Arc<Layer>) {
+async fn serve_clients(gateway: Gateway, port: Port, port_context: &PortContext, layer: Arc<EtcdLayer>) {
     gateway.env.spawn("prepare the etcd layer", resume_lease_expiry(gateway.clone(), layer.clone()));
     port.serve_grpc(port_context, move |client| {
         let peer = Client::new(gateway.for_client(client.address), client.common_name);
@@ -144,7 +144,7 @@ impl DynHandler for Handler {
 
 /// Resumes the expiry of etcd leases as soon as the cluster is available. This does not reserve the etcd layer's key
 /// range, so merely opening the etcd port does not either.
-async fn resume_lease_expiry(gateway: Gateway, layer: Arc<Layer>) {
+async fn resume_lease_expiry(gateway: Gateway, layer: Arc<EtcdLayer>) {
     while layer.start_lease_expiry_tasks().await.is_err() {
         gateway.env.sleep(LEASE_RESUME_RETRY_DELAY).await;
     }

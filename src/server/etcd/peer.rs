@@ -9,13 +9,13 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use matrixkv_base::{mutex::lock, types::User};
 use matrixkv_client::api::keyspaces::Keyspace;
-use matrixkv_etcd::{Peer, Pending, Permit, Status};
+use matrixkv_etcd::{ConnectedClient, ResultFuture, Permit, Status};
 use matrixkv_node::{
     access::{Caller, Token},
     gateway::{Gateway, UserSyncResult},
 };
 
-use super::error::metrics_error;
+use super::error::to_node_error_for_metrics;
 
 /// The client of one connection to the etcd port.
 pub(super) struct Client {
@@ -38,7 +38,7 @@ struct EtcdCaller {
 impl EtcdCaller {
     fn new(gateway: Gateway) -> EtcdCaller {
         let restricted_user = match gateway.caller() {
-            Caller::User(user) if user.prefixes_apply => Some(Mutex::new(user.clone())),
+            Caller::User(user) if user.grants_restrict_etcd_keys => Some(Mutex::new(user.clone())),
             _ => None,
         };
         EtcdCaller { gateway, restricted_user }
@@ -66,7 +66,7 @@ impl Client {
     /// Asks Prophet whether the cluster has users, and waits until this node has received them. A node can take seconds
     /// to learn of the cluster's first users. Until then it would not recognise their logins, and would serve them the
     /// keyspace `default`.
-    async fn sync_first_users(&self, has_password: bool) -> Result<(), Status> {
+    async fn wait_for_initial_user_list(&self, has_password: bool) -> Result<(), Status> {
         if !has_password && self.has_checked_users_exist.load(Relaxed) {
             return Ok(());
         }
@@ -87,17 +87,17 @@ impl Client {
     }
 }
 
-impl Peer for Client {
+impl ConnectedClient for Client {
     fn sign_in<'a>(
         &'a self,
         login: Option<(&'a str, &'a [u8])>,
-    ) -> Pending<'a, Box<dyn matrixkv_etcd::Caller>, Status> {
+    ) -> ResultFuture<'a, Box<dyn matrixkv_etcd::Caller>, Status> {
         async move {
             let token = login.map(|(name, secret)| Token::new(secret, Some(name.to_owned())));
             let token = token.or_else(|| self.certified_name.clone().map(Token::from_certificate));
             let mut gateway = self.gateway.for_login(token.as_ref());
             if token.is_some() && matches!(gateway.caller(), Caller::Anonymous) {
-                Box::pin(self.sync_first_users(login.is_some_and(|(name, _)| !name.is_empty()))).await?;
+                Box::pin(self.wait_for_initial_user_list(login.is_some_and(|(name, _)| !name.is_empty()))).await?;
                 gateway = self.gateway.for_login(token.as_ref());
             }
             match gateway.caller() {
@@ -152,11 +152,11 @@ impl matrixkv_etcd::Caller for EtcdCaller {
         kind: &'static str,
         key: Bytes,
         bytes: usize,
-        call: Pending<'a, Bytes, Status>,
-    ) -> Pending<'a, Bytes, Status> {
+        call: ResultFuture<'a, Bytes, Status>,
+    ) -> ResultFuture<'a, Bytes, Status> {
         async move {
             let mut failed = None;
-            let call = call.map(|outcome| outcome.map_err(|status| metrics_error(failed.insert(status))));
+            let call = call.map(|outcome| outcome.map_err(|status| to_node_error_for_metrics(failed.insert(status))));
             let outcome = self.gateway.measure_encoded_request(kind, key, bytes, call).await;
             // `failed` holds the error of the etcd call. If it is not set, the error comes from the gateway, which
             // rejected the call because the node is not serving keys.

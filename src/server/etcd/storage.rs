@@ -10,7 +10,7 @@ use matrixkv_base::{
     types::{KeyRange, Order},
     wire::{Edit, Op, OpResult, Program, ProgramResult, ScanDetail},
 };
-use matrixkv_etcd::{DiskSpacePolicy, Freshness, Pending, RowPage, Scan, ScanQueue, StaleRead, Storage};
+use matrixkv_etcd::{DiskSpacePolicy, StalenessBound, ResultFuture, RowPage, Scan, ScanQueue, StaleRead, Storage};
 use matrixkv_node::{
     budget::PAGE_BYTES_MAX,
     error::Error,
@@ -21,21 +21,21 @@ use super::{error::to_etcd_error, faults, host::NodeHost};
 
 fn request_origin_for(queue: ScanQueue) -> RequestOrigin {
     match queue {
-        ScanQueue::Unqueued => RequestOrigin::URGENT,
+        ScanQueue::Unqueued => RequestOrigin::BYPASSES_ADMISSION,
         ScanQueue::Background => RequestOrigin::default(),
         // Scans are queued fairly by origin, so give the clients of each keyspace an origin of their own, derived from
         // the keyspace's number. These small numbers do not collide with the origins of other protocols' clients, which
         // are hashes.
-        ScanQueue::KeyspaceClients(number) => RequestOrigin(number + 1),
+        ScanQueue::ClientScansOfKeyspace(number) => RequestOrigin(number + 1),
     }
 }
 
 impl Storage for NodeHost {
-    fn get(&self, key: Bytes) -> Pending<'_, Option<Bytes>> {
+    fn get(&self, key: Bytes) -> ResultFuture<'_, Option<Bytes>> {
         faults::inject_read_faults::<_>(self.router.get(key).map(|value| value.map_err(to_etcd_error)).boxed())
     }
 
-    fn scan(&self, Scan { range, detail, rows_max, bytes_max, queue }: Scan) -> Pending<'_, RowPage> {
+    fn scan(&self, Scan { range, detail, rows_max, bytes_max, queue }: Scan) -> ResultFuture<'_, RowPage> {
         let rows =
             |page: Result<ScanPage, Error>| page.map(|page| (page.rows, page.next_page_key)).map_err(to_etcd_error);
         faults::inject_read_faults::<_>(
@@ -46,7 +46,7 @@ impl Storage for NodeHost {
         )
     }
 
-    fn get_stale(&self, key: Bytes, freshness: Freshness) -> Pending<'_, StaleRead<Option<Bytes>>> {
+    fn get_stale(&self, key: Bytes, freshness: StalenessBound) -> ResultFuture<'_, StaleRead<Option<Bytes>>> {
         let get = async move {
             let StaleRead { rows, as_of } =
                 self.router.send_bounded_stale_read(RequestOrigin::default(), Op::get(key), freshness).await?;
@@ -55,7 +55,7 @@ impl Storage for NodeHost {
         faults::inject_read_faults::<_>(get.map_err(to_etcd_error).boxed())
     }
 
-    fn scan_stale(&self, scan: Scan, freshness: Freshness) -> Pending<'_, StaleRead<RowPage>> {
+    fn scan_stale(&self, scan: Scan, freshness: StalenessBound) -> ResultFuture<'_, StaleRead<RowPage>> {
         let Scan { range, detail, rows_max, bytes_max, queue } = scan;
         let scan = async move {
             // A scan across several shards is only as fresh as its stalest shard.
@@ -76,11 +76,11 @@ impl Storage for NodeHost {
         faults::inject_read_faults::<_>(scan.map_err(to_etcd_error).boxed())
     }
 
-    fn size(&self, range: KeyRange) -> Pending<'_, u64> {
+    fn size(&self, range: KeyRange) -> ResultFuture<'_, u64> {
         self.router.stored_bytes(range).map(|bytes| bytes.map_err(to_etcd_error)).boxed()
     }
 
-    fn count(&self, range: KeyRange) -> Pending<'_, u64> {
+    fn count(&self, range: KeyRange) -> ResultFuture<'_, u64> {
         let counted = self.router.scan_with_origin(
             RequestOrigin::default(),
             range,
@@ -88,10 +88,10 @@ impl Storage for NodeHost {
             PAGE_BYTES_MAX as usize,
             ScanDetail::Count,
         );
-        counted.map(|counted| counted.map(|counted| counted.count).map_err(to_etcd_error)).boxed()
+        counted.map(|counted| counted.map(|counted| counted.key_count).map_err(to_etcd_error)).boxed()
     }
 
-    fn transact(&self, program: Program, space: DiskSpacePolicy) -> Pending<'_, ProgramResult> {
+    fn transact(&self, program: Program, space: DiskSpacePolicy) -> ResultFuture<'_, ProgramResult> {
         faults::inject_write_faults::<_>(self, move |host| {
             host.gateway
                 .transact_for_etcd(program, space == DiskSpacePolicy::MayUseReserve)

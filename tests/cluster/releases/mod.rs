@@ -22,7 +22,7 @@ use matrixkv::env::{
 };
 use matrixkv_base::types::{Incarnation, NodeToken};
 use matrixkv_client::row_format::escape;
-use matrixkv_etcd::rows::RowKeys;
+use matrixkv_etcd::rows::RowKeyBuilder;
 
 use self::session::{replay, runtime};
 use crate::{
@@ -326,7 +326,7 @@ fn the_history_in_a_backup_of_version_15_is_not_written_back() {
     unpack("version15/backup.tar.gz", &folder);
     let node = single(&folder, "");
     done(&node, &["restore", folder.0.join("second").to_str().unwrap()]);
-    let rows = RowKeys::for_keyspace("shop");
+    let rows = RowKeyBuilder::for_keyspace("shop");
     let history = history_in_cluster(&node, &bearer("token-of-root"), &rows);
     // The mark of that backup is at the revision 51.
     assert_eq!(history, [52, 53, 1_000_000_053].map(|revision| rows.log_row_key(revision)));
@@ -343,7 +343,7 @@ fn an_increment_builds_on_a_backup_of_version_15_with_all_its_history() {
     done(&old[0], &["--token", "token-of-root", "backup", &third, "--since", &second]);
     done(&old[0], &["backup", &third, "--verify"]);
     let changes = fs::read_dir(&third).unwrap().map(|file| fs::read_to_string(file.unwrap().path()).unwrap());
-    let deletion = format!("# deleted {}\n", escape(&RowKeys::for_keyspace("shop").log_row_key(40)));
+    let deletion = format!("# deleted {}\n", escape(&RowKeyBuilder::for_keyspace("shop").log_row_key(40)));
     assert!(String::from_iter(changes).contains(&deletion));
 
     let new = with_etcd(&folder, "");

@@ -76,7 +76,7 @@ fn a_search_of_the_log_names_the_damage_that_it_could_not_pass() {
     let search = || find_row_in_log(&engine.view(), id, &key(6), 0, &[]).unwrap();
     assert_eq!(search(), LogSearchResult::Missing { blocked_by: [].into() });
 
-    let append = Write::plain(key(5).into(), Edit::Append("more".into()));
+    let append = Write::unconditional(key(5).into(), Edit::Append("more".into()));
     let command = encode(&Command::Write(append, ProposalContext::without_time_or_size_limit(Epoch::FIRST.version)));
     let index = ApplyState::read(&engine.view(), id).unwrap().unwrap().applied + 1;
     let entry = raft::eraftpb::Entry { index, data: encode(&vec![command]).into(), ..Default::default() };
@@ -155,7 +155,7 @@ fn a_rescue_goes_on_behind_damaged_pages_and_names_the_gaps() {
         Ok(engine.insert(Engine::open(&disk, Path::new(FILE))?).view())
     };
     let rescued = rescue_past_corrupt_pages(open, |found| match found {
-        RescuedItem::Gap(start, end) => gaps.push(start..end),
+        RescuedItem::UnreadableRange(start, end) => gaps.push(start..end),
         RescuedItem::Row(key, ..) | RescuedItem::MaybeStale(key, _) => keys.push(key),
         other => panic!("{other:?}"),
     });

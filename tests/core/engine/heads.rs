@@ -34,8 +34,8 @@ fn a_head_costs_no_value_in_the_full_layout() {
         flush(&engine);
         bytes >= VALUE_BYTES as u64
     };
-    let lock = |batch: &mut Batch| batch.put_header(b"k", row("locked", 1), VALUE_BYTES);
-    let unlock = |batch: &mut Batch| batch.put_or_revert_header(b"k", row("free", 1));
+    let lock = |batch: &mut Batch| batch.update_row_header(b"k", row("locked", 1), VALUE_BYTES);
+    let unlock = |batch: &mut Batch| batch.put_skipping_unchanged_value(b"k", row("free", 1));
     assert_eq!([unlock, lock].map(writes_value), [true, true]);
     engine.upgrade_format(&disk, path).unwrap();
     assert_eq!([unlock, lock, unlock].map(writes_value), [true, false, false]);
@@ -60,8 +60,8 @@ fn rows_read_as_they_were_written_over_flushes_and_starts() {
             match (step, kept_fill) {
                 (0, _) => batch.delete(Table::Data, key.clone()),
                 (_, None) => batch.put(Table::Data, key.clone(), new.clone()),
-                (2 | 3, _) => batch.put_header(&key, new.clone(), VALUE_BYTES),
-                _ => batch.put_or_revert_header(&key, new.clone()),
+                (2 | 3, _) => batch.update_row_header(&key, new.clone(), VALUE_BYTES),
+                _ => batch.put_skipping_unchanged_value(&key, new.clone()),
             }
             if step > 0 {
                 rows.insert(key.clone(), new);

@@ -42,7 +42,7 @@ fn staged_batches_are_shown_at_once_and_written_when_the_engine_is_closed() {
         batch
     });
     batch.merge(other);
-    assert!(engine.stage(batch).is_ok_and(|number| number > engine.last_durable_batch()));
+    assert!(engine.commit_to_memory(batch).is_ok_and(|number| number > engine.last_durable_batch()));
     assert_eq!((keys(&engine), keys(&Engine::open(&killed(&disk), path).unwrap())), (vec![1, 2], vec![]));
     drop(engine);
     assert_eq!(keys(&Engine::open(&disk, path).unwrap()), [1, 2]);

@@ -8,7 +8,7 @@ use matrixkv::{
     engine::{Batch, Engine, EngineError, Table},
     prophet::{MetaMachine, Prophet},
     raft::{ApplyState, Machine},
-    shard::{Command, Event, KvMachine, ProposalContext, Row, ShardStats},
+    shard::{Command, ApplySideEffect, KvMachine, ProposalContext, Row, ShardStats},
     types::{ClusterId, ClusterVersion, Epoch, KeyRange, NodeToken, ReplicaId, Shard, ShardId},
     wire::{Edit, MemberInfo, StoreState, Write, encode},
 };
@@ -25,7 +25,7 @@ fn an_old_split_counts_both_halves_and_old_writes_keep_the_first_version() {
     let engine = Engine::open(&MemoryDisk::default(), Path::new(FILE)).unwrap();
     let (epoch, epoch_version, new) = (Epoch::FIRST, Epoch::FIRST.version, ShardId(2));
     let mut left = KvMachine::empty(Shard { id: ShardId(1), range: KeyRange::all(), epoch, peers: Vec::new() });
-    let write = |key: &'static str| Write::plain(key.into(), Edit::Put("value".into()));
+    let write = |key: &'static str| Write::unconditional(key.into(), Edit::Put("value".into()));
     let set = |key| Command::Write(write(key), ProposalContext::without_time_or_size_limit(epoch_version));
     let commands = [
         set("a"),
@@ -46,7 +46,7 @@ fn an_old_split_counts_both_halves_and_old_writes_keep_the_first_version() {
     }
     engine.commit(batch).unwrap();
     let (view, events) = (engine.view(), left.take_events());
-    let [Event::Split { right, .. }] = &events[..] else { panic!("{events:?}") };
+    let [ApplySideEffect::Split { right, .. }] = &events[..] else { panic!("{events:?}") };
     assert!(left.verify_stats(&view).unwrap() && right.verify_stats(&view).unwrap());
     let version = |row: Result<(_, Bytes), EngineError>| Row::decode(&row.unwrap().1).unwrap().content.unwrap().version;
     assert_eq!(view.scan(Table::Data, &[], &[]).unwrap().map(version).collect::<Vec<_>>(), [1, 1, 1]);

@@ -5,7 +5,7 @@ mod search;
 use std::{collections::VecDeque, time::Duration};
 
 use matrixkv::{
-    fencing::{Caller, CallerStatus, Disposition, FenceReason, Fencing, FencingDecision, IgnoreReason, LocalDataDir},
+    fencing::{Caller, CallerStatus, MessageDisposition, FenceReason, Fencing, FencingDecision, IgnoreReason, LocalDataDir},
     types::{CallId, DataDirVersion, Incarnation, Instant, NodeToken, StoreId},
     wire::{Body, Request, Response},
 };
@@ -52,7 +52,7 @@ fn receive(
     body: &Body,
 ) -> FencingDecision {
     if !standing.is_removed_or_lost && admission.accepts_on_fast_path(from, body) {
-        return FencingDecision { disposition: Disposition::Deliver, ..FencingDecision::default() };
+        return FencingDecision { disposition: MessageDisposition::Deliver, ..FencingDecision::default() };
     }
     admission.step(now, from, standing, body)
 }
@@ -70,7 +70,7 @@ impl Node {
     fn new(own: LocalDataDir, saved: Option<DataDirVersion>, standing: CallerStatus) -> Node {
         let caller = caller(own.node.0, *own.version_history.last().unwrap());
         let data_dirs = saved.into_iter().map(|version| (NodeToken(3 - own.node.0), version)).collect();
-        let saved = matrixkv::fencing::SavedVersions { data_dirs, fence_reason: None };
+        let saved = matrixkv::fencing::SavedFencingState { data_dirs, fence_reason: None };
         Node { admission: Fencing::new(own, &saved, None), caller, standing, now: Instant::default() }
     }
 
@@ -79,7 +79,7 @@ impl Node {
     }
 
     fn takes(&mut self, from: Caller) -> bool {
-        self.receive(from, alive()).disposition == Disposition::Deliver
+        self.receive(from, alive()).disposition == MessageDisposition::Deliver
     }
 
     /// The caller calls all the time, and no message passes until just after `lasts`.
@@ -110,7 +110,7 @@ fn a_restarted_node_is_admitted_and_an_old_copy_exits() {
         // A copy stays one after it has written more than its original.
         returning.caller.durable_batch_count = 10_000;
         assert_eq!(greet(&mut returning, &mut witness), [refusal, None]);
-        assert_eq!(witness.admission.to_saved().data_dirs[&NodeToken(2)], version(1, 512), "greetings move no memory");
+        assert_eq!(witness.admission.to_saved_state().data_dirs[&NodeToken(2)], version(1, 512), "greetings move no memory");
         assert_eq!([witness.takes(returning.caller), returning.takes(witness.caller)], [refusal.is_none(); 2]);
     }
 }
@@ -129,11 +129,11 @@ fn admission_needs_no_memory_and_no_address() {
 #[test]
 fn nodes_that_object_to_each_other_say_so_and_save_nothing() {
     let [mut first, mut second] = [1, 2].map(|id| Node::new(restarted(id, 9), Some(version(1, 10)), KNOWN));
-    let saved = first.admission.to_saved();
+    let saved = first.admission.to_saved_state();
     assert_eq!(greet(&mut first, &mut second), [None, None]);
     first.ignores(second.caller, STEP * 50);
     assert_eq!(first.admission.ignored_stores(first.now), [(StoreId(2), IgnoreReason::RejectsOurDataDir)].into());
-    assert_eq!(first.admission.to_saved(), saved);
+    assert_eq!(first.admission.to_saved_state(), saved);
     assert!(first.admission.ignored_stores(first.now + STEP * 600).is_empty(), "the other node has stopped");
 }
 
@@ -153,7 +153,7 @@ fn a_store_that_is_gone_gets_a_proof_and_ends_no_other() {
     survivor.receive(lost.caller, Body::Response { call: CallId(1), response: Response::RequesterDeclaredLost });
     let refusal = Some(FenceReason::RemovedOrDeclaredLost(Incarnation(2)));
     assert_eq!(greet(&mut lost, &mut survivor), [refusal, None]);
-    assert_eq!(FenceReason::from_saved(&lost.admission.to_saved(), Incarnation(3)), refusal);
+    assert_eq!(FenceReason::from_saved(&lost.admission.to_saved_state(), Incarnation(3)), refusal);
     let of_last_release = std::collections::BTreeMap::from([(NodeToken::NONE, DataDirVersion::default())]).into();
     assert_eq!(FenceReason::from_saved(&of_last_release, Incarnation(2)), refusal);
 }
@@ -175,7 +175,7 @@ fn a_refusal_does_not_strike_a_new_folder_at_the_same_address() {
             Node::new(fresh(1), Some(version(9, 9)), CallerStatus { is_removed_or_lost: is_gone, ..KNOWN });
         let objection = witness.receive(caller(2, version(2, 0)), alive()).replies.remove(0);
         let mut successor = Node::new(fresh(77), None, KNOWN);
-        assert_eq!(successor.receive(witness.caller, objection).disposition, Disposition::Drop);
+        assert_eq!(successor.receive(witness.caller, objection).disposition, MessageDisposition::Drop);
         assert!(successor.takes(witness.caller));
     }
 }

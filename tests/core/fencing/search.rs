@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use matrixkv::{
-    fencing::{SavedVersions, append_version},
+    fencing::{SavedFencingState, append_version},
     planted::{Bug, CAN_PLANT_BUGS, plant},
     types::Rng,
 };
@@ -24,7 +24,7 @@ type Verdict = Result<(), String>;
 #[derive(Clone, Default)]
 struct Folder {
     versions: Vec<DataDirVersion>,
-    saved: SavedVersions,
+    saved: SavedFencingState,
     gone: BTreeSet<u64>,
     promises: Promises,
     /// As of the last save.
@@ -101,7 +101,7 @@ impl World {
 
     fn save(&mut self, id: u64) {
         if let Some((run, disk)) = self.runs.get(&id).zip(self.folders.get_mut(&id)) {
-            disk.saved = run.admission.to_saved();
+            disk.saved = run.admission.to_saved_state();
             disk.seen = run.seen.clone();
         }
     }
@@ -154,7 +154,7 @@ impl World {
         let is_deceived = is_original && envelope.is_from_copy && standing.is_known_to_cluster && !knows_better;
         let run = self.runs.get_mut(&id).unwrap();
         let judgement = receive(&mut run.admission, self.now, &envelope.from, &standing, &envelope.body);
-        let has_passed = judgement.disposition == Disposition::Deliver && envelope.body == alive();
+        let has_passed = judgement.disposition == MessageDisposition::Deliver && envelope.body == alive();
         if has_passed {
             if knows_better {
                 return Err(format!("node {id} listens to node {from}, which is gone or has forgotten a promise"));
@@ -162,7 +162,7 @@ impl World {
             self.is_fooled |= is_deceived;
             run.seen.entry(from).or_default().extend(&envelope.promises);
         }
-        if let Disposition::Exit(refusal) = judgement.disposition {
+        if let MessageDisposition::Exit(refusal) = judgement.disposition {
             self.is_fooled |= is_deceived;
             if is_original && !self.is_fooled {
                 return Err(format!("node {from} ends the original of node {id}: {refusal:?}"));

@@ -50,7 +50,7 @@ impl Cluster {
     }
 
     fn new_id(&mut self) -> ShardId {
-        match self.prophet.ask(1, ProphetRequest::SplitIds { shard: ShardId(1), replicas: 3 }) {
+        match self.prophet.ask(1, ProphetRequest::AllocateSplitIds { shard: ShardId(1), replicas: 3 }) {
             ProphetReply::SplitIds { shard, .. } => shard,
             other => panic!("{other:?}"),
         }
@@ -107,7 +107,7 @@ impl Cluster {
 
     fn is_removed(&mut self, shard: &Shard) -> bool {
         let ask = MembershipQuery { shard: shard.id, replica: shard.peers[2].replica, conf_ver: shard.epoch.conf_ver };
-        self.prophet.ask(30, ProphetRequest::Membership(vec![ask])) != ProphetReply::RemovedReplicas(vec![])
+        self.prophet.ask(30, ProphetRequest::CheckShardMembership(vec![ask])) != ProphetReply::RemovedReplicas(vec![])
     }
 
     /// The first two stores are given up, and the third one has these replicas. Gives its first orders.
@@ -309,7 +309,7 @@ fn a_command_that_follows_an_unfinished_one_may_be_repeated() {
     let mut cluster = Cluster::new();
     let (shard, old) = (cluster.shards[0].id, cluster.stores[0]);
     let register = ProphetRequest::Register(Box::new(StoreInfo {
-        supported_cluster_version: ClusterVersion::BUILD,
+        supported_cluster_version: ClusterVersion::NEWEST_SUPPORTED,
         ..store(0, 40, 1)
     }));
     let ProphetReply::Registered { store: new, .. } = cluster.prophet.ask(40, register) else { panic!() };

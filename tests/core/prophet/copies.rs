@@ -28,7 +28,7 @@ impl Cluster {
         let stores = [10, 20, 30].map(|node| prophet.register(node)).to_vec();
         let ProphetReply::Cluster { mut routes, .. } = prophet.ask(10, ProphetRequest::Cluster) else { panic!() };
         let (second, first) = (routes.remove(1).shard, routes.remove(0).shard);
-        let reply = prophet.ask(10, ProphetRequest::SplitIds { shard: second.id, replicas: 1 });
+        let reply = prophet.ask(10, ProphetRequest::AllocateSplitIds { shard: second.id, replicas: 1 });
         let ProphetReply::SplitIds { shard: split_off, .. } = reply else { panic!("{reply:?}") };
         let shard = |id: ShardId, range, version, n: usize| {
             let peer = Peer { replica: ReplicaId(900 + n as u64), store: stores[n], role: PeerRole::Voter };
@@ -88,7 +88,7 @@ impl Cluster {
         let old = [self.old.clone()];
         self.beat(2, &old, &[]);
         let ask = MembershipQuery { shard: self.old.shard.id, replica: self.old.replica, conf_ver: 2 };
-        self.prophet.ask(30, ProphetRequest::Membership(vec![ask])) != ProphetReply::RemovedReplicas(vec![])
+        self.prophet.ask(30, ProphetRequest::CheckShardMembership(vec![ask])) != ProphetReply::RemovedReplicas(vec![])
     }
 
     fn remnant(&self, range: KeyRange) -> LeaderlessReplica {

@@ -53,8 +53,8 @@ fn healthy() -> (Member, Vec<Body>) {
         })),
         ProphetRequest::Register(Box::new(store(0, 30, 1))),
         ProphetRequest::Cluster,
-        ProphetRequest::SplitIds { shard: left.id, replicas: 3 },
-        ProphetRequest::Membership(vec![MembershipQuery { shard: left.id, replica: ReplicaId(5), conf_ver: 1 }]),
+        ProphetRequest::AllocateSplitIds { shard: left.id, replicas: 3 },
+        ProphetRequest::CheckShardMembership(vec![MembershipQuery { shard: left.id, replica: ReplicaId(5), conf_ver: 1 }]),
         ProphetRequest::Settings,
         ProphetRequest::Operators,
         ProphetRequest::Explain(left.id),
@@ -78,7 +78,7 @@ fn healthy() -> (Member, Vec<Body>) {
             call: CallId(1),
             request: Request::Join(JoinRequest {
                 member: member(5, "second"),
-                supported_cluster_version: ClusterVersion::BUILD,
+                supported_cluster_version: ClusterVersion::NEWEST_SUPPORTED,
             }),
         },
         Body::MemberAnnouncement { from: Box::new(member(5, "second")), is_forwarded: false },
@@ -92,7 +92,7 @@ fn healthy() -> (Member, Vec<Body>) {
 
 /// Passes a message on, as a node does.
 fn take(member: &mut Member, body: Body) {
-    let ticket = Ticket(0);
+    let ticket = ReplyTicket(0);
     let input = match body {
         Body::Request { request: Request::Prophet(request), .. } => {
             let node = match &request {
@@ -103,7 +103,7 @@ fn take(member: &mut Member, body: Body) {
             Input::Request { ticket, node, request }
         }
         Body::Request { request: Request::Join(request), .. } => Input::Join { ticket, request },
-        Body::MemberAnnouncement { from, is_forwarded } => Input::Announcement { from, is_forwarded },
+        Body::MemberAnnouncement { from, is_forwarded } => Input::AddressAnnouncement { from, is_forwarded },
         Body::MemberRemoved(id) => Input::Removed(id),
         // It was garbled into a message for a store.
         _ => return,

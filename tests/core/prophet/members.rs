@@ -59,7 +59,7 @@ impl Group {
             let (address, input) = match send {
                 Send::Raft { address, from, message } => (address, Input::Raft { cluster: CLUSTER, from, message }),
                 Send::AnnounceAddresses { address, from, is_forwarded } => {
-                    (address, Input::Announcement { from, is_forwarded })
+                    (address, Input::AddressAnnouncement { from, is_forwarded })
                 }
                 Send::MemberRemovedNotice { address, id } => (address, Input::Removed(id)),
                 Send::MemberReplacedNotice { address, id } => (address, Input::MemberReplacedNotice(id)),
@@ -95,9 +95,9 @@ impl Group {
     }
 
     /// The leader's answer.
-    fn ask(&mut self, input: impl Fn(Ticket) -> Input) -> Send {
+    fn ask(&mut self, input: impl Fn(ReplyTicket) -> Input) -> Send {
         let leader = self.leader();
-        leader.prophet.step(leader.now, input(Ticket(0)));
+        leader.prophet.step(leader.now, input(ReplyTicket(0)));
         let sent = leader.turn().into();
         self.deliver(sent);
         for _ in 0..50 {
@@ -112,7 +112,7 @@ impl Group {
     fn ask_to_join(&mut self, node: u64, name: &str) -> JoinReply {
         match self.ask(|ticket| Input::Join {
             ticket,
-            request: JoinRequest { member: member(node, name), supported_cluster_version: ClusterVersion::BUILD },
+            request: JoinRequest { member: member(node, name), supported_cluster_version: ClusterVersion::NEWEST_SUPPORTED },
         }) {
             Send::JoinReply { reply, .. } => reply,
             other => panic!("{other:?}"),
@@ -305,7 +305,7 @@ pub(super) fn a_deposed_leader_refuses_no_store() {
         missing_shards: vec![],
     };
     let request = ProphetRequest::StoreHeartbeat(Box::new(heartbeat));
-    paused.prophet.step(paused.now, Input::Request { ticket: Ticket(0), node: NodeToken(10), request });
+    paused.prophet.step(paused.now, Input::Request { ticket: ReplyTicket(0), node: NodeToken(10), request });
     let sent = paused.turn().into();
     group.members.insert("first:1".into(), paused);
     group.deliver(sent);
@@ -355,15 +355,15 @@ fn a_founder_that_another_cluster_calls_ends_unless_it_has_three_stores() {
     let mut founder = Member::found();
     founder.register(own);
     for cluster in [ClusterId::NONE, CLUSTER] {
-        founder.prophet.step(founder.now, Input::ForeignCluster(cluster));
+        founder.prophet.step(founder.now, Input::MessageFromForeignCluster(cluster));
         assert_eq!(founder.prophet.exit_reason(), None, "{cluster} is no other one");
     }
-    founder.prophet.step(founder.now, Input::ForeignCluster(ClusterId(5)));
+    founder.prophet.step(founder.now, Input::MessageFromForeignCluster(ClusterId(5)));
     assert_eq!(founder.prophet.exit_reason(), Some(MemberExit::BootstrappedSecondCluster(ClusterId(5))));
     for (nodes, ends) in [(&[own, other][..], true), (&[own, other, other + 1], false)] {
         let mut founder = Member::found();
         nodes.iter().for_each(|node| _ = founder.register(*node));
-        founder.prophet.step(founder.now, Input::ForeignCluster(ClusterId(5)));
+        founder.prophet.step(founder.now, Input::MessageFromForeignCluster(ClusterId(5)));
         assert_eq!(founder.prophet.exit_reason().is_some(), ends, "{nodes:?}");
     }
 }

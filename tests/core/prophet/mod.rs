@@ -16,7 +16,7 @@ use matrixkv::{
     config::{ClusterSettings, Config},
     engine::{Batch, Engine, Table},
     env::MemoryDisk,
-    prophet::{Input, MemberExit, Prophet, ProphetConfig, Send, Ticket},
+    prophet::{Input, MemberExit, Prophet, ProphetConfig, Send, ReplyTicket},
     types::{
         ClusterId, ClusterVersion, Incarnation, Instant, NodeToken, Peer, PeerRole, ReplicaId, Rng, Shard, ShardRoute,
         StoreId,
@@ -73,8 +73,8 @@ pub fn store(id: u64, node: u64, incarnation: u64) -> StoreInfo {
         name: format!("node{node}"),
         raft_address: format!("host{node}:1"),
         client_address: format!("host{node}:2"),
-        supported_cluster_version: ClusterVersion::OLDEST,
-        data_dir_version: ClusterVersion::OLDEST,
+        supported_cluster_version: ClusterVersion::OLDEST_SUPPORTED,
+        data_dir_version: ClusterVersion::OLDEST_SUPPORTED,
         labels: vec![],
         disk_capacity_bytes: 0,
         available_disk_bytes: 0,
@@ -93,7 +93,7 @@ impl Member {
     }
 
     fn found_with(settings: ClusterSettings) -> Member {
-        Member::found_in(ClusterVersion::OLDEST, settings)
+        Member::found_in(ClusterVersion::OLDEST_SUPPORTED, settings)
     }
 
     fn found_in(version: ClusterVersion, settings: ClusterSettings) -> Member {
@@ -134,7 +134,7 @@ impl Member {
 
     fn ask(&mut self, node: u64, request: ProphetRequest) -> ProphetReply {
         self.tickets += 1;
-        let ticket = Ticket(self.tickets);
+        let ticket = ReplyTicket(self.tickets);
         self.prophet.step(self.now, Input::Request { ticket, node: NodeToken(node), request });
         let replies = self.turn().into_iter().filter_map(|send| match send {
             Send::Reply { ticket: t, reply } if t == ticket => Some(reply),
@@ -192,8 +192,8 @@ impl Member {
     }
 
     fn join(&mut self, member: MemberInfo) -> Option<JoinReply> {
-        let request = JoinRequest { member, supported_cluster_version: ClusterVersion::BUILD };
-        self.prophet.step(self.now, Input::Join { ticket: Ticket(0), request });
+        let request = JoinRequest { member, supported_cluster_version: ClusterVersion::NEWEST_SUPPORTED };
+        self.prophet.step(self.now, Input::Join { ticket: ReplyTicket(0), request });
         self.turn().into_iter().find_map(|send| match send {
             Send::JoinReply { reply, .. } => Some(reply),
             _ => None,
@@ -370,7 +370,7 @@ fn ids_of_splits_are_given_once_and_grow() {
     let mut last = 0;
     for round in 0..600 {
         let shard = matrixkv::types::ShardId(1);
-        match prophet.ask(10, ProphetRequest::SplitIds { shard, replicas: 3 }) {
+        match prophet.ask(10, ProphetRequest::AllocateSplitIds { shard, replicas: 3 }) {
             ProphetReply::SplitIds { shard, replicas } => {
                 assert!(shard.0 > last && replicas.iter().all(|replica| replica.0 > shard.0));
                 assert_eq!(replicas.len(), 3);
@@ -423,7 +423,7 @@ fn a_replica_is_reported_removed_only_if_a_newer_membership_lacks_it() {
     prophet.shard_heartbeat(&shard, &[own]);
     let mut ask = |shard, replica, conf_ver| {
         let asks = vec![MembershipQuery { shard, replica, conf_ver }];
-        match prophet.ask(10, ProphetRequest::Membership(asks)) {
+        match prophet.ask(10, ProphetRequest::CheckShardMembership(asks)) {
             ProphetReply::RemovedReplicas(removals) => removals.len(),
             other => panic!("{other:?}"),
         }
@@ -657,7 +657,7 @@ fn an_unreadable_replica_is_reported_removed_if_its_store_has_no_member() {
     prophet.shard_heartbeat(&left, &[]);
     let mut ask = |node| {
         let asks = vec![MembershipQuery { shard: left.id, replica: ReplicaId::NONE, conf_ver: 0 }];
-        match prophet.ask(node, ProphetRequest::Membership(asks)) {
+        match prophet.ask(node, ProphetRequest::CheckShardMembership(asks)) {
             ProphetReply::RemovedReplicas(removals) => removals,
             other => panic!("{other:?}"),
         }
@@ -771,7 +771,7 @@ fn a_second_founding_leaves_the_rows_of_a_single_one() {
         for _ in 0..foundings {
             let mut batch = Batch::new(engine.view());
             let founder = member(1, "first");
-            Prophet::write_bootstrap(CLUSTER, &founder, ClusterVersion::BUILD, settings(), &mut batch).unwrap();
+            Prophet::write_bootstrap(CLUSTER, &founder, ClusterVersion::NEWEST_SUPPORTED, settings(), &mut batch).unwrap();
             engine.commit(batch).unwrap();
         }
         let view = engine.view();

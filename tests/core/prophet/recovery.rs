@@ -30,7 +30,7 @@ impl Member {
         receiving: Option<ShardId>,
     ) -> Vec<ShardRecoveryCommand> {
         let mut send = |missing_shards| {
-            let newest = ClusterVersion::BUILD;
+            let newest = ClusterVersion::NEWEST_SUPPORTED;
             let info =
                 StoreInfo { supported_cluster_version: newest, data_dir_version: newest, ..store(id.0, node, 1) };
             let heartbeat =
@@ -102,10 +102,10 @@ fn a_shard_goes_on_with_the_longest_log() {
 
     // Until the recovered shard is there, its data are in a replica that its membership lacks.
     let ask = MembershipQuery { shard: shard.id, replica: peer(4).replica, conf_ver: shard.epoch.conf_ver };
-    assert_eq!(prophet.ask(50, ProphetRequest::Membership(vec![ask])), ProphetReply::RemovedReplicas(vec![]));
+    assert_eq!(prophet.ask(50, ProphetRequest::CheckShardMembership(vec![ask])), ProphetReply::RemovedReplicas(vec![]));
     prophet.shard_heartbeat(recovered, &[]);
     assert!(prophet.report(stores[4], 50, &[]).iter().all(|recovery| recovery.shard != shard.id));
-    let reply = prophet.ask(50, ProphetRequest::Membership(vec![ask]));
+    let reply = prophet.ask(50, ProphetRequest::CheckShardMembership(vec![ask]));
     assert_matches!(reply, ProphetReply::RemovedReplicas(removed) if removed.len() == 1);
 }
 
@@ -145,7 +145,7 @@ fn four_stores(prophet: &mut Member) -> (Vec<StoreId>, Shard, ShardId) {
     let created = prophet.heartbeat(stores[0], 10, 1).unwrap().shards_to_create;
     let peer = |n: usize| Peer { replica: ReplicaId(900 + n as u64), store: stores[n], role: PeerRole::Voter };
     let (peers, epoch) = ((0..3).map(peer).collect(), Epoch { conf_ver: 5, version: 2 });
-    let reply = prophet.ask(10, ProphetRequest::SplitIds { shard: created[0].id, replicas: 3 });
+    let reply = prophet.ask(10, ProphetRequest::AllocateSplitIds { shard: created[0].id, replicas: 3 });
     let ProphetReply::SplitIds { shard: split_off, .. } = reply else { panic!("{reply:?}") };
     (stores, Shard { id: created[0].id, range: KeyRange::all(), epoch, peers }, split_off)
 }
@@ -316,7 +316,7 @@ fn a_store_in_whose_place_another_one_runs_is_given_up_at_once() {
     }
     assert_matches!(prophet.give_up(stores[2]), ProphetReply::Refused(why) if why.contains("drain it if it lives"));
     prophet.wait(1);
-    let newest = ClusterVersion::BUILD;
+    let newest = ClusterVersion::NEWEST_SUPPORTED;
     let info = StoreInfo {
         id: new,
         node: NodeToken(50),

@@ -287,7 +287,7 @@ fn no_store_is_removed_while_a_shard_has_no_known_leader() {
 #[test]
 fn no_store_is_removed_while_the_new_half_of_a_split_is_unknown() {
     let mut cluster = Cluster::new(4);
-    let ids = cluster.prophet.ask(1, ProphetRequest::SplitIds { shard: cluster.shard.id, replicas: 3 });
+    let ids = cluster.prophet.ask(1, ProphetRequest::AllocateSplitIds { shard: cluster.shard.id, replicas: 3 });
     let ProphetReply::SplitIds { shard: id, .. } = ids else { panic!("{ids:?}") };
     cluster.shard.epoch.version += 1;
     let range = KeyRange { start: "g".into(), end: std::mem::replace(&mut cluster.shard.range.end, "g".into()) };
@@ -352,7 +352,7 @@ fn a_drain_ends_with_the_removal_of_its_store() {
 fn a_successor_waits_for_a_drain_that_is_being_decided() {
     let mut cluster = Cluster::new(4);
     let (now, request) = (cluster.prophet.now, ProphetRequest::Admin(AdminRequest::Drain(cluster.stores[1])));
-    cluster.prophet.prophet.step(now, Input::Request { ticket: Ticket(0), node: NodeToken(1), request });
+    cluster.prophet.prophet.step(now, Input::Request { ticket: ReplyTicket(0), node: NodeToken(1), request });
     let info = StoreInfo { node: NodeToken(21), ..store(0, node(1), 1) };
     assert_matches!(cluster.prophet.ask(21, ProphetRequest::Register(Box::new(info))), ProphetReply::NotLeader(_));
     let successor = cluster.refill(1, 21);

@@ -2,7 +2,7 @@
 
 use matrixkv::{
     planted::Bug,
-    restore::{RestoreWait, RestoreWaitOutcome},
+    restore::{RestorePlanWaiter, RestoreWaitOutcome},
     types::{Epoch, KeyRange, ShardId},
     wire::{LeaderlessReplica, RestoreQueryReply, RestoreReport, ShardRecoveryCommand},
 };
@@ -35,8 +35,8 @@ fn restored(shards: &[(u64, KeyRange, u64)]) -> (Member, Vec<Folder>) {
     }
     let mut own = reports.remove(0);
     prophet.prophet.add_to_restore_report(member(1, "first"), &mut own);
-    let mut wait = RestoreWait::new("monday".into(), own, vec![Incarnation(1)]);
-    let answers = reports.into_iter().map(|report| RestoreQueryReply::Waiting(Box::new(report)));
+    let mut wait = RestorePlanWaiter::new("monday".into(), own, vec![Incarnation(1)]);
+    let answers = reports.into_iter().map(|report| RestoreQueryReply::WaitingForSameRestore(Box::new(report)));
     let Some(RestoreWaitOutcome::Participate(plan)) = wait.step(answers.collect()) else {
         panic!("{}", wait.wait_reason())
     };
@@ -91,7 +91,7 @@ fn restore_after_split_and_merge() {
     }
     prophet.shard_heartbeat(&first[0].new_shards[0], &[]);
     let ask = MembershipQuery { shard: ShardId(801), replica: folders[1].replica.replica, conf_ver: 5 };
-    assert_eq!(prophet.ask(2, ProphetRequest::Membership(vec![ask])), ProphetReply::RemovedReplicas(vec![]));
+    assert_eq!(prophet.ask(2, ProphetRequest::CheckShardMembership(vec![ask])), ProphetReply::RemovedReplicas(vec![]));
 }
 
 /// The disks are 90 % full, and have 100 bytes beyond their reserve.
@@ -109,7 +109,7 @@ fn restore_on_full_disks() {
         for _ in 0..12 {
             prophet.wait(10);
             for Folder { store: id, node, .. } in &folders {
-                let (build, capacity, available) = (ClusterVersion::BUILD, 1000, 100);
+                let (build, capacity, available) = (ClusterVersion::NEWEST_SUPPORTED, 1000, 100);
                 let info = StoreInfo {
                     supported_cluster_version: build,
                     data_dir_version: build,

@@ -73,9 +73,9 @@ impl Member {
     }
 
     /// Takes all `inputs` before it applies a command of any. Whether each is accepted.
-    fn accepts_together<const N: usize>(&mut self, inputs: [fn(Ticket) -> Input; N]) -> [bool; N] {
+    fn accepts_together<const N: usize>(&mut self, inputs: [fn(ReplyTicket) -> Input; N]) -> [bool; N] {
         for (number, input) in inputs.into_iter().enumerate() {
-            self.prophet.step(self.now, input(Ticket(number as u64)));
+            self.prophet.step(self.now, input(ReplyTicket(number as u64)));
         }
         let outcome = |send| match send {
             Send::Reply { ticket, reply } => {
@@ -101,19 +101,19 @@ impl Member {
 }
 
 fn register(node: u64) -> ProphetRequest {
-    let version = ClusterVersion::BUILD;
+    let version = ClusterVersion::NEWEST_SUPPORTED;
     ProphetRequest::Register(Box::new(StoreInfo { supported_cluster_version: version, ..store(0, node, 1) }))
 }
 
-fn of_founder(ticket: Ticket, request: ProphetRequest) -> Input {
+fn of_founder(ticket: ReplyTicket, request: ProphetRequest) -> Input {
     Input::Request { ticket, node: NodeToken(FOUNDER), request }
 }
 
-const PUT_ROOT: fn(Ticket) -> Input = |ticket| of_founder(ticket, ProphetRequest::PutUser(user("root", Role::Admin)));
-const REGISTER: fn(Ticket) -> Input = |ticket| Input::Request { ticket, node: NodeToken(2), request: register(2) };
-const JOIN: fn(Ticket) -> Input = |ticket| Input::Join {
+const PUT_ROOT: fn(ReplyTicket) -> Input = |ticket| of_founder(ticket, ProphetRequest::PutUser(user("root", Role::Admin)));
+const REGISTER: fn(ReplyTicket) -> Input = |ticket| Input::Request { ticket, node: NodeToken(2), request: register(2) };
+const JOIN: fn(ReplyTicket) -> Input = |ticket| Input::Join {
     ticket,
-    request: JoinRequest { member: member(2, "second"), supported_cluster_version: ClusterVersion::BUILD },
+    request: JoinRequest { member: member(2, "second"), supported_cluster_version: ClusterVersion::NEWEST_SUPPORTED },
 };
 
 fn names_remedies(why: &str) -> bool {
@@ -122,7 +122,7 @@ fn names_remedies(why: &str) -> bool {
 
 #[test]
 fn an_untrusted_cluster_with_a_user_takes_no_new_data_directory() {
-    let mut prophet = Member::single(ClusterVersion::BUILD, default_settings());
+    let mut prophet = Member::single(ClusterVersion::NEWEST_SUPPORTED, default_settings());
     assert_eq!(prophet.put("root"), ProphetReply::Accepted);
     assert_matches!(prophet.ask(2, register(2)), ProphetReply::Refused(why) if names_remedies(&why));
     for name in ["second", "first"] {
@@ -144,7 +144,7 @@ fn an_untrusted_cluster_with_a_user_takes_no_new_data_directory() {
 #[test]
 fn several_untrusted_nodes_get_users_only_by_a_restore() {
     for newcomer in [REGISTER, JOIN] {
-        let mut prophet = Member::single(ClusterVersion::BUILD, default_settings());
+        let mut prophet = Member::single(ClusterVersion::NEWEST_SUPPORTED, default_settings());
         assert_eq!(prophet.accepts_together([newcomer]), [true]);
         assert_matches!(prophet.put("root"), ProphetReply::Refused(why) if names_remedies(&why));
         let remove_restorer = ProphetRequest::RemoveUser(User::RESTORE_ADMIN.into());
@@ -162,12 +162,12 @@ fn several_untrusted_nodes_get_users_only_by_a_restore() {
 #[test]
 fn of_a_first_user_and_a_new_node_that_come_together_only_the_first_is_accepted() {
     for inputs in [[PUT_ROOT, REGISTER], [REGISTER, PUT_ROOT], [PUT_ROOT, JOIN], [JOIN, PUT_ROOT]] {
-        assert_eq!(Member::single(ClusterVersion::BUILD, default_settings()).accepts_together(inputs), [true, false]);
-        assert_eq!(Member::single(ClusterVersion::BUILD, config()).accepts_together(inputs), [true, true]);
+        assert_eq!(Member::single(ClusterVersion::NEWEST_SUPPORTED, default_settings()).accepts_together(inputs), [true, false]);
+        assert_eq!(Member::single(ClusterVersion::NEWEST_SUPPORTED, config()).accepts_together(inputs), [true, true]);
     }
     // The log of a new leader may have either of them.
     for input in [PUT_ROOT, REGISTER] {
-        let mut prophet = Member::single(ClusterVersion::BUILD, default_settings());
+        let mut prophet = Member::single(ClusterVersion::NEWEST_SUPPORTED, default_settings());
         prophet.reopen(default_settings());
         assert_eq!(prophet.accepts_together([input]), [false]);
         assert_eq!(prophet.accepts_together([input]), [true]);
@@ -176,9 +176,9 @@ fn of_a_first_user_and_a_new_node_that_come_together_only_the_first_is_accepted(
 
 #[test]
 fn two_removals_that_come_together_leave_a_user() {
-    let mut prophet = Member::single(ClusterVersion::BUILD, config());
+    let mut prophet = Member::single(ClusterVersion::NEWEST_SUPPORTED, config());
     assert_eq!([prophet.put("root"), prophet.put("other")], [ProphetReply::Accepted, ProphetReply::Accepted]);
-    let removals: [fn(Ticket) -> Input; 2] = [
+    let removals: [fn(ReplyTicket) -> Input; 2] = [
         |ticket| of_founder(ticket, ProphetRequest::RemoveUser("root".into())),
         |ticket| of_founder(ticket, ProphetRequest::RemoveUser("other".into())),
     ];
@@ -209,7 +209,7 @@ fn the_first_administrator_is_added_once_and_replaces_nobody() {
     );
 
     // A user of the same name is proposed before the new leader has applied its log.
-    let mut prophet = Member::single(ClusterVersion::BUILD, config());
+    let mut prophet = Member::single(ClusterVersion::NEWEST_SUPPORTED, config());
     prophet.reopen(with_secret());
     assert_eq!(prophet.put(User::FIRST_ADMIN), ProphetReply::Accepted);
     prophet.wait(1);
@@ -218,7 +218,7 @@ fn the_first_administrator_is_added_once_and_replaces_nobody() {
 
 #[test]
 fn a_user_whose_prefixes_apply_waits_for_its_cluster_version_and_is_stored() {
-    let limited = User { keyspace: Some("shop".into()), prefixes_apply: true, ..user("root", Role::Admin) };
+    let limited = User { keyspace: Some("shop".into()), grants_restrict_etcd_keys: true, ..user("root", Role::Admin) };
     let put = ProphetRequest::PutUser(limited.clone());
     let mut held = Member::single(ClusterVersion(17), config());
     assert_matches!(held.ask(FOUNDER, put.clone()), ProphetReply::Refused(why) if why.contains("version 18"));

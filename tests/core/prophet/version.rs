@@ -9,8 +9,8 @@ use matrixkv::{
 
 use super::*;
 
-const OLD: ClusterVersion = ClusterVersion::OLDEST;
-const NEW: ClusterVersion = ClusterVersion::BUILD;
+const OLD: ClusterVersion = ClusterVersion::OLDEST_SUPPORTED;
+const NEW: ClusterVersion = ClusterVersion::NEWEST_SUPPORTED;
 
 impl Member {
     /// The heartbeat of a store whose node runs `build`, with `data_dir_version` in its data folder. Returns the version of the
@@ -104,7 +104,7 @@ fn an_old_cluster_gets_the_oldest_version_without_its_stores() {
     for node in [10, 20] {
         let info = StoreInfo { supported_cluster_version: UNSTAMPED, data_dir_version: UNSTAMPED, ..store(0, node, 1) };
         let request = ProphetRequest::Register(Box::new(info));
-        prophet.prophet.step(prophet.now, Input::Request { ticket: Ticket(0), node: NodeToken(node), request });
+        prophet.prophet.step(prophet.now, Input::Request { ticket: ReplyTicket(0), node: NodeToken(node), request });
     }
     prophet.turn();
     prophet.restart();

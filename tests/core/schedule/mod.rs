@@ -44,7 +44,7 @@ fn info(id: u64) -> StoreInfo {
         name: format!("node{id}"),
         raft_address: format!("host{id}:1"),
         client_address: format!("host{id}:2"),
-        supported_cluster_version: ClusterVersion::BUILD,
+        supported_cluster_version: ClusterVersion::NEWEST_SUPPORTED,
         data_dir_version: ClusterVersion::FIRST,
         labels: vec![],
         disk_capacity_bytes: 100 * GB,
@@ -137,11 +137,11 @@ impl Made {
     }
 
     fn next_lead(&self) -> Option<(ShardId, OperatorDraft)> {
-        scheduler::leaders::schedule(&self.cluster(), &mut StoreScanProgress::default())
+        scheduler::leaders::schedule_leader_transfer(&self.cluster(), &mut StoreScanProgress::default())
     }
 
     fn next_place(&self) -> Option<(ShardId, OperatorDraft)> {
-        scheduler::shards::schedule(&self.cluster(), &mut StoreScanProgress::default())
+        scheduler::shards::schedule_replica_move(&self.cluster(), &mut StoreScanProgress::default())
     }
 
     fn check(&self, heartbeat: &ShardHeartbeat) -> CheckResult {
@@ -166,7 +166,7 @@ impl Made {
     fn carry_out(&mut self, shard: ShardId, draft: &OperatorDraft) {
         let mut heartbeat = self.view.shards[&shard].clone();
         let peers = &mut heartbeat.route.shard.peers;
-        if let Some(store) = draft.add {
+        if let Some(store) = draft.add_replica_on {
             peers.push(Peer { replica: replica(shard.0, store.0), store, role: PeerRole::Voter });
         }
         peers.retain(|peer| Some(peer.replica) != draft.replica_to_remove);
@@ -198,7 +198,7 @@ fn a_missing_voter_is_added() {
     let mut made = Made::new(3);
     let heartbeat = made.shard(1, &[1, 2]);
     let draft = draft(made.check(&heartbeat));
-    assert_eq!((draft.kind, draft.add, draft.replica_to_remove), (OperatorKind::Repair, Some(StoreId(3)), None));
+    assert_eq!((draft.kind, draft.add_replica_on, draft.replica_to_remove), (OperatorKind::Repair, Some(StoreId(3)), None));
     let replicated = made.shard(2, &[1, 2, 3]);
     assert_eq!(made.check(&replicated), CheckResult::Healthy);
 }
@@ -211,7 +211,7 @@ fn a_silent_replica_on_a_store_that_is_up_is_replaced() {
     assert_eq!(made.check(&heartbeat), CheckResult::Healthy, "max-peer-down-time is not over");
     heartbeat.down_replicas = vec![(replica(1, 2), Duration::from_secs(600))];
     let draft = draft(made.check(&heartbeat));
-    assert_eq!((draft.add, draft.replica_to_remove), (Some(StoreId(4)), Some(replica(1, 2))));
+    assert_eq!((draft.add_replica_on, draft.replica_to_remove), (Some(StoreId(4)), Some(replica(1, 2))));
     made.set_state(4, StoreState::Draining);
     assert!(blocked(made.check(&heartbeat)).contains("no store takes a replica"), "add before remove");
 }
@@ -237,7 +237,7 @@ fn a_leftover_learner_is_promoted_or_removed() {
     let lagging = made.learner(heartbeat.clone(), 3, false);
     assert!(blocked(made.check(&lagging)).contains("has not caught up"));
     let ready = made.learner(heartbeat, 3, true);
-    assert_eq!(draft(made.check(&ready)).promote, Some(replica(1, 3)));
+    assert_eq!(draft(made.check(&ready)).learner_to_promote, Some(replica(1, 3)));
     let heartbeat = made.shard(2, &[1, 2, 3]);
     let surplus = made.learner(heartbeat, 4, true);
     assert_eq!(draft(made.check(&surplus)).replica_to_remove, Some(replica(2, 4)));
@@ -249,7 +249,7 @@ fn the_replicas_of_a_down_store_are_replaced() {
     let heartbeat = made.shard(1, &[1, 2, 3]);
     made.set_state(3, StoreState::Down);
     let draft = draft(made.check(&heartbeat));
-    assert_eq!((draft.add, draft.replica_to_remove), (Some(StoreId(4)), Some(replica(1, 3))));
+    assert_eq!((draft.add_replica_on, draft.replica_to_remove), (Some(StoreId(4)), Some(replica(1, 3))));
 }
 
 #[test]
@@ -258,9 +258,9 @@ fn a_drained_store_is_emptied_and_gets_nothing() {
     let heartbeat = made.shard(1, &[1, 2, 3]);
     made.set_state(2, StoreState::Draining);
     let draft = draft(made.check(&heartbeat));
-    assert_eq!((draft.add, draft.replica_to_remove), (Some(StoreId(4)), Some(replica(1, 2))));
+    assert_eq!((draft.add_replica_on, draft.replica_to_remove), (Some(StoreId(4)), Some(replica(1, 2))));
     let heartbeat = made.shard(2, &[1, 3]);
-    assert_eq!(self::draft(made.check(&heartbeat)).add, Some(StoreId(4)));
+    assert_eq!(self::draft(made.check(&heartbeat)).add_replica_on, Some(StoreId(4)));
     made.set_state(4, StoreState::Down);
     assert!(blocked(made.check(&heartbeat)).contains("store-2 is draining"));
 }
@@ -270,12 +270,12 @@ fn a_new_replica_is_placed_apart_by_the_first_label_first() {
     let racks = [("a", "1"), ("a", "2"), ("a", "3"), ("b", "1"), ("b", "1"), ("c", "1")];
     let mut made = Made::in_racks(&racks);
     let heartbeat = made.shard(1, &[1, 4]);
-    assert_eq!(draft(made.check(&heartbeat)).add, Some(StoreId(6)), "another zone before another rack");
+    assert_eq!(draft(made.check(&heartbeat)).add_replica_on, Some(StoreId(6)), "another zone before another rack");
     made.set_state(6, StoreState::Draining);
     // It carries most, and is the only one in a rack of its own.
     made.set_state(3, StoreState::Draining);
     made.shard(2, &[2]);
-    assert_eq!(draft(made.check(&heartbeat)).add, Some(StoreId(2)), "another rack before a lighter store");
+    assert_eq!(draft(made.check(&heartbeat)).add_replica_on, Some(StoreId(2)), "another rack before a lighter store");
 }
 
 #[test]
@@ -285,7 +285,7 @@ fn a_store_over_low_space_ratio_takes_nothing() {
     made.hear(StoreInfo { available_disk_bytes: 19 * GB, ..info(3) }, vec![]);
     assert!(blocked(made.check(&heartbeat)).contains("store-3 is full"));
     made.hear(StoreInfo { available_disk_bytes: 20 * GB, ..info(3) }, vec![]);
-    assert_eq!(draft(made.check(&heartbeat)).add, Some(StoreId(3)));
+    assert_eq!(draft(made.check(&heartbeat)).add_replica_on, Some(StoreId(3)));
 }
 
 /// Seen to fail when leaderships are only evened out.
@@ -300,7 +300,7 @@ fn a_store_that_refuses_writes_leads_nothing_that_another_one_can() {
         made.carry_out(shard, &draft);
     }
     assert!(made.next_lead().is_none(), "two each on the others, none on store 1");
-    let leads = |store| made.view.load(StoreId(store)).leaders;
+    let leads = |store| made.view.store_load(StoreId(store)).leaders;
     assert_eq!((leads(1), leads(2), leads(3)), (0, 2, 2));
 
     // Where all are full, reads and removals are served from where they are.
@@ -315,11 +315,11 @@ fn a_store_over_high_space_ratio_is_the_last_choice() {
     let mut made = Made::new(4);
     let heartbeat = made.shard(1, &[1, 2]);
     made.shard(2, &[4]);
-    assert_eq!(draft(made.check(&heartbeat)).add, Some(StoreId(3)), "it carries less");
+    assert_eq!(draft(made.check(&heartbeat)).add_replica_on, Some(StoreId(3)), "it carries less");
     made.hear(StoreInfo { available_disk_bytes: 29 * GB, ..info(3) }, vec![]);
-    assert_eq!(draft(made.check(&heartbeat)).add, Some(StoreId(4)), "it has more free space");
+    assert_eq!(draft(made.check(&heartbeat)).add_replica_on, Some(StoreId(4)), "it has more free space");
     made.set_state(4, StoreState::Draining);
-    assert_eq!(draft(made.check(&heartbeat)).add, Some(StoreId(3)));
+    assert_eq!(draft(made.check(&heartbeat)).add_replica_on, Some(StoreId(3)));
 }
 
 #[test]
@@ -333,7 +333,7 @@ fn a_store_takes_max_snapshots_at_once() {
     }
     assert!(blocked(made.check(&heartbeat)).contains("is being sent 3 snapshots"));
     made.settings.max_snapshots = 4;
-    assert_eq!(draft(made.check(&heartbeat)).add, Some(StoreId(3)));
+    assert_eq!(draft(made.check(&heartbeat)).add_replica_on, Some(StoreId(3)));
 }
 
 #[test]
@@ -347,7 +347,7 @@ fn a_store_takes_max_pending_peers_at_once() {
     }
     assert!(blocked(made.check(&heartbeat)).contains("has 2 replicas that lag"));
     made.settings.max_pending_peers = 3;
-    assert_eq!(draft(made.check(&heartbeat)).add, Some(StoreId(3)));
+    assert_eq!(draft(made.check(&heartbeat)).add_replica_on, Some(StoreId(3)));
 }
 
 #[test]
@@ -361,7 +361,7 @@ fn leaderships_even_out_by_count_and_stay() {
         made.carry_out(shard, &draft);
     }
     assert_eq!(made.next_lead(), None, "three each");
-    assert!((1..=3).all(|id| made.view.load(StoreId(id)).leaders == 3));
+    assert!((1..=3).all(|id| made.view.store_load(StoreId(id)).leaders == 3));
 }
 
 #[test]
@@ -373,7 +373,7 @@ fn shards_even_out_by_count_and_size_without_flapping() {
         }
         let mut moves = 0;
         while let Some((shard, draft)) = made.next_place() {
-            assert!(made.view.shards[&shard].route.shard.peer_on(draft.add.unwrap()).is_none());
+            assert!(made.view.shards[&shard].route.shard.peer_on(draft.add_replica_on.unwrap()).is_none());
             made.carry_out(shard, &draft);
             moves += 1;
             assert!(moves <= 3 * sizes.len(), "it moves for ever");
@@ -443,7 +443,7 @@ fn a_quarantined_replica_is_replaced_at_once() {
     let heartbeat = made.shard(1, &[1, 2, 3]);
     made.hear(info(2), vec![(ShardId(1), replica(1, 2)), (ShardId(9), replica(9, 2))]);
     let draft = draft(made.check(&heartbeat));
-    assert_eq!((draft.add, draft.replica_to_remove), (Some(StoreId(4)), Some(replica(1, 2))));
+    assert_eq!((draft.add_replica_on, draft.replica_to_remove), (Some(StoreId(4)), Some(replica(1, 2))));
     assert!(draft.reason.contains("quarantined"), "{}", draft.reason);
     made.hear(info(2), vec![(ShardId(1), ReplicaId(777)), (ShardId(9), replica(9, 2))]);
     assert_eq!(made.check(&heartbeat), CheckResult::Healthy, "another replica than that one");
@@ -457,7 +457,7 @@ fn a_quarantined_replica_goes_first_where_no_other_store_is_left() {
     let mut heartbeat = made.shard(1, &[1, 2, 3]);
     made.hear(info(2), vec![(ShardId(1), replica(1, 2))]);
     let first = draft(made.check(&heartbeat));
-    assert_eq!((first.add, first.replica_to_remove), (None, Some(replica(1, 2))));
+    assert_eq!((first.add_replica_on, first.replica_to_remove), (None, Some(replica(1, 2))));
     // Not while the others are less than healthy.
     heartbeat.down_replicas = vec![(replica(1, 3), Duration::from_secs(700))];
     assert!(blocked(made.check(&heartbeat)).contains("no store takes a replica"));
@@ -474,7 +474,7 @@ fn a_quarantined_replica_goes_first_where_no_other_store_is_left() {
     made.settings.max_pending_peers = 16;
     made.set_state(4, StoreState::Down);
     let heartbeat = made.shard(3, &[1, 3]);
-    assert_eq!(draft(made.check(&heartbeat)).add, Some(StoreId(2)));
+    assert_eq!(draft(made.check(&heartbeat)).add_replica_on, Some(StoreId(2)));
     made.hear(info(2), vec![(ShardId(3), ReplicaId::NONE)]);
     assert!(blocked(made.check(&heartbeat)).contains("has not destroyed it yet"));
 }
@@ -508,7 +508,7 @@ fn a_replica_moves_to_where_its_shard_is_more_apart() {
     let labels = vec![("zone".into(), "c".to_string())];
     made.hear(StoreInfo { labels, ..info(4) }, vec![]);
     let draft = draft(location::check_replica_isolation(&made.cluster(), &heartbeat));
-    assert_eq!((draft.kind, draft.add), (OperatorKind::SpreadLocations, Some(StoreId(4))));
+    assert_eq!((draft.kind, draft.add_replica_on), (OperatorKind::SpreadLocations, Some(StoreId(4))));
     let remove = draft.replica_to_remove.unwrap();
     assert!([replica(1, 1), replica(1, 2)].contains(&remove), "one of those that share a zone");
     made.carry_out(ShardId(1), &draft);

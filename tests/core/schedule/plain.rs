@@ -131,7 +131,7 @@ fn assert_move(cluster: &Cluster, found: Option<&(ShardId, OperatorDraft)>, seed
     allowed.retain(|one| !is_held_back(*one));
     let Some((shard, draft)) = found else { return assert_eq!(first, None, "seed {seed}") };
     let giver = cluster.view.shards[shard].route.shard.peer(draft.replica_to_remove.unwrap()).unwrap().store;
-    let found = (*shard, giver, draft.add.unwrap());
+    let found = (*shard, giver, draft.add_replica_on.unwrap());
     assert!(allowed.contains(&found), "seed {seed}: {found:?}");
     if let Some(first) = first.filter(|first| *first != found) {
         let gains = affinity_gain(cluster, found) > affinity_gain(cluster, first);
@@ -148,7 +148,7 @@ fn assert_indexes(made: &Made) {
         assert!(view.shards_on(store).eq(held), "replicas on {store}");
         let led = view.shards.values().filter(|heartbeat| heartbeat.route.leader.is_some_and(|it| it.store == store));
         assert!(view.led_by(store).eq(led), "leaders on {store}");
-        total += view.load(store).replicas;
+        total += view.store_load(store).replicas;
         let left = |is_meant: &dyn Fn(&ShardStep) -> bool| {
             let running = view.operators.running().map(|(_, operator)| operator);
             running.filter(|operator| operator.steps[operator.steps_done..].iter().any(is_meant)).count() as u64
@@ -161,7 +161,7 @@ fn assert_indexes(made: &Made) {
         );
         assert_eq!(counted, (left(&comes), left(&goes)), "{store}");
     }
-    assert_eq!(view.total().replicas, total);
+    assert_eq!(view.total_store_load().replicas, total);
     for kind in [OperatorKind::BalanceLeaders, OperatorKind::BalanceShards] {
         let running = view.operators.running().filter(|(_, operator)| operator.kind == kind);
         assert_eq!(view.operators.count(kind), running.count() as u64);
@@ -209,7 +209,7 @@ fn any(rng: &mut Rng) -> Made {
 pub fn steps(made: &Made, shard: ShardId, draft: &OperatorDraft) -> Vec<ShardStep> {
     let known = &made.view.shards[&shard].route.shard;
     let peer = |replica: Option<ReplicaId>| replica.and_then(|replica| known.peer(replica)).copied();
-    let new = draft.add.map(|store| Peer { replica: replica(shard.0, store.0), store, role: PeerRole::Learner });
+    let new = draft.add_replica_on.map(|store| Peer { replica: replica(shard.0, store.0), store, role: PeerRole::Learner });
     let put = new.map(ShardStep::PutPeer);
     put.into_iter()
         .chain(peer(draft.transfer_to).map(ShardStep::TransferLeader))

@@ -33,7 +33,7 @@ impl Made {
     }
 
     fn held(&self) -> Vec<u64> {
-        self.stores.keys().map(|store| self.view.load(*store).replicas).collect()
+        self.stores.keys().map(|store| self.view.store_load(*store).replicas).collect()
     }
 }
 
@@ -76,7 +76,7 @@ fn a_full_store_sheds_neither_into_fewer_zones_nor_to_a_store_that_is_short_of_s
     let mut made = loaded(&["a", "b", "c", "b", "a"]);
     made.set_disk(1, 10 * GB, 0);
     made.pass(10);
-    assert_eq!(made.next_shed().unwrap().1.add, Some(StoreId(5)));
+    assert_eq!(made.next_shed().unwrap().1.add_replica_on, Some(StoreId(5)));
     made.set_disk(5, 10 * GB, 3 * GB + 50 * MB);
     assert_eq!(made.next_shed(), None);
 }
@@ -94,8 +94,8 @@ fn a_repair_waits_for_a_busy_store_in_its_zone_but_not_for_one_that_is_stuck_or_
     let next = made.view.shards[&ShardId(4)].clone();
     assert!(blocked(made.check(&next)).contains("it waits for store-5"));
     made.set_state(5, StoreState::Down);
-    assert_eq!(draft(made.check(&next)).add, Some(StoreId(4)), "the zone is gone");
+    assert_eq!(draft(made.check(&next)).add_replica_on, Some(StoreId(4)), "the zone is gone");
     made.set_state(5, StoreState::Up);
     made.pass(61);
-    assert_eq!(draft(made.check(&next)).add, Some(StoreId(4)), "no replica has arrived for a minute");
+    assert_eq!(draft(made.check(&next)).add_replica_on, Some(StoreId(4)), "no replica has arrived for a minute");
 }

@@ -4,28 +4,28 @@ use std::{collections::BTreeMap, time::Duration};
 
 use matrixkv::{
     config::{ClusterSettings, Config},
-    stored::saved_versions::{SavedRefusal, SavedVersions},
+    stored::saved_versions::{SavedFenceReason, SavedFencingState},
     types::{ClusterVersion, DataDirVersion, Incarnation, NodeToken, ShardId, StoreId},
-    wire::{EtcdPort, HealthNote, HealthReport, OperatorInfo, StoreInfo, StoreState, decode, encode},
+    wire::{EtcdPort, SelfReportedCondition, HealthReport, OperatorInfo, StoreInfo, StoreState, decode, encode},
 };
 use proptest::{collection::vec, option, prelude::*, sample::subsequence};
 
 use super::assert_form;
 use crate::garble::cases;
 
-const NOTES: [(HealthNote, &str); 12] = [
-    (HealthNote::ProtectedMode, "public addresses"),
-    (HealthNote::DataDirNotPersistent, "a lasting folder"),
-    (HealthNote::NoWritesYet, "a replicated cluster"),
-    (HealthNote::ShuttingDown, "a shutdown"),
-    (HealthNote::NotRejoined, "its place in the cluster"),
-    (HealthNote::NotReady, "its readiness"),
-    (HealthNote::OtherClusters, "peers of its own cluster"),
-    (HealthNote::RestorePending, "a decided restore"),
-    (HealthNote::IgnoresOtherStores, "folders of its own history"),
-    (HealthNote::LikelyMisconfiguration, "a sound configuration"),
-    (HealthNote::Standalone, "other machines"),
-    (HealthNote::ConsoleAddress, "its console"),
+const NOTES: [(SelfReportedCondition, &str); 12] = [
+    (SelfReportedCondition::ProtectedMode, "public addresses"),
+    (SelfReportedCondition::DataDirNotPersistent, "a lasting folder"),
+    (SelfReportedCondition::NotAcceptingWritesYet, "a replicated cluster"),
+    (SelfReportedCondition::ShuttingDown, "a shutdown"),
+    (SelfReportedCondition::NotRejoined, "its place in the cluster"),
+    (SelfReportedCondition::NotReady, "its readiness"),
+    (SelfReportedCondition::PeersInOtherClusters, "peers of its own cluster"),
+    (SelfReportedCondition::RestorePending, "a decided restore"),
+    (SelfReportedCondition::IgnoresOtherStores, "folders of its own history"),
+    (SelfReportedCondition::LikelyMisconfiguration, "a sound configuration"),
+    (SelfReportedCondition::Standalone, "other machines"),
+    (SelfReportedCondition::ConsoleAddress, "its console"),
 ];
 
 fn pairs() -> impl Strategy<Value = Vec<(String, String)>> {
@@ -63,8 +63,8 @@ proptest! {
             supported_cluster_version: ClusterVersion(16), data_dir_version: ClusterVersion(15), labels,
             disk_capacity_bytes: capacity, available_disk_bytes: available, shard_count, leader_count, heartbeat_ms,
             state: StoreState::Draining, heartbeat_age_ms: Some(heard),
-            unreported_cluster_version: held.map(ClusterVersion), upgrade_target: finishes.map(ClusterVersion),
-            etcd_retention: retention.map(Duration::from_millis), restore_first_id,
+            held_back_cluster_version: held.map(ClusterVersion), upgrade_target: finishes.map(ClusterVersion),
+            etcd_retention: retention.map(Duration::from_millis), first_id_after_restore: restore_first_id,
             ..StoreInfo::default()
         };
         if let Some(url) = url {
@@ -116,7 +116,7 @@ proptest! {
         let (mut entries, node) = (unreachable.clone(), NodeToken(node));
         let mut checkup = HealthReport { name: "a".into(), node, runs_prophet, unreachable, certificate_expires_in, ..HealthReport::default() };
         for (note, topic) in notes {
-            let (own, theirs) = if note == HealthNote::ProtectedMode { ("", "protected mode") } else { ("why", "why") };
+            let (own, theirs) = if note == SelfReportedCondition::ProtectedMode { ("", "protected mode") } else { ("why", "why") };
             checkup.notes.push(note.with_message(own));
             entries.push((topic.into(), theirs.into()));
         }
@@ -136,12 +136,12 @@ proptest! {
         let folders = BTreeMap::from([(NodeToken(node), DataDirVersion { incarnation: run, batch_count: batch })]);
         for (refusal, entry) in [
             (None, None),
-            (Some(SavedRefusal::StaleCopy(run)), Some((run.0, 0))),
-            (Some(SavedRefusal::StoreRemoved(Some(run))), Some((0, run.0))),
-            (Some(SavedRefusal::StoreRemoved(None)), Some((0, 0))),
+            (Some(SavedFenceReason::StaleCopy(run)), Some((run.0, 0))),
+            (Some(SavedFenceReason::StoreRemoved(Some(run))), Some((0, run.0))),
+            (Some(SavedFenceReason::StoreRemoved(None)), Some((0, 0))),
         ] {
             let released = entry.map(|entry| (0, entry)).into_iter().chain([(node, (run.0, batch))]);
-            assert_form(&SavedVersions { data_dirs: folders.clone(), fence_reason: refusal }, &BTreeMap::from_iter(released));
+            assert_form(&SavedFencingState { data_dirs: folders.clone(), fence_reason: refusal }, &BTreeMap::from_iter(released));
         }
     }
 }

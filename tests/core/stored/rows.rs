@@ -4,7 +4,7 @@ use matrixkv::{
     shard::KvMachine,
     stored::garbage::{self, GarbageOrigin},
     types::{Epoch, KeyRange, ReplicaId, Shard, ShardId},
-    wire::{ConditionResult, Edit, RecentWrite, SessionSequence, Write, WriteId, encode},
+    wire::{ConditionalWriteResult, Edit, RecentWrite, SessionSequence, Write, WriteId, encode},
 };
 use proptest::prelude::*;
 
@@ -36,7 +36,7 @@ proptest! {
 
     #[test]
     fn each_kind_of_id_has_the_released_bytes(name in ".{1,9}", number in any::<u64>(), keeps in any::<bool>()) {
-        let anyone = Write::plain("key".into(), Edit::Remove).with_deduplication_id(name.as_bytes()).id.unwrap();
+        let anyone = Write::unconditional("key".into(), Edit::Remove).with_deduplication_id(name.as_bytes()).id.unwrap();
         let (of_user, sequence) = (anyone.scoped_to_user(&name), SessionSequence::new(&name, b"session", number));
         let (hash, user, in_session) = (anyone.bytes(), of_user.user_hash(), WriteId::in_session(sequence, &name));
         assert_form(&anyone, &hash);
@@ -44,11 +44,11 @@ proptest! {
         assert_form(&in_session, &([0xff_u8; 16], in_session.bytes(), sequence));
         assert_form(&in_session.with_stored_results(true), &([0xfe_u8; 16], in_session.bytes(), Some(sequence)));
         assert_form(&of_user.with_stored_results(keeps), &([0xfd_u8; 16], hash, user.unwrap(), keeps));
-        assert_form(&of_user.with_stored_results(keeps).with_overflow_allowed(true), &([0xfc_u8; 16], hash, user, keeps));
-        assert_form(&anyone.with_stored_results(keeps).with_overflow_allowed(true), &([0xfc_u8; 16], hash, None::<u8>, keeps));
-        let judged = ConditionResult { is_applied: keeps, version: Some(number) };
-        assert_form(&RecentWrite::Id(anyone, judged), &(hash, keeps, Some(number)));
-        assert_form(&RecentWrite::OverflowedToBucket, &([0xfb_u8; 16], false, None::<u8>));
+        assert_form(&of_user.with_stored_results(keeps).with_overflow_bucket_allowed(true), &([0xfc_u8; 16], hash, user, keeps));
+        assert_form(&anyone.with_stored_results(keeps).with_overflow_bucket_allowed(true), &([0xfc_u8; 16], hash, None::<u8>, keeps));
+        let judged = ConditionalWriteResult { is_applied: keeps, version: Some(number) };
+        assert_form(&RecentWrite::IdAndResult(anyone, judged), &(hash, keeps, Some(number)));
+        assert_form(&RecentWrite::IdInOverflowBucket, &([0xfb_u8; 16], false, None::<u8>));
     }
 
     #[test]
@@ -61,7 +61,7 @@ proptest! {
                     assert!(ends.contains(&end), "a row that ends after {end} bytes is taken");
                     assert_eq!(encode(&machine), row[..end]);
                     assert_eq!((machine.revision(), machine.shard_time_millis()), (numbers[0], if end > ends[0] { numbers[1] } else { 0 }));
-                    assert_eq!(machine.is_start_key_pinned(), end >= ends[3]);
+                    assert_eq!(machine.is_start_boundary_pinned(), end >= ends[3]);
                 }
                 Err(error) => assert!(!ends.contains(&end), "{error}"),
             }

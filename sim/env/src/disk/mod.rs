@@ -34,7 +34,7 @@ use std::{
     time::Duration,
 };
 
-use matrixkv::env::{Disk, File, Lock, Space};
+use matrixkv::env::{Disk, File, Lock, DiskSpaceStats};
 
 pub use file::SimFile;
 
@@ -516,10 +516,10 @@ impl Disk for SimDisk {
         })
     }
 
-    fn space(&self, _folder: &Path) -> io::Result<Space> {
+    fn space(&self, _folder: &Path) -> io::Result<DiskSpaceStats> {
         let machine = self.admitted()?;
         let available = machine.capacity.saturating_sub(machine.used());
-        Ok(Space { capacity_bytes: machine.capacity + machine.foreign_bytes, available_bytes: available })
+        Ok(DiskSpaceStats { capacity_bytes: machine.capacity + machine.foreign_bytes, available_bytes: available })
     }
 
     fn lock(&self, path: &Path) -> io::Result<Box<dyn Lock>> {

@@ -72,7 +72,7 @@ impl Fabric {
         let arrival = match event {
             NetworkEvent::Message { channel, sender, via, body } => Arrival { channel, sender, via, body },
             NetworkEvent::PeerLost { channel, ref address, .. } => {
-                inbox.lost_at.insert(ReplyPath::Dialled { channel, address: address.clone() }, now);
+                inbox.lost_at.insert(ReplyPath::OutboundConnection { channel, address: address.clone() }, now);
                 return Some(event);
             }
             NetworkEvent::PeerUp { peer, .. } => {

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use matrixkv::{
     env::{Channel, EnvelopeSender, NetworkEvent, ReplyPath, link},
     types::{Rng, ShardId},
-    wire::{Body, ConfirmStep, RaftMessage, Request},
+    wire::{Body, LeadershipCheckKind, RaftMessage, Request},
 };
 
 /// Copies of one topic. The newer half are its last envelopes, and the others are of any age.
@@ -130,8 +130,8 @@ fn topic(from: usize, Arrival { channel, body, .. }: &Arrival) -> Option<Topic> 
         Body::Request { request, .. } if changes_cluster(request) => return None,
         Body::Raft(message) | Body::MemberRaft { message, .. } => (message.shard, raft_kind(message)),
         Body::RaftBatch(messages) => (ShardId::METADATA, raft_kind(messages.first()?)),
-        Body::Confirm(all) => {
-            all.first().map(|first| (first.shard, Kind::Confirm(first.step == ConfirmStep::Request)))?
+        Body::LeadershipChecks(all) => {
+            all.first().map(|first| (first.shard, Kind::Confirm(first.kind == LeadershipCheckKind::Request)))?
         }
         Body::SnapshotChunk(_) => (ShardId::METADATA, Kind::Chunk),
         Body::ChunkAck(_) => (ShardId::METADATA, Kind::ChunkAck),
@@ -144,7 +144,7 @@ fn topic(from: usize, Arrival { channel, body, .. }: &Arrival) -> Option<Topic> 
             (request.shard, if request.op.is_read() { Kind::Read } else { Kind::Write })
         }
         Body::Request { .. } | Body::MemberAnnouncement { .. } | Body::RequestAddresses => call(false),
-        Body::Response { .. } | Body::Addresses(_) => call(true),
+        Body::Response { .. } | Body::StoreAddresses(_) => call(true),
     };
     Some((from, shard, kind))
 }

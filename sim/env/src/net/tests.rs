@@ -7,7 +7,7 @@ use madsim::{
 };
 use matrixkv::{
     env::{
-        Channel, Identity, ListenAddress, NetworkEvent, NetworkLimits, NetworkSetup, PeerVerdict, Platform, PortKind,
+        Channel, Identity, ListenAddress, NetworkEvent, NetworkLimits, NetworkSetup, PeerIdentityMatch, Platform, PortKind,
         SharedIdentity, Transport, failures,
     },
     types::{CallId, ClusterId, Incarnation, NodeToken},
@@ -134,8 +134,8 @@ impl TestNode {
             NetworkEvent::Dropped { body: Body::Request { call, .. }, .. } => format!("dropped {}", call.0),
             NetworkEvent::Dropped { .. } => "dropped a message that expects no answer".into(),
             NetworkEvent::ContactedByCluster { peer } => format!("contact {}", peer.cluster),
-            NetworkEvent::ForeignRaftMessage { peer } => format!("a member of {}", peer.cluster),
-            NetworkEvent::Refused { reason, .. } => format!("refused: {reason}"),
+            NetworkEvent::RaftMessageFromOtherCluster { peer } => format!("a member of {}", peer.cluster),
+            NetworkEvent::ConnectionRejected { reason, .. } => format!("refused: {reason}"),
         }
     }
 
@@ -178,11 +178,11 @@ fn a_failure_is_listed_with_its_cause_until_the_link_works() {
         let mut fails_with = async |cause: &str| {
             a.ask(1, 1);
             a.expect(&["dropped 1"]).await;
-            let failures = a.network.failures();
+            let failures = a.network.link_failures();
             assert_matches!(&failures[..], [only] if only.address == "node1:81" && only.reason == cause, "{failures:?}");
             world.net.mend_all();
             sleep(Duration::from_secs(70)).await;
-            assert_eq!(a.network.failures(), [], "nothing was sent since");
+            assert_eq!(a.network.link_failures(), [], "nothing was sent since");
         };
         fails_with("connection refused").await;
         world.net.harm_names(0, NameTrouble::Fail, vec![0]);
@@ -196,10 +196,10 @@ fn a_failure_is_listed_with_its_cause_until_the_link_works() {
         a.expect(&["dropped 2"]).await;
         let _b = world.start(1, 1).await;
         sleep(Duration::from_secs(1)).await;
-        assert_eq!(a.network.failures().len(), 1);
+        assert_eq!(a.network.link_failures().len(), 1);
         a.ask(1, 3);
         a.expect(&["up incarnation-1"]).await;
-        assert_eq!(a.network.failures(), []);
+        assert_eq!(a.network.link_failures(), []);
     });
 }
 
@@ -212,13 +212,13 @@ fn a_connection_to_the_wrong_node_is_closed_and_its_name_resolved_again() {
         c.expect(&["asked 1"]).await;
         a.expect(&["up incarnation-1", "answer 1"]).await;
         world.net.mend_names(0);
-        a.network.record_peer_verdict(
+        a.network.record_peer_identity_match(
             Channel::Client,
             "node1:81",
             identity(2).node,
-            PeerVerdict::UnexpectedNode { reason: "node2".into(), has_new_data_dir: false },
+            PeerIdentityMatch::UnexpectedNode { reason: "node2".into(), has_new_data_dir: false },
         );
-        assert_eq!(a.network.failures()[0].reason, "node2");
+        assert_eq!(a.network.link_failures()[0].reason, "node2");
         a.expect(&["lost", "nothing"]).await;
         a.ask(1, 2);
         b.expect(&["asked 2"]).await;

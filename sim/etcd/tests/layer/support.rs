@@ -31,8 +31,8 @@ pub fn with_threshold(threshold: (&'static str, u64)) -> Setup {
 }
 
 /// The rows of the keyspace without users.
-pub fn layout() -> rows::RowKeys {
-    rows::RowKeys::for_keyspace("")
+pub fn layout() -> rows::RowKeyBuilder {
+    rows::RowKeyBuilder::for_keyspace("")
 }
 
 pub fn is_commit(access: &Access) -> bool {

@@ -46,7 +46,7 @@ fn a_late_part_of_a_failed_attempt_spares_the_committed_one() {
         let keys = || (0..9).map(|number| format!("key/{number}"));
         client.put("first", "", 0).await.unwrap();
         applied(cluster).await;
-        let parts = layout().staged_part_key(0, 0, 0).slice(..layout().head_row_key().len());
+        let parts = layout().commit_part_row_key(0, 0, 0).slice(..layout().head_row_key().len());
         cluster.once(Fate::Postpone(secs(2)), move |access| access.is(Kind::Write, &parts));
         // The routing tries a refused write again, so the first attempt must lose its caller.
         timeout(millis(25), transact(&client, &puts(keys(), "failed"))).await.unwrap_err();
@@ -111,7 +111,7 @@ fn a_late_write_of_an_applier_does_not_enter_a_restored_keyspace() {
         cluster.tamper(|stored| {
             let copy = |lane: Bytes| write(lane.clone(), Edit::Put(stored.get(&lane).unwrap()));
             for then in
-                [vec![write(layout().applier_id_key(), Edit::Remove)], layout().fence_rows().map(copy).collect()]
+                [vec![write(layout().applier_id_key(), Edit::Remove)], layout().fencing_token_keys().map(copy).collect()]
             {
                 stored.run(&fence_off_log_appliers(Program { then, ..Program::default() }));
             }

@@ -78,7 +78,7 @@ async fn obey(orders: &Orders<ProcessCluster>, request: Request<Incoming>) -> Re
 
 /// The fields of a fault, from JSON or from its name.
 fn read_fault(body: &[u8]) -> Result<toml::Table, String> {
-    let text = matrixkv::text::decode(body).map_err(|error| error.to_string())?;
+    let text = matrixkv::text::read_normalized_text(body).map_err(|error| error.to_string())?;
     if text.trim_start().starts_with('{') {
         return serde_json::from_str(&text).map_err(|error| error.to_string());
     }

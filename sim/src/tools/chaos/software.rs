@@ -99,7 +99,7 @@ impl Server {
             .arg(format!("--shard-capacity={}", knobs.shard_capacity))
             .arg("--die-with-parent")
             .env_remove("MATRIXKV_PLANT");
-        for variable in matrixkv::config::variables() {
+        for variable in matrixkv::config::known_variable_names() {
             command.env_remove(variable);
         }
         if let Some(bug) = self.bug {

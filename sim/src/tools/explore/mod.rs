@@ -15,7 +15,7 @@ use std::{collections::BTreeMap, sync::Mutex};
 
 use matrixkv::{
     planted::{Bug, plant},
-    probe::Counts,
+    probe::ProbeHitCounts,
     types::Rng,
 };
 
@@ -63,14 +63,14 @@ pub struct Search {
     /// Schedules for which the linearizability checker ran out of its budget.
     pub undecided: u64,
     /// The number of schedules that reached each probe.
-    pub probes: Counts,
+    pub probes: ProbeHitCounts,
 }
 
 impl Search {
     /// A search that has run nothing yet.
     pub fn new(options: Options) -> Search {
         let rng = seeded_rng(options.seed, "explore");
-        Search { options, rng, corpus: Corpus::default(), schedules: 0, undecided: 0, probes: Counts::new() }
+        Search { options, rng, corpus: Corpus::default(), schedules: 0, undecided: 0, probes: ProbeHitCounts::new() }
     }
 
     /// The number of different situations, and sequences of them, that schedules have reached.

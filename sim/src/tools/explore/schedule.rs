@@ -19,8 +19,8 @@ use crate::{
 static OF_THE_ENGINE: LazyLock<BTreeSet<&str>> = LazyLock::new(|| {
     let probes = probe::all_probes()
         .into_iter()
-        .filter(|probe| matches!(probe.area, probe::Subsystem::Engine | probe::Subsystem::DiskSpace));
-    probes.map(|probe| probe.situation).collect()
+        .filter(|probe| matches!(probe.subsystem, probe::Subsystem::Engine | probe::Subsystem::DiskSpace));
+    probes.map(|probe| probe.description).collect()
 });
 
 /// The commands of a schedule that has run, without the healing, and the settings from which they were drawn.
@@ -73,7 +73,7 @@ pub(super) struct Schedule {
 impl Schedule {
     pub fn new() -> Schedule {
         probe::start_counting_hits();
-        probe::take_counts();
+        probe::take_hit_counts();
         let (lines, ends, features, probes, last_probes) = Default::default();
         Schedule { cluster: Cluster::default(), lines, ends, features, probes, last_probes, last_probes_at: 0 }
     }
@@ -120,7 +120,7 @@ impl Schedule {
     }
 
     fn note_probes(&mut self) {
-        let mut reached = probe::take_counts();
+        let mut reached = probe::take_hit_counts();
         reached.retain(|probe, _| !OF_THE_ENGINE.contains(probe));
         if reached.is_empty() {
             return;

@@ -22,7 +22,7 @@ pub struct Gaps {
 impl Gaps {
     /// The gaps of the runs whose counters add up to these.
     pub fn of(counters: &Counters) -> Gaps {
-        let probes = probe::all_probes().into_iter().map(|probe| probe.situation);
+        let probes = probe::all_probes().into_iter().map(|probe| probe.description);
         let sites = buggify::all_sites().into_iter().map(|site| site.name);
         let audits = SITUATIONS.iter().flat_map(|situation| situation.audits).copied();
         Gaps {

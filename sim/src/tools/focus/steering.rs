@@ -71,12 +71,12 @@ impl Steering {
 /// probes that its `own` runs have reached.
 fn gaps_near(situation: &Situation, own: &Counters, all: &Counters) -> usize {
     let areas = situation.areas();
-    let probes = probe::all_probes().into_iter().filter(|probe| match all.reaches(probe.situation).runs {
-        0 => areas.contains(&probe.area),
-        runs => runs < RARE_RUNS && own.reaches(probe.situation).runs > 0,
+    let probes = probe::all_probes().into_iter().filter(|probe| match all.reaches(probe.description).runs {
+        0 => areas.contains(&probe.subsystem),
+        runs => runs < RARE_RUNS && own.reaches(probe.description).runs > 0,
     });
     let sites =
-        buggify::all_sites().into_iter().filter(|site| areas.contains(&site.area) && all.strikes(site.name) == 0);
+        buggify::all_sites().into_iter().filter(|site| areas.contains(&site.subsystem) && all.strikes(site.name) == 0);
     let faults = situation.families().flat_map(|family| family.faults).filter(|kind| all.faults(kind) == 0);
     let audits = situation.audits.iter().filter(|audit| all.get(audit) == 0);
     probes.count() + sites.count() + faults.count() + audits.count()
@@ -91,9 +91,9 @@ mod tests {
     #[test]
     fn a_hunt_turns_to_its_gaps_and_repeats_no_seed() {
         let mut all = Counters::default();
-        let is_reached = |probe: &probe::Probe| probe.area != probe::Subsystem::Users;
+        let is_reached = |probe: &probe::Probe| probe.subsystem != probe::Subsystem::Users;
         for probe in probe::all_probes().into_iter().filter(is_reached) {
-            all.probe(probe.situation, 1);
+            all.probe(probe.description, 1);
         }
         buggify::all_sites().iter().for_each(|site| all.strike(site.name, 1));
         crate::fault::Fault::kinds().iter().for_each(|kind| all.fault(kind.name));

@@ -7,7 +7,7 @@ use std::{
 };
 
 use matrixkv::{
-    prophet::{Input, Ticket},
+    prophet::{Input, ReplyTicket},
     types::{
         ClusterVersion, Epoch, Incarnation, NodeToken, Peer, PeerRole, ReplicaId, Shard, ShardId, ShardRoute, StoreId,
     },
@@ -49,7 +49,7 @@ pub fn info(id: StoreId, node: NodeToken) -> StoreInfo {
         name: format!("node{}", node.0),
         raft_address: format!("host{}:1", node.0),
         client_address: format!("host{}:2", node.0),
-        supported_cluster_version: ClusterVersion::BUILD,
+        supported_cluster_version: ClusterVersion::NEWEST_SUPPORTED,
         data_dir_version: ClusterVersion::FIRST,
         labels: vec![],
         disk_capacity_bytes: 1 << 40,
@@ -109,7 +109,7 @@ impl Stores {
         }
         let mut inputs = Vec::new();
         for (store, node) in &self.living {
-            let mut ask = |request| inputs.push(Input::Request { ticket: Ticket(0), node: *node, request });
+            let mut ask = |request| inputs.push(Input::Request { ticket: ReplyTicket(0), node: *node, request });
             let is_time = |ticks| (tick + node.0).is_multiple_of(ticks);
             if is_time(STORE_HEARTBEAT_TICKS) {
                 ask(heartbeat(*store, *node));

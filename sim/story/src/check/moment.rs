@@ -3,7 +3,7 @@
 use std::{cmp::Ordering, fmt, sync::Mutex};
 
 use futures_channel::oneshot;
-use matrixkv::types::{ChangeCause, Shard, ShardId, TraceEvent};
+use matrixkv::types::{RowChangeCause, Shard, ShardId, TraceEvent};
 use serde::{Deserialize, Serialize};
 
 use super::{ClusterModel, lock};
@@ -91,10 +91,10 @@ impl Moment {
             TraceEvent::ChunkStaged { chunk: 0, .. } => Some(Moment::Receiving),
             TraceEvent::ChunkStaged { .. } => Some(Moment::ReceivingMore),
             TraceEvent::InstallingSnapshot { .. } => Some(Moment::Installing),
-            TraceEvent::RowChanged { change, .. } if change.is_locked && change.cause != ChangeCause::Merge => {
+            TraceEvent::RowChanged { change, .. } if change.is_locked && change.cause != RowChangeCause::Merge => {
                 Some(Moment::Held)
             }
-            TraceEvent::RowChanged { change, .. } if matches!(change.cause, ChangeCause::Transaction { .. }) => {
+            TraceEvent::RowChanged { change, .. } if matches!(change.cause, RowChangeCause::Transaction { .. }) => {
                 Some(Moment::Settled)
             }
             TraceEvent::VoteAboutToPersist { .. } => Some(Moment::Voting),

@@ -236,7 +236,7 @@ fn explain(key: &[u8], changes: &[Applied], found: Option<u64>, asked: Duration)
 
 #[cfg(test)]
 mod tests {
-    use matrixkv::types::{ChangeCause, Epoch, ReplicaId, RowChange, RowState, ShardId, TraceEvent};
+    use matrixkv::types::{RowChangeCause, Epoch, ReplicaId, RowChange, TracedRowSummary, ShardId, TraceEvent};
 
     use super::*;
 
@@ -249,12 +249,12 @@ mod tests {
         let mut model = ClusterModel::default();
         let writes = [("a", Some("1")), ("b", Some("1")), ("a", Some("2")), ("b", Some("1")), ("a", None)];
         for (index, (key, value)) in (1..).zip(writes) {
-            let state = |version| RowState { version, ..RowState::default() };
+            let state = |version| TracedRowSummary { version, ..TracedRowSummary::default() };
             let change = RowChange {
                 key: key.into(),
                 epoch: Epoch::FIRST,
                 shard_time_millis: 0,
-                cause: ChangeCause::Write { id: None, is_done: true },
+                cause: RowChangeCause::Write { id: None, is_done: true },
                 before: state(Some(0)),
                 after: state(value.map(|_| index)),
                 is_locked: false,

@@ -16,7 +16,7 @@ use matrixkv::{
     types::Order,
     wire::{
         Change, DataReply, Edit, ExportedPage, FoundValue, Op, OpResult, RangeOp, RangeReply, ReadDetail, Step,
-        StepResult, Ttl, TxnId, TxnOp, TxnReply, When, Write, WriteReplyDetail, Written,
+        StepResult, Ttl, TxnId, TxnOp, TxnReply, When, Write, WriteReplyDetail, WriteResult,
     },
 };
 
@@ -76,7 +76,7 @@ impl Call<'_> {
         Some(write)
     }
 
-    fn written(&self) -> Option<&Written> {
+    fn written(&self) -> Option<&WriteResult> {
         let OpResult::Written(written) = self.answer?.1 else { return None };
         Some(written)
     }
@@ -104,7 +104,7 @@ impl Call<'_> {
     fn committed(&self) -> Vec<(String, Content)> {
         let Op::Txn(op) = &self.request.op else { return Vec::new() };
         let is_done =
-            |answer: &OpResult| self.shows_commit() || matches!(answer, OpResult::Txn(TxnReply::Evaluated(_)));
+            |answer: &OpResult| self.shows_commit() || matches!(answer, OpResult::Txn(TxnReply::ProgramEvaluated(_)));
         match &**op {
             _ if self.answer.is_some_and(|(_, answer)| !is_done(answer)) => Vec::new(),
             TxnOp::Run(program, _) => {
@@ -115,7 +115,7 @@ impl Call<'_> {
                 };
                 program.then.iter().filter_map(written).collect()
             }
-            TxnOp::Decide(_, effects) => {
+            TxnOp::CommitPrimary(_, effects) => {
                 let changes = effects.iter().filter_map(|(key, effect)| Some((key, effect.as_ref()?.change.as_ref()?)));
                 let content =
                     |change: &Change| if let Change::Put(value, _) = change { Some(text(value)) } else { None };
@@ -132,22 +132,22 @@ impl Call<'_> {
 
     /// The content of `key`, if this call has locked it for the transaction of `decision`.
     fn locked_for(&self, decision: &Call, key: &str) -> Option<Content> {
-        let (TxnOp::Lock(take), TxnOp::Decide(owner, _)) = (self.txn()?, decision.txn()?) else { return None };
-        let OpResult::Txn(TxnReply::Observed(seen)) = self.answer.filter(|_| take.owner == *owner)?.1 else {
+        let (TxnOp::Lock(take), TxnOp::CommitPrimary(owner, _)) = (self.txn()?, decision.txn()?) else { return None };
+        let OpResult::Txn(TxnReply::ObservedKeys(seen)) = self.answer.filter(|_| take.owner == *owner)?.1 else {
             return None;
         };
         let (_, seen) = take.keys.iter().zip(seen).find(|((locked, _), _)| locked == key)?;
-        Some(seen.found.as_ref().map(|found| text(&found.value)))
+        Some(seen.found_value.as_ref().map(|found| text(&found.value)))
     }
 
     /// The time of its answer, if that shows that transaction `id` has released `key`.
     fn released_at(&self, id: TxnId, key: &str) -> Option<u64> {
         let (at, OpResult::Txn(answer)) = self.answer? else { return None };
         let released = match (self.txn()?, answer) {
-            (TxnOp::Decide(owner, keys), TxnReply::Decided { settled, .. }) if owner.id == id => {
+            (TxnOp::CommitPrimary(owner, keys), TxnReply::CommitDecided { settled, .. }) if owner.id == id => {
                 keys.get(settled.clone())?
             }
-            (TxnOp::Settle(own, keys), TxnReply::KeysSettled(count)) if *own == id => keys.get(..*count)?,
+            (TxnOp::ApplyAndUnlock(own, keys), TxnReply::KeysSettled(count)) if *own == id => keys.get(..*count)?,
             _ => return None,
         };
         released.iter().any(|(other, _)| other == key).then_some(at)
@@ -155,7 +155,7 @@ impl Call<'_> {
 
     /// Whether its answer shows that a transaction has committed.
     fn shows_commit(&self) -> bool {
-        matches!(self.answer, Some((_, OpResult::Txn(TxnReply::Decided { .. } | TxnReply::Committed(_)))))
+        matches!(self.answer, Some((_, OpResult::Txn(TxnReply::CommitDecided { .. } | TxnReply::Committed(_)))))
     }
 
     /// Takes in a copy of this decision. A missing primary lock may be the work of a copy without an answer.
@@ -167,7 +167,7 @@ impl Call<'_> {
 
     /// The content before a write, if the answer has it.
     fn old(&self) -> Option<Content> {
-        self.write().filter(|write| write.detail == WriteReplyDetail::OldValue)?;
+        self.write().filter(|write| write.reply_detail == WriteReplyDetail::OldValue)?;
         Some(self.written()?.old_value.as_deref().map(text))
     }
 }
@@ -175,7 +175,7 @@ impl Call<'_> {
 /// Whether a transaction that has found `old` in `key` may have committed by the time `at`, and still lock the key.
 fn may_be_locked(key: &str, old: &Content, at: u64, calls: &[Call]) -> bool {
     calls.iter().filter(|decision| decision.request.at <= at).any(|decision| {
-        let Some(TxnOp::Decide(owner, _)) = decision.txn() else { return false };
+        let Some(TxnOp::CommitPrimary(owner, _)) = decision.txn() else { return false };
         decision.committed().iter().any(|(written, _)| written == key)
             && calls.iter().any(|lock| lock.locked_for(decision, key).as_ref() == Some(old))
             && calls.iter().filter_map(|call| call.released_at(owner.id, key)).all(|released| released >= at)
@@ -230,12 +230,12 @@ impl History {
         for (ticket, request) in (1..).zip(requests).filter(|(_, request)| !request.is_local) {
             let answer = match &request.answer {
                 Some((_, DataReply::Refused(_))) => continue,
-                Some((_, DataReply::Unknown(_))) | None => None,
+                Some((_, DataReply::OutcomeUnknown(_))) | None => None,
                 Some((at, DataReply::Done(answer))) => Some((*at, answer)),
             };
             let call = Call { ticket, request, answer };
             let has_id = call.write().is_some_and(|write| write.id.is_some());
-            let is_decision = matches!(&request.op, Op::Txn(op) if matches!(**op, TxnOp::Decide(..)));
+            let is_decision = matches!(&request.op, Op::Txn(op) if matches!(**op, TxnOp::CommitPrimary(..)));
             match calls.iter_mut().find(|first| (has_id || is_decision) && first.request.op == request.op) {
                 Some(first) if is_decision => first.merge_decision(&call),
                 Some(first) => self.merge(first, &call),
@@ -323,13 +323,13 @@ impl History {
             (Op::Scan { range, .. }, OpResult::Rows { rows, next }) => {
                 self.read_rows(call, rows, next.as_deref().unwrap_or(&range.end));
             }
-            (Op::Range(op), OpResult::Range(RangeReply::Listed { rows, next, .. })) => {
-                let RangeOp::List { range, rows_max: 1.., .. } = &**op else { return };
+            (Op::Range(op), OpResult::Range(RangeReply::ListedRows { rows, next, .. })) => {
+                let RangeOp::ListForWatch { range, rows_max: 1.., .. } = &**op else { return };
                 let rows: Vec<_> = rows.iter().map(|(key, found)| (key.clone(), found.value.clone())).collect();
                 self.read_rows(call, &rows, next.as_deref().unwrap_or(&range.end));
             }
             (Op::Txn(op), OpResult::Txn(answer)) => self.read_in_transaction(call, op, answer),
-            (Op::Export { view, .. }, OpResult::Exported(ExportedPage { rows, end, next_page_cursor: next, .. })) => {
+            (Op::Export { view, .. }, OpResult::Exported(ExportedPage { rows, shard_end_key: end, next_page_cursor: next, .. })) => {
                 let holds_view = |other: &&Call| match other.answer {
                     Some((_, OpResult::Exported(ExportedPage { next_page_cursor: Some((_, held)), .. }))) => {
                         Some(*held) == *view
@@ -370,18 +370,18 @@ impl History {
             self.add_read(call, text(key), found.as_ref().map(|found| text(&found.value)));
         };
         match (op, answer) {
-            (TxnOp::Run(program, _), TxnReply::Evaluated(ran)) => {
+            (TxnOp::Run(program, _), TxnReply::ProgramEvaluated(ran)) => {
                 for (step, result) in program.then.iter().zip(ran.results.iter().flatten()) {
                     if let (Step::Get(key), StepResult::Found(found)) = (step, result) {
                         add(key, found);
                     }
                 }
             }
-            (_, TxnReply::Observed(seen)) => {
+            (_, TxnReply::ObservedKeys(seen)) => {
                 op.keys()
                     .zip(seen)
                     .filter(|(_, seen)| !seen.may_be_stale)
-                    .for_each(|(key, seen)| add(key, &seen.found));
+                    .for_each(|(key, seen)| add(key, &seen.found_value));
             }
             _ => {}
         }

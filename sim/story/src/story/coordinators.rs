@@ -62,9 +62,9 @@ impl Coordinator {
     fn take_answer(&mut self, answer: &TxnReply) {
         self.tickets.clear();
         match (self.requests.pop_front().expect("it has sent this request"), answer) {
-            (TxnOp::Lock(take), TxnReply::Observed(seen)) => self.note_lock(&take.keys[0].0, &seen[0]),
+            (TxnOp::Lock(take), TxnReply::ObservedKeys(seen)) => self.note_lock(&take.keys[0].0, &seen[0]),
             (TxnOp::Lock(_), _) => self.requests = [TxnOp::Resolve(self.owner.clone())].into(),
-            (_, TxnReply::Decided { settled, has_primary }) => {
+            (_, TxnReply::CommitDecided { settled, has_primary }) => {
                 let mut rest = self.effects.clone();
                 rest.drain(settled.clone());
                 self.settle(rest, *has_primary);
@@ -82,13 +82,13 @@ impl Coordinator {
     fn note_lock(&mut self, key: &Bytes, seen: &ObservedKey) {
         let Some(value) = self.values.get(key) else { return };
         let change = match value.is_empty() {
-            true => seen.found.as_ref().map(|_| Change::Remove),
+            true => seen.found_value.as_ref().map(|_| Change::Remove),
             false => Some(Change::Put(value.clone(), Ttl::Forever)),
         };
         let effect = change.map(|change| CommittedKeyChange::from_change(seen.revision, change));
         self.effects.push((key.clone(), effect));
         if self.requests.is_empty() {
-            self.requests.push_back(TxnOp::Decide(self.owner.clone(), self.effects.clone()));
+            self.requests.push_back(TxnOp::CommitPrimary(self.owner.clone(), self.effects.clone()));
         }
     }
 
@@ -99,7 +99,7 @@ impl Coordinator {
     /// The primary lock goes last, since it is the only record of the commit.
     fn settle(&mut self, keys: KeysToUnlock, has_primary: bool) {
         let LockOwner { id, primary } = self.owner.clone();
-        self.requests = keys.into_iter().map(|key| TxnOp::Settle(id, vec![key])).collect();
+        self.requests = keys.into_iter().map(|key| TxnOp::ApplyAndUnlock(id, vec![key])).collect();
         self.requests.extend(has_primary.then(|| TxnOp::RemovePrimaryLocks(vec![(primary, id)])));
     }
 }

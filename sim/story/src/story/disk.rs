@@ -32,7 +32,7 @@ impl Disk {
     pub fn new(keeps_synced: bool) -> Disk {
         let spare = SPARE.lock().expect("no holder panics").pop();
         let engine = spare.unwrap_or_else(|| {
-            let sizes = EngineOptions { segment_rows: SEGMENT_ROWS, ..EngineOptions::default() };
+            let sizes = EngineOptions { rows_per_flush_max: SEGMENT_ROWS, ..EngineOptions::default() };
             Engine::open_with(&MemoryDisk::default(), Path::new(FILE), &sizes).unwrap()
         });
         let mut disk = Disk { engine, synced: None, keeps_synced, has_rotted: false };

@@ -16,7 +16,7 @@ pub(super) fn copies(input: &Input, rng: &mut Rng) -> Vec<Input> {
     let body = match input {
         Input::Raft(message) => Body::Raft(message.clone()),
         Input::Chunk(chunk) => Body::SnapshotChunk(chunk.clone()),
-        Input::ChunkAck(ack) => Body::ChunkAck(*ack),
+        Input::SnapshotChunkAck(ack) => Body::ChunkAck(*ack),
         Input::RemovedByPeer(removal) => Body::Removed(*removal),
         _ => return Vec::new(),
     };
@@ -31,7 +31,7 @@ pub(super) fn copies(input: &Input, rng: &mut Rng) -> Vec<Input> {
         match decode(&bytes).ok().filter(Body::is_valid)? {
             Body::Raft(message) => Some(Input::Raft(message)),
             Body::SnapshotChunk(chunk) => Some(Input::Chunk(chunk)),
-            Body::ChunkAck(ack) => Some(Input::ChunkAck(ack)),
+            Body::ChunkAck(ack) => Some(Input::SnapshotChunkAck(ack)),
             Body::Removed(removal) => Some(Input::RemovedByPeer(removal)),
             _ => None,
         }

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, fmt};
 use matrixkv::{
     store::Input,
     types::Rng,
-    wire::{ConfirmStep, SnapshotAck, SnapshotState},
+    wire::{LeadershipCheckKind, SnapshotAck, SnapshotState},
 };
 use protobuf::Message as _;
 use raft::eraftpb::{self, MessageType};
@@ -49,15 +49,15 @@ impl Kind {
         match input {
             Input::Raft(message) => Kind::of_raft(&message.message),
             Input::Chunk(_) => Kind::Chunk,
-            Input::ChunkAck(_) => Kind::ChunkAck,
+            Input::SnapshotChunkAck(_) => Kind::ChunkAck,
             Input::RemovedByPeer(_) | Input::RemovedByProphet(_) => Kind::Removed,
             Input::StoreAlive { .. } => Kind::Alive,
-            Input::LeadershipConfirmations { confirmations, .. } if confirmations[0].step == ConfirmStep::Request => {
+            Input::LeadershipConfirmations { confirmations, .. } if confirmations[0].kind == LeadershipCheckKind::Request => {
                 Kind::Confirm
             }
             Input::LeadershipConfirmations { .. } => Kind::ConfirmAck,
             Input::OperatorCommands(_) => Kind::Order,
-            Input::SplitIds { .. } => Kind::SplitIds,
+            Input::SplitIdsResponse { .. } => Kind::SplitIds,
             _ => Kind::Other,
         }
     }
@@ -135,7 +135,7 @@ impl Message {
         let input = match &self.input {
             Input::Raft(message) => Input::Raft(message.clone()),
             Input::Chunk(chunk) => Input::Chunk(chunk.clone()),
-            Input::ChunkAck(ack) => Input::ChunkAck(*ack),
+            Input::SnapshotChunkAck(ack) => Input::SnapshotChunkAck(*ack),
             Input::RemovedByPeer(removal) => Input::RemovedByPeer(*removal),
             Input::LeadershipConfirmations { store, confirmations } => {
                 Input::LeadershipConfirmations { store: *store, confirmations: confirmations.clone() }
@@ -235,7 +235,7 @@ impl Network {
     pub fn loses(&mut self, input: &Input) -> Option<&'static str> {
         match input {
             Input::Chunk(chunk) => self.lost_chunk.take_if(|lost| *lost == chunk.number).map(|_| "chunk"),
-            Input::ChunkAck(SnapshotAck { state: SnapshotState::ChunksStaged(number), .. }) => {
+            Input::SnapshotChunkAck(SnapshotAck { receiver_state: SnapshotState::ChunksStaged(number), .. }) => {
                 self.deaf_from.filter(|from| number >= from).map(|_| "acknowledgement")
             }
             _ => None,

@@ -73,8 +73,8 @@ impl Cluster {
             shards_to_create: vec![],
             recoveries_to_run: vec![],
             lost_quorum_shards: vec![],
-            version: ClusterVersion::BUILD,
-            target_data_dir_version: ClusterVersion::BUILD,
+            version: ClusterVersion::NEWEST_SUPPORTED,
+            target_data_dir_version: ClusterVersion::NEWEST_SUPPORTED,
             settings: Box::new(self.settings.config.settings.clone()),
         }
     }
@@ -218,7 +218,7 @@ impl Cluster {
         match send {
             Send::RequestSplitIds { shard, replicas } => {
                 let ids = Some(self.split_ids(replicas.into()));
-                self.network.send(PROPHET, id, Input::SplitIds { shard, ids });
+                self.network.send(PROPHET, id, Input::SplitIdsResponse { shard, ids });
             }
             Send::AbsorbRequest { shard, right, is_status_check, start } => {
                 if let Some(route) = self.route(id, &start).filter(|route| route.shard.id == shard) {

@@ -43,7 +43,7 @@ impl Cluster {
         let key = || Bytes::copy_from_slice(words.word(2).as_bytes());
         let op = match words.word(0) {
             "clear" => RangeOp::Delete(range(words, 2)),
-            "list" => RangeOp::List { range: range(words, 2), rows_max: words.number(4) as u32, bytes_max: u32::MAX },
+            "list" => RangeOp::ListForWatch { range: range(words, 2), rows_max: words.number(4) as u32, bytes_max: u32::MAX },
             "merge" => RangeOp::Merge(key()),
             "absorb" => {
                 let (count, ticket) = (self.requests.offers.len(), self.requests.next_ticket());
@@ -122,7 +122,7 @@ impl Cluster {
                 return offer.via.iter_mut().for_each(|via| *via = further.clone());
             }
             DataReply::Done(OpResult::Range(answer)) => Some(Box::new(answer.clone())),
-            DataReply::Unknown(_) if offer.is_carried => None,
+            DataReply::OutcomeUnknown(_) if offer.is_carried => None,
             _ => return,
         };
         let (store, input, was_open) =

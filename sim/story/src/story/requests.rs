@@ -122,8 +122,8 @@ impl Cluster {
         let ttl = words.after("for").map(|place| words.optional(place).map_or(Ttl::Forever, Ttl::Millis));
         // No store reads the named end, so any will do.
         let ttl =
-            ttl.or(words.after("until").map(|place| Ttl::Until { millis: words.number(place), expires_at_ms: 1 }));
-        let write = |edit, ttl, detail| Write { key: key.clone(), when, edit, ttl, id: None, detail };
+            ttl.or(words.after("until").map(|place| Ttl::ExpiresAt { millis: words.number(place), expires_at_ms: 1 }));
+        let write = |edit, ttl, detail| Write { key: key.clone(), when, edit, ttl, id: None, reply_detail: detail };
         let put = || Edit::Put(bytes(words.word(3)));
         Some(match words.word(0) {
             "get" => Op::get(key),

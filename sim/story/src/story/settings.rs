@@ -66,18 +66,18 @@ impl Default for Settings {
             ..Config::default().cluster
         };
         let config = StoreConfig {
-            min_unfenced_replica: Default::default(),
+            first_replica_after_restore: Default::default(),
             group,
             store_heartbeat_interval: SELDOM,
             shard_heartbeat_interval: SELDOM,
             settings,
             key_bytes_max: 64,
             value_bytes_max: 1024,
-            requests_max: 100,
-            requests_bytes_max: 1 << 30,
+            pending_requests_max: 100,
+            pending_request_bytes_max: 1 << 30,
             response_bytes_max: 1 << 20,
             snapshot_chunk_bytes: 68,
-            snapshots_max: 64,
+            outgoing_snapshots_max: 64,
             snapshot_chunks_in_flight_max: 4,
             disk_reserve: RESERVE,
             membership_check_interval: SELDOM,
@@ -109,11 +109,11 @@ impl Settings {
             "pending" => {
                 (config.group.pending_proposals_max, config.group.pending_reads_max) = (value as usize, value as usize)
             }
-            "requests" => config.requests_max = value as usize,
+            "requests" => config.pending_requests_max = value as usize,
             "answers" => config.response_bytes_max = value,
             "chunk" => config.snapshot_chunk_bytes = value,
             "chunks" => config.snapshot_chunks_in_flight_max = value as u32,
-            "snapshots" => config.snapshots_max = value as usize,
+            "snapshots" => config.outgoing_snapshots_max = value as usize,
             "history" => config.history_bytes_max = value as usize,
             "capacity" => config.settings.shard_capacity = value,
             other => panic!("no such knob: {other}"),

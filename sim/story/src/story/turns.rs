@@ -82,7 +82,7 @@ impl Cluster {
         let config = self.settings.config(self.checks.is_some());
         let rng = Rng::new(id + 100 * self.settings.seed);
         let mut store = Store::open(StoreId(id), Incarnation(incarnation), config, rng, &disk.view()).unwrap();
-        store.record_cluster_version(ClusterVersion::BUILD);
+        store.record_cluster_version(ClusterVersion::NEWEST_SUPPORTED);
         store
     }
 
@@ -119,7 +119,7 @@ impl Cluster {
     fn begin_last_turn(&mut self, id: u64) {
         let node = self.node(id);
         let ready = node.store.ready(&mut Batch::new(node.disk.view())).unwrap();
-        ready.trace_events.iter().filter(|fact| fact.precedes_commit()).for_each(|fact| self.observe(id, fact));
+        ready.trace_events.iter().filter(|fact| fact.is_visible_before_batch_commit()).for_each(|fact| self.observe(id, fact));
         ready.send_before_commit.into_iter().for_each(|send| self.dispatch(id, send));
     }
 
@@ -225,7 +225,7 @@ impl Cluster {
         let (to, input) = match send {
             Send::Raft { to, message, .. } => (to, Input::Raft(message)),
             Send::Chunk { to, chunk } => (to, Input::Chunk(chunk)),
-            Send::ChunkAck { to, ack } => (to, Input::ChunkAck(ack)),
+            Send::ChunkAck { to, ack } => (to, Input::SnapshotChunkAck(ack)),
             Send::ReplicaRemovedNotice { to, removal } => (to, Input::RemovedByPeer(removal)),
             // Other stories tick a few stores at a time, and show what quiet groups do without these messages.
             Send::Alive { to, without, wall_clock } if self.checks.is_some() => {
@@ -237,7 +237,7 @@ impl Cluster {
             }
             Send::Reply { ticket, reply } => return self.take_answer(ticket, reply),
             Send::OverdueLocks(overdue) => return self.requests.coordinators.take_overdue(*overdue),
-            Send::PollResponse { ticket, polled: Ok(polled) } => {
+            Send::WatchPollResponse { ticket, polled: Ok(polled) } => {
                 let now = self.now();
                 return self.requests.watches.take_news(ticket, &polled, now);
             }

@@ -41,8 +41,8 @@ pub(super) fn op(words: &Words, earlier: &[Request]) -> Op {
                 may_use_more_disk: true,
             })
         }
-        "decide" => TxnOp::Decide(named(), settlements()),
-        "settle" => TxnOp::Settle(named().id, settlements()),
+        "decide" => TxnOp::CommitPrimary(named(), settlements()),
+        "settle" => TxnOp::ApplyAndUnlock(named().id, settlements()),
         "swap" => TxnOp::Commit(named(), Program { then: vec![step(words.word(4))], ..Program::default() }, Vec::new()),
         "inquire" => TxnOp::QueryOutcomeOrAbort(named(), words.number(4)),
         "resolve" => TxnOp::Resolve(named()),
@@ -83,7 +83,7 @@ fn settlements<'a>(owner: &LockOwner, words: impl Iterator<Item = &'a str>, earl
 
 /// The version that this request has reserved for the transaction's write of `key`.
 fn reserved(request: &Request, owner: &LockOwner, key: &str) -> Option<u64> {
-    let (Op::Txn(op), Some((_, DataReply::Done(OpResult::Txn(TxnReply::Observed(seen)))))) =
+    let (Op::Txn(op), Some((_, DataReply::Done(OpResult::Txn(TxnReply::ObservedKeys(seen)))))) =
         (&request.op, &request.answer)
     else {
         return None;

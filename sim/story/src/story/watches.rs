@@ -78,7 +78,7 @@ impl Watches {
     }
 
     pub fn take_answer(&mut self, ticket: u64, reply: &DataReply, now: Duration) {
-        let DataReply::Done(OpResult::Range(RangeReply::Listed { revision, .. })) = reply else { return };
+        let DataReply::Done(OpResult::Range(RangeReply::ListedRows { revision, .. })) = reply else { return };
         let is_meant = |watch: &&mut Watch| watch.revision.is_none() && watch.tickets.contains(&ticket);
         let Some(watch) = self.0.values_mut().find(is_meant) else { return };
         watch.watched.heard.push((now, Heard::ReadAgain(watch.watched.range.clone())));
@@ -104,7 +104,7 @@ impl Cluster {
         let watch = self.requests.watches.0.entry(key).or_insert_with_key(|key| Watch::new(key));
         let Some(revision) = watch.revision else {
             watch.tickets.push(next_ticket);
-            return self.ask(store, RangeOp::List { range, rows_max: 0, bytes_max: u32::MAX }.into());
+            return self.ask(store, RangeOp::ListForWatch { range, rows_max: 0, bytes_max: u32::MAX }.into());
         };
         self.requests.polls += 1;
         watch.tickets.push(self.requests.polls);

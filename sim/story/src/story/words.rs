@@ -6,9 +6,9 @@ use matrixkv::{
     store::Send,
     types::{Shard, TraceEvent},
     wire::{
-        ChangeEvent, ChangeKind, ConditionResult, Confirmation, ConsistentSnapshotReply, ConsistentSnapshotRow,
+        ChangeEvent, ChangeKind, ConditionalWriteResult, LeadershipCheckMessage, ConsistentSnapshotReply, ConsistentSnapshotRow,
         DataReply, ExportedPage, FoundValue, ObservedKey, OpResult, PollOutcome, ProgramResult, RaftMessage,
-        RangeReply, ReadDetail, Refusal, RefusalCause, SpanUpdate, StepResult, TxnReply, WriteReplyDetail, Written,
+        RangeReply, ReadDetail, Refusal, RefusalCause, SpanUpdate, StepResult, TxnReply, WriteReplyDetail, WriteResult,
     },
 };
 use protobuf::Message as _;
@@ -19,7 +19,7 @@ pub(super) fn write_send(id: u64, send: &Send, out: &mut String) {
     match send {
         Send::Raft { to, message, .. } => writeln!(out, "  {id} -> {}: {}", to.0, describe(message)).unwrap(),
         Send::LeadershipConfirmations { to, confirmations } => {
-            for Confirmation { step, term, .. } in confirmations {
+            for LeadershipCheckMessage { kind: step, term, .. } in confirmations {
                 writeln!(out, "  {id} -> {}: {step:?} in term {term}", to.0).unwrap();
             }
         }
@@ -27,7 +27,7 @@ pub(super) fn write_send(id: u64, send: &Send, out: &mut String) {
             let last = if chunk.is_last { ", the last one" } else { "" };
             writeln!(out, "  {id} -> {}: chunk {}{last}", to.0, chunk.number).unwrap();
         }
-        Send::ChunkAck { to, ack } => writeln!(out, "  {id} -> {}: snapshot {:?}", to.0, ack.state).unwrap(),
+        Send::ChunkAck { to, ack } => writeln!(out, "  {id} -> {}: snapshot {:?}", to.0, ack.receiver_state).unwrap(),
         Send::Reply { ticket, reply } => writeln!(out, "  {id}: request {} {}", ticket.0, answer(reply)).unwrap(),
         Send::ReplicaRemovedNotice { to, removal } => {
             writeln!(out, "  {id} tells {}: {} is removed", to.0, removal.replica).unwrap()
@@ -38,7 +38,7 @@ pub(super) fn write_send(id: u64, send: &Send, out: &mut String) {
                 writeln!(out, "  {id} tells Prophet: {replica} has been silent for {silent:?}").unwrap();
             }
         }
-        Send::StoreHeartbeat(_) | Send::CheckMembership(_) | Send::Status(_) => {}
+        Send::StoreHeartbeat(_) | Send::CheckMembership(_) | Send::ReplicaStatusChanges(_) => {}
         Send::Alive { .. } | Send::DiskFullness { .. } => {}
         Send::OverdueLocks(overdue) => writeln!(out, "  {id} reports holds of {}", overdue.owner.id).unwrap(),
         Send::ConsistentSnapshotResponse { ticket, reply } => {
@@ -50,7 +50,7 @@ pub(super) fn write_send(id: u64, send: &Send, out: &mut String) {
         Send::AbsorbRequest { shard, right, .. } => {
             writeln!(out, "  {id} offers {shard} with {} rows", right.rows.len()).unwrap()
         }
-        Send::PollResponse { ticket, polled } => {
+        Send::WatchPollResponse { ticket, polled } => {
             let news = polled.as_ref().map_or_else(String::clone, |polled| show::list(polled.iter().map(news)));
             writeln!(out, "  {id}: poll {} has {news}", ticket.0).unwrap();
         }
@@ -59,7 +59,7 @@ pub(super) fn write_send(id: u64, send: &Send, out: &mut String) {
                 writeln!(out, "  {id} {} {}", if *is_heard { "hears" } else { "misses" }, store.0).unwrap();
             }
         }
-        Send::Read(_) | Send::Scan(_) | Send::LoadReport(_) | Send::DiskResponse { .. } => {}
+        Send::RunReadJob(_) | Send::RunOffloadedScan(_) | Send::LoadReport(_) | Send::DiskResponse { .. } => {}
     }
 }
 
@@ -128,7 +128,7 @@ fn answer(reply: &DataReply) -> String {
             )
         }
         DataReply::Done(OpResult::Txn(answer)) => transacted(answer),
-        DataReply::Done(OpResult::Range(RangeReply::Listed { rows, next, revision })) => {
+        DataReply::Done(OpResult::Range(RangeReply::ListedRows { rows, next, revision })) => {
             let rows =
                 rows.iter().map(|(key, found)| format!("{}={} ", key.escape_ascii(), found.value.escape_ascii()));
             let more = next.as_ref().map_or(String::new(), |next| format!(", and goes on at {}", next.escape_ascii()));
@@ -139,23 +139,23 @@ fn answer(reply: &DataReply) -> String {
             format!("refused: not the leader; {:?} is", route.leader)
         }
         DataReply::Refused(refusal) => format!("refused: {refusal}"),
-        DataReply::Unknown(why) => format!("unknown: {why}"),
+        DataReply::OutcomeUnknown(why) => format!("unknown: {why}"),
     }
 }
 
 fn transacted(answer: &TxnReply) -> String {
     let value = |found: &Option<FoundValue>| found.as_ref().map_or("nothing".into(), |found| show::bytes(&found.value));
     match answer {
-        TxnReply::Evaluated(ProgramResult { results, .. }) => {
+        TxnReply::ProgramEvaluated(ProgramResult { results, .. }) => {
             let result = |result: &StepResult| match result {
                 StepResult::Found(found) => format!("read {}", value(found)),
                 StepResult::Written { .. } => "wrote".into(),
             };
             show::list(results.iter().flatten().map(result))
         }
-        TxnReply::Observed(seen) => {
+        TxnReply::ObservedKeys(seen) => {
             let one = |ObservedKey {
-                           found,
+                           found_value: found,
                            revision,
                            last_removal_revision: last_removal,
                            may_be_stale: is_in_doubt,
@@ -196,7 +196,7 @@ fn cut(reply: &ConsistentSnapshotReply) -> String {
 fn found(FoundValue { value, version, millis_left }: &FoundValue, detail: ReadDetail) -> String {
     let value = value.escape_ascii();
     match detail {
-        ReadDetail::Value => format!("read {value}"),
+        ReadDetail::ValueOnly => format!("read {value}"),
         ReadDetail::Version => format!("read {value} of version {version}"),
         ReadDetail::VersionAndTtl => {
             let left = millis_left.map_or("for ever".into(), |millis| format!("for {millis} ms"));
@@ -206,12 +206,12 @@ fn found(FoundValue { value, version, millis_left }: &FoundValue, detail: ReadDe
 }
 
 fn written(
-    Written {
-        condition_result: ConditionResult { is_applied: is_done, version },
+    WriteResult {
+        condition_result: ConditionalWriteResult { is_applied: is_done, version },
         numeric_result: number,
         old_value: old,
         detail_level: detail,
-    }: &Written,
+    }: &WriteResult,
 ) -> String {
     match detail {
         WriteReplyDetail::AppliedOnly => "is written".into(),

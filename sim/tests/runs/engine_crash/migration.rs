@@ -48,7 +48,7 @@ fn disk_with(files: &Files, seed: u64) -> SimDisk {
 
 fn migrate_folder(disk: &SimDisk) -> Result<(), EngineError> {
     let parts = [("prophet.redb", FileKind::Prophet(Config::default().cluster)), ("store.redb", FileKind::Store)];
-    let parts = parts.map(|(name, content)| MigrationSourceFile { name, content, segment_bytes: SEGMENT_BYTES });
+    let parts = parts.map(|(name, content)| MigrationSourceFile { name, kind: content, segment_bytes: SEGMENT_BYTES });
     migrate(&disk.mount(), Path::new(FOLDER), &parts)
 }
 

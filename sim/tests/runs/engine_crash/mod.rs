@@ -339,8 +339,8 @@ fn starts_that_are_short_of_space_lose_nothing() {
         let mut victim = Victim::new(seed, Trace::new());
         for nth in 0..KILLS / 2 {
             let checkpoint_on_open = nth % 2 == 1;
-            let segment_rows = if checkpoint_on_open { 2 } else { EngineOptions::default().segment_rows };
-            victim.sizes = EngineOptions { checkpoint_on_open, segment_rows, ..victim.sizes };
+            let segment_rows = if checkpoint_on_open { 2 } else { EngineOptions::default().rows_per_flush_max };
+            victim.sizes = EngineOptions { checkpoint_on_open, rows_per_flush_max: segment_rows, ..victim.sizes };
             victim.run_incarnation();
         }
         assert!(victim.failed_opens > 0, "no start was interrupted");

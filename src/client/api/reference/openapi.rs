@@ -6,7 +6,7 @@ use serde_json::{Map, Value, json};
 use crate::api::{keys::Written, users::Role};
 
 /// The error responses that routes share, each with its status, component name and description.
-const ERRORS: [(u16, &str, &str); 10] = [
+const SHARED_ERROR_RESPONSES: [(u16, &str, &str); 10] = [
     (400, "Invalid", "The request is wrong, and did not happen. `error` says what would be valid."),
     (401, "Unauthenticated", "The request needs the token of a user, and did not happen."),
     (403, "Denied", "The user may not do that, and the request did not happen."),
@@ -23,7 +23,7 @@ const ERRORS: [(u16, &str, &str); 10] = [
 pub(super) struct OpenApiBuilder {
     /// The schema generator for requests. Responses need their own, because a field with a default is optional in a
     /// request but always present in a response.
-    requests: SchemaGenerator,
+    request_schemas: SchemaGenerator,
     response_schemas: SchemaGenerator,
     tags: Vec<Value>,
     paths: Value,
@@ -44,7 +44,7 @@ impl OpenApiBuilder {
             .with_transform(RecursiveTransform(integers_as_int64));
         settings.definitions_path = "/components/schemas".into();
         OpenApiBuilder {
-            requests: settings.clone().for_deserialize().into_generator(),
+            request_schemas: settings.clone().for_deserialize().into_generator(),
             response_schemas: settings.for_serialize().into_generator(),
             tags: Vec::new(),
             paths: json!({}),
@@ -62,14 +62,14 @@ impl OpenApiBuilder {
         let operation = &mut self.paths[path][method.to_lowercase()];
         let tag = &self.tags.last().unwrap()["name"];
         *operation = json!({ "operationId": id, "summary": summary, "tags": [tag], "security": [] });
-        Route { request_schemas: &mut self.requests, responses: &mut self.response_schemas, operation }
+        Route { request_schemas: &mut self.request_schemas, responses: &mut self.response_schemas, operation }
     }
 
     pub fn finish(mut self, text: &str) -> Value {
         let content = json!({ "application/json": { "schema": self.response_schemas.subschema_for::<Written>() } });
-        let errors = ERRORS.map(|(_, name, text)| (name.into(), json!({ "description": text, "content": content })));
+        let errors = SHARED_ERROR_RESPONSES.map(|(_, name, text)| (name.into(), json!({ "description": text, "content": content })));
         let mut schemas = self.response_schemas.take_definitions(true);
-        for (name, schema) in self.requests.take_definitions(true) {
+        for (name, schema) in self.request_schemas.take_definitions(true) {
             let other = schemas.insert(name.clone(), schema.clone());
             assert!(other.is_none_or(|other| other == schema), "schema {name} differs between requests and responses");
         }
@@ -131,7 +131,7 @@ fn integers_as_int64(schema: &mut Schema) {
 
 impl Route<'_> {
     /// Adds a longer description to the route's summary.
-    pub fn details(self, text: &str) -> Self {
+    pub fn with_description(self, text: &str) -> Self {
         self.operation["description"] = text.into();
         self
     }
@@ -146,7 +146,7 @@ impl Route<'_> {
     /// Declares that the route may return the [`ERRORS`] with these statuses.
     pub fn with_error_statuses(self, statuses: &[u16]) -> Self {
         for status in statuses {
-            let (_, name, _) = ERRORS.iter().find(|error| error.0 == *status).unwrap();
+            let (_, name, _) = SHARED_ERROR_RESPONSES.iter().find(|error| error.0 == *status).unwrap();
             let response = json!({ "$ref": format!("#/components/responses/{name}") });
             self.operation["responses"][status.to_string()] = response;
         }
@@ -158,7 +158,7 @@ impl Route<'_> {
     pub fn fails_with<T: JsonSchema>(self, statuses: &[u16]) -> Self {
         let schema =
             json!({ "anyOf": [self.responses.subschema_for::<T>(), self.responses.subschema_for::<Written>()] });
-        for (status, _, text) in ERRORS.iter().filter(|error| statuses.contains(&error.0)) {
+        for (status, _, text) in SHARED_ERROR_RESPONSES.iter().filter(|error| statuses.contains(&error.0)) {
             let response = json!({ "description": text, "content": { "application/json": { "schema": schema } } });
             self.operation["responses"][status.to_string()] = response;
         }
@@ -194,7 +194,7 @@ impl Route<'_> {
     }
 
     /// Declares a JSON request body, with an `example`.
-    pub fn takes<T: JsonSchema + serde::Serialize>(self, example: T) -> Self {
+    pub fn takes_json_body<T: JsonSchema + serde::Serialize>(self, example: T) -> Self {
         let content =
             json!({ "application/json": { "schema": self.request_schemas.subschema_for::<T>(), "example": example } });
         self.operation["requestBody"] = json!({ "required": true, "content": content });
@@ -202,7 +202,7 @@ impl Route<'_> {
     }
 
     /// Declares a binary request body, with an `example`.
-    pub fn takes_bytes(self, example: &str, text: &str) -> Self {
+    pub fn takes_binary_body(self, example: &str, text: &str) -> Self {
         let schema = json!({ "type": "string", "format": "binary" });
         let content = json!({ "application/octet-stream": { "schema": schema, "example": example } });
         self.operation["requestBody"] = json!({ "description": text, "content": content });
@@ -210,21 +210,21 @@ impl Route<'_> {
     }
 
     /// Declares a request body with one JSON object per line, with an `example`.
-    pub fn takes_json_lines(self, example: &str, text: &str) -> Self {
+    pub fn takes_json_lines_body(self, example: &str, text: &str) -> Self {
         let content = json!({ crate::api::batch::MEDIA_TYPE: { "schema": { "type": "string" }, "example": example } });
         self.operation["requestBody"] = json!({ "required": true, "description": text, "content": content });
         self.with_error_statuses(&[408, 413])
     }
 
     /// Declares a JSON response of type `T`.
-    pub fn responses<T: JsonSchema>(self, status: u16, text: &str) -> Self {
+    pub fn responds_json<T: JsonSchema>(self, status: u16, text: &str) -> Self {
         let content = json!({ "application/json": { "schema": self.responses.subschema_for::<T>() } });
         self.response(status, json!({ "description": text, "content": content }))
     }
 
     /// Declares a response whose body is not one of the API's JSON types. It still gets a schema, since generated
     /// clients drop a body without one.
-    pub fn responds_raw(self, status: u16, media_type: &str, text: &str) -> Self {
+    pub fn responds_with_media_type(self, status: u16, media_type: &str, text: &str) -> Self {
         let string = json!({ "schema": { "type": "string" } });
         let content = match media_type {
             "application/json" => json!({ media_type: { "schema": { "type": "object" } } }),

@@ -34,9 +34,9 @@ pub(super) fn page(api: &Value) -> String {
         Page { schemas, text: PAGE_PREAMBLE.into(), linked_schemas: BTreeSet::new(), unrendered_schemas: Vec::new() };
     for tag in array_items(&api["tags"]).iter().filter(|tag| tag["name"] != KEYS_GROUP) {
         page.text += &format!("\n## {}\n\n{}\n", expect_str(&tag["name"]), expect_str(&tag["description"]));
-        for (path, methods) in entries(&api["paths"]) {
-            for (method, operation) in entries(methods).filter(|(_, operation)| operation["tags"][0] == tag["name"]) {
-                page.route(&format!("{} {path}", method.to_uppercase()), operation);
+        for (path, methods) in json_object_entries(&api["paths"]) {
+            for (method, operation) in json_object_entries(methods).filter(|(_, operation)| operation["tags"][0] == tag["name"]) {
+                page.render_route(&format!("{} {path}", method.to_uppercase()), operation);
             }
         }
     }
@@ -44,7 +44,7 @@ pub(super) fn page(api: &Value) -> String {
 }
 
 impl<'a> Page<'a> {
-    fn route(&mut self, route: &str, operation: &'a Value) {
+    fn render_route(&mut self, route: &str, operation: &'a Value) {
         let role = operation["security"][0]["token"][0].as_str();
         let role = role.map_or("It needs no token.".into(), |role| format!("It needs the role `{role}`."));
         let sentences = [operation["summary"].as_str(), operation["description"].as_str(), Some(&role)];
@@ -57,7 +57,7 @@ impl<'a> Page<'a> {
         self.table(["parameter", "type", "meaning"], parameters);
         self.request_body(&operation["requestBody"]);
         // Skip the errors that all routes share, which appear as references.
-        let own = entries(&operation["responses"]).filter(|(_, response)| response["$ref"].is_null());
+        let own = json_object_entries(&operation["responses"]).filter(|(_, response)| response["$ref"].is_null());
         let response_row = |(status, response): (&String, &'a Value)| {
             [status.clone(), self.describe_body_type(&response["content"]), expect_str(&response["description"]).into()]
         };
@@ -79,7 +79,7 @@ impl<'a> Page<'a> {
     }
 
     fn describe_body_type(&mut self, content: &'a Value) -> String {
-        match entries(content).next() {
+        match json_object_entries(content).next() {
             None => "none".into(),
             Some((media_type, media)) if media["schema"]["type"].is_string() => format!("`{media_type}`"),
             Some((_, media)) => self.type_name(&media["schema"]),
@@ -103,7 +103,7 @@ impl<'a> Page<'a> {
     fn fields(&mut self, object: &'a Value) {
         // Sort by position in `required`, the only list that preserves the declaration order of the fields.
         let position = |field: &str| array_items(&object["required"]).iter().position(|other| other == field);
-        let mut fields: Vec<_> = entries(&object["properties"]).filter(|(_, field)| field["const"].is_null()).collect();
+        let mut fields: Vec<_> = json_object_entries(&object["properties"]).filter(|(_, field)| field["const"].is_null()).collect();
         fields.sort_by_key(|(field, _)| position(field).unwrap_or(usize::MAX));
         let row = |(field, schema): (&String, &'a Value)| {
             [
@@ -167,6 +167,6 @@ fn array_items(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
 }
 
-fn entries(object: &Value) -> impl Iterator<Item = (&String, &Value)> {
+fn json_object_entries(object: &Value) -> impl Iterator<Item = (&String, &Value)> {
     object.as_object().into_iter().flatten()
 }

@@ -176,7 +176,7 @@ impl Event {
         lines
     }
 
-    fn from_parts(name: &str, data: Data<'_>) -> Option<Event> {
+    fn from_name_and_data(name: &str, data: Data<'_>) -> Option<Event> {
         Some(match name {
             "put" => Event::Put {
                 key: decode_text_or_base64(data.key, data.key_base64)?,
@@ -221,7 +221,7 @@ fn decode_text_or_base64(text: Option<Cow<'_, str>>, base64: Option<String>) -> 
 
 /// An event, together with its position in the stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Message {
+pub struct EventWithResumeToken {
     /// The event.
     pub event: Event,
     /// The token that resumes the watch after this event: the `token` line if there is one, and otherwise `id`.
@@ -235,7 +235,7 @@ pub struct Message {
 pub struct Parser {
     buffer: Vec<u8>,
     /// The number of bytes at the start of the buffer that were already returned as messages.
-    consumed: usize,
+    consumed_bytes: usize,
     /// The buffer offset at which the search for the end of the next message resumes.
     search_offset: usize,
 }
@@ -243,37 +243,37 @@ pub struct Parser {
 impl Parser {
     /// Appends the next chunk of the body.
     pub fn push(&mut self, bytes: &[u8]) {
-        self.buffer.drain(..self.consumed);
-        self.search_offset -= std::mem::take(&mut self.consumed);
+        self.buffer.drain(..self.consumed_bytes);
+        self.search_offset -= std::mem::take(&mut self.consumed_bytes);
         self.buffer.extend_from_slice(bytes);
     }
 
     /// Returns the next message, or `None` if it is not complete yet. After an error, the stream must be discarded.
-    pub fn next_message(&mut self) -> Result<Option<Message>, ResponseError> {
+    pub fn next_message(&mut self) -> Result<Option<EventWithResumeToken>, ResponseError> {
         let Some(found) = self.buffer[self.search_offset..].windows(2).position(|pair| pair == b"\n\n") else {
-            self.search_offset = self.buffer.len().saturating_sub(1).max(self.consumed);
-            if self.buffer.len() - self.consumed > EVENT_BYTES_MAX {
+            self.search_offset = self.buffer.len().saturating_sub(1).max(self.consumed_bytes);
+            if self.buffer.len() - self.consumed_bytes > EVENT_BYTES_MAX {
                 return Err(ResponseError::new("a watch event exceeds the size limit"));
             }
             return Ok(None);
         };
-        let lines = self.consumed..self.search_offset + found;
-        self.consumed = lines.end + 2;
-        self.search_offset = self.consumed;
+        let lines = self.consumed_bytes..self.search_offset + found;
+        self.consumed_bytes = lines.end + 2;
+        self.search_offset = self.consumed_bytes;
         let text = str::from_utf8(&self.buffer[lines]);
         parse(text.map_err(|_| ResponseError::new("an event of the watch is not UTF-8"))?).map(Some)
     }
 }
 
-fn parse(lines: &str) -> Result<Message, ResponseError> {
+fn parse(lines: &str) -> Result<EventWithResumeToken, ResponseError> {
     let field = |name: &str| lines.split('\n').find_map(|line| line.strip_prefix(name)?.strip_prefix(": "));
     let name = field("event").unwrap_or_default();
     let data = serde_json::from_str(field("data").unwrap_or_default());
     let data =
         data.map_err(|error| ResponseError(format!("the data of the event {name:?} cannot be read: {error}")))?;
-    let event = Event::from_parts(name, data)
+    let event = Event::from_name_and_data(name, data)
         .ok_or_else(|| ResponseError(format!("the event {name:?} is unknown or lacks a field")))?;
-    Ok(Message {
+    Ok(EventWithResumeToken {
         event,
         id: field("token").or_else(|| field("id")).map(Into::into),
         token_delta: field("step").map(Into::into),
@@ -316,7 +316,7 @@ mod tests {
                     parser.push(piece);
                     messages.extend(std::iter::from_fn(|| parser.next_message().unwrap()));
                 }
-                prop_assert_eq!(messages, events.map(|event| Message { event, id: Some("x".into()), token_delta: None }));
+                prop_assert_eq!(messages, events.map(|event| EventWithResumeToken { event, id: Some("x".into()), token_delta: None }));
             }
         }
 }

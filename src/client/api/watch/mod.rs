@@ -7,7 +7,7 @@ mod event;
 mod range_map;
 mod token;
 
-pub use event::{Code, Data, Event, Message, Parser};
+pub use event::{Code, Data, Event, EventWithResumeToken, Parser};
 pub use range_map::RangeMap;
 use serde::{Deserialize, Serialize};
 pub use token::{BadToken, Position, Token, decode_with_checksum, encode_with_checksum};

@@ -45,7 +45,7 @@ impl<V: Copy + Default + PartialEq> RangeMap<V> {
     }
 
     /// Returns the number of keys at which the value changes.
-    pub fn boundaries(&self) -> usize {
+    pub fn boundary_count(&self) -> usize {
         self.boundaries.len()
     }
 

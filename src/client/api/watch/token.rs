@@ -7,7 +7,7 @@ use base64::{Engine as _, prelude::BASE64_URL_SAFE_NO_PAD};
 use matrixkv_base::threshold::{Threshold, threshold};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-use super::{Message, RangeMap};
+use super::{EventWithResumeToken, RangeMap};
 
 /// The format version, which is the first byte of every encoded resume token and token difference.
 const TOKEN_FORMAT_VERSION: u8 = 1;
@@ -50,7 +50,7 @@ pub struct Token {
     pub is_listing: bool,
     /// For each key, the revision up to which its changes have been delivered, or `None` if the initial listing has not
     /// reached the key yet.
-    pub spans: RangeMap<Option<u64>>,
+    pub delivered_revisions_by_range: RangeMap<Option<u64>>,
 }
 
 /// The serialized form of a [`Token`].
@@ -100,13 +100,13 @@ impl Token {
         if parts.is_empty() || is_listing && !has_initial_list {
             return Err(BadToken::Corrupt);
         }
-        Ok(Token { cluster, start: start.to_vec(), end: from.to_vec(), has_initial_list, is_listing, spans })
+        Ok(Token { cluster, start: start.to_vec(), end: from.to_vec(), has_initial_list, is_listing, delivered_revisions_by_range: spans })
     }
 
     /// Encodes the token for use as the `id` of an event.
     pub fn encode(&self) -> String {
         let Token { cluster, has_initial_list, is_listing, .. } = *self;
-        let spans = self.spans.within(&self.start, &self.end).map(|(_, end, revision)| (end, revision)).collect();
+        let spans = self.delivered_revisions_by_range.within(&self.start, &self.end).map(|(_, end, revision)| (end, revision)).collect();
         encode_with_checksum(
             TOKEN_FORMAT_VERSION,
             &EncodedToken { cluster, lists: has_initial_list, is_listing, start: &self.start, spans },
@@ -115,7 +115,7 @@ impl Token {
 
     /// Returns whether the token is small enough to be sent in full as the `id` of each event.
     pub fn fits_in_event_id(&self) -> bool {
-        let inner = || self.spans.within(&self.start, &self.end).skip(1);
+        let inner = || self.delivered_revisions_by_range.within(&self.start, &self.end).skip(1);
         inner().nth(SHORT_TOKEN_SPANS_MAX.get() - 1).is_none()
             && inner().map(|(start, ..)| start.len()).sum::<usize>() <= SHORT_TOKEN_BYTES_MAX.get()
     }
@@ -123,7 +123,7 @@ impl Token {
     /// Encodes the difference between this token and the previous one, which differs only within the `changed` ranges.
     /// The result is sent as an event's `step` line.
     pub fn encode_delta<'a>(&'a self, changed: impl Iterator<Item = (&'a [u8], &'a [u8])>) -> String {
-        let spans = changed.flat_map(|(start, end)| self.spans.within(start, end));
+        let spans = changed.flat_map(|(start, end)| self.delivered_revisions_by_range.within(start, end));
         let spans = spans.map(|(start, end, revision)| (start.to_vec(), end.to_vec(), revision)).collect();
         encode_with_checksum(TOKEN_FORMAT_VERSION, &TokenDelta { is_listing: self.is_listing, spans })
     }
@@ -135,7 +135,7 @@ impl Token {
         }
         self.is_listing = is_listing;
         for (start, end, revision) in spans {
-            self.spans.set(&start, &end, revision);
+            self.delivered_revisions_by_range.set(&start, &end, revision);
         }
         Ok(())
     }
@@ -152,7 +152,7 @@ impl Position {
     }
 
     /// Advances past `message`. All messages of a stream must be applied, in order.
-    pub fn apply(&mut self, message: &Message) -> Result<(), BadToken> {
+    pub fn apply(&mut self, message: &EventWithResumeToken) -> Result<(), BadToken> {
         match (&message.id, &message.token_delta) {
             (Some(id), _) => *self = Position::from_token(id)?,
             (None, Some(step)) => self.0.as_mut().ok_or(BadToken::Corrupt)?.apply_delta(step)?,
@@ -242,7 +242,7 @@ mod tests {
             end: vec![],
             has_initial_list: true,
             is_listing: true,
-            spans: RangeMap::default(),
+            delivered_revisions_by_range: RangeMap::default(),
         }
     }
 
@@ -252,9 +252,9 @@ mod tests {
             let mut token = token_before_listing();
             let mut position = Position::from_token(&token.encode()).unwrap();
             for ((start, end), revision) in sets {
-                token.spans.set(&start, &end, revision);
+                token.delivered_revisions_by_range.set(&start, &end, revision);
                 let step = Some(token.encode_delta([(&start[..], &end[..])].into_iter()));
-                position.apply(&Message { event: Event::Position, id: None, token_delta: step }).unwrap();
+                position.apply(&EventWithResumeToken { event: Event::Position, id: None, token_delta: step }).unwrap();
                 prop_assert_eq!(position.token(), Some(token.encode()));
                 prop_assert_eq!(&Token::decode(&token.encode()).unwrap(), &token);
             }
@@ -273,7 +273,7 @@ mod tests {
     #[test]
     fn a_truncated_or_altered_token_is_rejected() {
         let mut token = token_before_listing();
-        token.spans.set(b"a", b"b", Some(300));
+        token.delivered_revisions_by_range.set(b"a", b"b", Some(300));
         let text = token.encode();
         for index in 0..text.len() {
             let other = if &text[index..=index] == "A" { "B" } else { "A" };
@@ -287,10 +287,10 @@ mod tests {
         let mut token = token_before_listing();
         for number in 1..=Token::SPANS_MAX as u32 {
             assert_eq!(token.fits_in_event_id(), number <= 16);
-            token.spans.set(&number.to_be_bytes(), b"", Some(number.into()));
+            token.delivered_revisions_by_range.set(&number.to_be_bytes(), b"", Some(number.into()));
         }
         assert_eq!(Token::decode(&token.encode()), Err(BadToken::TooLong));
-        token.spans.set(b"", b"", Some(1));
+        token.delivered_revisions_by_range.set(b"", b"", Some(1));
         assert!(token.encode().len() < 20);
     }
 }

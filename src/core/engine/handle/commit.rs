@@ -39,7 +39,7 @@ impl Engine {
     /// This method blocks, so call it through `Platform::offload`.
     pub fn commit(&self, batch: Batch) -> Result<(), EngineError> {
         self.with_wal_file(|wal| {
-            if self.write(wal, batch)? {
+            if self.write_or_checkpoint(wal, batch)? {
                 self.set_last_durable_batch(wal.last_position().last_batch_number);
             }
             Ok(())
@@ -49,7 +49,7 @@ impl Engine {
     /// Makes `batch` visible to new views, and returns its sequence number. The batch stays in memory only, until the
     /// next [`Self::sync`] or commit. Never blocks: if the WAL is full or busy, the batch is returned as the error.
     #[allow(clippy::result_large_err, reason = "the error is the argument itself")]
-    pub fn stage(&self, batch: Batch) -> Result<u64, Batch> {
+    pub fn commit_to_memory(&self, batch: Batch) -> Result<u64, Batch> {
         let mut wal = self.wal();
         let Some(file) = wal.idle_file().filter(|file| self.fits_in_segment(file, &batch)) else {
             return Err(batch);
@@ -57,7 +57,7 @@ impl Engine {
         // Consuming the batch drops the read view that it holds. Do that now, because the newest memtable layer can be
         // updated in place only if no view refers to it.
         let (changes, hints) = batch.into_changes();
-        let references = self.memtable().resolve_wal_reference_hints(hints, &changes);
+        let references = self.memtable().locate_values_in_raft_entries(hints, &changes);
         file.append(&changes, &references);
         self.memtable().add(changes);
         Ok(file.last_position().last_batch_number.0)
@@ -100,15 +100,15 @@ impl Engine {
         let memtable = self.memtable();
         wal.has_space(bytes)
             && memtable.bytes() + bytes <= wal.usable_segment_bytes()
-            && memtable.weighted_row_count() + memtable.weighted_row_count_of(batch.changes())
-                <= self.0.options.segment_rows
+            && memtable.estimated_flush_pages() + memtable.estimated_flush_pages_for(batch.changes())
+                <= self.0.options.rows_per_flush_max
     }
 
     /// Closes the active WAL segment before it is full, so that the next flush writes all rows in the memtable. Blocks
     /// like [`Self::commit`]. After an error, all commits fail.
     pub fn close_segment(&self) -> Result<(), EngineError> {
         self.with_wal_file(|wal| {
-            if !self.must_flush() && self.memtable().weighted_row_count() > 0 {
+            if !self.must_flush() && self.memtable().estimated_flush_pages() > 0 {
                 wal.switch_segment().map_err(EngineError::from_redb)?;
                 self.memtable().freeze(wal.last_position());
             }
@@ -129,14 +129,14 @@ impl Engine {
 
     /// Writes `batch` to the WAL, or checkpoints it if it does not fit. Returns whether it is durable, in which case
     /// all earlier batches are too.
-    fn write(&self, wal: &mut WalFile, batch: Batch) -> Result<bool, EngineError> {
+    fn write_or_checkpoint(&self, wal: &mut WalFile, batch: Batch) -> Result<bool, EngineError> {
         let must_sync = batch.must_sync();
         planted!(SkipSync, let must_sync = false);
         let fits = self.fits_in_segment(wal, &batch);
         let (changes, hints) = batch.into_changes();
         planted!(ReuseSegment if !fits && self.must_flush(), let fits = {
-            let rows = self.memtable().weighted_row_count_of(&changes);
-            let fits = record::encoded_len(&changes) <= wal.usable_segment_bytes() && rows <= self.0.options.segment_rows;
+            let rows = self.memtable().estimated_flush_pages_for(&changes);
+            let fits = record::encoded_len(&changes) <= wal.usable_segment_bytes() && rows <= self.0.options.rows_per_flush_max;
             if fits {
                 wal.switch_segment().map_err(EngineError::from_redb)?;
             }
@@ -147,18 +147,18 @@ impl Engine {
             let is_too_long = record::encoded_len(&changes) > wal.usable_segment_bytes();
             if !is_other_free
                 || is_too_long
-                || self.memtable().weighted_row_count_of(&changes) > self.0.options.segment_rows
+                || self.memtable().estimated_flush_pages_for(&changes) > self.0.options.rows_per_flush_max
             {
                 probe!(Engine, !is_other_free, "a commit overtakes a flush, since both segments are full");
                 probe!(Engine, is_too_long, "a batch is longer than a segment of the journal");
-                self.checkpoint(wal, [&changes], CheckpointReason::Commit)?;
+                self.checkpoint(wal, [&changes], CheckpointReason::OversizedBatch)?;
                 self.0.wal_bypass_count.fetch_add(1, Ordering::Relaxed);
                 return Ok(true);
             }
             wal.switch_segment().map_err(EngineError::from_redb)?;
             self.memtable().freeze(wal.last_position());
         }
-        let references = self.memtable().resolve_wal_reference_hints(hints, &changes);
+        let references = self.memtable().locate_values_in_raft_entries(hints, &changes);
         wal.append(&changes, &references);
         wal.write(must_sync).map_err(EngineError::from_redb)?;
         probe!(Engine, self.must_flush(), "a batch is committed beside a flush");
@@ -180,7 +180,7 @@ impl Engine {
         // Record the error before unlocking the tree. Otherwise a flush could continue on a tree in a failed state.
         tree.checkpoint(layers, position, reason).inspect_err(|error| self.record_fatal_error(error))?;
         wal.reset(position).map_err(EngineError::from_redb).inspect_err(|error| self.record_fatal_error(error))?;
-        *self.memtable() = Memtable::new(tree.tables().clone());
+        *self.memtable() = Memtable::new(tree.flushed_tables().clone());
         tree.free_unreferenced_space().inspect_err(|error| self.record_fatal_error(error))
     }
 }

@@ -15,7 +15,7 @@ use crate::{
         BlockCheckResult, CorruptValue, EngineError, FlushLag, LiveDataSize, Reclaimer, ShrinkJob, Table,
         memtable::layers,
         reclaim::{ReclaimerInputs, usage::space_needed_for_flush},
-        repair::{self, RepairView, scrub::ScrubRepair},
+        repair::{self, RepairView, scrub::ScrubRepairAction},
         tree::{FlushProgress, Tree},
     },
     env::{Disk, ReadFault},
@@ -55,11 +55,11 @@ impl Engine {
             if let Some((layers, position)) = frozen.filter(|_| !tree.is_flushing()) {
                 // The WAL segment may hold more rows than usual, because its row limit was raised while the disk had
                 // more free space. Cap the rows that go to the B-tree, since each may need a new page.
-                let is_too_large = self.memtable().frozen_rows() > 2 * self.0.options.segment_rows;
+                let is_too_large = self.memtable().frozen_rows() > 2 * self.0.options.rows_per_flush_max;
                 tree.begin_flush(
                     &layers,
                     position,
-                    if is_too_large { self.0.options.segment_rows } else { usize::MAX },
+                    if is_too_large { self.0.options.rows_per_flush_max } else { usize::MAX },
                 );
             }
             // The flush that just finished may have been a background one that only merged sorted runs or collected
@@ -70,11 +70,11 @@ impl Engine {
 
     /// Performs the next step of the flush in progress, if there is one. Returns whether more steps remain.
     fn flush_step(&self, tree: &mut Tree) -> Result<bool, EngineError> {
-        let Some(FlushProgress { writes_wal_batches: has_batches, fraction_done }) = tree.flush_step()? else {
+        let Some(FlushProgress { includes_wal_segment: has_batches, fraction_done }) = tree.flush_step()? else {
             return Ok(false);
         };
         let Some(fraction_done) = fraction_done else {
-            self.memtable().install_flushed(tree.tables().clone(), has_batches);
+            self.memtable().install_flushed_tables(tree.flushed_tables().clone(), has_batches);
             return tree.free_unreferenced_space().map(|()| false);
         };
         if has_batches {
@@ -114,7 +114,7 @@ impl Engine {
         let memtable = self.memtable();
         let sizes = &self.0.options;
         let in_memory = memtable.bytes() as f64 / sizes.segment_bytes as f64;
-        by_bytes.max(in_memory).max(memtable.weighted_row_count() as f64 / sizes.segment_rows as f64)
+        by_bytes.max(in_memory).max(memtable.estimated_flush_pages() as f64 / sizes.rows_per_flush_max as f64)
     }
 
     /// Upgrades this engine's file, located at `path`, to the current format, which adds a value log, a table of row
@@ -122,11 +122,11 @@ impl Engine {
     /// [`Self::build_index_step`] then indexes the existing rows.
     pub fn upgrade_format(&self, disk: &dyn Disk, path: &Path) -> Result<(), EngineError> {
         self.with_tree(|tree| {
-            if tree.tables().value_log.is_none() {
+            if tree.flushed_tables().value_log.is_none() {
                 tree.add_value_log(disk, path)?;
                 self.publish_tree_to_views(tree);
             }
-            while !tree.tables().has_latest_format {
+            while !tree.flushed_tables().has_latest_format {
                 while self.flush_step(tree)? {}
                 tree.upgrade_format()?;
                 self.publish_tree_to_views(tree);
@@ -137,16 +137,16 @@ impl Engine {
 
     /// Returns whether the index of rows with locks and TTLs still lacks rows that were written before
     /// [`Self::upgrade_format`]. Never blocks.
-    pub fn is_index_incomplete(&self) -> bool {
+    pub fn is_row_metadata_index_incomplete(&self) -> bool {
         self.memtable().flushed_tables().index.as_ref().is_some_and(|index| !index.is_fully_built())
     }
 
     /// Runs one step of building the index of rows with locks and TTLs, by adding some of the rows that predate the
     /// index. See [`Self::is_index_incomplete`]. Does nothing while a flush is in progress.
-    pub fn build_index_step(&self) -> Result<(), EngineError> {
+    pub fn continue_row_metadata_index_build(&self) -> Result<(), EngineError> {
         self.with_tree(|tree| {
             if !tree.is_flushing() {
-                tree.build_index_step()?;
+                tree.continue_row_metadata_index_build()?;
                 self.publish_tree_to_views(tree);
             }
             Ok(())
@@ -192,7 +192,7 @@ impl Engine {
         let found = reclaimer
             .check_reclaimable_space(parts, disk, path, live)
             .inspect_err(|error| self.record_fatal_error(error))?;
-        self.memtable().set_flush_key_limit_factor(reclaimer.flush_key_limit_factor());
+        self.memtable().set_keys_per_flush_multiplier(reclaimer.flush_key_limit_factor());
         Ok(found)
     }
 
@@ -217,13 +217,13 @@ impl Engine {
             self.publish_tree_to_views(tree);
             Ok(())
         })?;
-        job.report_to_scrub(&self.0.scrub_repairs);
+        job.mark_scrub_repair_done(&self.0.scrub_repairs);
         Ok(job)
     }
 
     /// Returns whether [`Self::release_space`] would free any space. Never blocks.
     pub fn can_release_space(&self) -> bool {
-        self.0.tree.try_lock().is_ok_and(|tree| tree.can_release_space())
+        self.0.tree.try_lock().is_ok_and(|tree| tree.has_unreferenced_space())
     }
 
     /// Frees the value log extents and the replaced redb files that only old views needed, once those views have been
@@ -239,7 +239,7 @@ impl Engine {
 
     /// Returns the bytes of the value log that are in use, including garbage.
     pub fn value_log_bytes(&self) -> u64 {
-        self.lock_tree().extents().total_and_live_bytes().0
+        self.lock_tree().value_log_extents().total_and_live_bytes().0
     }
 
     /// Returns the free disk space in bytes that a flush of the pending rows may need, given the disk `reserve`. Never
@@ -290,12 +290,12 @@ impl Engine {
 
     /// Returns whether a scrub has found a corrupt block, and the file has yet to be rewritten to repair it.
     pub fn needs_repair_rewrite(&self) -> bool {
-        self.0.scrub_repairs.pending_repair() == ScrubRepair::RewriteFile
+        self.0.scrub_repairs.pending_repair() == ScrubRepairAction::RewriteFile
     }
 
     /// Returns whether a flush or rewrite requested by a scrub is still pending, and is not waiting for disk space.
     pub fn is_scrub_repair_pending(&self) -> bool {
-        self.0.scrub_repairs.pending_repair() != ScrubRepair::None && self.0.scrub_repairs.required_free_bytes() == 0
+        self.0.scrub_repairs.pending_repair() != ScrubRepairAction::None && self.0.scrub_repairs.required_free_bytes() == 0
     }
 
     /// Returns the free disk space in bytes that is needed to repair a corrupt block, or `None` if no repair is waiting
@@ -343,7 +343,7 @@ impl Engine {
     /// Returns the value of `key` with this hash, so that another store can repair its copy. An overwritten value is
     /// still found for a while, because that store may need it to apply the very command that overwrote it here.
     pub fn find_value_by_hash(&self, key: &[u8], hash: u64) -> Result<Option<Bytes>, EngineError> {
-        self.repair_view().find_copy(key, hash)
+        self.repair_view().find_intact_value(key, hash)
     }
 
     /// Durably rewrites the value log record of a corrupt value, and returns whether the repair succeeded. Without a

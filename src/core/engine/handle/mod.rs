@@ -30,12 +30,12 @@ use super::{
     memtable::{Memtable, layers},
     numbers::BatchNumber,
     old_layout,
-    repair::scrub::ScrubRepairs,
+    repair::scrub::PendingScrubRepair,
     tree::{
         CheckpointReason, Tree, backend,
         files::{create_atomically, open_database, parent_dir, temp_path, wal_path},
         format::read_format,
-        wal_position::{initialise, read_wal_position},
+        wal_position::{initialise_redb_file, read_wal_position},
     },
     wal::{
         WalState,
@@ -70,7 +70,7 @@ struct Inner {
     wal: Mutex<WalState>,
     memtable: Mutex<Memtable>,
     health: Arc<DiskHealth>,
-    scrub_repairs: ScrubRepairs,
+    scrub_repairs: PendingScrubRepair,
     /// The configured sizes, with `wal_segment_bytes` capped at the actual segment size of the WAL file.
     options: EngineOptions,
     /// The number of the last batch that existed when the engine was opened.
@@ -132,17 +132,17 @@ impl Engine {
         drop(read);
         wal.limit_segment_size(sizes.segment_bytes);
         let sizes = EngineOptions { segment_bytes: wal.usable_segment_bytes(), ..*sizes };
-        let mut tree = Tree::open_plain(database, sizes, health.clone())?;
+        let mut tree = Tree::open_btree_only(database, sizes, health.clone())?;
         if format > REDB_ONLY_FORMAT_VERSION {
             tree.open_value_log(disk, path)?;
         }
         let engine = Engine(Arc::new(Inner {
             wal_write_lock: Mutex::default(),
-            memtable: Mutex::new(Memtable::new(tree.tables().clone())),
+            memtable: Mutex::new(Memtable::new(tree.flushed_tables().clone())),
             tree: Mutex::new(tree),
             wal: Mutex::new(WalState::Committing),
             health,
-            scrub_repairs: ScrubRepairs::default(),
+            scrub_repairs: PendingScrubRepair::default(),
             options: sizes,
             last_batch_at_open: wal.last_position().last_batch_number,
             last_durable_batch: Arc::default(),
@@ -159,7 +159,7 @@ impl Engine {
     fn recover(&self, wal: &mut WalFile, recovered: Vec<RecoveredSegment>) -> Result<(), EngineError> {
         let sizes = &self.0.options;
         if !can_keep_recovered_batches(wal, &recovered, sizes, self.has_value_log()) {
-            let tree_rows_max = if sizes.checkpoint_on_open { sizes.segment_rows } else { usize::MAX };
+            let tree_rows_max = if sizes.checkpoint_on_open { sizes.rows_per_flush_max } else { usize::MAX };
             self.checkpoint(
                 wal,
                 recovered.iter().map(|recovered| &recovered.rows),
@@ -169,7 +169,7 @@ impl Engine {
             // Any further redb commit frees them, so make one by incrementing the stored count of startups.
             return if sizes.checkpoint_on_open { self.increment_start_count().map(drop) } else { Ok(()) };
         }
-        wal.resume(&recovered, &startup_marker_batch(self.increment_start_count()?)).map_err(EngineError::from_redb)?;
+        wal.resume_appending(&recovered, &startup_marker_batch(self.increment_start_count()?)).map_err(EngineError::from_redb)?;
         let mut memtable = self.memtable();
         let mut segments = recovered.into_iter().peekable();
         while let Some(RecoveredSegment { rows, wal_position, .. }) = segments.next() {
@@ -198,7 +198,7 @@ impl Engine {
     }
 
     /// Returns the number of the last batch that existed when the engine was opened. Batch numbers are consecutive.
-    pub fn last_batch_at_open(&self) -> u64 {
+    pub fn batch_number_at_open(&self) -> u64 {
         self.0.last_batch_at_open.0
     }
 
@@ -263,7 +263,7 @@ impl Engine {
 
     /// Makes new views use the current state of `tree`, which must contain the same rows as the previous state.
     fn publish_tree_to_views(&self, tree: &Tree) {
-        self.memtable().install_flushed(tree.tables().clone(), false);
+        self.memtable().install_flushed_tables(tree.flushed_tables().clone(), false);
     }
 }
 
@@ -278,7 +278,7 @@ fn prepare_files(disk: &dyn Disk, path: &Path, segment_bytes: usize) -> Result<(
         }
         // Create the WAL first, so that a redb file never exists without one.
         WalFile::create(disk, &wal_path(path), segment_bytes)?;
-        return create_atomically(disk, path, |transaction| initialise(transaction, WalPosition::FIRST));
+        return create_atomically(disk, path, |transaction| initialise_redb_file(transaction, WalPosition::FIRST));
     }
     if exists(&temp_path(path)) {
         // Remove the incomplete copy that a power failure or a kill left behind.
@@ -297,9 +297,9 @@ fn can_keep_recovered_batches(
     sizes: &EngineOptions,
     has_value_log: bool,
 ) -> bool {
-    let keys_per_row = layers::keys_per_weighted_row(has_value_log);
+    let keys_per_row = layers::estimated_keys_per_page(has_value_log);
     let row_fill = |recovered: &RecoveredSegment| {
-        layers::weighted_row_count(&recovered.rows, keys_per_row) as f64 / sizes.segment_rows as f64
+        layers::estimated_flush_pages(&recovered.rows, keys_per_row) as f64 / sizes.rows_per_flush_max as f64
     };
     // Check that the recovered batches still fit into a WAL segment, whose limits may have been lowered since they were
     // written.

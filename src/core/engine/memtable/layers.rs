@@ -85,14 +85,14 @@ pub fn bytes(layer: &Layer) -> usize {
 /// Returns how many user keys count as one row in [`weighted_row_count`], before any [growth
 /// factor](crate::engine::reclaim::growth) is applied. `are_deferred` says whether a flush can keep keys in a sorted
 /// run instead of writing them to the B-tree, which requires a value log.
-pub fn keys_per_weighted_row(are_deferred: bool) -> usize {
+pub fn estimated_keys_per_page(are_deferred: bool) -> usize {
     if are_deferred { 2 } else { 1 }
 }
 
 /// Estimates the number of B-tree pages that flushing `layer` writes, as a weighted count of its rows. Several raft
 /// state rows or log entries share a page, so each counts as a fraction of one. `keys_per_row` user keys together count
 /// as one page, because a flush that is short of disk space can leave some of them in a sorted run.
-pub fn weighted_row_count(layer: &Layer, keys_per_row: usize) -> usize {
+pub fn estimated_flush_pages(layer: &Layer, keys_per_row: usize) -> usize {
     let per_page = |table: &Table| match table {
         Table::Hard | Table::Group => 4,
         Table::Log => 2,

@@ -22,7 +22,7 @@ use crate::{
 
 /// The flushed tables, and the layers of unflushed changes on top of them. A view captures both atomically.
 pub struct Memtable {
-    tables: Arc<FlushedTables>,
+    flushed_tables: Arc<FlushedTables>,
     /// The unflushed changes, oldest layer first.
     layers: Vec<Arc<Layer>>,
     /// The layers that are waiting for a flush or being flushed, if any.
@@ -31,7 +31,7 @@ pub struct Memtable {
     bytes: usize,
     /// The factor by which the limit on user keys per WAL segment is raised for a large data file, see
     /// [`growth`](crate::engine::reclaim::growth).
-    flush_key_limit_factor: usize,
+    keys_per_flush_multiplier: usize,
     deleted_key_ranges: DeletedKeyGaps,
 }
 
@@ -62,18 +62,18 @@ impl Memtable {
     /// Creates an empty memtable on top of `tables`, which must contain all committed batches.
     pub fn new(tables: Arc<FlushedTables>) -> Memtable {
         Memtable {
-            tables,
+            flushed_tables: tables,
             layers: Vec::new(),
             frozen: None,
             bytes: 0,
-            flush_key_limit_factor: 1,
+            keys_per_flush_multiplier: 1,
             deleted_key_ranges: DeletedKeyGaps::default(),
         }
     }
 
     pub fn view(&mut self) -> View {
-        self.deleted_key_ranges.merge_reported_gaps(&self.tables, &self.layers);
-        View::new(self.tables.clone(), self.layers.clone(), self.deleted_key_ranges.clone())
+        self.deleted_key_ranges.merge_pending_gap_reports(&self.flushed_tables, &self.layers);
+        View::new(self.flushed_tables.clone(), self.layers.clone(), self.deleted_key_ranges.clone())
     }
 
     /// Returns the flushed tables and the layers as a consistent pair.
@@ -117,16 +117,16 @@ impl Memtable {
 
     /// Returns the number of rows in the active WAL segment, with each row weighted by the share of a B-tree page that
     /// flushing it writes. The result estimates the number of pages that the segment's flush will write.
-    pub fn weighted_row_count(&self) -> usize {
-        self.unfrozen_layers().iter().map(|layer| self.weighted_row_count_of(layer)).sum()
+    pub fn estimated_flush_pages(&self) -> usize {
+        self.unfrozen_layers().iter().map(|layer| self.estimated_flush_pages_for(layer)).sum()
     }
 
     /// Returns how much `changes` would add to [`Self::weighted_row_count`], the estimated number of B-tree pages that
     /// flushing the memtable writes.
-    pub fn weighted_row_count_of(&self, changes: &BatchChanges) -> usize {
-        layers::weighted_row_count(
+    pub fn estimated_flush_pages_for(&self, changes: &BatchChanges) -> usize {
+        layers::estimated_flush_pages(
             changes,
-            self.flush_key_limit_factor * layers::keys_per_weighted_row(self.tables.value_log.is_some()),
+            self.keys_per_flush_multiplier * layers::estimated_keys_per_page(self.flushed_tables.value_log.is_some()),
         )
     }
 
@@ -134,15 +134,15 @@ impl Memtable {
     pub fn frozen_rows(&self) -> usize {
         self.layers[..self.frozen.map_or(0, |frozen| frozen.layer_count)]
             .iter()
-            .map(|layer| self.weighted_row_count_of(layer))
+            .map(|layer| self.estimated_flush_pages_for(layer))
             .sum()
     }
 
     /// Multiplies the limit on user keys per WAL segment by `growth`. This has no effect on a file without a value log.
     /// More keys make a flush need more disk space, and only a file with a value log lets a flush that is short of
     /// space leave keys in a sorted run instead of writing them to the B-tree.
-    pub fn set_flush_key_limit_factor(&mut self, growth: usize) {
-        self.flush_key_limit_factor = if self.tables.value_log.is_some() { growth } else { 1 };
+    pub fn set_keys_per_flush_multiplier(&mut self, growth: usize) {
+        self.keys_per_flush_multiplier = if self.flushed_tables.value_log.is_some() { growth } else { 1 };
     }
 
     /// Returns the total size in bytes of the rows that were committed to the active WAL segment. The WAL may use fewer
@@ -154,14 +154,14 @@ impl Memtable {
     /// Finds the rows of the next batch whose values are already stored in a raft entry, guided by `hints`. Returns
     /// references to those entries, which the WAL stores instead of a second copy of each value. Only raft entries in
     /// the active WAL segment can be referenced.
-    pub fn resolve_wal_reference_hints(
+    pub fn locate_values_in_raft_entries(
         &self,
         hints: RaftEntryReferences,
         changes: &BatchChanges,
     ) -> RaftEntryReferences {
         let layers = self.unfrozen_layers();
         planted!(ReferenceOtherWalSegment, let layers = &self.layers);
-        references::resolve_reference_hints(hints, changes, |key| layers::find(layers, Table::Log, key))
+        references::locate_values_in_raft_entries(hints, changes, |key| layers::find(layers, Table::Log, key))
     }
 
     /// Freezes all current layers for the next flush. `wal_position` is the WAL position of the last batch, and all
@@ -173,7 +173,7 @@ impl Memtable {
     }
 
     pub fn backlog(&self) -> FlushBacklog {
-        let rows = (self.flush_key_limit_factor * self.weighted_row_count() + self.tables.deferred_rows.len()) as u64;
+        let rows = (self.keys_per_flush_multiplier * self.estimated_flush_pages() + self.flushed_tables.deferred_rows.len()) as u64;
         FlushBacklog { rows, bytes: self.bytes, has_frozen_segment: self.is_frozen() }
     }
 
@@ -199,17 +199,17 @@ impl Memtable {
 
     /// Returns the flushed tables.
     pub fn flushed_tables(&self) -> Arc<FlushedTables> {
-        self.tables.clone()
+        self.flushed_tables.clone()
     }
 
     /// Replaces the flushed state with `tables`. If `has_frozen` is set, `tables` durably contains all frozen layers of
     /// the memtable, so those layers are dropped.
-    pub fn install_flushed(&mut self, tables: Arc<FlushedTables>, has_frozen: bool) {
+    pub fn install_flushed_tables(&mut self, tables: Arc<FlushedTables>, has_frozen: bool) {
         if has_frozen {
             let frozen = self.frozen.take().expect("the flushed layers were frozen");
             self.layers.drain(..frozen.layer_count);
         }
-        self.tables = tables;
+        self.flushed_tables = tables;
     }
 }
 

@@ -22,7 +22,7 @@ use crate::{
         numbers::BatchNumber,
         tree::{
             backend::{BLOCK_BYTES, CHECKSUM_BYTES, UnwrittenBlockPolicy, verify_checksums},
-            files::{CACHE_BYTES, wal_path},
+            files::{DEFAULT_PAGE_CACHE_BYTES, wal_path},
             flushed::FlushedTables,
             format::read_format,
             wal_position::read_wal_position,
@@ -32,7 +32,7 @@ use crate::{
             record,
         },
     },
-    env::{CORRUPTION_SUFFIX, Disk, File, ReadFault},
+    env::{CORRUPTION_MESSAGE_SUFFIX, Disk, File, ReadFault},
 };
 
 /// The magic number at the start of a plain redb file, which has no block checksums.
@@ -125,12 +125,12 @@ fn read_wal(disk: &dyn Disk, path: &Path, flushed: WalPosition) -> Result<(Layer
     let mut last = flushed;
     for record in record::valid_records(&bytes[HEADER_BYTES..], flushed.checksum)
         .iter()
-        .filter(|record| record.number > flushed.last_batch_number.0)
+        .filter(|record| record.batch_number > flushed.last_batch_number.0)
     {
         let batch =
             record.decode(&changes).ok_or_else(|| error("this build cannot decode a write-ahead log record"))?;
         layers::merge_into_layer(&mut changes, batch);
-        last = WalPosition { last_batch_number: BatchNumber(record.number), checksum: record.checksum };
+        last = WalPosition { last_batch_number: BatchNumber(record.batch_number), checksum: record.checksum };
     }
     if decode_header(&bytes).is_none_or(|durable| last.last_batch_number.0 < durable) {
         return Err(EngineError::corruption(format!(
@@ -145,14 +145,14 @@ fn read_wal(disk: &dyn Disk, path: &Path, flushed: WalPosition) -> Result<(Layer
 fn open_database(file: Box<dyn File>, path: &Path) -> Result<(Database, u64), EngineError> {
     let open = || {
         let blocks = ReadOnlyBackend::new(file).map_err(EngineError::from_redb)?;
-        let database = Database::builder().set_cache_size(CACHE_BYTES).create_with_backend(blocks);
+        let database = Database::builder().set_cache_size(DEFAULT_PAGE_CACHE_BYTES).create_with_backend(blocks);
         let database = database.map_err(EngineError::from_redb)?;
         let format = read_format(&database.begin_read().map_err(EngineError::from_redb)?)?;
         Ok((database, format))
     };
     open().map_err(|cause: EngineError| match cause {
         corrupt @ EngineError::CorruptFile(ReadFault::WrongBytes, _) => {
-            let causes = format!("it is not a data file of this or an older build, or {CORRUPTION_SUFFIX}");
+            let causes = format!("it is not a data file of this or an older build, or {CORRUPTION_MESSAGE_SUFFIX}");
             corrupt.map_message(|cause| format!("{} cannot be opened: {causes}: {cause}", path.display()))
         }
         other => other.map_message(|cause| format!("{} cannot be opened: {cause}", path.display())),
@@ -165,7 +165,7 @@ fn open_database(file: Box<dyn File>, path: &Path) -> Result<(Database, u64), En
 struct ReadOnlyBackend {
     file: Box<dyn File>,
     /// The size in bytes of the checksum before each block; zero if the file has no checksums.
-    checksum_bytes: usize,
+    block_checksum_bytes: usize,
     write_overlay: Mutex<WriteOverlay>,
 }
 
@@ -175,7 +175,7 @@ struct WriteOverlay {
     block_count: usize,
     /// The number of leading blocks that are still read from the file on disk. It shrinks when redb truncates the file,
     /// since the truncation is only simulated in memory.
-    blocks_in_file: usize,
+    visible_disk_block_count: usize,
     written_blocks: BTreeMap<usize, Vec<u8>>,
 }
 
@@ -190,10 +190,10 @@ impl ReadOnlyBackend {
         }
         Ok(ReadOnlyBackend {
             file,
-            checksum_bytes,
+            block_checksum_bytes: checksum_bytes,
             write_overlay: Mutex::new(WriteOverlay {
                 block_count,
-                blocks_in_file: block_count,
+                visible_disk_block_count: block_count,
                 written_blocks: BTreeMap::new(),
             }),
         })
@@ -208,13 +208,13 @@ impl ReadOnlyBackend {
         if let Some(block) = changes.written_blocks.get(&number) {
             return Ok(block.clone());
         }
-        let mut sum = vec![0; self.checksum_bytes + BLOCK_BYTES];
+        let mut sum = vec![0; self.block_checksum_bytes + BLOCK_BYTES];
         if number >= changes.block_count {
             return Err(io::ErrorKind::UnexpectedEof.into());
-        } else if number < changes.blocks_in_file {
+        } else if number < changes.visible_disk_block_count {
             self.file.read_at((number * sum.len()) as u64, &mut sum)?;
         }
-        let block = sum.split_off(self.checksum_bytes);
+        let block = sum.split_off(self.block_checksum_bytes);
         verify_checksums(number, &block, &sum, unwritten).map(|()| block)
     }
 }
@@ -239,7 +239,7 @@ impl StorageBackend for ReadOnlyBackend {
         let mut changes = self.lock_write_overlay();
         let count = len as usize / BLOCK_BYTES;
         changes.block_count = count;
-        changes.blocks_in_file = changes.blocks_in_file.min(count);
+        changes.visible_disk_block_count = changes.visible_disk_block_count.min(count);
         changes.written_blocks.retain(|number, _| *number < count);
         Ok(())
     }

@@ -26,7 +26,7 @@ use super::{
     tree::{
         backend::has_older_layout,
         files::{create_temp, rename_temp, temp_path},
-        wal_position::initialise,
+        wal_position::initialise_redb_file,
     },
 };
 use crate::env::Disk;
@@ -118,7 +118,7 @@ fn write_converted_copy(disk: &dyn Disk, old: &Format6File, spec: &FileToMigrate
         }
         let mut transaction = database.begin_write().map_err(EngineError::from_redb)?;
         transaction.set_quick_repair(true);
-        initialise(&transaction, old.next_wal_position)?;
+        initialise_redb_file(&transaction, old.next_wal_position)?;
         transaction.commit().map_err(EngineError::from_redb)
     })
 }

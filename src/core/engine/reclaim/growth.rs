@@ -12,7 +12,7 @@ use crate::{
 
 /// The limit on the keys per flush is multiplied by a factor that grows with the data file. The factor increases by one
 /// each time the file grows by this many bytes.
-const FILE_BYTES_PER_FLUSH_GROWTH_STEP: Threshold<u64> = threshold!("flush-growth-bytes", 2 << 30);
+const FLUSH_LIMIT_STEP_FILE_BYTES: Threshold<u64> = threshold!("flush-growth-bytes", 2 << 30);
 /// The minimum number of bytes that a WAL segment must have for each key that it may hold. This caps the number of keys
 /// in a flush, so that their memory overhead does not greatly exceed the size of a segment.
 const SEGMENT_BYTES_PER_KEY_MIN: usize = 64;
@@ -23,10 +23,10 @@ const FREE_PAGES_PER_ROW_MIN: u64 = 16;
 
 /// Returns the factor by which to raise the limit on the number of user keys in a WAL segment. `spare_bytes` is the
 /// free disk space beyond the disk reserve.
-pub fn factor(sizes: &EngineOptions, file_bytes: u64, spare_bytes: u64) -> usize {
-    let by_file = 1 + file_bytes / FILE_BYTES_PER_FLUSH_GROWTH_STEP.get();
+pub fn wal_segment_growth_factor(sizes: &EngineOptions, file_bytes: u64, spare_bytes: u64) -> usize {
+    let by_file = 1 + file_bytes / FLUSH_LIMIT_STEP_FILE_BYTES.get();
     let by_space =
-        spare_bytes / (sizes.segment_rows as u64).saturating_mul(FREE_PAGES_PER_ROW_MIN * BLOCK_BYTES as u64);
-    let by_memory = sizes.segment_bytes / sizes.segment_rows.saturating_mul(2 * SEGMENT_BYTES_PER_KEY_MIN);
+        spare_bytes / (sizes.rows_per_flush_max as u64).saturating_mul(FREE_PAGES_PER_ROW_MIN * BLOCK_BYTES as u64);
+    let by_memory = sizes.segment_bytes / sizes.rows_per_flush_max.saturating_mul(2 * SEGMENT_BYTES_PER_KEY_MIN);
     (by_file.min(by_space) as usize).min(by_memory).max(1)
 }

@@ -10,16 +10,16 @@ pub mod usage;
 use std::{path::Path, sync::atomic::Ordering};
 
 use self::{
-    shrink::{ShrinkJob, may_postpone},
-    usage::{DiskUsage, LOW_SPACE_GC_LIVE_RATIO, LiveDataSize, calibrate_size_ratio, space_needed_for_flush},
+    shrink::{ShrinkJob, may_postpone_file_rewrite},
+    usage::{DiskUsage, LOW_SPACE_GC_LIVE_RATIO, LiveDataSize, calibrate_file_to_row_ratio, space_needed_for_flush},
 };
 use super::{
     EngineError,
     health::DiskHealth,
     memtable::FlushBacklog,
-    repair::scrub::{ScrubRepair, ScrubRepairs},
+    repair::scrub::{ScrubRepairAction, PendingScrubRepair},
     tree::{
-        FILE_TO_ROW_BYTES_RATIO, Tree,
+        FILE_TO_ROW_RATIO, Tree,
         files::{occupied_bytes, parent_dir},
     },
 };
@@ -33,19 +33,19 @@ use crate::{
 const SHRINK_GC_LIVE_RATIO_MAX: f64 = 0.75;
 /// After a shrink, the data files are shrunk again only once their reclaimable space has grown by at least `occupied
 /// space / SHRINK_AGAIN_SIZE_DIVISOR`.
-const RESHRINK_THRESHOLD_DIVISOR: u64 = 16;
+const REPEAT_SHRINK_FILE_SIZE_DIVISOR: u64 = 16;
 /// A bulk deletion is assumed to be in progress if the live bytes fall by more than one part in this many between two
 /// calls of [`Reclaimer::check_reclaimable_space`].
-const BULK_DELETE_THRESHOLD_DIVISOR: u64 = 256;
+const BULK_DELETE_LIVE_BYTES_DIVISOR: u64 = 256;
 /// The number of consecutive calls of [`Reclaimer::check_reclaimable_space`] (about one per second) over which an engine's activity
 /// is judged. If no flush has run during that many calls, the engine counts as lightly loaded. If the number of rows
 /// that are not merged into the B-tree has not changed, it counts as idle.
-const QUIET_CHECKS_UNTIL_IDLE: u32 = 3;
+const ACTIVITY_WINDOW_CHECKS: u32 = 3;
 /// The number of pending deletions that justifies flushing an idle engine. Scans have to skip them until they reach the
 /// B-tree.
 const DELETIONS_FOR_FLUSH_MIN: Threshold<u64> = threshold!("flushed-removals", 1024);
 /// Skipping this many deleted rows in a scan costs about as much as flushing one row.
-const TOMBSTONE_SKIPS_PER_ROW_FLUSH: u64 = 8;
+const TOMBSTONE_SKIPS_PER_FLUSHED_ROW: u64 = 8;
 
 /// The components of an engine that a [`Reclaimer`] inspects.
 pub struct ReclaimerInputs<'a> {
@@ -54,7 +54,7 @@ pub struct ReclaimerInputs<'a> {
     /// Counts the deletions of user keys that have not reached the B-tree yet. It is a callback because counting is
     /// expensive.
     pub count_unflushed_deletions: &'a dyn Fn() -> u64,
-    pub scrub_repairs: &'a ScrubRepairs,
+    pub scrub_repairs: &'a PendingScrubRepair,
     pub health: &'a DiskHealth,
 }
 
@@ -68,19 +68,19 @@ pub struct Reclaimer {
     lowest_reclaimable_bytes: u64,
     /// The sequence number of the last flush, and how many calls of [`Self::check_reclaimable_space`] have passed without a new
     /// one.
-    last_flush_and_idle_checks: (u64, u32),
+    flush_idle_tracker: (u64, u32),
     /// The number of rows that had not reached the B-tree at the last call of [`Self::check_reclaimable_space`], and how many calls
     /// have passed since that number changed.
-    last_backlog_rows_and_age: (u64, u32),
+    flush_backlog_idle_tracker: (u64, u32),
     /// The size of the live data when the last shrink job started. The next call of [`Self::check_reclaimable_space`] uses it to
     /// compute how much reclaimable space that job left behind.
     live_bytes_at_last_shrink: Option<LiveDataSize>,
     /// Whether the last shrink job postponed its rewrite of the file.
     is_file_rewrite_postponed: bool,
     /// The size of the live data at the last call of [`Self::check_reclaimable_space`].
-    last_live_bytes: LiveDataSize,
+    last_live_data_size: LiveDataSize,
     /// The factor by which the limit on user keys per flush is currently raised, see [`growth`].
-    flush_key_limit_factor: usize,
+    keys_per_flush_multiplier: usize,
 }
 
 impl Reclaimer {
@@ -90,18 +90,18 @@ impl Reclaimer {
             reclaimable_bytes_max: slack_bytes_max,
             disk_reserve_bytes: reserve,
             lowest_reclaimable_bytes: 0,
-            last_flush_and_idle_checks: (0, 0),
-            last_backlog_rows_and_age: (0, 0),
+            flush_idle_tracker: (0, 0),
+            flush_backlog_idle_tracker: (0, 0),
             live_bytes_at_last_shrink: None,
             is_file_rewrite_postponed: false,
-            last_live_bytes: LiveDataSize::default(),
-            flush_key_limit_factor: 1,
+            last_live_data_size: LiveDataSize::default(),
+            keys_per_flush_multiplier: 1,
         }
     }
 
     /// Returns the factor by which the limit on user keys per flush is raised, as last computed by [`growth::factor`].
     pub(super) fn flush_key_limit_factor(&self) -> usize {
-        self.flush_key_limit_factor
+        self.keys_per_flush_multiplier
     }
 
     /// Measures the slack (reclaimable bytes), and returns it with the shrink job that is due, if any. Implements
@@ -117,17 +117,17 @@ impl Reclaimer {
         let available = disk.space(parent_dir(path)).map_or(u64::MAX, |space| space.available_bytes);
         let (slack, due) = self.decide_shrink(&mut engine, (disk, path), live, available)?;
         let spare_bytes = available.saturating_sub(self.disk_reserve_bytes);
-        self.flush_key_limit_factor =
-            growth::factor(engine.tree.engine_options(), engine.tree.file_bytes(), spare_bytes);
+        self.keys_per_flush_multiplier =
+            growth::wal_segment_growth_factor(engine.tree.engine_options(), engine.tree.file_bytes(), spare_bytes);
         let repair = engine.scrub_repairs.pending_repair();
         let needed = engine.scrub_repairs.required_free_bytes().max(self.disk_reserve_bytes / 2);
         let has_space = available >= needed;
-        engine.scrub_repairs.set_required_free_bytes(if has_space || repair == ScrubRepair::None { 0 } else { needed });
+        engine.scrub_repairs.set_required_free_bytes(if has_space || repair == ScrubRepairAction::None { 0 } else { needed });
         let for_scrub = match repair {
             _ if !has_space => None,
-            ScrubRepair::None => None,
-            ScrubRepair::FlushWal => due.or(Some(ShrinkJob::flush_only())),
-            ScrubRepair::RewriteFile => {
+            ScrubRepairAction::None => None,
+            ScrubRepairAction::FlushWal => due.or(Some(ShrinkJob::flush_only())),
+            ScrubRepairAction::RewriteFile => {
                 Some(ShrinkJob::new(live.unwrap_or_default(), self.reclaimable_bytes_max, self.disk_reserve_bytes, 0.0))
             }
         };
@@ -147,18 +147,18 @@ impl Reclaimer {
         let live = match live {
             Some(live) => live,
             None if pages > self.reclaimable_bytes_max => {
-                LiveDataSize { user_data_bytes: 0, raft_log_bytes: tree.bytes_used()? / FILE_TO_ROW_BYTES_RATIO }
+                LiveDataSize { user_data_bytes: 0, raft_log_bytes: tree.bytes_used()? / FILE_TO_ROW_RATIO }
             }
             None => return Ok((0, None)),
         };
         if pages_before == 0 && is_low_on_space {
             // After a restart, the number of free pages in the redb file is unknown. Count them exactly if the disk is
             // nearly full, because they then determine whether the store has room for writes.
-            calibrate_size_ratio(tree, *backlog, live, tree.bytes_used()?)?;
+            calibrate_file_to_row_ratio(tree, *backlog, live, tree.bytes_used()?)?;
         } else if pages != pages_before {
             // The file's size has just changed, so assume that all its pages are in use: redb grows a file only when it
             // has no free pages, and a rewrite leaves none either.
-            calibrate_size_ratio(tree, *backlog, live, pages)?;
+            calibrate_file_to_row_ratio(tree, *backlog, live, pages)?;
         }
         // Compute how much reclaimable space the last shrink job left, using the live size from when that job started.
         // Rows deleted during the job then count as newly reclaimable, and can trigger another job.
@@ -168,10 +168,10 @@ impl Reclaimer {
         let DiskUsage { occupied_bytes: occupied, reclaimable_bytes: slack } =
             DiskUsage::estimate(tree, disk, path, live, pages)?;
         self.lowest_reclaimable_bytes = self.lowest_reclaimable_bytes.min(slack);
-        let is_lightly_loaded = update_unchanged_streak(&mut self.last_flush_and_idle_checks, tree.last_flush().0)
-            >= QUIET_CHECKS_UNTIL_IDLE;
+        let is_lightly_loaded = count_calls_since_change(&mut self.flush_idle_tracker, tree.last_flush().0)
+            >= ACTIVITY_WINDOW_CHECKS;
         let is_idle =
-            update_unchanged_streak(&mut self.last_backlog_rows_and_age, backlog.rows) == QUIET_CHECKS_UNTIL_IDLE;
+            count_calls_since_change(&mut self.flush_backlog_idle_tracker, backlog.rows) == ACTIVITY_WINDOW_CHECKS;
         let shrink_job =
             |live_share| Some(ShrinkJob::new(live, self.reclaimable_bytes_max, self.disk_reserve_bytes, live_share));
         let growth = slack - self.lowest_reclaimable_bytes;
@@ -187,16 +187,16 @@ impl Reclaimer {
         // Start a postponed rewrite as soon as it can no longer wait. The check below might never start it: that check
         // considers only the reclaimable space gained since the last shrink job, and the space that this rewrite would
         // free was already there (`lowest_reclaimable_bytes`).
-        if self.is_file_rewrite_postponed && !may_postpone(tree, pages, available, self.disk_reserve_bytes) {
+        if self.is_file_rewrite_postponed && !may_postpone_file_rewrite(tree, pages, available, self.disk_reserve_bytes) {
             return Ok((slack, shrink_job(SHRINK_GC_LIVE_RATIO_MAX)));
         }
         // Detect whether a bulk deletion is in progress. Rewriting the data file at such a time would waste work on
         // copying rows that are about to be deleted.
-        let live_before = std::mem::replace(&mut self.last_live_bytes, live).user_data_bytes;
-        let is_falling = live.user_data_bytes < live_before - live_before / BULK_DELETE_THRESHOLD_DIVISOR;
+        let live_before = std::mem::replace(&mut self.last_live_data_size, live).user_data_bytes;
+        let is_falling = live.user_data_bytes < live_before - live_before / BULK_DELETE_LIVE_BYTES_DIVISOR;
         // Under load, start a job to shrink the files only if over half of the space that they occupy is reclaimable.
         // Otherwise leave the work to regular flushes, which reclaim space at a third of the cost.
-        if growth > self.reclaimable_bytes_max.max(occupied / RESHRINK_THRESHOLD_DIVISOR)
+        if growth > self.reclaimable_bytes_max.max(occupied / REPEAT_SHRINK_FILE_SIZE_DIVISOR)
             && (is_lightly_loaded || slack > occupied / 2 && !is_falling)
         {
             return Ok((slack, shrink_job(SHRINK_GC_LIVE_RATIO_MAX)));
@@ -218,7 +218,7 @@ impl Reclaimer {
 }
 
 /// Records `value`, and returns the number of calls since it last changed.
-fn update_unchanged_streak((last, count): &mut (u64, u32), value: u64) -> u32 {
+fn count_calls_since_change((last, count): &mut (u64, u32), value: u64) -> u32 {
     *count = if std::mem::replace(last, value) == value { count.saturating_add(1) } else { 0 };
     *count
 }
@@ -228,7 +228,7 @@ fn update_unchanged_streak((last, count): &mut (u64, u32), value: u64) -> u32 {
 fn take_tombstone_flush_trigger(health: &DiskHealth, backlog: FlushBacklog) -> bool {
     let skipped = &health.deleted_rows_skipped_by_scans;
     let are_slow = skipped.load(Ordering::Relaxed)
-        > TOMBSTONE_SKIPS_PER_ROW_FLUSH * (backlog.rows + DELETIONS_FOR_FLUSH_MIN.get());
+        > TOMBSTONE_SKIPS_PER_FLUSHED_ROW * (backlog.rows + DELETIONS_FOR_FLUSH_MIN.get());
     if are_slow {
         skipped.store(0, Ordering::Relaxed);
     }

@@ -16,9 +16,9 @@ use crate::{
         memtable::FlushBacklog,
         numbers::FlushNumber,
         reclaim::usage::{LiveDataSize, live_tree_bytes, space_needed_for_flush},
-        repair::scrub::{ScrubRepair, ScrubRepairs},
+        repair::scrub::{ScrubRepairAction, PendingScrubRepair},
         tree::{
-            FILE_TO_ROW_BYTES_RATIO, Tree,
+            FILE_TO_ROW_RATIO, Tree,
             files::{occupied_bytes, parent_dir, temp_path},
         },
     },
@@ -36,7 +36,7 @@ const REWRITE_WASTE_THRESHOLD_DIVISOR: u64 = 3;
 /// Postponing requires ample disk space. There must be room for the rewritten copy even if the file grows meanwhile.
 /// Free space must also stay well above 1.25 times the disk reserve, because below that the store drops its long-lived
 /// views.
-pub(super) fn may_postpone(tree: &Tree, pages: u64, available: u64, reserve: u64) -> bool {
+pub(super) fn may_postpone_file_rewrite(tree: &Tree, pages: u64, available: u64, reserve: u64) -> bool {
     tree.replaced_file_bytes() > 0 && available / 2 > reserve.saturating_add(pages)
 }
 
@@ -49,8 +49,8 @@ pub struct ShrinkJob {
     disk_reserve_bytes: u64,
     /// The job garbage-collects the value log extents whose live fraction is at most this. `None` if the job only
     /// flushes.
-    gc_live_ratio: Option<f64>,
-    scrub_repair: ScrubRepair,
+    gc_live_ratio_max: Option<f64>,
+    repair_requested_by_scrub: ScrubRepairAction,
     step: ShrinkStep,
 }
 
@@ -80,24 +80,24 @@ impl ShrinkJob {
             live_bytes: live,
             reclaimable_bytes_max: slack_bytes_max,
             disk_reserve_bytes: reserve,
-            gc_live_ratio: Some(live_share),
-            scrub_repair: ScrubRepair::None,
+            gc_live_ratio_max: Some(live_share),
+            repair_requested_by_scrub: ScrubRepairAction::None,
             step: ShrinkStep::CloseSegment,
         }
     }
 
     /// Creates a job that only moves all rows from the memtable and the sorted runs into the B-tree.
     pub(super) fn flush_only() -> ShrinkJob {
-        ShrinkJob { gc_live_ratio: None, ..ShrinkJob::new(LiveDataSize::default(), 0, 0, 0.0) }
+        ShrinkJob { gc_live_ratio_max: None, ..ShrinkJob::new(LiveDataSize::default(), 0, 0, 0.0) }
     }
 
     /// Makes the job also perform the repair that a scrub has requested.
-    pub(super) fn with_scrub_repair(self, scrub_repair: ScrubRepair) -> ShrinkJob {
-        ShrinkJob { scrub_repair, ..self }
+    pub(super) fn with_scrub_repair(self, scrub_repair: ScrubRepairAction) -> ShrinkJob {
+        ShrinkJob { repair_requested_by_scrub: scrub_repair, ..self }
     }
 
     pub(super) fn collects_garbage(&self) -> bool {
-        self.gc_live_ratio.is_some()
+        self.gc_live_ratio_max.is_some()
     }
 
     /// Returns whether the job has finished.
@@ -128,7 +128,7 @@ impl ShrinkJob {
         tree: &mut Tree,
         (disk, path): (&dyn Disk, &Path),
         backlog: FlushBacklog,
-        scrub_repairs: &ScrubRepairs,
+        scrub_repairs: &PendingScrubRepair,
     ) -> Result<(), EngineError> {
         self.step = match self.step {
             ShrinkStep::Begin => self.collect_garbage(tree, (disk, path), tree.last_flush(), tree.last_flush())?,
@@ -148,16 +148,16 @@ impl ShrinkJob {
 
     /// Marks the scrub's repair request as done, if the scrub requested a flush to repair the file and this job has
     /// completed that flush.
-    pub(in crate::engine) fn report_to_scrub(&self, scrub_repairs: &ScrubRepairs) {
+    pub(in crate::engine) fn mark_scrub_repair_done(&self, scrub_repairs: &PendingScrubRepair) {
         // If the scrub requested a rewrite of the file instead of a flush, do not mark that request as done here,
         // because this job may have abandoned the rewrite for lack of space. It is marked as done when the file is
         // replaced.
-        if self.is_done() && self.scrub_repair == ScrubRepair::FlushWal {
-            scrub_repairs.complete(ScrubRepair::FlushWal);
+        if self.is_done() && self.repair_requested_by_scrub == ScrubRepairAction::FlushWal {
+            scrub_repairs.mark_repair_done(ScrubRepairAction::FlushWal);
         }
         planted!(
             ScrubReportsFalseRepair,
-            scrub_repairs.complete(if self.is_done() { self.scrub_repair } else { ScrubRepair::None })
+            scrub_repairs.mark_repair_done(if self.is_done() { self.repair_requested_by_scrub } else { ScrubRepairAction::None })
         );
     }
 
@@ -175,10 +175,10 @@ impl ShrinkJob {
             self.disk_reserve_bytes / 4 + (tree.engine_options().segment_bytes as u64).min(self.disk_reserve_bytes / 4);
         let has_space = disk.space(parent_dir(path)).map_err(EngineError::from_redb)?.available_bytes >= needed;
         planted!(GcUsesLastSpace, let has_space = true);
-        let awaited_flush = if tree.tables().deferred_rows.oldest_flush.is_some_and(|oldest| oldest <= awaited) {
+        let awaited_flush = if tree.flushed_tables().deferred_rows.oldest_flush.is_some_and(|oldest| oldest <= awaited) {
             tree.begin_merging_deferred_rows();
             awaited
-        } else if tree.begin_garbage_collection(self.gc_live_ratio.filter(|_| has_space), flush_at_start.next()) {
+        } else if tree.begin_garbage_collection(self.gc_live_ratio_max.filter(|_| has_space), flush_at_start.next()) {
             tree.last_flush()
         } else {
             return Ok(if self.collects_garbage() { ShrinkStep::Rewrite } else { ShrinkStep::Done });
@@ -194,7 +194,7 @@ impl ShrinkJob {
         tree: &mut Tree,
         (disk, path): (&dyn Disk, &Path),
         flush_bytes: u64,
-        scrub_repairs: &ScrubRepairs,
+        scrub_repairs: &PendingScrubRepair,
     ) -> Result<ShrinkStep, EngineError> {
         let before = occupied_bytes(disk, path)?;
         let available = disk.space(parent_dir(path)).map_err(EngineError::from_redb)?.available_bytes;
@@ -206,16 +206,16 @@ impl ShrinkJob {
             let kept =
                 if available < self.disk_reserve_bytes / 8 * 5 { flush_bytes } else { self.disk_reserve_bytes / 2 };
             let rows = live_tree_bytes(tree, self.live_bytes)?;
-            let needed = FILE_TO_ROW_BYTES_RATIO * rows;
+            let needed = FILE_TO_ROW_RATIO * rows;
             // Estimate the size of the rewritten file from the lowest ratio of file bytes to row bytes seen so far. A
             // rewrite fills every leaf page, so its result is at least that dense.
-            let copy = (rows as f64 * tree.file_to_row_bytes_ratio()) as u64;
+            let copy = (rows as f64 * tree.lowest_file_to_row_ratio()) as u64;
             let slack_max = if available < self.disk_reserve_bytes { self.disk_reserve_bytes / 16 } else { u64::MAX };
             let is_wasteful = before.saturating_sub(copy)
                 > self.reclaimable_bytes_max.min(slack_max).max(copy / REWRITE_WASTE_THRESHOLD_DIVISOR);
-            let is_repair = self.scrub_repair == ScrubRepair::RewriteFile;
+            let is_repair = self.repair_requested_by_scrub == ScrubRepairAction::RewriteFile;
             let is_postponed =
-                is_wasteful && !is_repair && may_postpone(tree, before, available, self.disk_reserve_bytes);
+                is_wasteful && !is_repair && may_postpone_file_rewrite(tree, before, available, self.disk_reserve_bytes);
             probe!(DiskSpace, is_postponed, "a rewrite waits for the views of the file that the last one replaced");
             if !is_wasteful && !is_repair || is_postponed || available < kept + needed {
                 if is_repair {
@@ -230,7 +230,7 @@ impl ShrinkJob {
         }
         if available < flush_bytes {
             tree.abandon_rewrite();
-            if self.scrub_repair == ScrubRepair::RewriteFile {
+            if self.repair_requested_by_scrub == ScrubRepairAction::RewriteFile {
                 // The rewrite ran out of disk space, so the estimate was too low. Make the next attempt wait for more
                 // free space than this one had.
                 scrub_repairs.set_required_free_bytes(
@@ -242,7 +242,7 @@ impl ShrinkJob {
         if !tree.rewrite_step(disk, path, before)? {
             return Ok(ShrinkStep::Rewrite);
         }
-        scrub_repairs.complete(self.scrub_repair);
+        scrub_repairs.mark_repair_done(self.repair_requested_by_scrub);
         let after = occupied_bytes(disk, path)?;
         let path = path.display();
         log::info!(%path, before, after, "compacted a file that was mostly free");

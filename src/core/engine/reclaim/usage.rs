@@ -9,7 +9,7 @@ use crate::{
     engine::{
         EngineError,
         memtable::FlushBacklog,
-        tree::{FILE_TO_ROW_BYTES_RATIO, Tree, backend::BLOCK_BYTES, files::occupied_bytes, rows::ROW_OVERHEAD_BYTES},
+        tree::{FILE_TO_ROW_RATIO, Tree, backend::BLOCK_BYTES, files::occupied_bytes, rows::ROW_OVERHEAD_BYTES},
         value_log,
     },
     env::Disk,
@@ -46,12 +46,12 @@ impl DiskUsage {
         live: LiveDataSize,
         pages: u64,
     ) -> Result<DiskUsage, EngineError> {
-        let live_pages = (live_tree_bytes(tree, live)? as f64 * tree.file_to_row_bytes_ratio()) as u64;
+        let live_pages = (live_tree_bytes(tree, live)? as f64 * tree.lowest_file_to_row_ratio()) as u64;
         let long =
-            if tree.tables().value_log.is_some() { occupied_bytes(disk, &value_log::value_log_path(path))? } else { 0 };
+            if tree.flushed_tables().value_log.is_some() { occupied_bytes(disk, &value_log::value_log_path(path))? } else { 0 };
         // Garbage collection skips extents that are almost fully live, so their garbage does not count as reclaimable.
         let live_long = tree
-            .extents()
+            .value_log_extents()
             .total_and_live_bytes()
             .0
             .min((live_value_log_bytes(tree, live) as f64 / LOW_SPACE_GC_LIVE_RATIO) as u64);
@@ -64,7 +64,7 @@ impl DiskUsage {
 /// Estimates the live bytes in the value log. The live-byte counters of its extents include only the values that the
 /// B-tree points to. This adds the values of rows that are still in sorted runs, and not yet merged into the B-tree.
 fn live_value_log_bytes(tree: &Tree, live: LiveDataSize) -> u64 {
-    let (all, counted) = tree.extents().total_and_live_bytes();
+    let (all, counted) = tree.value_log_extents().total_and_live_bytes();
     all.min(counted + tree.bytes_pinned_by_deferred_rows()).min(live.user_data_bytes)
 }
 
@@ -72,21 +72,21 @@ fn live_value_log_bytes(tree: &Tree, live: LiveDataSize) -> u64 {
 pub fn live_tree_bytes(tree: &Tree, live: LiveDataSize) -> Result<u64, EngineError> {
     Ok(live.user_data_bytes - live_value_log_bytes(tree, live)
         + live.raft_log_bytes
-        + tree.tables().keys_in_tree()? * ROW_OVERHEAD_BYTES as u64)
+        + tree.flushed_tables().keys_in_tree()? * ROW_OVERHEAD_BYTES as u64)
 }
 
 /// Updates the tree's estimate of how many bytes of the redb file one byte of row data takes. `pages` is the number of
 /// file bytes that the flushed live rows are known to fit into.
-pub fn calibrate_size_ratio(
+pub fn calibrate_file_to_row_ratio(
     tree: &mut Tree,
     backlog: FlushBacklog,
     live: LiveDataSize,
     pages: u64,
 ) -> Result<(), EngineError> {
     let frozen = if backlog.has_frozen_segment { tree.engine_options().segment_bytes } else { 0 };
-    let unflushed = tree.tables().deferred_rows.encoded_bytes() + frozen + backlog.bytes;
+    let unflushed = tree.flushed_tables().deferred_rows.encoded_bytes() + frozen + backlog.bytes;
     let flushed = live_tree_bytes(tree, live)?.saturating_sub(unflushed as u64);
-    tree.record_file_to_row_bytes_ratio(pages as f64 / flushed.max(1) as f64);
+    tree.record_file_to_row_ratio(pages as f64 / flushed.max(1) as f64);
     Ok(())
 }
 
@@ -95,6 +95,6 @@ pub fn calibrate_size_ratio(
 pub fn space_needed_for_flush(backlog: FlushBacklog, reserve: u64) -> u64 {
     planted!(OverestimateFlushSpace, return reserve / 4);
     let pages = (backlog.rows + METADATA_PAGES_PER_FLUSH) * BLOCK_BYTES as u64;
-    let rows = FILE_TO_ROW_BYTES_RATIO * backlog.bytes as u64;
+    let rows = FILE_TO_ROW_RATIO * backlog.bytes as u64;
     if backlog.has_frozen_segment { reserve / 4 } else { (pages + rows).min(reserve / 4) }
 }

@@ -35,7 +35,7 @@ pub struct CorruptValue {
     pointer: ValuePointer,
     /// The summary (prefix, length and hash) of the row with its header update from [`Table::Headers`] applied, if it
     /// has such an update.
-    summary_with_header: Option<ValueSummary>,
+    summary_with_updated_header: Option<ValueSummary>,
 }
 
 impl CorruptValue {
@@ -48,7 +48,7 @@ impl CorruptValue {
     /// Returns the first bytes of the correct value. They come from the pointer in the B-tree, so the corruption does
     /// not affect them.
     pub fn intact_value_prefix(&self) -> Bytes {
-        let ValueSummary { prefix, bytes, .. } = self.summary();
+        let ValueSummary { prefix, value_bytes: bytes, .. } = self.summary();
         Bytes::copy_from_slice(&prefix[..bytes.min(prefix.len())])
     }
 
@@ -63,8 +63,8 @@ impl CorruptValue {
 
     /// Returns the summary (prefix, length and hash) of the row as a read sees it, that is, with any header update from
     /// [`Table::Headers`] applied.
-    pub(crate) fn visible_summary(&self) -> ValueSummary {
-        self.summary_with_header.unwrap_or_else(|| self.summary())
+    pub(crate) fn summary_seen_by_reads(&self) -> ValueSummary {
+        self.summary_with_updated_header.unwrap_or_else(|| self.summary())
     }
 }
 
@@ -85,11 +85,11 @@ impl<'a> RepairView<'a> {
         let values = Vec::from_iter(self.health.corrupt_values.values().values().cloned());
         values
             .into_iter()
-            .map(|(key, pointer)| CorruptValue { summary_with_header: self.summary_with_header(&key), key, pointer })
+            .map(|(key, pointer)| CorruptValue { summary_with_updated_header: self.summary_with_updated_header(&key), key, pointer })
             .collect()
     }
 
-    fn summary_with_header(&self, key: &[u8]) -> Option<ValueSummary> {
+    fn summary_with_updated_header(&self, key: &[u8]) -> Option<ValueSummary> {
         let head = match layers::find(&self.layers, Table::Headers, key) {
             Some(change) => change.clone(),
             // A disk error can be ignored here, because the engine has already recorded it.
@@ -113,7 +113,7 @@ impl<'a> RepairView<'a> {
             .is_some_and(|values| values.is_corruption_confirmed(&corrupt.key, &corrupt.pointer))
     }
 
-    pub fn find_copy(&self, key: &[u8], hash: u64) -> Result<Option<Bytes>, EngineError> {
+    pub fn find_intact_value(&self, key: &[u8], hash: u64) -> Result<Option<Bytes>, EngineError> {
         let mut in_memory = self.layers.iter().filter_map(|layer| layer.get(&Table::Data)?.get(key)?.clone());
         if let Some(value) = in_memory.find(|value| row_hash(key, value) == hash) {
             return Ok(Some(value));
@@ -132,7 +132,7 @@ pub fn repair_value(
 ) -> Result<bool, EngineError> {
     let CorruptValue { key, pointer, .. } = corrupt;
     let is_listed = health.corrupt_values.values().get(&pointer.offset).is_some_and(|(_, listed)| listed == pointer);
-    let Some(values) = tree.tables().value_log.as_ref().filter(|_| is_listed) else { return Ok(false) };
+    let Some(values) = tree.flushed_tables().value_log.as_ref().filter(|_| is_listed) else { return Ok(false) };
     let value = copy.or_else(|| values.read(Table::Data, key, pointer).ok());
     let Some(value) = value.filter(|value| pointer.matches_hash(key, value)) else { return Ok(false) };
     probe!(Engine, "a damaged value is repaired");

@@ -12,7 +12,7 @@ use crate::{
         health::DiskHealth,
         tree::{
             deferred::{DeferredRow, SortedRun},
-            files::{CACHE_BYTES, open_database, wal_path},
+            files::{DEFAULT_PAGE_CACHE_BYTES, open_database, wal_path},
             flushed::FlushedTables,
             format::read_format,
             runs::{self, END_MARKER_CHUNK, SORTED_RUNS_TABLE},
@@ -29,7 +29,7 @@ use crate::{
 type SortedRunChunks = BTreeMap<(u64, u32), Vec<u8>>;
 
 /// The rows that can still be read from an engine's corrupt files.
-pub struct Salvage {
+pub struct SalvagedRows {
     view: View,
     /// The key range whose salvaged rows may lack the latest writes, or `None` if no write was lost.
     pub possibly_stale_range: Option<KeyRange>,
@@ -38,12 +38,12 @@ pub struct Salvage {
     _database: Database,
 }
 
-impl Salvage {
+impl SalvagedRows {
     /// Salvages the engine at `path`. redb refuses all reads after an error, so the file is opened several times, each
     /// time on a disk from `new_disk`. redb also writes its header on every open, so that disk should keep writes away
     /// from the real one.
-    pub fn open<D: Disk>(new_disk: impl Fn() -> D, path: &Path) -> Result<Salvage, EngineError> {
-        let open = |health| open_database(new_disk().open(path).map_err(EngineError::from_redb)?, CACHE_BYTES, health);
+    pub fn open<D: Disk>(new_disk: impl Fn() -> D, path: &Path) -> Result<SalvagedRows, EngineError> {
+        let open = |health| open_database(new_disk().open(path).map_err(EngineError::from_redb)?, DEFAULT_PAGE_CACHE_BYTES, health);
         let health = Arc::<DiskHealth>::default();
         let database = open(health.clone())?;
         let read = database.begin_read().map_err(EngineError::from_redb)?;
@@ -81,7 +81,7 @@ impl Salvage {
         let layers = found.into_iter().map(|found| Arc::new(found.rows)).collect();
         let view = View::new(FlushedTables::open(&database, deferred, long_values)?, layers, Default::default());
         let stale_range = if is_wal_complete { outdated } else { Some(KeyRange::all()) };
-        Ok(Salvage { view, possibly_stale_range: stale_range, health, _database: database })
+        Ok(SalvagedRows { view, possibly_stale_range: stale_range, health, _database: database })
     }
 
     /// Returns a view of the salvaged rows, or `None` once a read has hit a corrupt page.

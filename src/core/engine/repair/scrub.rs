@@ -55,7 +55,7 @@ impl BlockCheckResult {
 /// The repair work that a scrub requests: nothing, a flush of the WAL, or a flush followed by a rewrite of the redb
 /// file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum ScrubRepair {
+pub enum ScrubRepairAction {
     None,
     FlushWal,
     RewriteFile,
@@ -63,15 +63,15 @@ pub enum ScrubRepair {
 
 /// The pending repair work of an engine. A scrub requests it, and a shrink job performs it.
 #[derive(Default)]
-pub struct ScrubRepairs {
+pub struct PendingScrubRepair {
     pending_repair: AtomicU8,
     /// The free disk space in bytes that the pending repair is waiting for, or zero if it is not short of space.
     required_free_bytes: AtomicU64,
 }
 
-impl ScrubRepairs {
-    pub fn pending_repair(&self) -> ScrubRepair {
-        [ScrubRepair::None, ScrubRepair::FlushWal, ScrubRepair::RewriteFile]
+impl PendingScrubRepair {
+    pub fn pending_repair(&self) -> ScrubRepairAction {
+        [ScrubRepairAction::None, ScrubRepairAction::FlushWal, ScrubRepairAction::RewriteFile]
             [usize::from(self.pending_repair.load(Ordering::Acquire))]
     }
 
@@ -87,27 +87,27 @@ impl ScrubRepairs {
             probe!(Engine, "a scrub finds a wrong block, and has the file rewritten");
             let path = path.display();
             log::warn!(%path, %error, "scrub found a corrupt block; the file will be rewritten");
-            self.request(ScrubRepair::RewriteFile);
+            self.request(ScrubRepairAction::RewriteFile);
             return None;
         }
         if next_offset.is_none() {
             // The scrub has verified the whole file. If an earlier scrub requested a rewrite because of an unreadable
             // block, that block has since become readable or been overwritten, so cancel the request.
-            self.complete(ScrubRepair::RewriteFile);
-            self.request(ScrubRepair::FlushWal);
+            self.mark_repair_done(ScrubRepairAction::RewriteFile);
+            self.request(ScrubRepairAction::FlushWal);
         }
         next_offset
     }
 
-    fn request(&self, repair: ScrubRepair) {
+    fn request(&self, repair: ScrubRepairAction) {
         self.pending_repair.fetch_max(repair as u8, Ordering::AcqRel);
     }
 
     /// Clears the pending repair if it equals `done`. A stronger repair stays pending.
-    pub fn complete(&self, done: ScrubRepair) {
+    pub fn mark_repair_done(&self, done: ScrubRepairAction) {
         if self
             .pending_repair
-            .compare_exchange(done as u8, ScrubRepair::None as u8, Ordering::AcqRel, Ordering::Acquire)
+            .compare_exchange(done as u8, ScrubRepairAction::None as u8, Ordering::AcqRel, Ordering::Acquire)
             .is_ok()
         {
             self.set_required_free_bytes(0);

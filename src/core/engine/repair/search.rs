@@ -22,7 +22,7 @@ const BLOCK_BYTES: usize = 4096;
 
 /// Identifies a row to search for in a value log.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ValueId {
+pub struct RowKeyAndHash {
     /// The key of the row.
     pub key: Bytes,
     /// The hash of the key and the row, see [`row_hash`].
@@ -34,20 +34,20 @@ pub struct ValueId {
 
 /// A search for a set of values in a value log.
 pub struct ValueSearch {
-    wanted_values_by_key: BTreeMap<Bytes, BTreeSet<ValueId>>,
-    key_lengths: BTreeSet<usize>,
+    wanted_values_by_key: BTreeMap<Bytes, BTreeSet<RowKeyAndHash>>,
+    wanted_key_lengths: BTreeSet<usize>,
     extract_row_header: fn(&[u8]) -> &[u8],
 }
 
 impl ValueSearch {
     /// Creates a search for all `ids` in a single pass. `extract_row_header` extracts the header of a row.
-    pub fn new(ids: impl IntoIterator<Item = ValueId>, header_of: fn(&[u8]) -> &[u8]) -> ValueSearch {
-        let mut wanted = BTreeMap::<Bytes, BTreeSet<ValueId>>::new();
+    pub fn new(ids: impl IntoIterator<Item = RowKeyAndHash>, header_of: fn(&[u8]) -> &[u8]) -> ValueSearch {
+        let mut wanted = BTreeMap::<Bytes, BTreeSet<RowKeyAndHash>>::new();
         for id in ids {
             wanted.entry(id.key.clone()).or_default().insert(id);
         }
         ValueSearch {
-            key_lengths: wanted.keys().map(Bytes::len).collect(),
+            wanted_key_lengths: wanted.keys().map(Bytes::len).collect(),
             wanted_values_by_key: wanted,
             extract_row_header: header_of,
         }
@@ -55,16 +55,16 @@ impl ValueSearch {
 
     /// Returns the wanted values whose records start within the byte range `range`. Each comes with the file range of
     /// its bytes after the header.
-    pub fn find(&self, file: &dyn File, range: Range<u64>) -> io::Result<Vec<(ValueId, Range<u64>)>> {
+    pub fn find(&self, file: &dyn File, range: Range<u64>) -> io::Result<Vec<(RowKeyAndHash, Range<u64>)>> {
         let length = file.len()?;
-        let longest_key = self.key_lengths.last().copied().unwrap_or(0);
+        let longest_key = self.wanted_key_lengths.last().copied().unwrap_or(0);
         let bytes = read(file, range.start..length.min(range.end + (RECORD_HEADER_BYTES + longest_key) as u64))?;
         let mut found = Vec::new();
         // Try every offset as the start of a record: following the lengths would lose all records after a corrupt one.
         for (at, header) in bytes.windows(RECORD_HEADER_BYTES).take((range.end - range.start) as usize).enumerate() {
             let number =
                 |from: usize| u32::from_le_bytes(header[from..from + 4].try_into().expect("four bytes")) as usize;
-            if header[0] != Table::Data as u8 || !self.key_lengths.contains(&number(1)) {
+            if header[0] != Table::Data as u8 || !self.wanted_key_lengths.contains(&number(1)) {
                 continue;
             }
             let key_end = at + RECORD_HEADER_BYTES + number(1);
@@ -114,7 +114,7 @@ mod tests {
         let file = MemoryDisk::default().create("/values".as_ref()).unwrap();
         file.write_at(0, &records).unwrap();
         let found = |header: &'static str, row: &[u8]| {
-            let id = ValueId { key: "k".into(), hash: row_hash(b"k", row), header: header.into() };
+            let id = RowKeyAndHash { key: "k".into(), hash: row_hash(b"k", row), header: header.into() };
             let found = ValueSearch::new([id], |row| &row[..4]).find(&*file, 0..100).unwrap();
             Some([header.as_bytes(), &read(&*file, found.first()?.1.clone()).unwrap()].concat())
         };

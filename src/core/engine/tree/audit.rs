@@ -15,11 +15,11 @@ impl Tree {
     /// Panics if the value log extents, their live bytes, the sorted runs or the index in memory do not match the
     /// files.
     pub fn audit(&self) -> Result<(), EngineError> {
-        if self.is_flushing() || self.tables.value_log.is_none() {
+        if self.is_flushing() || self.flushed_tables.value_log.is_none() {
             return Ok(());
         }
         let read = self.database.begin_read().map_err(EngineError::from_redb)?;
-        let sizes = self.extents.extent_sizes_by_offset();
+        let sizes = self.value_log_extents.extent_sizes_by_offset();
         let (saved, _) = Extents::open(&read, 0).map_err(EngineError::from_redb)?;
         assert_eq!(saved.extent_sizes_by_offset(), sizes, "the stored extents differ from those in memory");
 
@@ -29,7 +29,7 @@ impl Tree {
             for row in rows.iter().map_err(EngineError::from_redb)? {
                 let (key, row) = row.map_err(EngineError::from_redb)?;
                 let StoredValue::Pointer(pointer) = StoredValue::parse(row.value())? else { continue };
-                let extent = self.extents.containing(pointer.offset).expect("a row points into a free extent");
+                let extent = self.value_log_extents.start_of_extent_containing(pointer.offset).expect("a row points into a free extent");
                 recounted.entry(extent).or_default().1 += pointer.record_bytes(key.value());
             }
         }
@@ -39,17 +39,17 @@ impl Tree {
             .map_err(EngineError::from_redb)?
             .expect("loading runs without a memory limit succeeds");
         assert!(
-            saved.rows().eq(self.tables.deferred_rows.rows()),
+            saved.rows().eq(self.flushed_tables.deferred_rows.rows()),
             "the stored deferred rows differ from those in memory"
         );
         for value in saved.rows().filter_map(|row| row.value) {
             if let StoredValue::Pointer(pointer) = StoredValue::parse(value)? {
-                assert!(self.extents.containing(pointer.offset).is_some(), "a deferred row points into a free extent");
+                assert!(self.value_log_extents.start_of_extent_containing(pointer.offset).is_some(), "a deferred row points into a free extent");
             }
         }
-        let Some(index) = &self.tables.index else { return Ok(()) };
+        let Some(index) = &self.flushed_tables.index else { return Ok(()) };
         let flagged = collect_matching_keys(
-            self.tables.btree_table(Table::Data).cursor(&[], &[]),
+            self.flushed_tables.btree_table(Table::Data).cursor(&[], &[]),
             index::stored_row_needs_indexing,
         )?;
         let listed = collect_matching_keys(index.keys().cursor(&[], &[]), |_| true)?;

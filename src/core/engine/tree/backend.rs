@@ -55,10 +55,10 @@ pub const BLOCK_BYTES: usize = 4096;
 pub const CHECKSUM_BYTES: usize = 8;
 
 /// The number of blocks in a group, chosen so that their checksums fill exactly one block.
-const BLOCKS_PER_GROUP: usize = BLOCK_BYTES / CHECKSUM_BYTES;
+const BLOCKS_PER_CHECKSUM_GROUP: usize = BLOCK_BYTES / CHECKSUM_BYTES;
 
 /// The approximate limit on the number of checksums that are buffered in memory.
-const BUFFERED_CHECKSUMS_MAX: Threshold<usize> = threshold!("unwritten-checksums", 8 * BLOCKS_PER_GROUP);
+const BUFFERED_CHECKSUMS_MAX: Threshold<usize> = threshold!("unwritten-checksums", 8 * BLOCKS_PER_CHECKSUM_GROUP);
 
 /// The size of the area at the start of the file that holds redb's header, its checksum and the magic number.
 const HEADER_AREA_BYTES: usize = 2 * BLOCK_BYTES;
@@ -116,19 +116,19 @@ fn block_offsets(block: usize) -> BlockOffsets {
     let Some(block) = block.checked_sub(1) else {
         return BlockOffsets { checksum_offset: 0, data_offset: CHECKSUM_BYTES };
     };
-    let start = HEADER_AREA_BYTES + block / BLOCKS_PER_GROUP * (BLOCKS_PER_GROUP + 1) * BLOCK_BYTES;
-    let nth = block % BLOCKS_PER_GROUP;
+    let start = HEADER_AREA_BYTES + block / BLOCKS_PER_CHECKSUM_GROUP * (BLOCKS_PER_CHECKSUM_GROUP + 1) * BLOCK_BYTES;
+    let nth = block % BLOCKS_PER_CHECKSUM_GROUP;
     BlockOffsets { checksum_offset: start + nth * CHECKSUM_BYTES, data_offset: start + (1 + nth) * BLOCK_BYTES }
 }
 
 /// Splits `blocks` into ranges in which both the blocks and their checksums are contiguous on disk. The header block
 /// forms a range of its own.
-fn contiguous_ranges(blocks: Range<usize>) -> impl Iterator<Item = Range<usize>> {
+fn contiguous_block_ranges(blocks: Range<usize>) -> impl Iterator<Item = Range<usize>> {
     let mut next = blocks.start;
     std::iter::from_fn(move || {
         let start = next;
         let end_of_group =
-            start.checked_sub(1).map_or(1, |block| (block / BLOCKS_PER_GROUP + 1) * BLOCKS_PER_GROUP + 1);
+            start.checked_sub(1).map_or(1, |block| (block / BLOCKS_PER_CHECKSUM_GROUP + 1) * BLOCKS_PER_CHECKSUM_GROUP + 1);
         next = end_of_group.min(blocks.end);
         (start < blocks.end).then_some(start..next)
     })
@@ -140,7 +140,7 @@ fn checksum(block: usize, bytes: &[u8]) -> u64 {
 }
 
 /// Returns the concatenated checksums of `blocks`, the first of which has the block number `first`.
-fn checksums(first: usize, blocks: &[u8]) -> Vec<u8> {
+fn encode_block_checksums(first: usize, blocks: &[u8]) -> Vec<u8> {
     let blocks = blocks.as_chunks::<BLOCK_BYTES>().0.iter().enumerate();
     blocks.flat_map(|(nth, bytes)| checksum(first + nth, bytes).to_le_bytes()).collect()
 }
@@ -160,7 +160,7 @@ pub fn verify_checksums(first: usize, blocks: &[u8], sums: &[u8], unwritten: Unw
         let found = u64::from_le_bytes(*found);
         let is_fresh = found == 0 && bytes.iter().all(|byte| *byte == 0);
         if is_fresh && unwritten == UnwrittenBlockPolicy::Reject {
-            return Err(crate::env::ZeroedBlock(format!("block {block} of the file has only zeros")).into());
+            return Err(crate::env::ZeroedBlockError(format!("block {block} of the file has only zeros")).into());
         }
         if !is_fresh && found != checksum(block, bytes) {
             return Err(ReadFault::WrongBytes.error(format!("block {block} of the file is not what was written there")));
@@ -202,9 +202,9 @@ impl ChecksummedFileBackend {
     fn block_count(&self) -> io::Result<usize> {
         let length = self.file.len()? as usize;
         let Some(body_bytes) = length.checked_sub(HEADER_AREA_BYTES) else { return Ok(0) };
-        let groups = body_bytes / BLOCK_BYTES / (BLOCKS_PER_GROUP + 1);
-        let rest = body_bytes / BLOCK_BYTES % (BLOCKS_PER_GROUP + 1);
-        Ok(1 + groups * BLOCKS_PER_GROUP + rest.saturating_sub(1))
+        let groups = body_bytes / BLOCK_BYTES / (BLOCKS_PER_CHECKSUM_GROUP + 1);
+        let rest = body_bytes / BLOCK_BYTES % (BLOCKS_PER_CHECKSUM_GROUP + 1);
+        Ok(1 + groups * BLOCKS_PER_CHECKSUM_GROUP + rest.saturating_sub(1))
     }
 
     /// Fails if the file is shorter than redb's header says. Such a file is corrupt, because redb syncs a file
@@ -229,14 +229,14 @@ impl ChecksummedFileBackend {
 
     /// Reads whole blocks starting at block number `first`, and verifies their checksums.
     pub fn read_blocks(&self, first: usize, out: &mut [u8], unwritten: UnwrittenBlockPolicy) -> io::Result<()> {
-        for run in contiguous_ranges(first..first + out.len() / BLOCK_BYTES) {
+        for run in contiguous_block_ranges(first..first + out.len() / BLOCK_BYTES) {
             let part = &mut out[(run.start - first) * BLOCK_BYTES..(run.end - first) * BLOCK_BYTES];
             let (BlockOffsets { checksum_offset: checksum, data_offset: block }, mut sums) =
                 (block_offsets(run.start), vec![0; run.len() * CHECKSUM_BYTES]);
             let block = (block as u64, part.len());
             let sum_at = (checksum as u64, sums.len());
             if !self.file.read_cached_at(block.0, part)? {
-                self.on_cache_miss(&[self.read_range_with_neighbours(block), sum_at]);
+                self.on_cache_miss(&[self.read_ahead_range(block), sum_at]);
                 self.file.read_at(block.0, part)?;
             }
             if self.buffered_checksums().range(checksum..checksum + sums.len()).next().is_some() {
@@ -254,7 +254,7 @@ impl ChecksummedFileBackend {
     /// Returns the file offset and length to read from disk after a cache miss on the given bytes. During a long scan,
     /// the result may also cover neighbouring blocks, as read-ahead.
     #[cold]
-    fn read_range_with_neighbours(&self, (offset, bytes): (u64, usize)) -> (u64, usize) {
+    fn read_ahead_range(&self, (offset, bytes): (u64, usize)) -> (u64, usize) {
         if CacheMissPolicy::current() != CacheMissPolicy::ReadWithNeighbours {
             return (offset, bytes);
         }
@@ -262,7 +262,7 @@ impl ChecksummedFileBackend {
             .recent_scan_reads
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
-            .read_range_for_miss(offset..offset + bytes as u64);
+            .byte_range_to_read_on_miss(offset..offset + bytes as u64);
         (read.start, (read.end - read.start) as usize)
     }
 
@@ -281,10 +281,10 @@ impl ChecksummedFileBackend {
 
     /// Writes whole blocks starting at block number `first`. Checksums are buffered, except that of the header.
     fn write_blocks(&self, first: usize, data: &[u8]) -> io::Result<()> {
-        for run in contiguous_ranges(first..first + data.len() / BLOCK_BYTES) {
+        for run in contiguous_block_ranges(first..first + data.len() / BLOCK_BYTES) {
             let part = &data[(run.start - first) * BLOCK_BYTES..(run.end - first) * BLOCK_BYTES];
             let (BlockOffsets { checksum_offset: checksum, data_offset: block }, sums) =
-                (block_offsets(run.start), checksums(run.start, part));
+                (block_offsets(run.start), encode_block_checksums(run.start, part));
             if run.start == 0 || self.buffered_checksums().len() >= BUFFERED_CHECKSUMS_MAX.get() {
                 self.write_checksums()?;
             }
@@ -321,7 +321,7 @@ impl ChecksummedFileBackend {
         if blocks < before && blocks > 1 {
             // Zero the checksums of the truncated blocks. If the file grows again, those blocks come back as zeros, but
             // the page that holds their checksums may have survived.
-            let truncated = contiguous_ranges(blocks..before).next().expect("at least one block is truncated");
+            let truncated = contiguous_block_ranges(blocks..before).next().expect("at least one block is truncated");
             self.file.write_at(
                 block_offsets(truncated.start).checksum_offset as u64,
                 &vec![0; truncated.len() * CHECKSUM_BYTES],
@@ -471,7 +471,7 @@ mod tests {
 
     #[test]
     fn partial_write_blocks_even_inside_a_non_blocking_read() {
-        for on_miss in [CacheMissPolicy::AbortRead, CacheMissPolicy::ReadAhead] {
+        for on_miss in [CacheMissPolicy::AbortRead, CacheMissPolicy::ReadPageInBackground] {
             let backend = backend(2);
             let mut header = [0; 320];
             assert!(
@@ -521,7 +521,7 @@ mod tests {
     #[test]
     fn any_length_round_trips_and_regrown_blocks_are_zeroed() {
         let block = |n: usize| vec![n as u8 | 1; BLOCK_BYTES];
-        for count in [1, 2, BLOCKS_PER_GROUP, BLOCKS_PER_GROUP + 1, BLOCKS_PER_GROUP + 2, 2 * BLOCKS_PER_GROUP + 3] {
+        for count in [1, 2, BLOCKS_PER_CHECKSUM_GROUP, BLOCKS_PER_CHECKSUM_GROUP + 1, BLOCKS_PER_CHECKSUM_GROUP + 2, 2 * BLOCKS_PER_CHECKSUM_GROUP + 3] {
             let backend = backend(count as u64);
             let data: Vec<u8> = (0..count).flat_map(block).collect();
             backend.write(0, &data).unwrap();

@@ -62,13 +62,13 @@ pub enum CacheMissPolicy {
     /// Abort the read by unwinding out of redb.
     AbortRead,
     /// Start reading the page in the background, and unwind out of redb.
-    ReadAhead,
+    ReadPageInBackground,
     /// Start a background read that may include the page's [neighbours](super::wide_reads), and unwind out of redb.
     ReadWithNeighbours,
 }
 
 /// The payload with which the backend unwinds out of redb at an uncached page.
-struct UncachedPageUnwind;
+struct CacheMissPanicPayload;
 
 impl CacheMissPolicy {
     pub fn current() -> CacheMissPolicy {
@@ -76,7 +76,7 @@ impl CacheMissPolicy {
     }
 
     pub fn reads_ahead(self) -> bool {
-        matches!(self, CacheMissPolicy::ReadAhead | CacheMissPolicy::ReadWithNeighbours)
+        matches!(self, CacheMissPolicy::ReadPageInBackground | CacheMissPolicy::ReadWithNeighbours)
     }
 
     /// Runs `read`, which uses a read transaction, with this policy. Returns `None` if it was aborted at an uncached
@@ -88,7 +88,7 @@ impl CacheMissPolicy {
         CACHE_MISS_POLICY.set(outer);
         match result {
             Ok(found) => Some(found),
-            Err(payload) if payload.is::<UncachedPageUnwind>() => None,
+            Err(payload) if payload.is::<CacheMissPanicPayload>() => None,
             Err(panic) => resume_unwind(panic),
         }
     }
@@ -96,14 +96,14 @@ impl CacheMissPolicy {
 
 /// Unwinds out of redb to the enclosing [`CacheMissPolicy::run_read_with_policy`]. Unlike a panic, this runs no hook and prints nothing.
 pub fn unwind_out_of_redb() -> ! {
-    resume_unwind(Box::new(UncachedPageUnwind))
+    resume_unwind(Box::new(CacheMissPanicPayload))
 }
 
 /// A key type that redb treats as `&[u8]`, but whose comparisons record the nearest stored key in [`NEAREST_COMPARED_KEY`].
 #[derive(Debug)]
-struct ComparisonRecordingKey;
+struct InstrumentedRedbKey;
 
-impl redb::Value for ComparisonRecordingKey {
+impl redb::Value for InstrumentedRedbKey {
     type SelfType<'a> = &'a [u8];
     type AsBytes<'a> = &'a [u8];
 
@@ -130,7 +130,7 @@ impl redb::Value for ComparisonRecordingKey {
     }
 }
 
-impl redb::Key for ComparisonRecordingKey {
+impl redb::Key for InstrumentedRedbKey {
     fn compare(wanted: &[u8], stored: &[u8]) -> Ordering {
         let order = wanted.cmp(stored);
         // Record the stored key if it lies in the scan's direction from the wanted key. Each comparison narrows a
@@ -143,11 +143,11 @@ impl redb::Key for ComparisonRecordingKey {
 }
 
 /// A redb table opened only to load its pages into the caches.
-pub struct PageLoader(ReadOnlyTable<ComparisonRecordingKey, &'static [u8]>);
+pub struct PageLoader(ReadOnlyTable<InstrumentedRedbKey, &'static [u8]>);
 
 /// The result of a non-blocking lookup.
 struct CacheLookupResult {
-    is_cold: bool,
+    is_cache_miss: bool,
     /// The key at which the B-tree page that the lookup reached ends, in the direction of the scan. In an ascending
     /// scan, all further keys up to this one lead to the same page. In a descending scan, all further keys above this
     /// one do. `None` if all remaining keys lead to that page.
@@ -173,7 +173,7 @@ impl PageLoader {
         let found = on_miss.run_read_with_policy(|| self.0.get(key).map(drop));
         let bound = NEAREST_COMPARED_KEY.take();
         Ok(CacheLookupResult {
-            is_cold: found.transpose().map_err(EngineError::from_redb)?.is_none(),
+            is_cache_miss: found.transpose().map_err(EngineError::from_redb)?.is_none(),
             page_boundary_key: bound,
         })
     }
@@ -183,7 +183,7 @@ impl PageLoader {
         let on_miss = if leaves >= WIDE_READ_LEAVES_MIN {
             CacheMissPolicy::ReadWithNeighbours
         } else {
-            CacheMissPolicy::ReadAhead
+            CacheMissPolicy::ReadPageInBackground
         };
         let mut key = order.start_position(range).to_vec();
         let mut lookups_left = leaves * CACHED_LOOKUPS_PER_LEAF_READ;
@@ -191,7 +191,7 @@ impl PageLoader {
         // A descending scan from an unbounded end has no key to look up. It blocks on its first leaf, and reads ahead
         // from there.
         while lookups_left > 0 && (order == Order::Ascending || !key.is_empty()) {
-            let CacheLookupResult { is_cold, page_boundary_key: Some(bound) } =
+            let CacheLookupResult { is_cache_miss: is_cold, page_boundary_key: Some(bound) } =
                 self.look_up_and_prefetch(&key, order, on_miss)?
             else {
                 break;
@@ -226,8 +226,8 @@ impl PageLoader {
             while let [key, others @ ..] = rest
                 && pages < CONCURRENT_PAGE_READS
             {
-                let CacheLookupResult { is_cold, page_boundary_key: bound } =
-                    self.look_up_and_prefetch(key, Order::Ascending, CacheMissPolicy::ReadAhead)?;
+                let CacheLookupResult { is_cache_miss: is_cold, page_boundary_key: bound } =
+                    self.look_up_and_prefetch(key, Order::Ascending, CacheMissPolicy::ReadPageInBackground)?;
                 let same_page = 1 + others.partition_point(|key| bound.as_ref().is_none_or(|bound| **key <= **bound));
                 if is_cold {
                     cold.extend(&rest[..same_page]);

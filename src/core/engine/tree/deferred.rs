@@ -135,12 +135,12 @@ struct RowLocation {
     run_number: u32,
     offset_in_run: u32,
     /// A one-byte hash of the key, which lets a lookup skip most other rows without reading them.
-    hash: u8,
+    key_hash: u8,
 }
 
 impl RowLocation {
     fn new(run: u32, offset: u32, key: &[u8]) -> RowLocation {
-        RowLocation { run_number: run, offset_in_run: offset, hash: xxh3_64(key) as u8 }
+        RowLocation { run_number: run, offset_in_run: offset, key_hash: xxh3_64(key) as u8 }
     }
 }
 
@@ -161,13 +161,13 @@ pub struct DeferredRows {
     pub oldest_flush: Option<FlushNumber>,
     /// The flush that started the current sweep over the key space. A sweep merges all rows that were in the sorted
     /// runs when it began into the B-tree.
-    pub sweep_start_flush: FlushNumber,
+    pub merge_pass_first_flush: FlushNumber,
 }
 
 /// The adjacent rows that one flush merges from the sorted runs into the B-tree.
 pub struct RowsToMerge {
     pub rows: Vec<(Key, Option<Bytes>)>,
-    pub key_spans: Vec<InclusiveKeyRange>,
+    pub merged_key_ranges: Vec<InclusiveKeyRange>,
 }
 
 impl DeferredRows {
@@ -181,7 +181,7 @@ impl DeferredRows {
     ) -> DeferredRows {
         let mut all = DeferredRows {
             runs: runs.into_iter().map(Arc::new).collect(),
-            sweep_start_flush: round_start,
+            merge_pass_first_flush: round_start,
             ..DeferredRows::default()
         };
         let mut slots = Vec::new();
@@ -239,13 +239,13 @@ impl DeferredRows {
 
     /// Returns the flush number and the size in bytes of each sorted run (the rows of one flush) that is still held in
     /// memory.
-    pub fn runs(&self) -> impl Iterator<Item = (FlushNumber, usize)> {
+    pub fn sorted_run_sizes(&self) -> impl Iterator<Item = (FlushNumber, usize)> {
         self.runs.iter().map(|run| (run.flush_number, run.encoded_rows.len()))
     }
 
     /// Returns the keys in `first..=last` from all retained runs, including those of rows that were merged or
     /// overwritten.
-    pub fn retained_keys_between<'a>(&'a self, first: &'a [u8], last: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
+    pub fn sorted_run_keys_between<'a>(&'a self, first: &'a [u8], last: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
         self.runs.iter().flat_map(move |run| run.keys_from(first).take_while(move |key| *key <= last))
     }
 
@@ -295,14 +295,14 @@ impl DeferredRows {
 
     pub fn find(&self, key: &Key) -> Option<DeferredRow<'_>> {
         let hash = xxh3_64(key) as u8;
-        let candidates = self.row_locations[self.candidate_location_range(key)].iter().filter(|slot| slot.hash == hash);
+        let candidates = self.row_locations[self.candidate_location_range(key)].iter().filter(|slot| slot.key_hash == hash);
         candidates.map(|slot| self.row_at(*slot)).find(|row| row.key == &key[..])
     }
 
     /// Adds the rows of `run`, and takes out the next slice: the adjacent rows that this flush merges into the B-tree.
     /// The slice has the fraction `share` of all rows, bounded by `rows_min` and `rows_max`. It continues the current
     /// sweep over the key space, and wraps around at its end. Returns the remaining rows and the slice.
-    pub fn add_run_and_take_slice(
+    pub fn add_run_and_take_merge_rows(
         &self,
         run: Arc<SortedRun>,
         share: f64,
@@ -332,17 +332,17 @@ impl DeferredRows {
 
         let count = ((all.len() as f64 * share).ceil() as usize).max(rows_min).min(rows_max).min(all.len());
         let first_later = remaining.first_run_number
-            + remaining.runs.partition_point(|run| run.flush_number <= self.sweep_start_flush) as u32;
+            + remaining.runs.partition_point(|run| run.flush_number <= self.merge_pass_first_flush) as u32;
         let next = all.iter().position(|slot| slot.run_number < first_later);
         let first = next.unwrap_or(0);
         let end = all.len().min(first + count);
         let wrapped = (first + count).saturating_sub(all.len());
-        remaining.sweep_start_flush = if next.is_some() && end < all.len() { self.sweep_start_flush } else { flush };
+        remaining.merge_pass_first_flush = if next.is_some() && end < all.len() { self.merge_pass_first_flush } else { flush };
 
-        let mut slice = RowsToMerge { rows: Vec::with_capacity(count), key_spans: Vec::new() };
+        let mut slice = RowsToMerge { rows: Vec::with_capacity(count), merged_key_ranges: Vec::new() };
         for part in [&all[..wrapped], &all[first..end]] {
             let key = |slot: &RowLocation| Key::new(remaining.row_at(*slot).key);
-            slice.key_spans.extend(part.first().map(key).zip(part.last().map(key)));
+            slice.merged_key_ranges.extend(part.first().map(key).zip(part.last().map(key)));
             for row in part.iter().map(|slot| remaining.row_at(*slot)) {
                 bytes -= row.bytes();
                 slice.rows.push((Key::new(row.key), row.value.map(Bytes::copy_from_slice)));
@@ -383,7 +383,7 @@ mod tests {
         for flush in 1..200 {
             let keys: BTreeSet<_> = (0..400).map(|nth| draw(flush * 400 + nth).to_be_bytes()).collect();
             let run = SortedRun::new(FlushNumber(flush), keys.iter().map(|key| (&key[..], None)));
-            let (remaining, slice) = deferred.add_run_and_take_slice(Arc::new(run), 0.12, (0, usize::MAX));
+            let (remaining, slice) = deferred.add_run_and_take_merge_rows(Arc::new(run), 0.12, (0, usize::MAX));
             rows += slice.rows.len();
             pages += BTreeSet::from_iter(slice.rows.iter().map(|(key, _)| (&key[..]).get_u64() / 64)).len();
             assert!(remaining.rows().is_sorted_by(|a, b| a.key < b.key));

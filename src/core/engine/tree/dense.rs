@@ -17,19 +17,19 @@ use crate::{
 
 /// The number of consecutive rows of a flush that are classified together as dense (adjacent in the B-tree, and so
 /// written directly) or scattered (kept in a sorted run).
-const DENSITY_CHECK_GROUP_ROWS: Threshold<usize> = threshold!("dense-rows", 256);
+const ROWS_PER_DENSITY_CHECK: Threshold<usize> = threshold!("dense-rows", 256);
 /// The number of rows at the start of a group that are sampled to decide whether the whole group is adjacent in the
 /// B-tree. Checking all of them would make a bulk deletion read every row one more time.
-const ADJACENCY_SAMPLE_ROWS: usize = 16;
+const DENSITY_CHECK_SAMPLE_ROWS: usize = 16;
 /// A flush writes a group of changed rows directly into the B-tree if they are adjacent there. This is the maximum
 /// number of unchanged B-tree rows that may lie between them. The limit rises by one for each row of the group that
 /// already exists in the B-tree.
-const UNCHANGED_ROWS_BETWEEN_MAX: usize = 4;
+const DENSE_GROUP_UNCHANGED_ROWS_MAX: usize = 4;
 
 /// Returns, for each of these sorted rows of [`Table::Data`], whether it is dense: adjacent to other changed rows, so
 /// that it should go directly into the B-tree instead of a sorted run. `before` is the state before the flush.
-pub fn find_dense_rows(rows: &[Row], before: &FlushedTables) -> Result<Vec<bool>, EngineError> {
-    let length = DENSITY_CHECK_GROUP_ROWS.get();
+pub fn classify_rows_by_density(rows: &[Row], before: &FlushedTables) -> Result<Vec<bool>, EngineError> {
+    let length = ROWS_PER_DENSITY_CHECK.get();
     let mut are_dense = vec![false; rows.len()];
     // For each group of consecutive rows, prefetch only the B-tree leaf of its first row. Reading that one leaf is
     // enough to recognize a group whose rows are scattered over the B-tree.
@@ -40,13 +40,13 @@ pub fn find_dense_rows(rows: &[Row], before: &FlushedTables) -> Result<Vec<bool>
         // The final group may be shorter than the others, and qualifies only if the previous group did. Keeping the
         // last few rows of a bulk load in a sorted run would split a full leaf later.
         follows_dense = (stretch.len() == length || follows_dense)
-            && changes_most_rows(&stretch[..stretch.len().min(ADJACENCY_SAMPLE_ROWS)], before)?;
+            && rewrites_most_of_range(&stretch[..stretch.len().min(DENSITY_CHECK_SAMPLE_ROWS)], before)?;
         if !follows_dense {
             continue;
         }
         probe!(Engine, "a flush writes neighbouring rows without a run");
         are_dense.fill(true);
-        for key in before.deferred_rows.retained_keys_between(&stretch[0].1, &stretch[stretch.len() - 1].1) {
+        for key in before.deferred_rows.sorted_run_keys_between(&stretch[0].1, &stretch[stretch.len() - 1].1) {
             if let Ok(nth) = stretch.binary_search_by(|(_, changed, _)| changed[..].cmp(key)) {
                 are_dense[nth] = false;
             }
@@ -57,11 +57,11 @@ pub fn find_dense_rows(rows: &[Row], before: &FlushedTables) -> Result<Vec<bool>
 
 /// Returns whether the sorted rows in `stretch` are dense: whether they change most of the B-tree rows that lie between
 /// their first and last key.
-fn changes_most_rows(stretch: &[Row], before: &FlushedTables) -> Result<bool, EngineError> {
+fn rewrites_most_of_range(stretch: &[Row], before: &FlushedTables) -> Result<bool, EngineError> {
     let end = KeyRange::of_key(&stretch[stretch.len() - 1].1).end;
     let mut tree = before.btree_table(Table::Data).cursor(&stretch[0].1, &end);
     let mut changed = stretch.iter().map(|(_, key, _)| &key[..]).peekable();
-    let mut allowed = UNCHANGED_ROWS_BETWEEN_MAX;
+    let mut allowed = DENSE_GROUP_UNCHANGED_ROWS_MAX;
     while let Some((key, _)) = tree.peek()? {
         while changed.next_if(|changed| *changed < key).is_some() {}
         if changed.next_if_eq(&key).is_some() {

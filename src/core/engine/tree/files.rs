@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// The default size of redb's page cache in bytes.
-pub const CACHE_BYTES: usize = 16 << 20;
+pub const DEFAULT_PAGE_CACHE_BYTES: usize = 16 << 20;
 
 /// Returns the disk space in bytes that the file at `path` occupies.
 pub fn occupied_bytes(disk: &dyn Disk, path: &Path) -> Result<u64, EngineError> {
@@ -71,7 +71,7 @@ pub fn create_temp(
 ) -> Result<(), EngineError> {
     let temp = temp_path(path);
     let health = Arc::<DiskHealth>::default();
-    let database = create_database(disk.create(&temp).map_err(EngineError::from_redb)?, CACHE_BYTES, health.clone())?;
+    let database = create_database(disk.create(&temp).map_err(EngineError::from_redb)?, DEFAULT_PAGE_CACHE_BYTES, health.clone())?;
     fill(&database)?;
     close(disk, &temp, database, &health)
 }

@@ -30,7 +30,7 @@ use crate::{
             deferred::{DeferredRows, InclusiveKeyRange, SortedRun},
             dense,
             flushed::FlushedTables,
-            rows::{ROW_OVERHEAD_BYTES, Row, write_rows_prefetched},
+            rows::{ROW_OVERHEAD_BYTES, Row, prefetch_and_write_rows},
             runs,
             wal_position::put_wal_position,
         },
@@ -51,7 +51,7 @@ const VALUE_LOG_IO_BYTES_MAX: usize = 120 << 10;
 /// Values longer than this many bytes go to the value log. For small segments the threshold is lower: the segment size
 /// divided by [`INLINE_VALUE_SEGMENT_DIVISOR`].
 const INLINE_VALUE_BYTES_MAX: usize = 256;
-const INLINE_VALUE_SEGMENT_DIVISOR: usize = 1024;
+const SEGMENT_TO_INLINE_VALUE_RATIO: usize = 1024;
 /// A flush garbage-collects the value log extents whose live fraction is at most this. A higher value saves space, but
 /// costs more writes.
 const GC_LIVE_RATIO_MAX: f64 = 0.375;
@@ -61,7 +61,7 @@ const GC_LIVE_RATIO_MAX: f64 = 0.375;
 const TREE_KEYS_PER_DEFERRED_KEY: f64 = 6.0;
 /// The minimum capacity of the sorted runs, in which flushed rows wait to be merged into the B-tree, as a multiple of
 /// the rows in one flush. It applies however small the B-tree is.
-const UNMERGED_FLUSHES_MIN: f64 = 3.0;
+const SORTED_RUN_CAPACITY_FLUSHES_MIN: f64 = 3.0;
 /// Limit on the value log space that rows in the sorted runs may keep from being freed: this many WAL segments, plus
 /// half of the live bytes. Beyond it, each flush merges more of those rows into the B-tree.
 const PINNED_VALUE_LOG_SEGMENTS_MAX: u64 = 8;
@@ -85,7 +85,7 @@ pub struct Flush {
     /// The WAL position of the last batch, or `None` if this flush writes no batches.
     wal_position: Option<WalPosition>,
     /// The offset and length in bytes of each value log extent that this flush garbage-collects.
-    gc_extents: Vec<(u64, u64)>,
+    extents_to_garbage_collect: Vec<(u64, u64)>,
     /// Minimum number of rows that this flush merges from the sorted runs into the B-tree.
     pub(super) merged_rows_min: usize,
     /// The maximum number of rows that this flush writes to redb's B-tree, which limits its disk usage because each row
@@ -103,7 +103,7 @@ enum FlushPhase {
     CollectGarbage(usize),
     /// Writing long values to a new extent of the value log. Holds the file offset at which the extent starts, and the
     /// offset up to which it has been written.
-    WriteValues(u64, u64),
+    WriteValueLog(u64, u64),
     /// Writing rows to redb. Holds three things: the new sorted run of this flush, the key spans that this flush merges
     /// from the sorted runs into the B-tree, and the rows that will still be in sorted runs afterwards.
     WriteTree(Arc<SortedRun>, Vec<InclusiveKeyRange>, Arc<DeferredRows>),
@@ -122,7 +122,7 @@ impl Flush {
         layers: impl IntoIterator<Item = &'a Layer>,
         wal_position: Option<WalPosition>,
     ) -> Flush {
-        let base_tables = tree.tables.clone();
+        let base_tables = tree.flushed_tables.clone();
         let phase = if base_tables.value_log.is_some() {
             FlushPhase::CollectGarbage(0)
         } else {
@@ -133,7 +133,7 @@ impl Flush {
         // Merge more rows from the sorted runs into the B-tree if they keep too much of the value log from being freed.
         // A flush with few keys would otherwise merge only a few rows, however long its values are.
         let pinned_bytes_max =
-            PINNED_VALUE_LOG_SEGMENTS_MAX * segment_bytes as u64 + tree.extents.total_and_live_bytes().1 / 2;
+            PINNED_VALUE_LOG_SEGMENTS_MAX * segment_bytes as u64 + tree.value_log_extents.total_and_live_bytes().1 / 2;
         let pins_too_much = tree.bytes_pinned_by_deferred_rows() > pinned_bytes_max;
         planted!(DeferRowsDespitePinnedExtents, let pins_too_much = false);
         let mut flush = Flush {
@@ -144,8 +144,8 @@ impl Flush {
             next_row_index: 0,
             phase,
             wal_position,
-            gc_extents: Vec::new(),
-            merged_rows_min: if pins_too_much { tree.options.segment_rows } else { 0 },
+            extents_to_garbage_collect: Vec::new(),
+            merged_rows_min: if pins_too_much { tree.options.rows_per_flush_max } else { 0 },
             btree_row_writes_max: usize::MAX,
             replaced_page_bytes: 0,
             steps_done_and_total: (0, 0),
@@ -155,12 +155,12 @@ impl Flush {
         let in_tree = short.into_iter().map(row_cost).sum::<usize>() + long.len() * 2 * ROW_OVERHEAD_BYTES;
         let in_value_log = long.into_iter().map(row_cost).sum::<usize>();
         flush.steps_done_and_total.1 =
-            in_value_log.div_ceil(flush.step_bytes()) + in_tree.div_ceil(flush.tree_step_bytes());
+            in_value_log.div_ceil(flush.step_bytes()) + in_tree.div_ceil(flush.btree_bytes_per_step());
         flush
     }
 
     /// Returns whether this flush writes a WAL segment, as opposed to only merging sorted runs or relocating values.
-    pub fn writes_wal_batches(&self) -> bool {
+    pub fn includes_wal_segment(&self) -> bool {
         self.wal_position.is_some()
     }
 
@@ -178,12 +178,12 @@ impl Flush {
         self.step_bytes().div_ceil(2).min(VALUE_LOG_IO_BYTES_MAX)
     }
 
-    fn tree_step_bytes(&self) -> usize {
+    fn btree_bytes_per_step(&self) -> usize {
         self.step_bytes().min(TREE_STEP_BYTES_MAX)
     }
 
     fn belongs_in_value_log(&self, (table, _, value): &Row) -> bool {
-        let inline_bytes_max = INLINE_VALUE_BYTES_MAX.min(self.wal_segment_bytes / INLINE_VALUE_SEGMENT_DIVISOR);
+        let inline_bytes_max = INLINE_VALUE_BYTES_MAX.min(self.wal_segment_bytes / SEGMENT_TO_INLINE_VALUE_RATIO);
         self.base_tables.value_log.is_some()
             && table.uses_value_log()
             && value.as_ref().is_some_and(|value| value.len() > inline_bytes_max)
@@ -200,10 +200,10 @@ impl Flush {
         let before = self.base_tables.deferred_rows.oldest_flush.unwrap_or(self.number).min(before);
         // Limit the total size of the selected extents, so that the live values which must be moved out of them take no
         // more space than one WAL segment.
-        self.gc_extents =
-            tree.extents.gc_candidates(before, share, (self.wal_segment_bytes as f64 / share / 2.0) as u64);
-        self.steps_done_and_total.1 += 2 * self.gc_extents.len();
-        !self.gc_extents.is_empty()
+        self.extents_to_garbage_collect =
+            tree.value_log_extents.gc_candidates(before, share, (self.wal_segment_bytes as f64 / share / 2.0) as u64);
+        self.steps_done_and_total.1 += 2 * self.extents_to_garbage_collect.len();
+        !self.extents_to_garbage_collect.is_empty()
     }
 
     /// Runs the whole flush, using a single redb transaction.
@@ -218,7 +218,7 @@ impl Flush {
         self.steps_done_and_total.0 += 1;
         if let Some(values) = self.base_tables.value_log.clone() {
             if let FlushPhase::CollectGarbage(done) = self.phase {
-                if let Some(extent) = self.gc_extents.get(done) {
+                if let Some(extent) = self.extents_to_garbage_collect.get(done) {
                     self.phase = FlushPhase::CollectGarbage(done + 1);
                     return self
                         .garbage_collect_extent(*extent, &values, tree.health.take_recent_cache_miss())
@@ -227,17 +227,17 @@ impl Flush {
                 let long = self.rows.iter().filter(|row| self.belongs_in_value_log(row));
                 let bytes =
                     long.map(|(_, key, value)| value_log::record_bytes(key, value.as_ref().map_or(0, Bytes::len)));
-                let offset = tree.extents.find_gap(bytes.sum::<u64>().max(1));
-                self.phase = FlushPhase::WriteValues(offset, offset);
+                let offset = tree.value_log_extents.find_free_offset(bytes.sum::<u64>().max(1));
+                self.phase = FlushPhase::WriteValueLog(offset, offset);
             }
-            if let FlushPhase::WriteValues(offset, at) = self.phase {
-                let end = self.write_values(at, &values).map_err(EngineError::from_redb)?;
-                self.phase = FlushPhase::WriteValues(offset, end);
+            if let FlushPhase::WriteValueLog(offset, at) = self.phase {
+                let end = self.write_value_log(at, &values).map_err(EngineError::from_redb)?;
+                self.phase = FlushPhase::WriteValueLog(offset, end);
                 if self.next_row_index < self.rows.len() {
                     return Ok(false);
                 }
                 if end > offset {
-                    tree.extents.add(offset..end, self.number, tree.retired_storage.next_tree_version());
+                    tree.value_log_extents.add(offset..end, self.number, tree.storage_pending_release.next_tree_version());
                 }
                 // Sorted runs (flushed rows that are not merged into the B-tree yet) have a memory limit. Old read
                 // views may keep runs in memory that are otherwise obsolete, and a backup may hold such a view for
@@ -245,13 +245,13 @@ impl Flush {
                 let bytes_left = tree
                     .options
                     .sorted_run_bytes_max
-                    .saturating_sub(tree.retired_storage.retained_sorted_run_bytes(&self.base_tables.deferred_rows));
-                self.move_user_keys_to_run(
+                    .saturating_sub(tree.storage_pending_release.retained_sorted_run_bytes(&self.base_tables.deferred_rows));
+                self.move_user_keys_to_sorted_run(
                     bytes_left.max(tree.options.sorted_run_bytes_max.min(self.wal_segment_bytes)),
                 )?;
             }
         }
-        self.write_tree(tree, if is_divided { self.tree_step_bytes() } else { usize::MAX })
+        self.write_tree(tree, if is_divided { self.btree_bytes_per_step() } else { usize::MAX })
     }
 
     /// Reads an extent, and adds its live values to the rows to flush, unless this flush overwrites them anyway.
@@ -297,7 +297,7 @@ impl Flush {
     }
 
     /// Writes and syncs the next portion of the long values at `offset`, and returns the offset after them.
-    fn write_values(&mut self, offset: u64, values: &ValueLog) -> std::io::Result<u64> {
+    fn write_value_log(&mut self, offset: u64, values: &ValueLog) -> std::io::Result<u64> {
         // Reserve extra capacity, because the last value of a chunk extends past the chunk size.
         let mut records = Vec::with_capacity(2 * self.value_log_chunk_bytes());
         let mut end = offset;
@@ -329,13 +329,13 @@ impl Flush {
     /// contiguous key range out of all sorted runs, and writes that to the B-tree. The range is sized so that the total
     /// size of the runs converges on a limit: a fixed fraction of the keys in the B-tree, and at most `bytes_max`
     /// bytes.
-    fn move_user_keys_to_run(&mut self, bytes_max: usize) -> Result<(), EngineError> {
+    fn move_user_keys_to_sorted_run(&mut self, bytes_max: usize) -> Result<(), EngineError> {
         let keys =
             self.rows.partition_point(|row| row.0 < Table::Data)..self.rows.partition_point(|row| row.0 <= Table::Data);
         // A flush that is short of disk space puts even adjacent rows into the sorted run, because writing them to the
         // B-tree would need a copy of every page that they change.
         let are_dense = match self.btree_row_writes_max {
-            usize::MAX => dense::find_dense_rows(&self.rows[keys.clone()], &self.base_tables)?,
+            usize::MAX => dense::classify_rows_by_density(&self.rows[keys.clone()], &self.base_tables)?,
             _ => vec![false; keys.len()],
         };
         let scattered = self.rows[keys.clone()].iter().zip(&are_dense).filter(|(_, is_dense)| !**is_dense);
@@ -352,9 +352,9 @@ impl Flush {
         if self.base_tables.deferred_rows.retained_run_bytes() > bytes_max {
             by_bytes *= 2.0;
         }
-        let share = by_rows.min(1.0 / UNMERGED_FLUSHES_MIN).max(by_bytes);
+        let share = by_rows.min(1.0 / SORTED_RUN_CAPACITY_FLUSHES_MIN).max(by_bytes);
         let slice_max = self.btree_row_writes_max.saturating_sub(self.rows.len() - keys.len());
-        let (remaining, slice) = self.base_tables.deferred_rows.add_run_and_take_slice(
+        let (remaining, slice) = self.base_tables.deferred_rows.add_run_and_take_merge_rows(
             run.clone(),
             share,
             (self.merged_rows_min, slice_max),
@@ -370,7 +370,7 @@ impl Flush {
         self.is_dense_by_row = vec![false; keys.start];
         self.is_dense_by_row.extend(moved.iter().map(|(_, is_dense)| is_dense));
         self.rows.splice(keys.start..keys.start, moved.into_iter().map(|(row, _)| row));
-        (self.next_row_index, self.phase) = (0, FlushPhase::WriteTree(run, slice.key_spans, Arc::new(remaining)));
+        (self.next_row_index, self.phase) = (0, FlushPhase::WriteTree(run, slice.merged_key_ranges, Arc::new(remaining)));
         Ok(())
     }
 
@@ -393,7 +393,7 @@ impl Flush {
         let has_pointers = self.base_tables.value_log.is_some();
         let rows = (&self.rows[part.clone()], self.is_dense_by_row.get(part.start..).unwrap_or_default());
         self.replaced_page_bytes +=
-            write_rows_prefetched(&transaction, rows, &self.base_tables, &mut tree.extents, &tree.health)?;
+            prefetch_and_write_rows(&transaction, rows, &self.base_tables, &mut tree.value_log_extents, &tree.health)?;
         planted!(MarkFlushCompleteEarly if !is_last, self.wal_position.into_iter().try_for_each(|position| put_wal_position(&transaction, position))?);
         if let Some(position) = self.wal_position.filter(|_| is_last) {
             put_wal_position(&transaction, position)?;
@@ -401,19 +401,19 @@ impl Flush {
         let mut free = Vec::new();
         if has_pointers && is_last {
             let oldest = remaining.oldest_flush.unwrap_or(FlushNumber::MAX);
-            runs::save_sorted_run(self.number, run, (remaining.sweep_start_flush, spans), &transaction)
+            runs::save_sorted_run(self.number, run, (remaining.merge_pass_first_flush, spans), &transaction)
                 .map_err(EngineError::from_redb)?;
             planted!(
                 DeleteDeferredRowsEarly,
-                runs::remove_runs_before(self.number, &transaction).map_err(EngineError::from_redb)?
+                runs::remove_sorted_runs_before(self.number, &transaction).map_err(EngineError::from_redb)?
             );
-            runs::remove_runs_before(oldest, &transaction).map_err(EngineError::from_redb)?;
+            runs::remove_sorted_runs_before(oldest, &transaction).map_err(EngineError::from_redb)?;
             planted!(FreeExtentOfDeferredRows, let oldest = FlushNumber::MAX);
-            free = tree.extents.free_empty(oldest);
-            self.gc_extents.iter().for_each(|(offset, _)| tree.extents.mark_garbage_collected(*offset, self.number));
+            free = tree.value_log_extents.free_empty_extents(oldest);
+            self.extents_to_garbage_collect.iter().for_each(|(offset, _)| tree.value_log_extents.mark_garbage_collected(*offset, self.number));
         }
         if has_pointers {
-            tree.extents.save(&transaction).map_err(EngineError::from_redb)?;
+            tree.value_log_extents.save(&transaction).map_err(EngineError::from_redb)?;
         }
         let frees_much =
             is_first && tree.last_flush_replaced_bytes as u64 >= tree.file_bytes / FILE_TO_ALLOCATOR_STATE_RATIO;

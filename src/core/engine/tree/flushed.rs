@@ -13,7 +13,7 @@ use crate::{
         tree::{
             deferred::DeferredRows,
             format::read_format,
-            index::{self, FlaggedKeys, RowMetadataIndex},
+            index::{self, RowMetadataSearchPage, RowMetadataIndex},
             table::{RedbTableDefinition, TreeTable},
         },
         value_log::{RowPreview, StoredValue, ValueLog, pointer::ValuePointer},
@@ -58,20 +58,20 @@ impl FromStoredValue for Bytes {
 }
 
 /// A value that was verified together with its whole value log record, see [`ValueLog::read_record`].
-pub struct VerifiedValue(pub Bytes);
+pub struct IntegrityCheckedValue(pub Bytes);
 
-impl From<Bytes> for VerifiedValue {
-    fn from(value: Bytes) -> VerifiedValue {
-        VerifiedValue(value)
+impl From<Bytes> for IntegrityCheckedValue {
+    fn from(value: Bytes) -> IntegrityCheckedValue {
+        IntegrityCheckedValue(value)
     }
 }
 
-impl FromStoredValue for VerifiedValue {
-    fn read(tables: &FlushedTables, table: Table, key: &[u8], row: StoredValue) -> Result<VerifiedValue, EngineError> {
+impl FromStoredValue for IntegrityCheckedValue {
+    fn read(tables: &FlushedTables, table: Table, key: &[u8], row: StoredValue) -> Result<IntegrityCheckedValue, EngineError> {
         match row {
-            StoredValue::Inline(value) => Ok(VerifiedValue(Bytes::copy_from_slice(value))),
+            StoredValue::Inline(value) => Ok(IntegrityCheckedValue(Bytes::copy_from_slice(value))),
             StoredValue::Pointer(pointer) => {
-                tables.expect_value_log().read_record(table, key, &pointer).map(VerifiedValue)
+                tables.expect_value_log().read_record(table, key, &pointer).map(IntegrityCheckedValue)
             }
         }
     }
@@ -140,16 +140,16 @@ impl FlushedTables {
     }
 
     /// Adds the keys of flagged rows (those with a lock, a TTL or a write id) to `found`, starting at `start`.
-    pub fn find_keys_with_metadata(&self, start: &[u8], found: &mut FlaggedKeys) -> Result<(), EngineError> {
+    pub fn find_keys_with_row_metadata(&self, start: &[u8], found: &mut RowMetadataSearchPage) -> Result<(), EngineError> {
         let deferred =
             self.deferred_rows.index_range(start, found.search_end_key()).map(|nth| self.deferred_rows.row(nth));
         found.add(deferred.map(|row| (row.key, row.value.is_some_and(index::stored_row_needs_indexing))));
         if self.header_count > Some(0) {
-            found.add_stored(self.btree_table(Table::Headers).cursor(start, found.search_end_key()), |_| true)?;
+            found.add_keys_from_cursor(self.btree_table(Table::Headers).cursor(start, found.search_end_key()), |_| true)?;
         }
         match self.index.as_ref().filter(|index| index.is_fully_built()) {
-            Some(index) => found.add_stored(index.keys().cursor(start, found.search_end_key()), |_| true),
-            None => found.add_stored(
+            Some(index) => found.add_keys_from_cursor(index.keys().cursor(start, found.search_end_key()), |_| true),
+            None => found.add_keys_from_cursor(
                 self.btree_table(Table::Data).cursor(start, found.search_end_key()),
                 index::stored_row_needs_indexing,
             ),

@@ -92,7 +92,7 @@ impl RowMetadataIndex {
     }
 
     /// Continues the initial index build with about `bytes` of rows from `data`, the current data table.
-    pub fn build_step(
+    pub fn continue_index_build(
         &self,
         data: &Arc<TreeTable>,
         mut bytes: usize,
@@ -118,26 +118,26 @@ impl RowMetadataIndex {
 
 /// One page of a search for flagged rows (those with a lock, a TTL or a write id). It covers all such rows from the
 /// start of the range up to [`Self::next_key`].
-pub struct FlaggedKeys {
+pub struct RowMetadataSearchPage {
     /// The keys of the rows that may have a lock, a TTL or a write id. Some of these rows may since have been deleted,
     /// or may no longer have any of those.
     pub keys: BTreeSet<Vec<u8>>,
     /// The key at which the search for rows with a lock, a TTL or a write id resumes, or `None` if it has reached the
     /// end of its range.
-    pub next_key: Option<Vec<u8>>,
+    pub search_resume_key: Option<Vec<u8>>,
     /// The number of rows that the search has examined.
-    pub rows_seen: usize,
+    pub examined_row_count: usize,
     search_end_key: Vec<u8>,
     /// Maximum number of rows to examine in each source, such as a memtable layer or the index.
     examined_rows_max: usize,
 }
 
-impl FlaggedKeys {
-    pub(in crate::engine) fn new(end: &[u8], rows_max: usize) -> FlaggedKeys {
-        FlaggedKeys {
+impl RowMetadataSearchPage {
+    pub(in crate::engine) fn new(end: &[u8], rows_max: usize) -> RowMetadataSearchPage {
+        RowMetadataSearchPage {
             keys: BTreeSet::new(),
-            next_key: None,
-            rows_seen: 0,
+            search_resume_key: None,
+            examined_row_count: 0,
             search_end_key: end.to_vec(),
             examined_rows_max: rows_max.max(1),
         }
@@ -147,7 +147,7 @@ impl FlaggedKeys {
     /// id). The search reads several sources in turn, such as memtable layers and the index, and the end moves down
     /// whenever one of them reaches the row limit.
     pub(in crate::engine) fn search_end_key(&self) -> &[u8] {
-        self.next_key.as_deref().unwrap_or(&self.search_end_key)
+        self.search_resume_key.as_deref().unwrap_or(&self.search_end_key)
     }
 
     /// Adds the keys of the rows that have a lock, a TTL or a write id, from one source such as a memtable layer.
@@ -155,7 +155,7 @@ impl FlaggedKeys {
     /// examined. The keys must be sorted and lie before [`Self::search_end_key`].
     pub(in crate::engine) fn add<'a>(&mut self, rows: impl Iterator<Item = (&'a [u8], bool)>) {
         for (nth, (key, is_flagged)) in rows.enumerate() {
-            if !self.collect_key_if_flagged(nth, key, is_flagged) {
+            if !self.examine_row(nth, key, is_flagged) {
                 break;
             }
         }
@@ -163,13 +163,13 @@ impl FlaggedKeys {
 
     /// Reads rows from a B-tree cursor, and adds the keys of those for which `is_flagged` is true. Examines at most as
     /// many rows as [`Self::add`].
-    pub(in crate::engine) fn add_stored(
+    pub(in crate::engine) fn add_keys_from_cursor(
         &mut self,
         mut rows: Cursor,
         is_flagged: fn(&[u8]) -> bool,
     ) -> Result<(), EngineError> {
         let mut nth = 0;
-        while rows.peek()?.is_some_and(|(key, row)| self.collect_key_if_flagged(nth, key, is_flagged(row))) {
+        while rows.peek()?.is_some_and(|(key, row)| self.examine_row(nth, key, is_flagged(row))) {
             rows.advance();
             nth += 1;
         }
@@ -179,13 +179,13 @@ impl FlaggedKeys {
     /// Examines the `nth` row that the search for flagged rows (those with a lock, a TTL or a write id) reads from one
     /// source, such as a memtable layer or the index. Returns false if the search has reached its limit of rows per
     /// source, in which case this page of results ends before `key`.
-    fn collect_key_if_flagged(&mut self, nth: usize, key: &[u8], is_flagged: bool) -> bool {
+    fn examine_row(&mut self, nth: usize, key: &[u8], is_flagged: bool) -> bool {
         if nth == self.examined_rows_max {
             self.keys.split_off(key);
-            self.next_key = Some(key.to_vec());
+            self.search_resume_key = Some(key.to_vec());
             return false;
         }
-        self.rows_seen += 1;
+        self.examined_row_count += 1;
         if is_flagged {
             self.keys.insert(key.to_vec());
         }

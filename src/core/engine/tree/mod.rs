@@ -32,9 +32,9 @@ use self::{
     flushed::FlushedTables,
     format::put_format,
     index::RowMetadataIndex,
-    retired::RetiredExtentsAndFiles,
+    retired::StoragePendingRelease,
     rewrite::FileRewrite,
-    rows::write_rows_prefetched,
+    rows::prefetch_and_write_rows,
     runs::{RunMerger, SORTED_RUNS_TABLE},
 };
 use super::{
@@ -56,18 +56,18 @@ use crate::{
 };
 
 /// The assumed ratio between the size of a new file and the size of its rows, given that pages may be half empty.
-pub const FILE_TO_ROW_BYTES_RATIO: u64 = 2;
+pub const FILE_TO_ROW_RATIO: u64 = 2;
 
 /// When the redb file is rewritten, each step copies as many bytes as the size of a WAL segment divided by this number.
-const REWRITE_STEPS_PER_SEGMENT: usize = 16;
+const FILE_REWRITE_STEPS_PER_SEGMENT: usize = 16;
 /// The index of rows with locks and TTLs is first built in steps. Each step reads as many bytes as the WAL segment size
 /// divided by this number.
-const INDEX_STEPS_PER_SEGMENT: usize = 4;
+const INDEX_BUILD_STEPS_PER_SEGMENT: usize = 4;
 
 // The intermediate format versions, which add the value log, the table of row headers and the index one at a time. A
 // file from an older release may have any of them.
 const VALUE_LOG_FORMAT_VERSION: u64 = 12;
-const HEADERS_FORMAT_VERSION: u64 = 13;
+const ROW_HEADERS_FORMAT_VERSION: u64 = 13;
 const INDEX_FORMAT_VERSION: u64 = 14;
 /// At startup, the sorted runs (flushed rows not yet merged into the B-tree) are loaded into memory up to this multiple
 /// of [`EngineOptions::sorted_run_bytes_max`], because flushes may overshoot that limit.
@@ -76,15 +76,15 @@ const SORTED_RUN_STARTUP_MEMORY_FACTOR: Threshold<usize> = threshold!("runs-at-s
 /// The engine's data files, and any flush or rewrite that is in progress on them.
 pub struct Tree {
     database: Database,
-    tables: Arc<FlushedTables>,
-    extents: Extents,
+    flushed_tables: Arc<FlushedTables>,
+    value_log_extents: Extents,
     /// The number of the last flush that was started.
     last_flush: FlushNumber,
     flush: Option<Flush>,
     file_rewrite: Option<FileRewrite>,
-    retired_storage: RetiredExtentsAndFiles,
+    storage_pending_release: StoragePendingRelease,
     /// The lowest observed ratio of redb file bytes to row bytes, that is, the ratio when the file was fullest.
-    lowest_file_to_row_bytes_ratio: f64,
+    lowest_file_to_row_ratio: f64,
     /// The size of the redb file in bytes when it was last measured.
     file_bytes: u64,
     /// A rough upper bound on the bytes of the pages that the last flush replaced.
@@ -100,14 +100,14 @@ pub enum CheckpointReason {
     Startup { tree_rows_max: usize },
     /// A batch is too large for the WAL, and is committed by a checkpoint instead. Such a checkpoint also collects
     /// garbage, because many can occur in a row without a regular flush in between.
-    Commit,
+    OversizedBatch,
 }
 
 /// The result of one step of a flush.
 pub struct FlushProgress {
     /// Whether the flush writes the batches of a WAL segment to the data file. False if it only merges sorted runs into
     /// the B-tree, or relocates values in the value log.
-    pub writes_wal_batches: bool,
+    pub includes_wal_segment: bool,
     /// The progress of the flush from 0 to 1, or `None` if this was the last step.
     pub fraction_done: Option<f64>,
 }
@@ -115,16 +115,16 @@ pub struct FlushProgress {
 impl Tree {
     /// Opens only the B-tree, which files of every format have. [`Self::open_value_log`] then adds the value log and
     /// the sorted runs, if the file has them.
-    pub fn open_plain(database: Database, sizes: EngineOptions, health: Arc<DiskHealth>) -> Result<Tree, EngineError> {
+    pub fn open_btree_only(database: Database, sizes: EngineOptions, health: Arc<DiskHealth>) -> Result<Tree, EngineError> {
         Ok(Tree {
-            tables: FlushedTables::open(&database, Arc::default(), None)?,
+            flushed_tables: FlushedTables::open(&database, Arc::default(), None)?,
             database,
-            extents: Extents::default(),
+            value_log_extents: Extents::default(),
             last_flush: FlushNumber::default(),
             flush: None,
             file_rewrite: None,
-            retired_storage: RetiredExtentsAndFiles::default(),
-            lowest_file_to_row_bytes_ratio: FILE_TO_ROW_BYTES_RATIO as f64,
+            storage_pending_release: StoragePendingRelease::default(),
+            lowest_file_to_row_ratio: FILE_TO_ROW_RATIO as f64,
             file_bytes: 0,
             last_flush_replaced_bytes: 0,
             options: sizes,
@@ -149,10 +149,10 @@ impl Tree {
                 path.display()
             )));
         }
-        let last_run = runs::last_flush_with_run(&read).map_err(EngineError::from_redb)?;
+        let last_run = runs::last_sorted_run_flush_number(&read).map_err(EngineError::from_redb)?;
         self.last_flush = self.last_flush.max(last_run).max(extents.last_flush());
-        self.extents = extents;
-        self.retired_storage.add_unused_extents(gaps);
+        self.value_log_extents = extents;
+        self.storage_pending_release.add_unused_extents(gaps);
         // If the disk is low on space, as `checkpoint_on_open` indicates, load all sorted runs regardless of the memory
         // limit. Runs that exceed the limit would have to be merged into the B-tree, which could fail for lack of space
         // at every start, and memory is easier to add than disk space.
@@ -180,14 +180,14 @@ impl Tree {
         let mut merge = RunMerger::new(&begin_read(&self.database)?).map_err(EngineError::from_redb)?;
         loop {
             let rows = merge
-                .take_next_rows(&begin_read(&self.database)?, self.options.segment_rows)
+                .take_next_rows(&begin_read(&self.database)?, self.options.rows_per_flush_max)
                 .map_err(EngineError::from_redb)?;
             let mut transaction = self.database.begin_write().map_err(EngineError::from_redb)?;
             transaction.set_quick_repair(true);
-            write_rows_prefetched(&transaction, (&rows, &[]), &self.tables, &mut self.extents, &self.health)?;
-            self.extents.save(&transaction).map_err(EngineError::from_redb)?;
+            prefetch_and_write_rows(&transaction, (&rows, &[]), &self.flushed_tables, &mut self.value_log_extents, &self.health)?;
+            self.value_log_extents.save(&transaction).map_err(EngineError::from_redb)?;
             if rows.is_empty() {
-                runs::remove_runs_before(FlushNumber::MAX, &transaction).map_err(EngineError::from_redb)?;
+                runs::remove_sorted_runs_before(FlushNumber::MAX, &transaction).map_err(EngineError::from_redb)?;
             }
             transaction.commit().map_err(EngineError::from_redb)?;
             // Reopen the tables to end the read transaction from before this commit. While it is open, redb cannot
@@ -200,21 +200,21 @@ impl Tree {
     }
 
     /// Returns the current version of the flushed tables.
-    pub fn tables(&self) -> &Arc<FlushedTables> {
-        &self.tables
+    pub fn flushed_tables(&self) -> &Arc<FlushedTables> {
+        &self.flushed_tables
     }
 
     /// Installs `tables` as the next version of the flushed state, and retires the value log `extents` that it no
     /// longer needs.
     fn install_flushed_tables(&mut self, tables: Arc<FlushedTables>, extents: Vec<(u64, TreeVersion)>) {
-        self.retired_storage.retire_tree_version(&std::mem::replace(&mut self.tables, tables), extents);
+        self.storage_pending_release.retire_tree_version(&std::mem::replace(&mut self.flushed_tables, tables), extents);
     }
 
     /// Reopens the flushed tables so that they reflect redb's last commit. The sorted runs stay the same.
     fn reopen_tables(&mut self) -> Result<(), EngineError> {
         assert!(!self.is_flushing(), "cannot reopen the tables during a flush");
         let tables =
-            FlushedTables::open(&self.database, self.tables.deferred_rows.clone(), self.tables.value_log.clone())?;
+            FlushedTables::open(&self.database, self.flushed_tables.deferred_rows.clone(), self.flushed_tables.value_log.clone())?;
         self.install_flushed_tables(tables, Vec::new());
         Ok(())
     }
@@ -248,12 +248,12 @@ impl Tree {
 
     /// Upgrades a file that already has a value log to the next format version.
     pub fn upgrade_format(&mut self) -> Result<(), EngineError> {
-        if self.tables.header_count.is_none() {
-            self.upgrade_to(HEADERS_FORMAT_VERSION, |transaction| {
+        if self.flushed_tables.header_count.is_none() {
+            self.upgrade_to(ROW_HEADERS_FORMAT_VERSION, |transaction| {
                 Ok(transaction.open_table(Table::Headers.definition()).map(drop)?)
             })
-        } else if self.tables.index.is_none() {
-            let has_rows = self.tables.keys_in_tree()? > 0;
+        } else if self.flushed_tables.index.is_none() {
+            let has_rows = self.flushed_tables.keys_in_tree()? > 0;
             self.upgrade_to(INDEX_FORMAT_VERSION, |transaction| RowMetadataIndex::create(transaction, has_rows))
         } else {
             self.upgrade_to(FORMAT_VERSION, |_| Ok(()))
@@ -277,14 +277,14 @@ impl Tree {
     }
 
     /// Adds the next portion of rows to the [`index`] of rows with locks and TTLs, if it is incomplete.
-    pub fn build_index_step(&mut self) -> Result<(), EngineError> {
-        let Some(index) = self.tables.index.as_ref().filter(|index| !index.is_fully_built()) else { return Ok(()) };
+    pub fn continue_row_metadata_index_build(&mut self) -> Result<(), EngineError> {
+        let Some(index) = self.flushed_tables.index.as_ref().filter(|index| !index.is_fully_built()) else { return Ok(()) };
         probe!(Engine, "rows from before format 14 are added to the index");
         let mut transaction = self.database.begin_write().map_err(EngineError::from_redb)?;
         transaction.set_quick_repair(true);
-        index.build_step(
-            self.tables.btree_table(Table::Data),
-            self.options.segment_bytes / INDEX_STEPS_PER_SEGMENT + 1,
+        index.continue_index_build(
+            self.flushed_tables.btree_table(Table::Data),
+            self.options.segment_bytes / INDEX_BUILD_STEPS_PER_SEGMENT + 1,
             &transaction,
         )?;
         transaction.commit().map_err(EngineError::from_redb)?;
@@ -336,19 +336,19 @@ impl Tree {
     fn new_empty_flush(&mut self) -> Flush {
         assert!(!self.is_flushing(), "a flush is already in progress");
         let mut flush = Flush::begin(self, [], None);
-        flush.merged_rows_min = self.options.segment_rows;
+        flush.merged_rows_min = self.options.rows_per_flush_max;
         flush
     }
 
     /// Performs the next step of the flush in progress. Returns `None` if there is no flush.
     pub fn flush_step(&mut self) -> Result<Option<FlushProgress>, EngineError> {
         let Some(mut flush) = self.flush.take() else { return Ok(None) };
-        let has_batches = flush.writes_wal_batches();
+        let has_batches = flush.includes_wal_segment();
         if !flush.step(self, true)? {
             probe!(Engine, "a flush takes several parts");
             self.flush = Some(flush);
         }
-        Ok(Some(FlushProgress { writes_wal_batches: has_batches, fraction_done: self.flush_progress() }))
+        Ok(Some(FlushProgress { includes_wal_segment: has_batches, fraction_done: self.flush_progress() }))
     }
 
     /// Durably writes the rows of `layers` in a single transaction, and records `position` as their WAL position.
@@ -368,7 +368,7 @@ impl Tree {
         if let CheckpointReason::Startup { tree_rows_max } = reason {
             flush.btree_row_writes_max = tree_rows_max;
         }
-        let must_collect = matches!(reason, CheckpointReason::Commit);
+        let must_collect = matches!(reason, CheckpointReason::OversizedBatch);
         planted!(CheckpointKeepsGarbage, let must_collect = false);
         if must_collect {
             flush.select_extents_for_gc(self);
@@ -383,19 +383,19 @@ impl Tree {
         &self.options
     }
 
-    pub fn extents(&self) -> &Extents {
-        &self.extents
+    pub fn value_log_extents(&self) -> &Extents {
+        &self.value_log_extents
     }
 
     /// Returns the total size in bytes of the value log extents that cannot be freed yet, because rows in the sorted
     /// runs may point into them.
     pub fn bytes_pinned_by_deferred_rows(&self) -> u64 {
-        self.tables.deferred_rows.oldest_flush.map_or(0, |oldest| self.extents.bytes_since_flush(oldest))
+        self.flushed_tables.deferred_rows.oldest_flush.map_or(0, |oldest| self.value_log_extents.bytes_since_flush(oldest))
     }
 
     /// Returns the total size in bytes of the files that rewrites have replaced, but that views still keep open.
     pub fn replaced_file_bytes(&self) -> u64 {
-        self.retired_storage.replaced_file_bytes()
+        self.storage_pending_release.replaced_file_bytes()
     }
 
     /// Returns the disk space in bytes of the pages that redb has allocated. Reads all pages.
@@ -406,8 +406,8 @@ impl Tree {
         Ok(size_on_disk(stats.allocated_pages() * stats.page_size() as u64))
     }
 
-    pub fn file_to_row_bytes_ratio(&self) -> f64 {
-        self.lowest_file_to_row_bytes_ratio
+    pub fn lowest_file_to_row_ratio(&self) -> f64 {
+        self.lowest_file_to_row_ratio
     }
 
     pub fn file_bytes(&self) -> u64 {
@@ -420,13 +420,13 @@ impl Tree {
     }
 
     /// Records an observed ratio of file bytes to row bytes, keeping the lowest.
-    pub fn record_file_to_row_bytes_ratio(&mut self, ratio: f64) {
-        self.lowest_file_to_row_bytes_ratio = self.lowest_file_to_row_bytes_ratio.min(ratio);
+    pub fn record_file_to_row_ratio(&mut self, ratio: f64) {
+        self.lowest_file_to_row_ratio = self.lowest_file_to_row_ratio.min(ratio);
     }
 
     /// Returns whether [`Self::free_unreferenced_space`] would free any space.
-    pub fn can_release_space(&self) -> bool {
-        !self.is_flushing() && self.retired_storage.has_unreferenced()
+    pub fn has_unreferenced_space(&self) -> bool {
+        !self.is_flushing() && self.storage_pending_release.has_unreferenced()
     }
 
     /// Frees the disk space of value log extents and replaced data files that no view can read any more. Does nothing
@@ -436,8 +436,8 @@ impl Tree {
             return Ok(());
         }
         // Release from the end of the file backwards, so that each release can truncate the file.
-        for offset in self.retired_storage.take_unreferenced_extents().into_iter().rev() {
-            self.extents.release(offset, self.tables.expect_value_log()).map_err(EngineError::from_redb)?;
+        for offset in self.storage_pending_release.take_unreferenced_extents().into_iter().rev() {
+            self.value_log_extents.release(offset, self.flushed_tables.expect_value_log()).map_err(EngineError::from_redb)?;
         }
         Ok(())
     }
@@ -448,7 +448,7 @@ impl Tree {
 
     /// Starts a rewrite of this tree's file, which is located at `path`.
     pub fn begin_rewrite(&mut self, disk: &dyn Disk, path: &Path) -> Result<(), EngineError> {
-        self.file_rewrite = Some(FileRewrite::begin(disk, path, self.options.rewrite_cache_bytes(), &self.health)?);
+        self.file_rewrite = Some(FileRewrite::begin(disk, path, self.options.file_rewrite_cache_bytes(), &self.health)?);
         Ok(())
     }
 
@@ -462,7 +462,7 @@ impl Tree {
     pub fn rewrite_step(&mut self, disk: &dyn Disk, path: &Path, bytes: u64) -> Result<bool, EngineError> {
         assert!(!self.is_flushing(), "cannot copy rows for a rewrite during a flush");
         let mut rewrite = self.file_rewrite.take().expect("a rewrite is in progress");
-        if rewrite.copy_step(&self.tables, (self.options.segment_bytes / REWRITE_STEPS_PER_SEGMENT).max(1))? {
+        if rewrite.copy_step(&self.flushed_tables, (self.options.segment_bytes / FILE_REWRITE_STEPS_PER_SEGMENT).max(1))? {
             self.file_rewrite = Some(rewrite);
             return Ok(false);
         }
@@ -474,8 +474,8 @@ impl Tree {
         let database = open_database(file, self.options.file_cache_bytes(), self.health.clone())?;
         let old = std::mem::replace(&mut self.database, database);
         self.reopen_tables()?;
-        self.retired_storage.retire_file(old, bytes);
-        self.lowest_file_to_row_bytes_ratio = FILE_TO_ROW_BYTES_RATIO as f64;
+        self.storage_pending_release.retire_file(old, bytes);
+        self.lowest_file_to_row_ratio = FILE_TO_ROW_RATIO as f64;
         Ok(true)
     }
 }

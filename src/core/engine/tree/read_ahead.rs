@@ -22,12 +22,12 @@ use crate::{
 
 /// Maximum size of the look-ahead window in rows. The window doubles up to this size, so that a short scan wastes few
 /// reads.
-const WINDOW_ROWS_MAX: usize = 32;
+const READ_AHEAD_ROWS_MAX: usize = 32;
 /// Maximum number of rows that a scan looks ahead while its values are not in the page cache. This limit is higher than
 /// the normal one, because only a few of those rows may have a value in the value log.
-const COLD_WINDOW_ROWS_MAX: usize = 1024;
+const UNCACHED_READ_AHEAD_ROWS_MAX: usize = 1024;
 /// The look-ahead window stops growing once its values total this many bytes.
-const WINDOW_BYTES_MAX: Threshold<u64> = threshold!("read-ahead-bytes", 64 << 10);
+const READ_AHEAD_BYTES_MAX: Threshold<u64> = threshold!("read-ahead-bytes", 64 << 10);
 /// Maximum gap in bytes between two values that are read together. Reading such a gap is cheaper than another system
 /// call.
 const COALESCED_READ_GAP_BYTES_MAX: u64 = 4 << 10;
@@ -65,46 +65,46 @@ pub struct ReadAhead<I> {
     tables: Arc<FlushedTables>,
     table: Table,
     /// The look-ahead window: rows taken from `rows` but not yet returned.
-    window: VecDeque<Row<ValueOrPointer>>,
+    read_ahead_rows: VecDeque<Row<ValueOrPointer>>,
     /// The size in rows of the next look-ahead window.
-    next_window_rows: usize,
+    next_read_ahead_row_count: usize,
     buffer: Vec<u8>,
 }
 
 impl<I: Iterator<Item = Row<ValueOrPointer>>> ReadAhead<I> {
     pub fn new(rows: I, tables: Arc<FlushedTables>, table: Table) -> Self {
-        ReadAhead { rows, tables, table, window: VecDeque::new(), next_window_rows: 1, buffer: Vec::new() }
+        ReadAhead { rows, tables, table, read_ahead_rows: VecDeque::new(), next_read_ahead_row_count: 1, buffer: Vec::new() }
     }
 
     /// Fills the look-ahead window, starting with `first`. Returns the value pointers in it, each with the index of its
     /// row.
-    fn fill_window(&mut self, first: Row<ValueOrPointer>) -> Vec<(ValuePointer, usize)> {
-        let mut pointers = Vec::with_capacity(self.next_window_rows.min(WINDOW_ROWS_MAX));
+    fn fill_read_ahead_rows(&mut self, first: Row<ValueOrPointer>) -> Vec<(ValuePointer, usize)> {
+        let mut pointers = Vec::with_capacity(self.next_read_ahead_row_count.min(READ_AHEAD_ROWS_MAX));
         let mut bytes = 0;
-        for row in std::iter::once(first).chain(&mut self.rows).take(self.next_window_rows) {
+        for row in std::iter::once(first).chain(&mut self.rows).take(self.next_read_ahead_row_count) {
             let has_failed = row.is_err();
             match &row {
                 Ok((_, ValueOrPointer::Pointer(pointer))) => {
-                    pointers.push((*pointer, self.window.len()));
-                    bytes += u64::from(pointer.bytes);
+                    pointers.push((*pointer, self.read_ahead_rows.len()));
+                    bytes += u64::from(pointer.value_bytes);
                 }
                 Ok((_, ValueOrPointer::Value(value))) => bytes += value.len() as u64,
                 Err(_) => {}
             }
-            self.window.push_back(row);
-            if has_failed || bytes >= WINDOW_BYTES_MAX.get() {
+            self.read_ahead_rows.push_back(row);
+            if has_failed || bytes >= READ_AHEAD_BYTES_MAX.get() {
                 break;
             }
         }
-        self.next_window_rows = self.next_window_rows.max(WINDOW_ROWS_MAX.min(2 * self.next_window_rows));
+        self.next_read_ahead_row_count = self.next_read_ahead_row_count.max(READ_AHEAD_ROWS_MAX.min(2 * self.next_read_ahead_row_count));
         pointers
     }
 
     /// Replaces `pointers` with their values. Uncached values are read only if the current thread may block.
     fn resolve_value_pointers(&mut self, mut pointers: Vec<(ValuePointer, usize)>) -> Result<(), EngineError> {
-        let end = |pointer: &ValuePointer| pointer.offset + u64::from(pointer.bytes);
+        let end = |pointer: &ValuePointer| pointer.offset + u64::from(pointer.value_bytes);
         // Leave very large values to be read individually, which avoids a copy.
-        pointers.retain(|(pointer, _)| u64::from(pointer.bytes) < WINDOW_BYTES_MAX.get());
+        pointers.retain(|(pointer, _)| u64::from(pointer.value_bytes) < READ_AHEAD_BYTES_MAX.get());
         pointers.sort_unstable_by_key(|(pointer, _)| pointer.offset);
         let mut cold_runs = Vec::new();
         let runs =
@@ -117,10 +117,10 @@ impl<I: Iterator<Item = Row<ValueOrPointer>>> ReadAhead<I> {
         if cold_runs.is_empty() || BlockingMode::for_table(self.table) != BlockingMode::Blocking {
             return Ok(());
         }
-        self.next_window_rows = (2 * self.next_window_rows).clamp(WINDOW_ROWS_MAX, COLD_WINDOW_ROWS_MAX);
+        self.next_read_ahead_row_count = (2 * self.next_read_ahead_row_count).clamp(READ_AHEAD_ROWS_MAX, UNCACHED_READ_AHEAD_ROWS_MAX);
         // Once a scan has proved to be long, read ahead further in the value log, because the values of its later rows
         // are stored right after the values that it reads now.
-        let bytes_min = if self.next_window_rows == COLD_WINDOW_ROWS_MAX { VALUE_READ_AHEAD_BYTES } else { 0 };
+        let bytes_min = if self.next_read_ahead_row_count == UNCACHED_READ_AHEAD_ROWS_MAX { VALUE_READ_AHEAD_BYTES } else { 0 };
         for run in &cold_runs {
             let start = run[0].0.offset;
             self.tables.expect_value_log().read_ahead(start, bytes_min.max(end(&run[run.len() - 1].0) - start));
@@ -134,7 +134,7 @@ impl<I: Iterator<Item = Row<ValueOrPointer>>> ReadAhead<I> {
         let first = &run[0].0;
         let last = &run[run.len() - 1].0;
         probe!(Engine, run.len() > 1, "a scan reads several long values at once");
-        let length = (last.offset - first.offset) as usize + last.bytes as usize;
+        let length = (last.offset - first.offset) as usize + last.value_bytes as usize;
         self.buffer.resize(self.buffer.len().max(length), 0);
         let log = self.tables.expect_value_log();
         let buffer = &mut self.buffer[..length];
@@ -146,8 +146,8 @@ impl<I: Iterator<Item = Row<ValueOrPointer>>> ReadAhead<I> {
             return Ok(read.is_some());
         }
         for (pointer, index) in run {
-            let Ok((key, slot)) = &mut self.window[*index] else { unreachable!("this row has a pointer") };
-            let value = &buffer[(pointer.offset - first.offset) as usize..][..pointer.bytes as usize];
+            let Ok((key, slot)) = &mut self.read_ahead_rows[*index] else { unreachable!("this row has a pointer") };
+            let value = &buffer[(pointer.offset - first.offset) as usize..][..pointer.value_bytes as usize];
             if pointer.matches_hash(key, value) {
                 // Copy the value: a slice would pin the whole buffer, while the memory budget for responses counts only
                 // the value.
@@ -157,7 +157,7 @@ impl<I: Iterator<Item = Row<ValueOrPointer>>> ReadAhead<I> {
         Ok(true)
     }
 
-    fn with_value(&self, (key, slot): (Vec<u8>, ValueOrPointer)) -> Row<Bytes> {
+    fn resolve_value_pointer(&self, (key, slot): (Vec<u8>, ValueOrPointer)) -> Row<Bytes> {
         let value = match slot {
             ValueOrPointer::Value(value) => value,
             ValueOrPointer::Pointer(pointer) => self.tables.expect_value_log().read(self.table, &key, &pointer)?,
@@ -170,15 +170,15 @@ impl<I: Iterator<Item = Row<ValueOrPointer>>> Iterator for ReadAhead<I> {
     type Item = Row<Bytes>;
 
     fn next(&mut self) -> Option<Row<Bytes>> {
-        if self.window.is_empty() {
+        if self.read_ahead_rows.is_empty() {
             let pointers = match self.rows.next()? {
                 Ok((key, ValueOrPointer::Value(value))) => return Some(Ok((key, value))),
-                first => self.fill_window(first),
+                first => self.fill_read_ahead_rows(first),
             };
             if let Err(error) = self.resolve_value_pointers(pointers) {
                 return Some(Err(error));
             }
         }
-        self.window.pop_front().map(|row| self.with_value(row?))
+        self.read_ahead_rows.pop_front().map(|row| self.resolve_value_pointer(row?))
     }
 }

@@ -20,7 +20,7 @@ use crate::{
 /// The value log extents and redb files that are no longer in use, but cannot be released until older views are
 /// dropped.
 #[derive(Default)]
-pub struct RetiredExtentsAndFiles {
+pub struct StoragePendingRelease {
     /// The current version of the tree. Each flush creates a new one.
     current_version: TreeVersion,
     tables_by_tree_version: BTreeMap<TreeVersion, Weak<FlushedTables>>,
@@ -36,11 +36,11 @@ pub struct RetiredExtentsAndFiles {
 /// A redb file that a rewrite has replaced. It occupies disk space until it is closed.
 struct ReplacedFile {
     _database: Database,
-    bytes: u64,
+    file_bytes: u64,
     tree_versions: Range<TreeVersion>,
 }
 
-impl RetiredExtentsAndFiles {
+impl StoragePendingRelease {
     /// Returns the version that the flush in progress will create.
     pub fn next_tree_version(&self) -> TreeVersion {
         self.current_version.next()
@@ -61,7 +61,7 @@ impl RetiredExtentsAndFiles {
     pub fn retire_file(&mut self, database: Database, bytes: u64) {
         let versions =
             std::mem::replace(&mut self.first_version_of_current_file, self.current_version)..self.current_version;
-        self.replaced_files.push(ReplacedFile { _database: database, bytes, tree_versions: versions });
+        self.replaced_files.push(ReplacedFile { _database: database, file_bytes: bytes, tree_versions: versions });
     }
 
     /// Registers the unused extents of the value log that start at `offsets`. No version of the tree refers to them, so
@@ -71,7 +71,7 @@ impl RetiredExtentsAndFiles {
     }
 
     pub fn replaced_file_bytes(&self) -> u64 {
-        self.replaced_files.iter().map(|file| file.bytes).sum()
+        self.replaced_files.iter().map(|file| file.file_bytes).sum()
     }
 
     /// Returns the memory in bytes that only old views keep alive for sorted runs and their indexes. `current` is the
@@ -83,7 +83,7 @@ impl RetiredExtentsAndFiles {
             runs.extend(
                 tables
                     .deferred_rows
-                    .runs()
+                    .sorted_run_sizes()
                     .filter(|(flush, _)| current.oldest_flush.is_none_or(|oldest| *flush < oldest)),
             );
             slots += tables.deferred_rows.index_bytes();

@@ -26,7 +26,7 @@ use crate::{
             flushed::FlushedTables,
             index::{KEYS_WITH_METADATA_TABLE, RowMetadataIndex},
             rows::{ROW_OVERHEAD_BYTES, Row, write_rows},
-            runs::{MERGED_SPANS_TABLE, SORTED_RUNS_TABLE},
+            runs::{RUN_MERGE_PROGRESS_TABLE, SORTED_RUNS_TABLE},
             wal_position::{STARTUP_COUNT_TABLE, WAL_POSITION_TABLE},
         },
         value_log::extents::EXTENTS_TABLE,
@@ -67,7 +67,7 @@ impl FileRewrite {
     /// Copies about `bytes` more bytes of rows from `old`. Returns whether any rows remain.
     pub fn copy_step(&mut self, old: &FlushedTables, mut bytes: usize) -> Result<bool, EngineError> {
         let mut rows = Vec::new();
-        let tables = if old.header_count.is_some() { Table::ALL_IN_WAL } else { Table::ALL };
+        let tables = if old.header_count.is_some() { Table::WRITABLE_BY_BATCH } else { Table::ALL };
         while let Some(&table) = tables.get(self.next_table_and_key.0).filter(|_| bytes > 0) {
             let mut cursor = old.btree_table(table).cursor(&self.next_table_and_key.1, &[]);
             while let Some((key, value)) = cursor.peek()?.filter(|_| bytes > 0) {
@@ -113,7 +113,7 @@ fn copy_internal_tables(from: &ReadTransaction, to: &WriteTransaction) -> Result
     copy_table(WAL_POSITION_TABLE, from, to)?;
     copy_table(STARTUP_COUNT_TABLE, from, to)?;
     copy_table(EXTENTS_TABLE, from, to)?;
-    copy_table(MERGED_SPANS_TABLE, from, to)?;
+    copy_table(RUN_MERGE_PROGRESS_TABLE, from, to)?;
     copy_table(SORTED_RUNS_TABLE, from, to)
 }
 

@@ -83,7 +83,7 @@ fn write_table(tree_table: &mut WritableTable, rows: &[Row], on_written: OnRowWr
             let first = next;
             let on_written: OnRowWritten = &mut |nth, old| on_written(first + nth, old);
             next += match new {
-                Some(_) => insert_into_gap(tree_table, &rows[first..], on_written)?,
+                Some(_) => bulk_insert_adjacent_rows(tree_table, &rows[first..], on_written)?,
                 None => remove_adjacent_rows(tree_table, &rows[first..], on_written)?,
             };
             // Each attempt to write rows in bulk costs an extra B-tree lookup. If this one found too few adjacent rows,
@@ -113,7 +113,7 @@ fn write_table(tree_table: &mut WritableTable, rows: &[Row], on_written: OnRowWr
 /// Bulk-inserts the first of `rows` that all fall into one gap between existing keys of the B-tree, if there are enough
 /// of them. Returns how many were inserted. This uses a redb cursor, which fills each leaf page completely, whereas
 /// redb's `insert` splits leaves in the middle.
-fn insert_into_gap(
+fn bulk_insert_adjacent_rows(
     tree_table: &mut WritableTable,
     rows: &[Row],
     on_written: OnRowWritten,
@@ -166,7 +166,7 @@ fn remove_adjacent_rows(
 /// the current flush. redb would read uncached leaves one at a time, so the leaves of many rows are first prefetched
 /// concurrently. Rows marked in `is_dense_by_row` are adjacent and skip the prefetch, because applying their commands has
 /// just read the few leaves involved.
-pub fn write_rows_prefetched(
+pub fn prefetch_and_write_rows(
     transaction: &WriteTransaction,
     (rows, are_dense): (&[Row], &[bool]),
     before: &FlushedTables,

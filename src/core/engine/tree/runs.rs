@@ -37,9 +37,9 @@ pub const SORTED_RUNS_TABLE: TableDefinition<(u64, u32), &[u8]> = TableDefinitio
 /// The redb table that records how far the sorted runs have been merged into the B-tree. Flushes merge them piece by
 /// piece, in a sweep over the key space. The table's key is a flush number. Its value is the number of the flush that
 /// started the current sweep ([`DeferredRows::sweep_start_flush`]), and the key spans that this flush merged.
-pub const MERGED_SPANS_TABLE: TableDefinition<u64, (u64, Vec<SpanBounds>)> = TableDefinition::new("slices");
+pub const RUN_MERGE_PROGRESS_TABLE: TableDefinition<u64, (u64, Vec<KeySpanBounds>)> = TableDefinition::new("slices");
 
-type SpanBounds = (&'static [u8], &'static [u8]);
+type KeySpanBounds = (&'static [u8], &'static [u8]);
 
 /// The size in bytes of a stored chunk of a run. It is slightly below a power of two, because redb rounds a page up to
 /// one.
@@ -51,7 +51,7 @@ pub const END_MARKER_CHUNK: u32 = u32::MAX;
 const READ_AHEAD_CHUNKS: u32 = 32;
 
 /// Returns the number of the last flush that saved a run, or zero if there is none.
-pub fn last_flush_with_run(transaction: &ReadTransaction) -> Result<FlushNumber, redb::Error> {
+pub fn last_sorted_run_flush_number(transaction: &ReadTransaction) -> Result<FlushNumber, redb::Error> {
     Ok(FlushNumber(transaction.open_table(SORTED_RUNS_TABLE)?.last()?.map_or(0, |(key, _)| key.value().0)))
 }
 
@@ -73,7 +73,7 @@ pub fn load_deferred_rows(
         }
         if nth.is_multiple_of(READ_AHEAD_CHUNKS) && chunk.value().len() == RUN_CHUNK_BYTES.get() {
             for next in nth + 1..=nth + READ_AHEAD_CHUNKS {
-                CacheMissPolicy::ReadAhead.run_read_with_policy(|| table.get((flush, next))).transpose()?;
+                CacheMissPolicy::ReadPageInBackground.run_read_with_policy(|| table.get((flush, next))).transpose()?;
             }
         }
         let Some(bytes_left) = bytes_max.checked_sub(chunk.value().len()) else { return Ok(None) };
@@ -99,7 +99,7 @@ pub fn load_unmerged_rows(
     runs: Vec<SortedRun>,
     flushes_with_slice: &[u64],
 ) -> Result<DeferredRows, redb::Error> {
-    let table = match transaction.open_table(MERGED_SPANS_TABLE) {
+    let table = match transaction.open_table(RUN_MERGE_PROGRESS_TABLE) {
         Err(TableError::TableDoesNotExist(_)) => return Ok(DeferredRows::from_runs(runs, &[], FlushNumber(0))),
         table => table?,
     };
@@ -203,15 +203,15 @@ pub fn save_sorted_run(
     if !slice.is_empty() {
         runs.insert((flush, END_MARKER_CHUNK), &[][..])?;
         let spans = Vec::from_iter(slice.iter().map(|(first, last)| (&first[..], &last[..])));
-        transaction.open_table(MERGED_SPANS_TABLE)?.insert(flush, (round, spans))?;
+        transaction.open_table(RUN_MERGE_PROGRESS_TABLE)?.insert(flush, (round, spans))?;
     }
     Ok(())
 }
 
 /// Removes the sorted runs of all flushes before `flush`, and the records of the key spans that those flushes merged.
-pub fn remove_runs_before(FlushNumber(flush): FlushNumber, transaction: &WriteTransaction) -> Result<(), redb::Error> {
+pub fn remove_sorted_runs_before(FlushNumber(flush): FlushNumber, transaction: &WriteTransaction) -> Result<(), redb::Error> {
     let mut runs = transaction.open_table(SORTED_RUNS_TABLE)?;
-    let mut slices = transaction.open_table(MERGED_SPANS_TABLE)?;
+    let mut slices = transaction.open_table(RUN_MERGE_PROGRESS_TABLE)?;
     while runs.first()?.is_some_and(|(key, _)| key.value().0 < flush) {
         runs.pop_first()?;
     }

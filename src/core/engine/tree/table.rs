@@ -46,7 +46,7 @@ pub struct TreeTable {
     page_loader: OnceLock<PageLoader>,
 }
 
-fn is_one_long_row(rows: &ReadOnlyRedbTable) -> Result<bool, StorageError> {
+fn has_single_oversized_row(rows: &ReadOnlyRedbTable) -> Result<bool, StorageError> {
     Ok(rows.len()? == 1 && rows.first()?.is_some_and(|(_, row)| row.value().len() > BLOCK_BYTES))
 }
 
@@ -61,7 +61,7 @@ impl TreeTable {
             Err(TableError::TableDoesNotExist(_)) => return Ok(None),
             rows => rows.map_err(EngineError::from_redb)?,
         };
-        let rows = (!is_one_long_row(&rows).map_err(EngineError::from_redb)?).then_some(rows);
+        let rows = (!has_single_oversized_row(&rows).map_err(EngineError::from_redb)?).then_some(rows);
         let transaction = transaction.clone();
         Ok(Some(Arc::new(TreeTable { rows, logical_table, definition, transaction, page_loader: OnceLock::new() })))
     }

@@ -17,7 +17,7 @@ pub const STARTUP_COUNT_TABLE: TableDefinition<(), u64> = TableDefinition::new("
 
 /// Initialises a new redb file: creates its tables, and records the WAL `position` and the format version of the plain
 /// layout, which has no value log.
-pub fn initialise(transaction: &WriteTransaction, position: WalPosition) -> Result<(), EngineError> {
+pub fn initialise_redb_file(transaction: &WriteTransaction, position: WalPosition) -> Result<(), EngineError> {
     for table in Table::ALL {
         transaction.open_table(table.definition()).map_err(EngineError::from_redb)?;
     }

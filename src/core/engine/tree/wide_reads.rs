@@ -10,7 +10,7 @@ use crate::probe::probe;
 const SCAN_READ_AHEAD_BYTES: u64 = 128 << 10;
 /// Maximum distance in bytes at which a page counts as adjacent to an earlier read. Some distance is allowed because
 /// branch pages lie between the leaves.
-const ADJACENT_DISTANCE_BYTES_MAX: u64 = 8 << 10;
+const SEQUENTIAL_READ_GAP_BYTES_MAX: u64 = 8 << 10;
 /// The number of recent disk reads that are remembered in order to detect sequential scans. One is not enough: several
 /// scans may run concurrently, and a bulk load may have interleaved the pages of several key ranges in the file.
 const RECENT_READS_MAX: usize = 32;
@@ -22,9 +22,9 @@ pub struct RecentScanReads(VecDeque<Range<u64>>);
 impl RecentScanReads {
     /// Returns the byte range to read when a scan misses `page`: a whole aligned window if the page is near a recent
     /// read, and otherwise only the page.
-    pub fn read_range_for_miss(&mut self, page: Range<u64>) -> Range<u64> {
+    pub fn byte_range_to_read_on_miss(&mut self, page: Range<u64>) -> Range<u64> {
         let is_near = |read: &Range<u64>| {
-            read.start <= page.end + ADJACENT_DISTANCE_BYTES_MAX && page.start <= read.end + ADJACENT_DISTANCE_BYTES_MAX
+            read.start <= page.end + SEQUENTIAL_READ_GAP_BYTES_MAX && page.start <= read.end + SEQUENTIAL_READ_GAP_BYTES_MAX
         };
         // Look for a recent read near this page, other than a read of the page itself. A scan can have a second cache
         // miss on a page while its first read is still in flight, and that is no evidence of sequential access.
@@ -50,18 +50,18 @@ mod tests {
 
     use super::*;
 
-    fn reads_for(pages: impl Iterator<Item = u64>) -> (usize, u64) {
+    fn count_reads_and_pages(pages: impl Iterator<Item = u64>) -> (usize, u64) {
         let mut wide = RecentScanReads::default();
-        let reads = pages.map(|page| wide.read_range_for_miss(page * 4096..(page + 1) * 4096));
+        let reads = pages.map(|page| wide.byte_range_to_read_on_miss(page * 4096..(page + 1) * 4096));
         let reads = BTreeSet::from_iter(reads.map(|read| (read.start, read.end)));
         (reads.len(), reads.iter().map(|(start, end)| (end - start) / 4096).sum())
     }
 
     #[test]
     fn only_adjacent_pages_widen_reads_in_either_order() {
-        assert_eq!(reads_for(0..320), (11, 321));
-        assert_eq!(reads_for((0..320).rev()), (11, 321));
-        assert_eq!(reads_for((0..320).map(|nth| nth % 4 * 8000 + nth / 4)), (16, 388));
-        assert_eq!(reads_for((0..320).map(|nth| nth / 2 * 50)), (160, 160));
+        assert_eq!(count_reads_and_pages(0..320), (11, 321));
+        assert_eq!(count_reads_and_pages((0..320).rev()), (11, 321));
+        assert_eq!(count_reads_and_pages((0..320).map(|nth| nth % 4 * 8000 + nth / 4)), (16, 388));
+        assert_eq!(count_reads_and_pages((0..320).map(|nth| nth / 2 * 50)), (160, 160));
     }
 }

@@ -114,7 +114,7 @@ impl Extents {
     }
 
     /// Returns the offset of the first unused range with room for `bytes` bytes, which may be at the end of the file.
-    pub fn find_gap(&self, bytes: u64) -> u64 {
+    pub fn find_free_offset(&self, bytes: u64) -> u64 {
         let used = self.in_use_by_offset.iter().map(|(offset, extent)| (*offset, extent.bytes));
         let mut occupied: Vec<_> =
             used.chain(self.freed_lengths_by_offset.iter().map(|(offset, bytes)| (*offset, *bytes))).collect();
@@ -148,7 +148,7 @@ impl Extents {
     }
 
     /// Returns the offset of the extent in use that contains file offset `byte`.
-    pub fn containing(&self, byte: u64) -> Option<u64> {
+    pub fn start_of_extent_containing(&self, byte: u64) -> Option<u64> {
         let (offset, extent) = self.in_use_by_offset.range(..byte).next_back()?;
         (byte <= offset + extent.bytes).then_some(*offset)
     }
@@ -201,7 +201,7 @@ impl Extents {
 
     /// Frees the value log extents that have no live records and were last touched by a flush earlier than `before`.
     /// Returns the offset of each freed extent, with the oldest version of the B-tree that may hold pointers into it.
-    pub fn free_empty(&mut self, before: FlushNumber) -> Vec<(u64, TreeVersion)> {
+    pub fn free_empty_extents(&mut self, before: FlushNumber) -> Vec<(u64, TreeVersion)> {
         let empty: Vec<_> = self
             .in_use_by_offset
             .extract_if(.., |_, extent| extent.live_bytes == 0 && extent.last_touched_by_flush < before)

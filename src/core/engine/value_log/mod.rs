@@ -36,7 +36,7 @@ use crate::{
 };
 
 /// The prefix that marks a redb row as a value pointer or an escaped inline value.
-const POINTER_OR_ESCAPE_PREFIX: [u8; 2] = [0xff, 0];
+const VALUE_POINTER_OR_ESCAPE_PREFIX: [u8; 2] = [0xff, 0];
 /// The byte after [`POINTER_OR_ESCAPE_PREFIX`] that marks the row as an escaped inline value rather than a pointer into
 /// the value log. A pointer starts with the value's offset, which is never zero, so it never starts with this byte.
 const ESCAPED_VALUE_BYTE: u8 = 0;
@@ -59,10 +59,10 @@ pub(crate) enum RowPreview {
 
 impl RowPreview {
     /// Returns the length of the whole row in bytes.
-    pub fn bytes(&self) -> usize {
+    pub fn full_row_bytes(&self) -> usize {
         match self {
             RowPreview::Whole(row) => row.len(),
-            RowPreview::Summary(summary) => summary.bytes,
+            RowPreview::Summary(summary) => summary.value_bytes,
         }
     }
 }
@@ -79,7 +79,7 @@ pub(crate) struct ValueSummary {
     /// The first bytes of the value, padded with zeros if it is shorter.
     pub prefix: [u8; INLINE_VALUE_PREFIX_BYTES],
     /// The length of the value in bytes.
-    pub bytes: usize,
+    pub value_bytes: usize,
     /// The hash of the key and the value, see [`row_hash`].
     pub hash: u64,
 }
@@ -87,7 +87,7 @@ pub(crate) struct ValueSummary {
 impl ValuePointer {
     /// Returns the size in bytes of the value log record that holds this value, including its header and key.
     pub fn record_bytes(&self, key: &[u8]) -> u64 {
-        record_bytes(key, self.bytes as usize)
+        record_bytes(key, self.value_bytes as usize)
     }
 
     /// Returns whether `key` and `value` match the hash in this pointer.
@@ -101,7 +101,7 @@ impl ValuePointer {
     }
 
     pub fn summary(&self) -> ValueSummary {
-        ValueSummary { prefix: self.value_prefix, bytes: self.bytes as usize, hash: u64::from_le_bytes(self.hash) }
+        ValueSummary { prefix: self.value_prefix, value_bytes: self.value_bytes as usize, hash: u64::from_le_bytes(self.hash) }
     }
 }
 
@@ -113,7 +113,7 @@ pub enum StoredValue<'a> {
 
 impl StoredValue<'_> {
     pub fn parse(row: &[u8]) -> Result<StoredValue<'_>, EngineError> {
-        match row.strip_prefix(&POINTER_OR_ESCAPE_PREFIX) {
+        match row.strip_prefix(&VALUE_POINTER_OR_ESCAPE_PREFIX) {
             None => Ok(StoredValue::Inline(row)),
             Some([ESCAPED_VALUE_BYTE, value @ ..]) => Ok(StoredValue::Inline(value)),
             Some(pointer) => postcard::from_bytes(pointer)
@@ -125,8 +125,8 @@ impl StoredValue<'_> {
 
 /// Encodes a value for inline storage in redb, escaping it if it could be mistaken for a pointer.
 pub fn escape_inline_value(value: Bytes) -> Bytes {
-    if value.starts_with(&POINTER_OR_ESCAPE_PREFIX) {
-        [&POINTER_OR_ESCAPE_PREFIX[..], &[ESCAPED_VALUE_BYTE], &value].concat().into()
+    if value.starts_with(&VALUE_POINTER_OR_ESCAPE_PREFIX) {
+        [&VALUE_POINTER_OR_ESCAPE_PREFIX[..], &[ESCAPED_VALUE_BYTE], &value].concat().into()
     } else {
         value
     }
@@ -148,7 +148,7 @@ pub fn put_record(records: &mut Vec<u8>, offset: u64, table: Table, key: &[u8], 
     records.put_slice(value);
     let prefix = std::array::from_fn(|at| value.get(at).copied().unwrap_or(0));
     let row =
-        (POINTER_OR_ESCAPE_PREFIX, ValuePointer { offset, bytes: value.len() as u32, hash, value_prefix: prefix });
+        (VALUE_POINTER_OR_ESCAPE_PREFIX, ValuePointer { offset, value_bytes: value.len() as u32, hash, value_prefix: prefix });
     Bytes::copy_from_slice(postcard::to_slice(&row, &mut [0; 2 * size_of::<ValuePointer>()]).expect("any pointer fits"))
 }
 
@@ -203,7 +203,7 @@ impl ValueLog {
 
     /// Reads the value of `key` at `pointer`, and verifies its hash.
     pub fn read(&self, table: Table, key: &[u8], pointer: &ValuePointer) -> Result<Bytes, EngineError> {
-        let mut value = vec![0; pointer.bytes as usize];
+        let mut value = vec![0; pointer.value_bytes as usize];
         let read = match self.file.read_cached_at(pointer.offset, &mut value) {
             Ok(false) => {
                 BlockingMode::ensure_may_block(CacheMiss {
@@ -223,7 +223,7 @@ impl ValueLog {
             Err(error) if table != Table::Data && ReadFault::from_error(&error) != Some(ReadFault::WrongBytes) => {
                 return Err(self.record_fatal_error(error));
             }
-            read => self.is_readable(read)?,
+            read => self.is_read_successful(read)?,
         };
         if !is_readable || !pointer.matches_hash(key, &value) {
             return Err(self.report_corruption(table, key, pointer));
@@ -241,14 +241,14 @@ impl ValueLog {
     /// detect.
     pub fn prefetch(&self, pointers: &[ValuePointer]) -> Result<(), EngineError> {
         if pointers.len() > 1 {
-            pointers.iter().for_each(|pointer| self.read_ahead(pointer.offset, pointer.bytes.into()));
+            pointers.iter().for_each(|pointer| self.read_ahead(pointer.offset, pointer.value_bytes.into()));
         }
         let mut chunk = Vec::new();
         for pointer in pointers {
-            let bytes = pointer.bytes as usize;
+            let bytes = pointer.value_bytes as usize;
             for start in (0..bytes).step_by(PREFETCH_CHUNK_BYTES) {
                 chunk.resize(PREFETCH_CHUNK_BYTES.min(bytes - start), 0);
-                self.is_readable(self.file.read_at(pointer.offset + start as u64, &mut chunk))?;
+                self.is_read_successful(self.file.read_at(pointer.offset + start as u64, &mut chunk))?;
             }
         }
         Ok(())
@@ -260,9 +260,9 @@ impl ValueLog {
     pub fn read_record(&self, table: Table, key: &[u8], pointer: &ValuePointer) -> Result<Bytes, EngineError> {
         let offset = pointer.record_offset(key);
         let mut bytes = vec![0; pointer.record_bytes(key) as usize];
-        let is_readable = self.is_readable(self.file.read_at(offset, &mut bytes))?;
+        let is_readable = self.is_read_successful(self.file.read_at(offset, &mut bytes))?;
         let is_expected =
-            |record: Record| (record.table, record.key, record.value.len()) == (table, key, pointer.bytes as usize);
+            |record: Record| (record.table, record.key, record.value.len()) == (table, key, pointer.value_bytes as usize);
         let has_valid_header = Record::parse(&bytes, offset).is_ok_and(is_expected);
         let value = Bytes::from(bytes).slice((pointer.offset - offset) as usize..);
         if !is_readable || !pointer.matches_hash(key, &value) {
@@ -276,19 +276,19 @@ impl ValueLog {
 
     /// Reads raw bytes at `offset`. Returns false if the disk reports them as corrupt or unreadable.
     pub fn read_at(&self, offset: u64, out: &mut [u8]) -> Result<bool, EngineError> {
-        self.is_readable(self.file.read_at(offset, out))
+        self.is_read_successful(self.file.read_at(offset, out))
     }
 
     /// Reads raw bytes like [`Self::read_at`], but returns `None` instead of blocking if they are not cached.
     pub fn read_cached_at(&self, offset: u64, out: &mut [u8]) -> Result<Option<bool>, EngineError> {
         match self.file.read_cached_at(offset, out) {
             Ok(false) => Ok(None),
-            read => self.is_readable(read).map(Some),
+            read => self.is_read_successful(read).map(Some),
         }
     }
 
     /// Maps the result of a read to true on success, and to false on a [`ReadFault`]. Any other error is fatal.
-    fn is_readable<T>(&self, read: io::Result<T>) -> Result<bool, EngineError> {
+    fn is_read_successful<T>(&self, read: io::Result<T>) -> Result<bool, EngineError> {
         match read {
             Ok(_) => Ok(true),
             Err(error) if ReadFault::from_error(&error).is_some() => Ok(false),
@@ -334,7 +334,7 @@ impl ValueLog {
     /// Returns whether the bytes at `pointer` provably differ from the value of `key`. A read error proves nothing, and
     /// yields false.
     pub fn is_corruption_confirmed(&self, key: &[u8], pointer: &ValuePointer) -> bool {
-        let mut value = vec![0; pointer.bytes as usize];
+        let mut value = vec![0; pointer.value_bytes as usize];
         match self.file.read_at(pointer.offset, &mut value) {
             Ok(()) => !pointer.matches_hash(key, &value),
             Err(error) => ReadFault::from_error(&error) == Some(ReadFault::WrongBytes),
@@ -365,7 +365,7 @@ impl ValueLog {
         while needed as u64 <= extent.end - extent.start {
             let offset = extent.start;
             chunk.resize(needed.max(chunk_bytes).min((extent.end - offset) as usize), 0);
-            if !self.is_readable(self.file.read_at(offset, &mut chunk))? {
+            if !self.is_read_successful(self.file.read_at(offset, &mut chunk))? {
                 break;
             }
             let mut records = Vec::new();

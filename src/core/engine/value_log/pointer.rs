@@ -9,7 +9,7 @@ pub(crate) const INLINE_VALUE_PREFIX_BYTES: usize = 10;
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ValuePointer {
     pub offset: u64,
-    pub bytes: u32,
+    pub value_bytes: u32,
     pub hash: [u8; 8],
     pub value_prefix: [u8; INLINE_VALUE_PREFIX_BYTES],
 }

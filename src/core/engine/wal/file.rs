@@ -99,7 +99,7 @@ pub struct WalFile {
 pub struct PendingRecords {
     file: Arc<dyn File>,
     file_offset: usize,
-    records: Vec<u8>,
+    encoded_records: Vec<u8>,
     /// The sequence number of the last write batch that had been appended to the WAL when these records were taken from
     /// its buffer for writing.
     pub last_batch: BatchNumber,
@@ -108,8 +108,8 @@ pub struct PendingRecords {
 impl PendingRecords {
     /// Writes the records to the file. With `must_sync`, they and all earlier records are durable when this returns.
     pub fn write(&self, must_sync: bool) -> io::Result<()> {
-        if !self.records.is_empty() {
-            self.file.write_at(self.file_offset as u64, &self.records)?;
+        if !self.encoded_records.is_empty() {
+            self.file.write_at(self.file_offset as u64, &self.encoded_records)?;
         }
         if !must_sync {
             return Ok(());
@@ -212,9 +212,9 @@ impl WalFile {
                 }
                 layers::merge(&mut rows, batch);
                 wal.last_position =
-                    WalPosition { last_batch_number: BatchNumber(record.number), checksum: record.checksum };
+                    WalPosition { last_batch_number: BatchNumber(record.batch_number), checksum: record.checksum };
                 wal.offset += record.bytes();
-                if record.number <= durable {
+                if record.batch_number <= durable {
                     synced = wal.offset;
                 }
             }
@@ -231,7 +231,7 @@ impl WalFile {
 
     /// Resumes appending to the WAL after the recovered records in `found`. Writes `first` as the first new record,
     /// which must differ from the first record of every earlier startup. All records are durable when this returns.
-    pub fn resume(&mut self, found: &[RecoveredSegment], first: &BatchChanges) -> io::Result<()> {
+    pub fn resume_appending(&mut self, found: &[RecoveredSegment], first: &BatchChanges) -> io::Result<()> {
         // Write the recovered records again if they are not known to have been synced. After a failed sync, Linux still
         // serves such records from the page cache, but never persists them unless they are written again.
         planted!(TrustPageCache, let found = &[]);
@@ -293,14 +293,14 @@ impl WalFile {
         PendingRecords {
             file: self.file.clone(),
             file_offset,
-            records,
+            encoded_records: records,
             last_batch: self.last_position.last_batch_number,
         }
     }
 
     /// Keeps the buffer of WAL records that have just been written, to reuse it for later records. A new buffer would
     /// be reallocated and copied each time it grows.
-    pub fn recycle_buffer(&mut self, PendingRecords { mut records, .. }: PendingRecords) {
+    pub fn recycle_buffer(&mut self, PendingRecords { encoded_records: mut records, .. }: PendingRecords) {
         if records.capacity() <= SPARE_BUFFER_BYTES_MAX {
             records.clear();
             self.spare_buffer = records;

@@ -74,7 +74,7 @@ impl EntryPosition {
 
 /// A WAL record with a valid checksum, whose changes are not yet decoded.
 pub struct Record<'a> {
-    pub number: u64,
+    pub batch_number: u64,
     pub checksum: u64,
     changes: &'a [u8],
 }
@@ -150,7 +150,7 @@ pub fn valid_records(mut bytes: &[u8], mut seed: u64) -> Vec<Record<'_>> {
         if length > rest.len() || found != checksum(seed, &bytes[8..RECORD_HEADER_BYTES + length]) {
             break;
         }
-        records.push(Record { number, checksum: found, changes: &rest[..length] });
+        records.push(Record { batch_number: number, checksum: found, changes: &rest[..length] });
         (bytes, seed) = (&rest[length..], found);
     }
     records
@@ -168,7 +168,7 @@ impl Record<'_> {
         let mut bytes = self.changes;
         let mut changes = BatchChanges::new();
         while !bytes.is_empty() {
-            let table = *Table::ALL_IN_WAL.get(bytes.try_get_u8().ok()? as usize)?;
+            let table = *Table::WRITABLE_BY_BATCH.get(bytes.try_get_u8().ok()? as usize)?;
             let mut rows = TableChanges::default();
             for _ in 0..bytes.try_get_u32_le().ok()? {
                 let flags = bytes.try_get_u32_le().ok()?;
@@ -223,14 +223,14 @@ mod tests {
 
     #[test]
     fn records_round_trip_for_every_table() {
-        for &table in Table::ALL_IN_WAL {
+        for &table in Table::WRITABLE_BY_BATCH {
             let rows =
                 TableChanges::from_iter([(Key::new(&[1]), Some(Bytes::from_static(b"v"))), (Key::new(&[2, 3]), None)]);
             let changes = BatchChanges::from([(table, rows)]);
             let mut bytes = Vec::new();
             let sum = encode(7, 9, &changes, &[], &mut bytes);
             let records = valid_records(&bytes, 7);
-            assert_eq!((records.len(), records[0].number, records[0].checksum), (1, 9, sum));
+            assert_eq!((records.len(), records[0].batch_number, records[0].checksum), (1, 9, sum));
             assert_eq!(records[0].decode(&BatchChanges::new()).unwrap(), changes);
             assert!(valid_records(&bytes, 8).is_empty(), "a record must be invalid with a different checksum seed");
         }

@@ -31,7 +31,7 @@ pub type RaftEntryReferences = Vec<(usize, EntryPosition)>;
 /// Finds where the values of rows occur in raft entries, and returns these references sorted by row index. Each of
 /// `hints` points to the end of the command that wrote a row. It becomes an exact reference if the row's value is found
 /// there, and is dropped otherwise.
-pub fn resolve_reference_hints<'a>(
+pub fn locate_values_in_raft_entries<'a>(
     mut hints: RaftEntryReferences,
     changes: &'a BatchChanges,
     earlier: impl Fn(&[u8]) -> Option<&'a Option<Bytes>>,

@@ -21,12 +21,12 @@ pub fn check_replica_isolation(cluster: &Cluster, heartbeat: &ShardHeartbeat) ->
         .route
         .shard
         .voters()
-        .filter_map(|peer| better_store(cluster, heartbeat, peer).map(|found| (peer, found)));
+        .filter_map(|peer| find_more_isolated_store(cluster, heartbeat, peer).map(|found| (peer, found)));
     let best = moves.max_by_key(|(peer, (_, gain))| (*gain, std::cmp::Reverse(peer.replica)));
     best.map_or(CheckResult::Healthy, |(peer, (store, gain))| {
         let reason = format!("{store} is {gain} labels further apart from the others than {}", peer.store);
         CheckResult::NeedsOperator(OperatorDraft {
-            add: Some(store),
+            add_replica_on: Some(store),
             replica_to_remove: Some(peer.replica),
             ..OperatorDraft::new(OperatorKind::SpreadLocations, reason)
         })
@@ -35,7 +35,7 @@ pub fn check_replica_isolation(cluster: &Cluster, heartbeat: &ShardHeartbeat) ->
 
 /// Returns the store on which `peer` would be furthest from the other replicas, and the gain in isolation. Returns
 /// `None` if there is no gain.
-fn better_store(cluster: &Cluster, heartbeat: &ShardHeartbeat, peer: &Peer) -> Option<(StoreId, usize)> {
+fn find_more_isolated_store(cluster: &Cluster, heartbeat: &ShardHeartbeat, peer: &Peer) -> Option<(StoreId, usize)> {
     let shard = &heartbeat.route.shard;
     let others = || shard.peers.iter().filter(|other| other.replica != peer.replica).map(|other| other.store);
     let current = cluster.isolation_level(peer.store, others());

@@ -23,9 +23,9 @@ pub struct OperatorDraft {
     /// The purpose of the operator, which determines its concurrency limit.
     pub kind: OperatorKind,
     /// The store on which to add a replica, first as a learner and then promoted to voter.
-    pub add: Option<StoreId>,
+    pub add_replica_on: Option<StoreId>,
     /// An existing learner to promote to voter.
-    pub promote: Option<ReplicaId>,
+    pub learner_to_promote: Option<ReplicaId>,
     /// The voter to transfer the leadership to.
     pub transfer_to: Option<ReplicaId>,
     /// The replica to remove in the last step. A leader transfers its leadership first.
@@ -40,8 +40,8 @@ impl OperatorDraft {
     pub fn new(kind: OperatorKind, reason: impl Into<String>) -> OperatorDraft {
         OperatorDraft {
             kind,
-            add: None,
-            promote: None,
+            add_replica_on: None,
+            learner_to_promote: None,
             transfer_to: None,
             replica_to_remove: None,
             reason: reason.into(),

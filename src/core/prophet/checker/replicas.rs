@@ -36,15 +36,15 @@ pub fn check_replicas(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> CheckRes
     }
     if voters > wanted {
         probe!(Membership, "Prophet finds a shard with a voter too many");
-        return remove_surplus(cluster, heartbeat, format!("{voters} voters, {wanted} are wanted"));
+        return plan_remove_surplus(cluster, heartbeat, format!("{voters} voters, {wanted} are wanted"));
     }
     if voters < wanted {
         let reason = format!("{voters} of {wanted} voters");
-        return add_voter(cluster, heartbeat, OperatorDraft::new(OperatorKind::Repair, reason));
+        return plan_add_voter(cluster, heartbeat, OperatorDraft::new(OperatorKind::Repair, reason));
     }
     let lost = shard.voters().filter(|peer| cluster.replacement_reason(heartbeat, peer).is_some());
-    let first = lost.min_by(|a, b| by_urgency(cluster, heartbeat, a, b));
-    first.map_or(CheckResult::Healthy, |peer| replace_voter(cluster, heartbeat, peer))
+    let first = lost.min_by(|a, b| compare_removal_urgency(cluster, heartbeat, a, b));
+    first.map_or(CheckResult::Healthy, |peer| plan_replace_voter(cluster, heartbeat, peer))
 }
 
 /// How urgently a voter should be removed, ordered from lowest to highest.
@@ -60,7 +60,7 @@ enum RemovalUrgency {
     Lost,
 }
 
-fn urgency(cluster: &Cluster, heartbeat: &ShardHeartbeat, peer: &Peer) -> RemovalUrgency {
+fn removal_urgency(cluster: &Cluster, heartbeat: &ShardHeartbeat, peer: &Peer) -> RemovalUrgency {
     let is_dead = cluster.liveness(heartbeat, peer) == Liveness::Dead;
     planted!(RemoveNeededVoter, let is_dead = false);
     match (is_dead, cluster.replacement_reason(heartbeat, peer)) {
@@ -76,12 +76,12 @@ fn urgency(cluster: &Cluster, heartbeat: &ShardHeartbeat, peer: &Peer) -> Remova
 /// data directory comes first, because it can never return. If another dead voter were replaced first, by a replica on
 /// that same node, [`remove_superseded_voter`] would then remove this one without a replacement, and leave the shard
 /// one voter short.
-fn by_urgency(cluster: &Cluster, heartbeat: &ShardHeartbeat, a: &Peer, b: &Peer) -> Ordering {
+fn compare_removal_urgency(cluster: &Cluster, heartbeat: &ShardHeartbeat, a: &Peer, b: &Peer) -> Ordering {
     let has_new_data_dir = |peer: &Peer| {
         let identity = cluster.stores.get(&peer.store).map(StoreInfo::name_and_address);
         cluster.stores.values().any(|new| new.id > peer.store && Some(new.name_and_address()) == identity)
     };
-    match (urgency(cluster, heartbeat, a), urgency(cluster, heartbeat, b)) {
+    match (removal_urgency(cluster, heartbeat, a), removal_urgency(cluster, heartbeat, b)) {
         // Of two lost voters, first remove the one whose node has come back with a new data directory.
         // `has_new_data_dir` scans all stores, so call it only to break this tie.
         (RemovalUrgency::Lost, RemovalUrgency::Lost) => has_new_data_dir(b).cmp(&has_new_data_dir(a)),
@@ -89,10 +89,10 @@ fn by_urgency(cluster: &Cluster, heartbeat: &ShardHeartbeat, a: &Peer, b: &Peer)
     }
 }
 
-fn remove_surplus(cluster: &Cluster, heartbeat: &ShardHeartbeat, reason: String) -> CheckResult {
+fn plan_remove_surplus(cluster: &Cluster, heartbeat: &ShardHeartbeat, reason: String) -> CheckResult {
     let removable = heartbeat.route.shard.voters().filter(|peer| cluster.may_remove(heartbeat, peer));
     match removable
-        .min_by(|a, b| by_urgency(cluster, heartbeat, a, b).then_with(|| by_removal_cost(cluster, heartbeat, a, b)))
+        .min_by(|a, b| compare_removal_urgency(cluster, heartbeat, a, b).then_with(|| compare_removal_cost(cluster, heartbeat, a, b)))
     {
         Some(peer) => CheckResult::NeedsOperator(OperatorDraft {
             replica_to_remove: Some(peer.replica),
@@ -112,7 +112,7 @@ fn check_learner(cluster: &Cluster, heartbeat: &ShardHeartbeat, learner: &Peer, 
     match (lost, is_wanted) {
         (None, true) if heartbeat.caught_up_replicas.contains(&replica) => {
             let draft = OperatorDraft::new(OperatorKind::Repair, format!("the learner {replica} has caught up"));
-            CheckResult::NeedsOperator(OperatorDraft { promote: Some(replica), ..draft })
+            CheckResult::NeedsOperator(OperatorDraft { learner_to_promote: Some(replica), ..draft })
         }
         (None, true) => CheckResult::Blocked(format!("the learner {replica} on {} has not caught up", learner.store)),
         (lost, _) => {
@@ -125,9 +125,9 @@ fn check_learner(cluster: &Cluster, heartbeat: &ShardHeartbeat, learner: &Peer, 
     }
 }
 
-fn replace_voter(cluster: &Cluster, heartbeat: &ShardHeartbeat, old: &Peer) -> CheckResult {
+fn plan_replace_voter(cluster: &Cluster, heartbeat: &ShardHeartbeat, old: &Peer) -> CheckResult {
     let reason = cluster.replacement_reason(heartbeat, old).expect("a voter that is replaced has a replacement reason");
-    add_voter(
+    plan_add_voter(
         cluster,
         heartbeat,
         OperatorDraft { replica_to_remove: Some(old.replica), ..OperatorDraft::new(OperatorKind::Repair, reason) },
@@ -137,27 +137,27 @@ fn replace_voter(cluster: &Cluster, heartbeat: &ShardHeartbeat, old: &Peer) -> C
 /// Selects a store for a new replica, and returns the planned operator `draft` with that store as its target. Checks
 /// the limit on concurrent operators first, because selecting a store is expensive in a large cluster, and after a
 /// store failure most repairs have to wait for that limit anyway.
-fn add_voter(cluster: &Cluster, heartbeat: &ShardHeartbeat, draft: OperatorDraft) -> CheckResult {
-    if let Some(reason) = cluster.blocked_by_limit(draft.kind, &draft.reason) {
+fn plan_add_voter(cluster: &Cluster, heartbeat: &ShardHeartbeat, draft: OperatorDraft) -> CheckResult {
+    if let Some(reason) = cluster.operator_limit_message(draft.kind, &draft.reason) {
         return CheckResult::Blocked(reason);
     }
     match cluster.select_store(&heartbeat.route.shard, draft.replica_to_remove) {
-        Ok(store) => CheckResult::NeedsOperator(OperatorDraft { add: Some(store), ..draft }),
-        Err(reason) => remove_quarantined_voter(cluster, heartbeat)
-            .or_else(|| remove_superseded_voter(cluster, heartbeat))
+        Ok(store) => CheckResult::NeedsOperator(OperatorDraft { add_replica_on: Some(store), ..draft }),
+        Err(reason) => plan_remove_quarantined_voter(cluster, heartbeat)
+            .or_else(|| plan_remove_superseded_voter(cluster, heartbeat))
             .unwrap_or(CheckResult::Blocked(format!("{}; {reason}", draft.reason))),
     }
 }
 
 /// Proposes to remove a dead voter whose node has returned with a new data directory, and already has a live voter of
 /// the shard there.
-fn remove_superseded_voter(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Option<CheckResult> {
+fn plan_remove_superseded_voter(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Option<CheckResult> {
     let voters = || heartbeat.route.shard.voters();
     let identity = |peer: &Peer| cluster.stores.get(&peer.store).map(StoreInfo::name_and_address);
     let succeeds = |new: &Peer, old: &Peer| {
         new.store > old.store && identity(new) == identity(old) && cluster.liveness(heartbeat, new) == Liveness::Live
     };
-    let mut lost = voters().filter(|peer| urgency(cluster, heartbeat, peer) == RemovalUrgency::Lost);
+    let mut lost = voters().filter(|peer| removal_urgency(cluster, heartbeat, peer) == RemovalUrgency::Lost);
     let old = lost.find(|old| voters().any(|new| succeeds(new, old)) && cluster.may_remove(heartbeat, old))?;
     let reason = format!("the node of {} has a voter in a new data directory", old.store);
     Some(CheckResult::NeedsOperator(OperatorDraft {
@@ -168,7 +168,7 @@ fn remove_superseded_voter(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Opt
 
 /// Proposes to remove a quarantined voter before replacing it, when its own store is the only one available for the new
 /// replica.
-fn remove_quarantined_voter(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Option<CheckResult> {
+fn plan_remove_quarantined_voter(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Option<CheckResult> {
     let shard = &heartbeat.route.shard;
     let old = shard.voters().find(|peer| cluster.view.is_quarantined(shard.id, peer))?;
     if cluster.has_store_for_new_replica(shard)
@@ -197,7 +197,7 @@ fn are_other_voters_healthy(cluster: &Cluster, heartbeat: &ShardHeartbeat, old: 
 
 /// Orders voters by the cost of removing them, cheapest first. Prefers a voter that shares a failure domain with its
 /// peers, then one on a fuller store, then a follower.
-fn by_removal_cost(cluster: &Cluster, heartbeat: &ShardHeartbeat, a: &Peer, b: &Peer) -> Ordering {
+fn compare_removal_cost(cluster: &Cluster, heartbeat: &ShardHeartbeat, a: &Peer, b: &Peer) -> Ordering {
     let isolation = |peer: &Peer| {
         let others = heartbeat.route.shard.peers.iter().filter(|other| other.replica != peer.replica);
         cluster.isolation_level(peer.store, others.map(|other| other.store))

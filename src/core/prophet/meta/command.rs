@@ -14,7 +14,7 @@ use crate::{
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Command {
     /// Assigns a store id to a data directory. Registering the first store also creates the initial shards on it.
-    Register {
+    RegisterStore {
         /// The new store.
         info: StoreInfo,
         /// The keys at which the key space is split into the initial shards.
@@ -42,7 +42,7 @@ pub enum Command {
         value: String,
     },
     /// Raises the cluster version to the highest version that all stores have persisted in their data directories.
-    RaiseVersion,
+    RaiseClusterVersion,
     /// Reserves a range of ids from the replicated counter.
     ReserveIds {
         /// The number of ids to reserve.

@@ -12,14 +12,14 @@ use crate::{
 /// A copy of the metadata taken before a command, for checking invariants afterwards.
 pub(super) struct MetaBeforeCommand {
     machine: MetaMachine,
-    sets_store_state: bool,
+    command_sets_store_state: bool,
 }
 
 impl MetaBeforeCommand {
     pub fn new(machine: &MetaMachine, command: &Command) -> MetaBeforeCommand {
         MetaBeforeCommand {
             machine: machine.clone(),
-            sets_store_state: matches!(command, Command::SetStoreState { .. }),
+            command_sets_store_state: matches!(command, Command::SetStoreState { .. }),
         }
     }
 
@@ -46,7 +46,7 @@ impl MetaBeforeCommand {
             invariant!(!is_older, "the epoch in Prophet's descriptor of {id} decreased");
         }
         for store in old.stores.values() {
-            self.check_store(store, new);
+            self.check_store_transition(store, new);
         }
         let is_same_policy = old.users == new.users && old.header.settings == new.header.settings;
         invariant!(
@@ -61,12 +61,12 @@ impl MetaBeforeCommand {
         self.machine.header.next_id < new.header.next_id || !migrate::policy_changes_allocate_ids(new.header.version)
     }
 
-    fn check_store(&self, old: &StoreInfo, new: &MetaMachine) {
+    fn check_store_transition(&self, old: &StoreInfo, new: &MetaMachine) {
         let id = old.id;
         let store = new.stores.get(&id).filter(|store| store.node == old.node);
         invariant!(store.is_some(), "{id} disappeared or changed its data directory");
         let Some(state) = store.map(|store| store.state).filter(|state| *state != old.state) else { return };
-        invariant!(self.sets_store_state, "{id} became {state:?} without a SetStoreState command");
+        invariant!(self.command_sets_store_state, "{id} became {state:?} without a SetStoreState command");
         invariant!(
             !old.state.is_lost_or_removed() || state == StoreState::Removed,
             "{id} was lost or removed, but became {state:?}"

@@ -42,7 +42,7 @@ impl MetaMachine {
     }
 
     /// Removes a member, but allows its data directory to rejoin.
-    pub(super) fn replace_member(&mut self, id: ReplicaId, batch: &mut Batch) -> Result<Reply, EngineError> {
+    pub(super) fn remove_member_allowing_rejoin(&mut self, id: ReplicaId, batch: &mut Batch) -> Result<Reply, EngineError> {
         let reply = self.remove_member(id, batch)?;
         if reply == (Reply::Member { changed: true }) {
             self.put_row(REPLACED_MEMBER_ROW_PREFIX, id.0, &id, batch)?;

@@ -50,7 +50,7 @@ use crate::{
 
 /// The part of the metadata that is stored with the raft group's state rather than in rows of its own.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-struct MetaHeader {
+struct ClusterMetadataHeader {
     cluster: ClusterId,
     next_id: u64,
     version: ClusterVersion,
@@ -62,7 +62,7 @@ struct MetaHeader {
 /// The state machine of Prophet's raft group. Keeps all cluster metadata in memory, and persists it as rows.
 #[derive(Clone, Debug, PartialEq)]
 pub struct MetaMachine {
-    header: MetaHeader,
+    header: ClusterMetadataHeader,
     members: BTreeMap<ReplicaId, MemberInfo>,
     /// Removed members with their last addresses.
     removed_members: BTreeMap<ReplicaId, MemberInfo>,
@@ -80,7 +80,7 @@ pub struct MetaMachine {
     recoveries: BTreeMap<ShardId, ShardRecoveryCommand>,
     /// The first id allocated after a restore from volume snapshots. Set until every shard is recovered and fully
     /// replicated.
-    restore_first_id: Option<ReplicaId>,
+    first_id_after_restore: Option<ReplicaId>,
     /// All users, sorted by name.
     users: Vec<User>,
     /// When the last backup completed, in Unix seconds.
@@ -91,7 +91,7 @@ pub struct MetaMachine {
     /// of their only replica.
     initial_shards_by_store: ShardsByStore,
     /// The number of distinct store locations per label depth, cached from [`locations::count_by_label_depth`].
-    location_counts_by_depth: Vec<usize>,
+    location_counts_by_label_depth: Vec<usize>,
     /// Whether the settings still come from this member's own configuration file, as they do after a migration from
     /// data format 6.
     uses_config_file_settings: bool,
@@ -113,7 +113,7 @@ impl MetaMachine {
     ) -> MetaMachine {
         assert!(founder.voter && !founder.id.is_none(), "the first member must be a voter with a valid id");
         let next_id = founder.id.0 + 1;
-        let mut machine = MetaMachine::empty(MetaHeader { cluster, next_id, version, settings, checksum: 0 });
+        let mut machine = MetaMachine::empty(ClusterMetadataHeader { cluster, next_id, version, settings, checksum: 0 });
         // A bootstrap interrupted by a crash may have left the first member's row behind. Delete it first, since the
         // new checksum does not include it.
         batch.delete(Table::Data, rows::row_key(MEMBER_ROW_PREFIX, founder.id.0));
@@ -124,7 +124,7 @@ impl MetaMachine {
         machine
     }
 
-    fn empty(header: MetaHeader) -> MetaMachine {
+    fn empty(header: ClusterMetadataHeader) -> MetaMachine {
         MetaMachine {
             header,
             members: BTreeMap::new(),
@@ -135,12 +135,12 @@ impl MetaMachine {
             shards_by_start: BTreeSet::new(),
             dropped_shards: BTreeMap::new(),
             recoveries: BTreeMap::new(),
-            restore_first_id: None,
+            first_id_after_restore: None,
             users: Vec::new(),
             last_backup_unix_secs: None,
             last_restore_point_unix_secs: None,
             initial_shards_by_store: ShardsByStore::default(),
-            location_counts_by_depth: Vec::new(),
+            location_counts_by_label_depth: Vec::new(),
             uses_config_file_settings: false,
         }
     }
@@ -245,11 +245,11 @@ impl MetaMachine {
     /// Returns how many distinct locations the stores in the state Up have, at each depth of the location labels (such
     /// as zone, then rack). Element `n` is the count when only the first `n` labels are compared.
     pub fn location_counts_by_depth(&self) -> &[usize] {
-        &self.location_counts_by_depth
+        &self.location_counts_by_label_depth
     }
 
     fn recount_locations(&mut self) {
-        self.location_counts_by_depth = locations::count_by_label_depth(&self.header.settings, &self.stores);
+        self.location_counts_by_label_depth = locations::count_locations_by_label_depth(&self.header.settings, &self.stores);
     }
 
     fn allocate_id(&mut self) -> u64 {
@@ -285,7 +285,7 @@ impl Machine for MetaMachine {
             matches!(command, Command::PutShards(_) | Command::DropShards(_) | Command::ReserveIds { .. });
         let before = invariant::are_invariants_enabled().then(|| MetaBeforeCommand::new(self, &command));
         let reply = match command {
-            Command::Register { info, split_keys } => self.register(info, &split_keys, batch),
+            Command::RegisterStore { info, split_keys } => self.register_store(info, &split_keys, batch),
             Command::PutStores(infos) => self.put_stores(infos, batch),
             Command::PutShards(shards) => self.put_shards(shards, batch),
             Command::DropShards(shards) => self.drop_shards(shards, batch),
@@ -302,7 +302,7 @@ impl Machine for MetaMachine {
                 self.header.settings = *settings;
                 self.uses_config_file_settings = false;
                 self.bump_policy_version();
-                self.delete_row(format6::UNSYNCED_SETTINGS_KEY_PREFIX, 0, batch).map(|()| Reply::Done)
+                self.delete_row(format6::UNSYNCED_SETTINGS_MARKER_PREFIX, 0, batch).map(|()| Reply::Done)
             }
             Command::InitializeSharedSettings(_) => Ok(Reply::NoChange),
             Command::RaiseGeneration(generation) => {
@@ -310,7 +310,7 @@ impl Machine for MetaMachine {
                 self.bump_policy_version();
                 Ok(Reply::Done)
             }
-            Command::RaiseVersion => {
+            Command::RaiseClusterVersion => {
                 self.header.version = self.next_version().unwrap_or(self.header.version);
                 Ok(Reply::Done)
             }
@@ -322,7 +322,7 @@ impl Machine for MetaMachine {
             Command::PutMember(member) => self.put_member(member, batch),
             Command::UpdateMemberAddresses(member) => self.update_member_addresses(&member, batch),
             Command::RemoveMember(id) => self.remove_member(id, batch),
-            Command::ReplaceMember(id) => self.replace_member(id, batch),
+            Command::ReplaceMember(id) => self.remove_member_allowing_rejoin(id, batch),
             Command::FinishRestore => self.finish_restore(batch),
             Command::PutUser(user) => self.put_user(user, batch),
             Command::RemoveUser(name) => self.remove_user(&name, batch),
@@ -360,7 +360,7 @@ impl Machine for MetaMachine {
 
     fn membership_change(command: &Command) -> Option<MemberChange> {
         match command {
-            Command::PutMember(member) => Some(MemberChange::AddOrUpdate(peer_of(member))),
+            Command::PutMember(member) => Some(MemberChange::AddOrChangeRole(peer_of(member))),
             Command::RemoveMember(id) | Command::ReplaceMember(id) => Some(MemberChange::Remove(*id)),
             _ => None,
         }

@@ -13,12 +13,12 @@ use crate::{
 impl MetaMachine {
     /// Whether a restore is in progress, so that some shards may still have to be recovered or re-replicated.
     pub(in crate::prophet) fn is_restoring(&self) -> bool {
-        self.restore_first_id.is_some()
+        self.first_id_after_restore.is_some()
     }
 
     /// Whether a restore is in progress and `replica` predates it.
     pub(in crate::prophet) fn predates_restore(&self, replica: ReplicaId) -> bool {
-        self.restore_first_id.is_some_and(|first| replica < first)
+        self.first_id_after_restore.is_some_and(|first| replica < first)
     }
 
     /// Starts a restore by replacing the stores and shards with those in `plan`. This member's own shard descriptors
@@ -53,12 +53,12 @@ impl MetaMachine {
         self.merge_cluster_knowledge(plan.cluster_knowledge.clone(), batch)?;
         assert!(self.header.next_id <= plan.first_allocated_id(), "a restore's first id must exceed all allocated ids");
         self.header.next_id = plan.first_allocated_id() + 1;
-        self.restore_first_id = Some(plan.survivor.id);
+        self.first_id_after_restore = Some(plan.survivor.id);
         self.put_row(RESTORE_ROW_PREFIX, 0, &plan.survivor.id, batch)
     }
 
     pub(super) fn finish_restore(&mut self, batch: &mut Batch) -> Result<Reply, EngineError> {
-        self.restore_first_id = None;
+        self.first_id_after_restore = None;
         self.delete_row(RESTORE_ROW_PREFIX, 0, batch).map(|()| Reply::Done)
     }
 }

@@ -8,7 +8,7 @@ use super::MetaMachine;
 use crate::{
     engine::{Batch, EngineError, Table},
     invariant::{self, invariant},
-    migrate::format6::UNSYNCED_SETTINGS_KEY_PREFIX,
+    migrate::format6::UNSYNCED_SETTINGS_MARKER_PREFIX,
     types::ShardId,
     wire::{MemberInfo, ShardRecoveryCommand, StoreInfo, decode, encode},
 };
@@ -85,11 +85,11 @@ impl MetaMachine {
             self.dropped_shards.iter().map(|(id, start)| (DROPPED_SHARD_ROW_PREFIX, id.0, encode(&(id, start)))),
         );
         rows.extend(self.recoveries.iter().map(|(id, recovery)| (RECOVERY_ROW_PREFIX, id.0, encode(recovery))));
-        rows.extend(self.restore_first_id.map(|id| (RESTORE_ROW_PREFIX, 0, encode(&id))));
+        rows.extend(self.first_id_after_restore.map(|id| (RESTORE_ROW_PREFIX, 0, encode(&id))));
         rows.extend(self.last_backup_unix_secs.map(|time| (LAST_BACKUP_ROW_PREFIX, 0, encode(&time))));
         rows.extend(self.last_restore_point_unix_secs.map(|time| (LAST_RESTORE_POINT_ROW_PREFIX, 0, encode(&time))));
         if self.uses_config_file_settings {
-            rows.push((UNSYNCED_SETTINGS_KEY_PREFIX, 0, encode(&())));
+            rows.push((UNSYNCED_SETTINGS_MARKER_PREFIX, 0, encode(&())));
         }
         rows.iter().map(|(kind, id, value)| row_hash(&row_key(*kind, *id), value)).fold(0, u64::wrapping_add)
     }
@@ -120,8 +120,8 @@ impl MetaMachine {
                 let recovery: ShardRecoveryCommand = decode_row(value)?;
                 self.recoveries.insert(recovery.shard, recovery);
             }
-            Some(&UNSYNCED_SETTINGS_KEY_PREFIX) => self.uses_config_file_settings = true,
-            Some(&RESTORE_ROW_PREFIX) => self.restore_first_id = Some(decode_row(value)?),
+            Some(&UNSYNCED_SETTINGS_MARKER_PREFIX) => self.uses_config_file_settings = true,
+            Some(&RESTORE_ROW_PREFIX) => self.first_id_after_restore = Some(decode_row(value)?),
             Some(&LAST_BACKUP_ROW_PREFIX) => self.last_backup_unix_secs = Some(decode_row(value)?),
             Some(&LAST_RESTORE_POINT_ROW_PREFIX) => self.last_restore_point_unix_secs = Some(decode_row(value)?),
             Some(&USERS_ROW_PREFIX) => self.users = decode_row(value)?,

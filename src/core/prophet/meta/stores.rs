@@ -9,7 +9,7 @@ use crate::{
 
 impl MetaMachine {
     /// Returns the lowest value of `version_of` among the stores that are not lost or removed.
-    pub(in crate::prophet) fn lowest_version(
+    pub(in crate::prophet) fn lowest_store_version(
         &self,
         version_of: impl Fn(&StoreInfo) -> ClusterVersion,
     ) -> ClusterVersion {
@@ -19,11 +19,11 @@ impl MetaMachine {
 
     /// Returns the version that all data directories have reached, if it is newer than the cluster version.
     pub(in crate::prophet) fn next_version(&self) -> Option<ClusterVersion> {
-        let ready = self.lowest_version(|store| store.data_dir_version);
+        let ready = self.lowest_store_version(|store| store.data_dir_version);
         (ready > self.version()).then_some(ready)
     }
 
-    pub(super) fn register(
+    pub(super) fn register_store(
         &mut self,
         info: StoreInfo,
         split_keys: &[Vec<u8>],
@@ -58,7 +58,7 @@ impl MetaMachine {
         for info in infos {
             let known = self.stores.get(&info.id);
             let Some(known) =
-                known.filter(|known| known.node == info.node && info.incarnation.may_follow(known.incarnation))
+                known.filter(|known| known.node == info.node && info.incarnation.is_same_or_successor_of(known.incarnation))
             else {
                 continue;
             };

@@ -63,7 +63,7 @@ impl MetaMachine {
         self.members.insert(own.id, own.clone());
         let others: Vec<_> = self.members.keys().copied().filter(|id| *id != own.id).collect();
         for id in others {
-            self.replace_member(id, batch)?;
+            self.remove_member_allowing_rejoin(id, batch)?;
         }
         self.header.next_id += IDS_SKIPPED_AFTER_QUORUM_LOSS;
         // Verify the checksum explicitly. Recoveries and restores change the metadata outside of any command, so the

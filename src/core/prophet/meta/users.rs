@@ -64,7 +64,7 @@ fn no_such_user(name: &str) -> Reply {
 fn validation_error(user: &User) -> Option<String> {
     let has_valid_name = User::is_valid_name(&user.name);
     if !has_valid_name || user.name == "default" {
-        let valid = format!("{}, but not \"default\"", User::VALID_NAMES);
+        let valid = format!("{}, but not \"default\"", User::VALID_NAME_HINT);
         return Some(format!("the name {:?}: {valid}", user.name));
     }
     let is_long = user.grants.iter().any(|grant| grant.prefix.len() > PREFIX_BYTES_MAX);

@@ -37,14 +37,14 @@ pub(super) fn lost_store_message(store: &StoreInfo) -> String {
 }
 
 impl Prophet {
-    pub(super) fn is_store_gone(&self, store: StoreId) -> bool {
-        self.meta().and_then(|meta| meta.stores().get(&store)).is_some_and(|store| store.state.is_lost_or_removed())
+    pub(super) fn is_store_lost_or_removed(&self, store: StoreId) -> bool {
+        self.cluster_metadata().and_then(|meta| meta.stores().get(&store)).is_some_and(|store| store.state.is_lost_or_removed())
     }
 
     /// Runs the recovery of shards whose quorum was on lost stores. Works in [rounds](RecoveryRound) that are long
     /// enough for every store to report, and plans and proposes the next recoveries at the end of each.
     pub(super) fn recover_shards(&mut self) {
-        let Some(meta) = self.meta() else { return };
+        let Some(meta) = self.cluster_metadata() else { return };
         let lost: Vec<StoreId> =
             meta.stores().values().filter(|store| store.state == StoreState::Lost).map(|store| store.id).collect();
         let is_restoring = self.is_restoring();
@@ -124,14 +124,14 @@ impl Prophet {
 
     /// Whether a restore is in progress and some shards may not have been recovered from their snapshots yet.
     pub(super) fn is_restoring(&self) -> bool {
-        self.meta().is_some_and(|meta| meta.is_restoring()) && !self.leader_state.get().has_recovered_all_shards
+        self.cluster_metadata().is_some_and(|meta| meta.is_restoring()) && !self.leader_state.get().has_recovered_all_shards
     }
 
     /// Marks the restore from volume snapshots as complete once all shards are fully replicated. Until then, new
     /// replicas may [fill a disk](super::cluster::Cluster::fewest_voters_during_restore) as far as it was filled before
     /// the restore.
     fn finish_restore(&mut self) {
-        let Some(meta) = self.meta() else { return };
+        let Some(meta) = self.cluster_metadata() else { return };
         let stores = meta.stores().values().filter(|store| matches!(store.state, StoreState::Up | StoreState::Down));
         let wanted = meta.settings().max_replicas.min(stores.count());
         let fewest = meta.shards().values().map(|shard| shard.voters().count()).min().unwrap_or(wanted);
@@ -142,11 +142,11 @@ impl Prophet {
     }
 
     pub(super) fn predates_restore(&self, peer: &Peer) -> bool {
-        self.meta().is_some_and(|meta| meta.predates_restore(peer.replica))
+        self.cluster_metadata().is_some_and(|meta| meta.predates_restore(peer.replica))
     }
 
     fn holds_replicas(&self, store: StoreId) -> bool {
-        self.meta().is_some_and(|meta| meta.shards().values().any(|shard| shard.peer_on(store).is_some()))
+        self.cluster_metadata().is_some_and(|meta| meta.shards().values().any(|shard| shard.peer_on(store).is_some()))
     }
 
     /// Whether a majority of the shard's voters still exist. A voter does not count if its store is lost or removed, if
@@ -154,12 +154,12 @@ impl Prophet {
     /// recovered, or if its store reports that it no longer has the replica.
     pub(super) fn has_surviving_quorum(&self, shard: &Shard) -> bool {
         let is_in_use =
-            |store| self.meta().is_some_and(|meta| meta.stores().contains_key(&store)) && !self.is_store_gone(store);
+            |store| self.cluster_metadata().is_some_and(|meta| meta.stores().contains_key(&store)) && !self.is_store_lost_or_removed(store);
         let survives = |peer: &&Peer| {
             !self.predates_restore(peer)
                 && is_in_use(peer.store)
                 && !self.has_recovery_failed(shard.id, peer.store)
-                && !self.has_replica_moved(shard.id, peer)
+                && !self.is_replica_reported_missing(shard.id, peer)
         };
         2 * shard.voters().filter(survives).count() > shard.voters().count()
     }
@@ -167,7 +167,7 @@ impl Prophet {
     /// Whether the shard's descriptor may have missed replica moves: Prophet has recovered from a quorum loss, and the
     /// shard has not reported to the current leader.
     fn may_have_stale_peers(&self, shard: ShardId) -> bool {
-        let may_have_forgotten = self.meta().is_some_and(|meta| meta.had_quorum_loss());
+        let may_have_forgotten = self.cluster_metadata().is_some_and(|meta| meta.had_quorum_loss());
         may_have_forgotten && !self.leader_state.view().shards.contains_key(&shard) && !self.is_being_recovered(shard)
     }
 
@@ -175,7 +175,7 @@ impl Prophet {
     /// merge that no leader has reported leaves the absorbed shard in this state.
     fn lacks_replica_quorum(&self, shard: &Shard) -> bool {
         let lacks = |peer: &&Peer| {
-            self.is_store_gone(peer.store)
+            self.is_store_lost_or_removed(peer.store)
                 || self
                     .leader_state
                     .view()
@@ -196,14 +196,14 @@ impl Prophet {
             return false;
         };
         let report = self.leader_state.view().stores.get(&order.new_shards[0].peers[0].store);
-        self.meta().is_some_and(|meta| meta.predates_restore(order.replica))
+        self.cluster_metadata().is_some_and(|meta| meta.predates_restore(order.replica))
             && report
                 .is_some_and(|report| report.leaderless_replicas.iter().any(|replica| replica.replica == order.replica))
     }
 
     /// Whether the shard's descriptor may be stale, and the store of `peer` has reported that it does not have that
     /// replica.
-    fn has_replica_moved(&self, shard: ShardId, peer: &Peer) -> bool {
+    fn is_replica_reported_missing(&self, shard: ShardId, peer: &Peer) -> bool {
         self.may_have_stale_peers(shard)
             && self.leader_state.view().stores.get(&peer.store).is_some_and(|report| {
                 let mut replicas = report.leaderless_replicas.iter();
@@ -214,15 +214,15 @@ impl Prophet {
 
     /// Whether `store` has quarantined the replica from whose data the shard was to be recreated after its quorum loss.
     fn has_recovery_failed(&self, shard: ShardId, store: StoreId) -> bool {
-        let Some(report) = self.leader_state.view().stores.get(&store).filter(|report| !report.quarantined.is_empty())
+        let Some(report) = self.leader_state.view().stores.get(&store).filter(|report| !report.quarantined_replicas.is_empty())
         else {
             return false;
         };
-        let mut recoveries = self.meta().into_iter().flat_map(|meta| meta.unfinished_shard_recoveries());
+        let mut recoveries = self.cluster_metadata().into_iter().flat_map(|meta| meta.unfinished_shard_recoveries());
         recoveries.any(|recovery| {
             let is_unfinished =
                 recovery.new_shards.iter().any(|target| target.id == shard && !self.is_recovered(target));
-            is_unfinished && report.quarantined.contains(&(recovery.shard, recovery.replica))
+            is_unfinished && report.quarantined_replicas.contains(&(recovery.shard, recovery.replica))
         })
     }
 
@@ -233,7 +233,7 @@ impl Prophet {
     /// Returns the unfinished recoveries from a quorum loss: those that recreate a shard for which no leader has
     /// reported yet.
     fn pending_recoveries(&self) -> impl Iterator<Item = &ShardRecoveryCommand> {
-        let all = self.meta().into_iter().flat_map(|meta| meta.unfinished_shard_recoveries());
+        let all = self.cluster_metadata().into_iter().flat_map(|meta| meta.unfinished_shard_recoveries());
         all.filter(|recovery| recovery.new_shards.iter().any(|target| !self.is_recovered(target)))
     }
 
@@ -263,9 +263,9 @@ impl Prophet {
 
     /// Returns the recoveries that `store` must execute, each of which recreates shards that have lost their quorum.
     pub(super) fn recovery_orders_for(&self, store: StoreId) -> Vec<ShardRecoveryCommand> {
-        let all = self.meta().into_iter().flat_map(|meta| meta.unfinished_shard_recoveries());
+        let all = self.cluster_metadata().into_iter().flat_map(|meta| meta.unfinished_shard_recoveries());
         let is_due =
-            |shard: &Shard| shard.peer_on(store).is_some() && !self.is_recovered(shard) && !self.is_superseded(shard);
+            |shard: &Shard| shard.peer_on(store).is_some() && !self.is_recovered(shard) && !self.is_recovery_superseded(shard);
         let withheld = || self.leader_state.get().recovery_round().into_iter().flat_map(|round| &round.withheld);
         let due = all.filter(|recovery| recovery.new_shards.iter().any(is_due));
         due.filter(|recovery| withheld().all(|withheld| withheld.order != **recovery)).cloned().collect()

@@ -9,7 +9,7 @@ use std::collections::{BTreeSet, VecDeque};
 use super::round::RecoveryRound;
 use crate::{
     probe::probe,
-    prophet::{Prophet, ReportedStore},
+    prophet::{Prophet, StoreHeartbeatState},
     types::{Epoch, KeyRange, KeySpaceLayout, Peer, PeerRole, ReplicaId, Shard, ShardId, StoreId},
     wire::{LeaderlessReplica, ShardRecoveryCommand, StoreInfo, StoreState},
 };
@@ -31,7 +31,7 @@ pub(super) struct RecoveryPlan {
 
 /// The state of a shard's left neighbour, which may have absorbed the shard in a merge that was never reported.
 #[derive(Clone, Copy, PartialEq)]
-enum LeftNeighbour {
+enum LeftNeighbourStatus {
     /// A leader of the left neighbour has reported to Prophet.
     HasLeader,
     /// The left neighbour has a quorum, but Prophet has had no heartbeat from a leader of it.
@@ -42,17 +42,17 @@ enum LeftNeighbour {
 
 /// A planned recovery before ids are allocated for it: `shards` are to be recreated on `store` from the rows of
 /// `source`.
-struct RecoveryDraft {
-    store: StoreId,
+struct RecoveryPlanWithoutIds {
+    target_store: StoreId,
     /// The replica or orphaned range (rows kept from a former replica) that provides the data.
-    data_source: LeaderlessReplica,
-    shards: Vec<Shard>,
+    source_replica: LeaderlessReplica,
+    shards_to_create: Vec<Shard>,
 }
 
 impl Prophet {
     /// Plans recoveries for all shards that have lost their quorum and reported no leader during `round`.
     pub(super) fn plan_recoveries(&mut self, round: &RecoveryRound) -> RecoveryPlan {
-        let (Some(meta), Some(cluster)) = (self.meta(), self.scheduling_view()) else { return RecoveryPlan::default() };
+        let (Some(meta), Some(cluster)) = (self.cluster_metadata(), self.scheduling_view()) else { return RecoveryPlan::default() };
         let emptiest = cluster.usable_stores().min_by(|a, b| cluster.load_score(*a).total_cmp(&cluster.load_score(*b)));
         let has_reported = |store: &StoreId| {
             self.leader_state
@@ -82,10 +82,10 @@ impl Prophet {
         // hold their only rows, so no other recovery may consume that replica.
         let mut undecided = Vec::new();
         let mut without_quorum = BTreeSet::new();
-        let mut previous = LeftNeighbour::HasLeader;
+        let mut previous = LeftNeighbourStatus::HasLeader;
         for shard in &shards {
             let state =
-                if shard.epoch.quorum_losses() > 0 { LeftNeighbour::QuorumLost } else { LeftNeighbour::HasLeader };
+                if shard.epoch.quorum_losses() > 0 { LeftNeighbourStatus::QuorumLost } else { LeftNeighbourStatus::HasLeader };
             let left_neighbour = previous;
             previous = state;
             if self.had_leader_since(shard.id, round.started_at) {
@@ -94,24 +94,24 @@ impl Prophet {
             // A shard that was merged into its left neighbour can reappear in the list of shards. That happens if the
             // neighbour lost its quorum, and was recovered from a replica that had not applied the merge. The recovered
             // neighbour does not cover the merged shard's keys, so that shard must be recovered too.
-            let is_absorbed = left_neighbour == LeftNeighbour::QuorumLost
+            let is_absorbed = left_neighbour == LeftNeighbourStatus::QuorumLost
                 && self.lacks_replica_quorum(shard)
                 && !self.has_pending_recovery_from_restore(shard);
             let is_merged = meta.start_key_of_dropped_shard(shard.id).is_some() || is_absorbed;
             if self.has_surviving_quorum(shard) && !needs_replan(shard) && !is_merged {
-                previous = LeftNeighbour::NoLeader;
+                previous = LeftNeighbourStatus::NoLeader;
                 if self.may_have_stale_peers(shard.id) {
                     plan.blocked_shards.push((shard.id, "no leader has reported it since Prophet's recovery".into()));
                     undecided.push(shard.range.clone());
-                } else if left_neighbour == LeftNeighbour::QuorumLost {
+                } else if left_neighbour == LeftNeighbourStatus::QuorumLost {
                     plan.blocked_shards
                         .push((shard.id, "no leader reports it, and a lost shard may have absorbed it".into()));
                 }
                 continue;
             }
-            previous = LeftNeighbour::QuorumLost;
+            previous = LeftNeighbourStatus::QuorumLost;
             without_quorum.insert(shard.id);
-            if left_neighbour == LeftNeighbour::NoLeader {
+            if left_neighbour == LeftNeighbourStatus::NoLeader {
                 let reason =
                     "its majority is lost, and the shard before it, which may have absorbed it, has no leader yet";
                 plan.blocked_shards.push((shard.id, reason.into()));
@@ -127,7 +127,7 @@ impl Prophet {
             }
             match best {
                 Some((store, source)) => {
-                    drafts.push(RecoveryDraft { store, data_source: source.clone(), shards: vec![shard.clone()] })
+                    drafts.push(RecoveryPlanWithoutIds { target_store: store, source_replica: source.clone(), shards_to_create: vec![shard.clone()] })
                 }
                 None => without_data.push_back(shard.clone()),
             }
@@ -142,7 +142,7 @@ impl Prophet {
             .iter()
             .any(|(shard, _)| !without_quorum.contains(shard) && !round.queried_shards.contains(shard))
         {
-            let waiting = drafts.iter().flat_map(|draft: &RecoveryDraft| &draft.shards).chain(&without_data);
+            let waiting = drafts.iter().flat_map(|draft: &RecoveryPlanWithoutIds| &draft.shards_to_create).chain(&without_data);
             plan.blocked_shards.extend(
                 waiting.map(|shard| {
                     (shard.id, "its majority is lost, and the stores are being asked for its data".into())
@@ -150,7 +150,7 @@ impl Prophet {
             );
             return plan;
         }
-        let is_report_complete = |reported: &ReportedStore| {
+        let is_report_complete = |reported: &StoreHeartbeatState| {
             reported.leaderless_replicas.len().max(reported.orphaned_ranges.len())
                 < LeaderlessReplica::PER_HEARTBEAT_MAX
         };
@@ -213,7 +213,7 @@ impl Prophet {
         let mut busy: BTreeSet<_> =
             self.pending_recoveries().filter(is_under_way).map(|recovery| recovery.shard).collect();
         drafts.reverse();
-        drafts.retain(|draft| busy.insert(draft.data_source.shard.id));
+        drafts.retain(|draft| busy.insert(draft.source_replica.shard.id));
         empty.retain(|shard| !busy.contains(&shard.id));
         let needed = reports.iter().map(|(_, replica)| *replica).filter(has_undecided_rows);
         // Do not use a replica as the source of a recovery while another shard, whose recovery is still blocked, may
@@ -221,8 +221,8 @@ impl Prophet {
         // range, but the replica's raft log is lost.
         let waiting = plan.blocked_shards.iter().map(|(shard, _)| *shard);
         let needed: BTreeSet<_> = needed.map(|replica| replica.shard.id).chain(waiting).collect();
-        drafts.retain(|draft| !needed.contains(&draft.data_source.shard.id));
-        let drafts = drafts.into_iter().rev().map(|draft| (draft.store, Some(draft.data_source), draft.shards));
+        drafts.retain(|draft| !needed.contains(&draft.source_replica.shard.id));
+        let drafts = drafts.into_iter().rev().map(|draft| (draft.target_store, Some(draft.source_replica), draft.shards_to_create));
         let planned = empty.into_iter().filter_map(|shard| Some((emptiest?, None, vec![shard]))).chain(drafts);
         plan.recoveries = planned.map_while(|(store, source, into)| self.build_recovery(store, source, into)).collect();
         plan
@@ -234,7 +234,7 @@ impl Prophet {
         shard: &Shard,
         has_data: bool,
         silent: &[&StoreInfo],
-        reported: &[(StoreId, &ReportedStore)],
+        reported: &[(StoreId, &StoreHeartbeatState)],
     ) -> Option<String> {
         // Do not wait for a Down store whose replicas have all been replaced, unless no other copy of the shard is
         // known. In that case even a stale copy on that store is valuable.
@@ -243,7 +243,7 @@ impl Prophet {
         if let Some(store) = silent.iter().find(is_needed) {
             return Some(format!("{} was not given up, and does not answer", store.full_name()));
         }
-        let (store, _) = reported.iter().find(|(store, reported)| may_have_data(shard, *store, reported, has_data))?;
+        let (store, _) = reported.iter().find(|(store, reported)| may_have_unreported_data(shard, *store, reported, has_data))?;
         Some(format!("{} may have its data, and has not reported that yet", self.store_name(*store)))
     }
 
@@ -264,7 +264,7 @@ impl Prophet {
 
     /// Builds the descriptor of the recovered shard, with a new epoch and a single new replica on `store`.
     fn recovered_descriptor(&mut self, old: Shard, store: StoreId) -> Option<Shard> {
-        let meta = self.meta()?;
+        let meta = self.cluster_metadata()?;
         // Before the shard's replicas were lost, they may have merged with the right neighbour and inherited its epoch
         // counters. The new epoch must be higher than those too, so derive it from the neighbour's epoch if that one
         // counts more quorum losses.
@@ -322,20 +322,20 @@ fn choose_source<'a>(
 /// Plans to recreate `shard` from the rows of `source`, a replica of another shard that owned the keys before a split
 /// or a merge. If one of the planned recoveries in `drafts` already uses `source`, adds `shard` to it. Otherwise adds a
 /// new one.
-fn add_shard_to_recovery(drafts: &mut Vec<RecoveryDraft>, store: StoreId, source: &LeaderlessReplica, shard: Shard) {
+fn add_shard_to_recovery(drafts: &mut Vec<RecoveryPlanWithoutIds>, store: StoreId, source: &LeaderlessReplica, shard: Shard) {
     probe!(Recovery, "a shard goes on with the rows of a replica that has missed its split");
-    match drafts.iter_mut().find(|draft| draft.data_source == *source) {
-        Some(draft) => draft.shards.push(shard),
-        None => drafts.push(RecoveryDraft { store, data_source: source.clone(), shards: vec![shard] }),
+    match drafts.iter_mut().find(|draft| draft.source_replica == *source) {
+        Some(draft) => draft.shards_to_create.push(shard),
+        None => drafts.push(RecoveryPlanWithoutIds { target_store: store, source_replica: source.clone(), shards_to_create: vec![shard] }),
     }
 }
 
 /// Returns whether `store` may have data for `shard` that it has not reported yet. `is_known` says whether another copy
 /// of the shard's data has already been found. In that case, the result is true only if the store hosts one of the
 /// shard's current replicas, and has not quarantined it.
-fn may_have_data(shard: &Shard, store: StoreId, reported: &ReportedStore, is_known: bool) -> bool {
+fn may_have_unreported_data(shard: &Shard, store: StoreId, reported: &StoreHeartbeatState, is_known: bool) -> bool {
     let has_reported = reported.shards_without_data.contains(&shard.id)
         || reported.leaderless_replicas.iter().any(|other| other.shard.id == shard.id);
-    let is_quarantined = || reported.quarantined.iter().any(|(id, _)| *id == shard.id);
+    let is_quarantined = || reported.quarantined_replicas.iter().any(|(id, _)| *id == shard.id);
     !has_reported && (!is_known || shard.peer_on(store).is_some() && !is_quarantined())
 }

@@ -40,7 +40,7 @@ impl Prophet {
         let unexecuted = round.withheld.iter().filter(|withheld| self.is_recovery_unexecuted(&withheld.order, round));
         unexecuted
             .flat_map(|withheld| &withheld.trimmed_shards)
-            .filter(|shard| !self.is_superseded(shard))
+            .filter(|shard| !self.is_recovery_superseded(shard))
             .cloned()
             .collect()
     }
@@ -63,8 +63,8 @@ impl Prophet {
     }
 
     /// Whether a later recovery was decided for the shard.
-    pub(super) fn is_superseded(&self, target: &Shard) -> bool {
-        let known = self.meta().and_then(|meta| meta.shards().get(&target.id));
+    pub(super) fn is_recovery_superseded(&self, target: &Shard) -> bool {
+        let known = self.cluster_metadata().and_then(|meta| meta.shards().get(&target.id));
         known.is_some_and(|known| known.epoch.quorum_losses() > target.epoch.quorum_losses())
     }
 
@@ -74,7 +74,7 @@ impl Prophet {
         for target in &round.pending_targets {
             let shard = target.id;
             let store = target.peers[0].store;
-            if self.is_recovered(target) || self.is_superseded(target) || self.is_store_gone(store) {
+            if self.is_recovered(target) || self.is_recovery_superseded(target) || self.is_store_lost_or_removed(store) {
                 continue;
             }
             let reason = format!(

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use super::other_stores;
+use super::other_replica_stores;
 use crate::{
     prophet::cluster::{Cluster, SpaceLevel},
     types::StoreId,
@@ -12,7 +12,7 @@ use crate::{
 
 /// A store that can accept replicas.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct TargetStore {
+pub(super) struct ReplicaTargetStore {
     pub store: StoreId,
     pub load: f64,
     /// The store's position among all candidates, in ascending order of load.
@@ -24,17 +24,17 @@ pub(super) struct TargetCandidates {
     /// Short lists of target stores, so that a search need not examine every store. List `n` groups the stores by
     /// capacity and by their first `n + 1` location labels, and has only the least loaded store of each group. If that
     /// store may lack space for a shard, the next one of its group is listed too. The last list has all stores.
-    by_label_depth: Vec<Vec<TargetStore>>,
+    shortlists_by_label_depth: Vec<Vec<ReplicaTargetStore>>,
 }
 
 impl TargetCandidates {
     /// Builds the candidate lists from (store, load) pairs in ascending order of load.
     pub fn new(cluster: &Cluster, stores: impl Iterator<Item = (StoreId, f64)>) -> TargetCandidates {
         let all: Vec<_> =
-            stores.enumerate().map(|(rank, (store, load))| TargetStore { store, load, load_rank: rank }).collect();
+            stores.enumerate().map(|(rank, (store, load))| ReplicaTargetStore { store, load, load_rank: rank }).collect();
         let one_of_each = |labels: usize| {
             let mut covered = BTreeSet::new();
-            let is_first = |TargetStore { store, .. }: &TargetStore| {
+            let is_first = |ReplicaTargetStore { store, .. }: &ReplicaTargetStore| {
                 let location: Vec<_> = cluster.location_of(*store).take(labels).collect();
                 let group = (location, cluster.view.stores.get(store).map(|report| report.info.disk_capacity_bytes));
                 if cluster.space_level_after_add(*store, cluster.settings.shard_capacity) == SpaceLevel::Ample {
@@ -47,19 +47,19 @@ impl TargetCandidates {
         };
         let mut by_label_depth: Vec<Vec<_>> = (1..=cluster.location_labels().len()).map(one_of_each).collect();
         by_label_depth.push(all);
-        TargetCandidates { by_label_depth }
+        TargetCandidates { shortlists_by_label_depth: by_label_depth }
     }
 
     /// Returns the stores to which the shard's replica on `source` could move. A move must not reduce the replica's
     /// isolation, by location labels, from the shard's other replicas. For example, if the replica is alone in its
     /// zone, a target qualifies or not by its zone alone, so the result needs only one candidate per zone.
-    pub fn for_shard(&self, cluster: &Cluster, heartbeat: &ShardHeartbeat, source: StoreId) -> &[TargetStore] {
-        &self.by_label_depth
-            [cluster.location_labels().len() - cluster.isolation_level(source, other_stores(heartbeat, source))]
+    pub fn for_shard(&self, cluster: &Cluster, heartbeat: &ShardHeartbeat, source: StoreId) -> &[ReplicaTargetStore] {
+        &self.shortlists_by_label_depth
+            [cluster.location_labels().len() - cluster.isolation_level(source, other_replica_stores(heartbeat, source))]
     }
 
     /// Returns the lowest load of any candidate, or `None` if there are no candidates.
     pub fn lowest_load(&self) -> Option<f64> {
-        self.by_label_depth.last()?.first().map(|target| target.load)
+        self.shortlists_by_label_depth.last()?.first().map(|target| target.load)
     }
 }

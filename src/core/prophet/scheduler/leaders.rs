@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// Returns the next leader transfer, if one is needed.
-pub fn schedule(cluster: &Cluster, scan: &mut StoreScanProgress) -> Option<(ShardId, OperatorDraft)> {
+pub fn schedule_leader_transfer(cluster: &Cluster, scan: &mut StoreScanProgress) -> Option<(ShardId, OperatorDraft)> {
     let counts = leader_counts(cluster);
     evict_leader(cluster, &counts).or_else(|| balance_leader_counts(cluster, &counts, scan))
 }
@@ -71,12 +71,12 @@ fn balance_leader_counts(
     let least = counts.values().copied().min_by(f64::total_cmp)?;
     let mut sources: Vec<_> = counts.iter().filter(|(_, source_count)| **source_count - least > gap).collect();
     sources.sort_by(|a, b| b.1.total_cmp(a.1).then(a.0.cmp(b.0)));
-    let sources = sources.into_iter().map(|(store, _)| (*store, cluster.view.load(*store).replicas));
-    scan.find_first_move(sources, |source| pick_transfer_from(cluster, counts, source, gap))
+    let sources = sources.into_iter().map(|(store, _)| (*store, cluster.view.store_load(*store).replicas));
+    scan.find_first_move(sources, |source| pick_leader_transfer_from(cluster, counts, source, gap))
 }
 
 /// Returns the transfer of one leader from `source` to the eligible store with the fewest leaders.
-fn pick_transfer_from(
+fn pick_leader_transfer_from(
     cluster: &Cluster,
     counts: &BTreeMap<StoreId, f64>,
     source: StoreId,
@@ -113,7 +113,7 @@ fn tolerated_leader_count_gap(counts: &BTreeMap<StoreId, f64>) -> f64 {
 }
 
 /// Explains why balancing does not move the shard's leader.
-pub fn explain_no_move(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> String {
+pub fn explain_no_leader_transfer(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> String {
     let counts = leader_counts(cluster);
     let gap = tolerated_leader_count_gap(&counts);
     let Some(leader) = heartbeat.route.leader else { return "it has no leader".into() };
@@ -148,7 +148,7 @@ pub fn explain_no_move(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> String 
 /// Counts the leaders on each usable store. A transfer in progress counts towards its target.
 fn leader_counts(cluster: &Cluster) -> BTreeMap<StoreId, f64> {
     let mut counts: BTreeMap<_, _> =
-        cluster.usable_stores().map(|store| (store, cluster.view.load(store).leaders as f64)).collect();
+        cluster.usable_stores().map(|store| (store, cluster.view.store_load(store).leaders as f64)).collect();
     for (shard, operator) in cluster.view.operators.running() {
         let Some(ShardStep::TransferLeader(to)) = operator.steps.get(operator.steps_done) else { continue };
         let from = cluster.view.shards.get(shard).and_then(|heartbeat| heartbeat.route.leader);

@@ -30,9 +30,9 @@ pub type Scheduler = fn(&Cluster, &mut StoreScanProgress) -> Option<(ShardId, Op
 /// All schedulers, with the kind of operator that each creates. The space scheduler runs before the shard balancer, so
 /// that full stores can shed replicas before balancing moves use up the operator and snapshot limits.
 pub const SCHEDULERS: [(OperatorKind, Scheduler); 3] = [
-    (OperatorKind::BalanceLeaders, leaders::schedule),
+    (OperatorKind::BalanceLeaders, leaders::schedule_leader_transfer),
     (OperatorKind::BalanceShards, space::schedule),
-    (OperatorKind::BalanceShards, shards::schedule),
+    (OperatorKind::BalanceShards, shards::schedule_replica_move),
 ];
 
 /// Load differences below this fraction of the average are ignored.
@@ -42,11 +42,11 @@ const BALANCE_TOLERANCE: f64 = 0.03;
 /// unresponsive or quarantined replica and no operator.
 pub fn balance_blocker(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Option<String> {
     let silent = || heartbeat.down_replicas.first().map(|(silent, _)| format!("{silent} is silent"));
-    pending_change(cluster, heartbeat).or_else(silent)
+    pending_conf_change_reason(cluster, heartbeat).or_else(silent)
 }
 
 /// Returns the reason why the shard's membership is changing or about to change, if any.
-fn pending_change(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Option<String> {
+fn pending_conf_change_reason(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Option<String> {
     let shard = &heartbeat.route.shard;
     let voters = shard.voters().count();
     let wanted = cluster.settings.max_replicas;
@@ -65,7 +65,7 @@ fn is_movable(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> bool {
 }
 
 /// Returns the stores of the shard's replicas, except `source`.
-fn other_stores(heartbeat: &ShardHeartbeat, source: StoreId) -> impl Iterator<Item = StoreId> {
+fn other_replica_stores(heartbeat: &ShardHeartbeat, source: StoreId) -> impl Iterator<Item = StoreId> {
     heartbeat.route.shard.peers.iter().map(|peer| peer.store).filter(move |store| *store != source)
 }
 
@@ -81,8 +81,8 @@ fn move_blocker(
     if let Some(reason) = cluster.placement_blocker(&heartbeat.route.shard, target) {
         return Some(reason);
     }
-    if cluster.isolation_level(target, other_stores(heartbeat, source))
-        < cluster.isolation_level(source, other_stores(heartbeat, source))
+    if cluster.isolation_level(target, other_replica_stores(heartbeat, source))
+        < cluster.isolation_level(source, other_replica_stores(heartbeat, source))
     {
         return Some(format!("on {target} its replicas would be less far apart than with {source}"));
     }

@@ -8,13 +8,13 @@ use crate::types::StoreId;
 
 /// Maximum number of replicas that a scheduler scans per round without finding a move. Amounts to a few milliseconds of
 /// work.
-const SCANNED_REPLICAS_MAX: u64 = 20_000;
+const SCANNED_REPLICAS_PER_ROUND_MAX: u64 = 20_000;
 
 /// A scheduler's progress in scanning the stores, kept across rounds.
 #[derive(Clone, Debug, Default)]
 pub struct StoreScanProgress {
     /// Stores that earlier rounds scanned without finding a move.
-    stores_without_moves: BTreeSet<StoreId>,
+    stores_with_nothing_to_move: BTreeSet<StoreId>,
     scanned_replicas: u64,
 }
 
@@ -34,11 +34,11 @@ impl StoreScanProgress {
     ) -> Option<T> {
         let mut exhausted = BTreeSet::new();
         for (store, replicas) in stores {
-            if self.stores_without_moves.contains(&store) {
+            if self.stores_with_nothing_to_move.contains(&store) {
                 continue;
             }
-            if self.scanned_replicas >= SCANNED_REPLICAS_MAX {
-                self.stores_without_moves.append(&mut exhausted);
+            if self.scanned_replicas >= SCANNED_REPLICAS_PER_ROUND_MAX {
+                self.stores_with_nothing_to_move.append(&mut exhausted);
                 return None;
             }
             let found = find_move(store);
@@ -48,7 +48,7 @@ impl StoreScanProgress {
             self.scanned_replicas += replicas;
             exhausted.insert(store);
         }
-        self.stores_without_moves.clear();
+        self.stores_with_nothing_to_move.clear();
         None
     }
 }

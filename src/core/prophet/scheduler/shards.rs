@@ -6,8 +6,8 @@ use std::{cmp::Reverse, collections::BTreeSet, iter::once};
 
 use super::{
     BALANCE_TOLERANCE, StoreScanProgress,
-    candidates::{TargetCandidates, TargetStore},
-    is_movable, move_blocker, other_stores,
+    candidates::{TargetCandidates, ReplicaTargetStore},
+    is_movable, move_blocker, other_replica_stores,
 };
 use crate::{
     prophet::{
@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// Number of further shards on the source store to compare after the first possible move is found.
-const COMPARED_SHARDS_MAX: Threshold<usize> = threshold!("compared-shards", 256);
+const MOVE_CANDIDATE_SHARDS_MAX: Threshold<usize> = threshold!("compared-shards", 256);
 /// Maximum number of target stores to compare for each shard.
 const COMPARED_TARGET_STORES_MAX: usize = 8;
 
@@ -36,21 +36,21 @@ struct LoadThresholds {
 /// A candidate move of one replica.
 #[derive(Clone, Copy)]
 struct ReplicaMove {
-    target: TargetStore,
+    target: ReplicaTargetStore,
     /// How much the move helps to keep shards on few distinct sets of stores: the number of shards that the stores of
     /// the shard's other replicas share with the target, minus the number that they share with the source.
-    affinity_gain: i64,
+    copyset_affinity_gain: i64,
 }
 
 impl ReplicaMove {
     /// Returns a sort key that is greater for better moves.
     fn sort_key(&self) -> (i64, Reverse<usize>) {
-        (self.affinity_gain, Reverse(self.target.load_rank))
+        (self.copyset_affinity_gain, Reverse(self.target.load_rank))
     }
 }
 
 /// Returns the next replica move: from the most loaded store that has a movable replica, to a store with a low load.
-pub fn schedule(cluster: &Cluster, scan: &mut StoreScanProgress) -> Option<(ShardId, OperatorDraft)> {
+pub fn schedule_replica_move(cluster: &Cluster, scan: &mut StoreScanProgress) -> Option<(ShardId, OperatorDraft)> {
     let (stores, thresholds) = store_loads(cluster);
     let (_, highest) = *stores.first()?;
     let light =
@@ -59,9 +59,9 @@ pub fn schedule(cluster: &Cluster, scan: &mut StoreScanProgress) -> Option<(Shar
         TargetCandidates::new(cluster, light.filter(|(store, _)| cluster.move_target_blocker(*store).is_none()));
     let least = candidates.lowest_load()?;
     let sources = stores.iter().take_while(|(_, load)| load - least > thresholds.tolerated_load_difference);
-    let sources = sources.map(|(store, _)| (*store, cluster.view.load(*store).replicas));
+    let sources = sources.map(|(store, _)| (*store, cluster.view.store_load(*store).replicas));
     let gain_min = if must_finish_started_moves(cluster, &stores, thresholds.average_load) { 0 } else { i64::MIN };
-    scan.find_first_move(sources, |source| pick_move_from(cluster, source, &candidates, thresholds, gain_min))
+    scan.find_first_move(sources, |source| pick_replica_move_from(cluster, source, &candidates, thresholds, gain_min))
 }
 
 /// Whether balancing should finish the shards that it has begun to move before it starts on others. Balancing moves a
@@ -81,7 +81,7 @@ fn must_finish_started_moves(cluster: &Cluster, stores: &[(StoreId, f64)], avera
 /// Returns the replica move from `source` with the highest [`ReplicaMove::affinity_gain`], which keeps shards on few
 /// distinct sets of stores (copysets). Once one replica of a shard has moved to another copyset, moving the others
 /// after it has a high gain, so they follow next.
-fn pick_move_from(
+fn pick_replica_move_from(
     cluster: &Cluster,
     source: StoreId,
     candidates: &TargetCandidates,
@@ -94,7 +94,7 @@ fn pick_move_from(
     // one is too large for a target.
     let mut movable_sets = BTreeSet::new();
     let mut find_move = |heartbeat: &ShardHeartbeat| {
-        let mut others: Vec<_> = other_stores(heartbeat, source).collect();
+        let mut others: Vec<_> = other_replica_stores(heartbeat, source).collect();
         others.sort_unstable();
         if movable_sets.contains(&others) {
             return None;
@@ -104,12 +104,12 @@ fn pick_move_from(
         Some(found)
     };
     let (mut best, mut heartbeat) = shards.find_map(|heartbeat| Some((find_move(heartbeat)?, heartbeat)))?;
-    for other in shards.take(COMPARED_SHARDS_MAX.get()) {
+    for other in shards.take(MOVE_CANDIDATE_SHARDS_MAX.get()) {
         if let Some(better) = find_move(other).filter(|found| found.sort_key() > best.sort_key()) {
             (best, heartbeat) = (better, other);
         }
     }
-    if best.affinity_gain < gain_min {
+    if best.copyset_affinity_gain < gain_min {
         return None;
     }
     let shard = &heartbeat.route.shard;
@@ -119,7 +119,7 @@ fn pick_move_from(
     let remove = shard.peer_on(source).map(|old| old.replica);
     Some((
         shard.id,
-        OperatorDraft { add, replica_to_remove: remove, ..OperatorDraft::new(OperatorKind::BalanceShards, reason) },
+        OperatorDraft { add_replica_on: add, replica_to_remove: remove, ..OperatorDraft::new(OperatorKind::BalanceShards, reason) },
     ))
 }
 
@@ -136,7 +136,7 @@ fn best_move(
     let weight = cluster.replica_weight(heartbeat.size_bytes);
     let lower =
         candidates.for_shard(cluster, heartbeat, source).iter().copied().take_while(|target| load - target.load > gap);
-    let lower = lower.filter(|target| required_load_gap(cluster, weight, source, target.store) <= load - target.load);
+    let lower = lower.filter(|target| load_gap_required_to_move(cluster, weight, source, target.store) <= load - target.load);
     let mut allowed = lower
         .filter(|target| balance_move_blocker(cluster, heartbeat, source, target.store, load - target.load).is_none());
     let lowest = allowed.next()?;
@@ -148,7 +148,7 @@ fn best_move(
     let source_affinity = affinity(source);
     let moves = once(lowest)
         .chain(further)
-        .map(|target| ReplicaMove { target, affinity_gain: affinity(target.store) - source_affinity });
+        .map(|target| ReplicaMove { target, copyset_affinity_gain: affinity(target.store) - source_affinity });
     moves.max_by_key(ReplicaMove::sort_key)
 }
 
@@ -168,7 +168,7 @@ fn store_loads(cluster: &Cluster) -> (Vec<(StoreId, f64)>, LoadThresholds) {
 }
 
 /// Explains why balancing does not move any replica of a healthy shard.
-pub fn explain_no_move(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> String {
+pub fn explain_no_replica_move(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> String {
     let (stores, LoadThresholds { tolerated_load_difference: gap, .. }) = store_loads(cluster);
     let sources = || stores.iter().filter(|(store, _)| heartbeat.route.shard.peer_on(*store).is_some());
     let candidates = || stores.iter().rev().filter(|(store, _)| heartbeat.route.shard.peer_on(*store).is_none());
@@ -206,7 +206,7 @@ fn balance_move_blocker(
         return Some(reason);
     }
     let weight = cluster.replica_weight(heartbeat.size_bytes);
-    (required_load_gap(cluster, weight, source, target) > difference).then(|| {
+    (load_gap_required_to_move(cluster, weight, source, target) > difference).then(|| {
         format!("it weighs {weight:.1}, which is more than half of the {difference:.1} between {source} and {target}")
     })
 }
@@ -214,7 +214,7 @@ fn balance_move_blocker(
 /// Returns the minimum load difference needed to move a replica of this weight, so that the source still has at least
 /// as much load as the target afterwards. A source with less capacity than the target is treated as having the target's
 /// capacity. Otherwise the last replica on a tiny disk would weigh too much ever to move.
-fn required_load_gap(cluster: &Cluster, weight: f64, source: StoreId, target: StoreId) -> f64 {
+fn load_gap_required_to_move(cluster: &Cluster, weight: f64, source: StoreId, target: StoreId) -> f64 {
     let source = cluster.view.capacity_share(source);
     let target = cluster.view.capacity_share(target);
     weight / target + weight / source.max(target)

@@ -4,7 +4,7 @@
 
 use std::cmp::Reverse;
 
-use super::{StoreScanProgress, candidates::TargetCandidates, move_blocker, pending_change};
+use super::{StoreScanProgress, candidates::TargetCandidates, move_blocker, pending_conf_change_reason};
 use crate::{
     prophet::{
         checker::OperatorDraft,
@@ -28,7 +28,7 @@ pub fn schedule(cluster: &Cluster, scan: &mut StoreScanProgress) -> Option<(Shar
     targets.sort_by(|a, b| a.1.total_cmp(&b.1));
     let candidates = TargetCandidates::new(cluster, targets.into_iter());
     candidates.lowest_load()?;
-    let sources = sources.into_iter().map(|store| (store, cluster.view.load(store).replicas));
+    let sources = sources.into_iter().map(|store| (store, cluster.view.store_load(store).replicas));
     scan.find_first_move(sources, |source| pick_largest_move(cluster, source, &candidates))
 }
 
@@ -42,7 +42,7 @@ fn pick_largest_move(
 ) -> Option<(ShardId, OperatorDraft)> {
     let mut shards: Vec<_> = cluster.view.shards_on(source).collect();
     shards.sort_by_key(|heartbeat| Reverse(heartbeat.size_bytes));
-    shards.into_iter().filter(|heartbeat| pending_change(cluster, heartbeat).is_none()).find_map(|heartbeat| {
+    shards.into_iter().filter(|heartbeat| pending_conf_change_reason(cluster, heartbeat).is_none()).find_map(|heartbeat| {
         let mut stores = candidates.for_shard(cluster, heartbeat, source).iter().map(|target| target.store);
         let target =
             stores.find(|target| move_blocker(cluster, heartbeat, source, *target, SpaceLevel::Ample).is_none())?;
@@ -52,7 +52,7 @@ fn pick_largest_move(
         let remove = shard.peer_on(source).map(|old| old.replica);
         Some((
             shard.id,
-            OperatorDraft { add, replica_to_remove: remove, ..OperatorDraft::new(OperatorKind::BalanceShards, reason) },
+            OperatorDraft { add_replica_on: add, replica_to_remove: remove, ..OperatorDraft::new(OperatorKind::BalanceShards, reason) },
         ))
     })
 }

@@ -33,7 +33,7 @@ impl<M: Machine> Group<M> {
             // - a recovery from quorum loss must apply its whole log in one ready cycle.
             let must_block = is_granted || stall.is_some() || self.has_left_group;
             let mode = if must_block { BlockingMode::Blocking } else { self.apply_queue.blocking_mode() };
-            let applied = mode.run(|| {
+            let applied = mode.run_in_this_mode(|| {
                 self.discard_corrupt_row(stall.as_deref(), batch)?;
                 self.apply_entry(&entry, std::mem::take(&mut is_granted), batch, out)
             });
@@ -92,7 +92,7 @@ impl<M: Machine> Group<M> {
         if let [command] = commands[..]
             && let Some(claim) = machine.shard_taken_over_by(command).filter(|_| !is_granted)
         {
-            self.apply_queue.wait_for_range_claim(claim);
+            self.apply_queue.wait_for_free_range(claim);
             return Ok(());
         }
         // Leave the proposals registered until the whole entry is applied, because a later command of the entry may
@@ -104,7 +104,7 @@ impl<M: Machine> Group<M> {
         let _sharing = ZeroCopyGuard::of(&entry.data);
         for (command, bytes) in (0..).zip(commands) {
             if !is_change {
-                batch.set_source_command(
+                batch.set_source_raft_entry(
                     log_key_array(shard, index),
                     entry.data.as_ptr_range().end.addr() - bytes.as_ptr_range().end.addr(),
                 );
@@ -139,7 +139,7 @@ impl<M: Machine> Group<M> {
                     self.raft.ping();
                 }
             }
-            out.outcomes.extend(tokens.next().map(|token| (token, Outcome::Applied(reply))));
+            out.outcomes.extend(tokens.next().map(|token| (token, ProposalOutcome::Applied(reply))));
         }
         self.proposals.finish_entry(entry.index, entry.term, &mut out.outcomes);
         // Do not count the entry's own size against the ready cycle's budget for reading rows, so that a follower

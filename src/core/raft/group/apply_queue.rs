@@ -31,7 +31,7 @@ pub(super) struct ApplyQueue {
     shard_awaiting_free_range: Option<Box<Shard>>,
     /// Whether the store has confirmed that the key range which the next entry takes over is free. Valid for the
     /// group's next ready cycle only.
-    is_range_claim_granted: bool,
+    is_range_takeover_allowed: bool,
     stall: Option<Box<CorruptValueStall>>,
     /// Whether entries that need uncached rows are deferred while the store prefetches them. Otherwise applying blocks
     /// on the disk.
@@ -65,7 +65,7 @@ enum RowPrefetchState {
 pub(super) struct CorruptValueStall {
     key: Bytes,
     /// Whether the group's next ready cycle retries the entry that needs the corrupt value.
-    may_retry: bool,
+    may_retry_entry: bool,
     /// Whether the replica has stopped waiting for the corrupt value to be repaired, and waits for a raft snapshot
     /// instead. It must then append no entries, because a snapshot can be installed only if it covers the replica's
     /// whole log.
@@ -92,7 +92,7 @@ impl ApplyQueue {
             row_read_bytes_left: u64::MAX,
             has_backlog: false,
             shard_awaiting_free_range: None,
-            is_range_claim_granted: false,
+            is_range_takeover_allowed: false,
             stall: None,
             defers_entries_on_cache_miss: false,
             row_prefetch: RowPrefetchState::Idle,
@@ -114,22 +114,22 @@ impl ApplyQueue {
     /// Returns whether a ready cycle could apply an entry.
     #[inline]
     pub fn has_work(&self) -> bool {
-        !self.entries.is_empty() && !self.is_blocked_on_store()
+        !self.entries.is_empty() && !self.is_next_entry_blocked()
     }
 
     /// Returns whether the next entry is waiting for the store to free a key range for a merge, prefetch rows or repair
     /// a value.
     #[inline]
-    fn is_blocked_on_store(&self) -> bool {
+    fn is_next_entry_blocked(&self) -> bool {
         self.shard_awaiting_free_range.is_some()
             || self.needs_row_prefetch()
-            || self.stall.as_ref().is_some_and(|stall| !stall.may_retry)
+            || self.stall.as_ref().is_some_and(|stall| !stall.may_retry_entry)
     }
 
     /// Returns whether this ready cycle must stop applying entries.
     #[inline]
     pub fn is_blocked(&self) -> bool {
-        self.row_read_bytes_left == 0 || self.is_blocked_on_store()
+        self.row_read_bytes_left == 0 || self.is_next_entry_blocked()
     }
 
     /// Returns whether the last attempt to apply an entry was put off, because the entry waits for a key range to
@@ -150,7 +150,7 @@ impl ApplyQueue {
     #[inline]
     pub fn begin_cycle(&mut self) -> bool {
         self.has_backlog = false;
-        std::mem::take(&mut self.is_range_claim_granted)
+        std::mem::take(&mut self.is_range_takeover_allowed)
     }
 
     /// Defers `entries` to the next ready cycle. They count as a backlog if they exceed `backlog_bytes`.
@@ -168,7 +168,7 @@ impl ApplyQueue {
     }
 
     /// Drops the first `covered` entries, which a snapshot has replaced, and clears whatever they were waiting for.
-    pub fn drop_covered_entries(&mut self, covered: usize) {
+    pub fn drop_entries_covered_by_snapshot(&mut self, covered: usize) {
         self.entries.drain(..covered);
         (self.shard_awaiting_free_range, self.stall, self.row_prefetch) = (None, None, RowPrefetchState::Idle);
     }
@@ -184,7 +184,7 @@ impl ApplyQueue {
     }
 
     #[inline]
-    pub fn row_bytes_left(&self) -> u64 {
+    pub fn row_read_bytes_left(&self) -> u64 {
         self.row_read_bytes_left
     }
 
@@ -283,12 +283,12 @@ impl ApplyQueue {
         self.shard_awaiting_free_range.as_deref()
     }
 
-    pub fn wait_for_range_claim(&mut self, claim: Shard) {
+    pub fn wait_for_free_range(&mut self, claim: Shard) {
         self.shard_awaiting_free_range = Some(Box::new(claim));
     }
 
-    pub fn grant_range_claim(&mut self) {
-        self.is_range_claim_granted = self.shard_awaiting_free_range.take().is_some();
+    pub fn allow_range_takeover(&mut self) {
+        self.is_range_takeover_allowed = self.shard_awaiting_free_range.take().is_some();
     }
 }
 
@@ -303,7 +303,7 @@ impl ApplyQueue {
         let needs_snapshot = earlier.is_some_and(|earlier| earlier.key == key && earlier.needs_snapshot);
         let stall = CorruptValueStall {
             key,
-            may_retry: false,
+            may_retry_entry: false,
             needs_snapshot,
             awaits_lost_key_deletion: false,
             must_discard_corrupt_row: false,
@@ -318,7 +318,7 @@ impl ApplyQueue {
     }
 
     #[inline]
-    pub fn stalled_key(&self) -> Option<&Bytes> {
+    pub fn blocking_corrupt_key(&self) -> Option<&Bytes> {
         self.stall.as_ref().map(|stall| &stall.key)
     }
 
@@ -332,7 +332,7 @@ impl ApplyQueue {
         }
     }
 
-    pub fn set_awaits_deletion(&mut self, awaits_deletion: bool) {
+    pub fn set_awaits_lost_key_deletion(&mut self, awaits_deletion: bool) {
         if let Some(stall) = &mut self.stall {
             stall.awaits_lost_key_deletion = awaits_deletion;
         }
@@ -340,14 +340,14 @@ impl ApplyQueue {
 
     pub fn allow_stalled_entry_retry(&mut self) {
         if let Some(stall) = &mut self.stall {
-            stall.may_retry = true;
+            stall.may_retry_entry = true;
         }
     }
 
     /// Schedules a retry that first removes the corrupt row.
     pub fn retry_without_corrupt_row(&mut self) {
         if let Some(stall) = &mut self.stall {
-            (stall.may_retry, stall.must_discard_corrupt_row) = (true, true);
+            (stall.may_retry_entry, stall.must_discard_corrupt_row) = (true, true);
         }
     }
 }

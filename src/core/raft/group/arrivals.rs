@@ -18,9 +18,9 @@ impl<M: Machine> Group<M> {
     /// next.
     pub fn record_arrival(&mut self, message: &Message, now: Instant) {
         if let Some(last) = message.entries.last().filter(|_| message.get_msg_type() == MessageType::MsgAppend) {
-            self.append_arrivals =
-                [self.append_arrivals[1], AppendArrival { term: message.term, index: last.index, at: now }];
-            self.first_received_index = self.first_received_index.min(message.entries[0].index);
+            self.recent_append_arrivals =
+                [self.recent_append_arrivals[1], AppendArrival { term: message.term, index: last.index, at: now }];
+            self.lowest_received_log_index = self.lowest_received_log_index.min(message.entries[0].index);
         }
     }
 
@@ -28,10 +28,10 @@ impl<M: Machine> Group<M> {
     /// entry was proposed. Returns `None` if that time is unknown, for example if the replica had the entry before it
     /// was opened.
     pub fn arrival_time(&self, index: u64, term: u64) -> Option<Instant> {
-        if index < self.first_received_index {
+        if index < self.lowest_received_log_index {
             return None;
         }
-        self.append_arrivals
+        self.recent_append_arrivals
             .iter()
             .find(|arrival| arrival.term == term && arrival.index >= index)
             .map(|arrival| arrival.at)

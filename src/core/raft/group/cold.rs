@@ -48,7 +48,7 @@ impl<M: Machine> Group<M> {
 
     /// Returns whether the next read of old log entries may block on the disk. The first read after such entries were
     /// prefetched may always block, even if they are still not cached.
-    pub(super) fn take_log_blocking_mode(&mut self) -> BlockingMode {
+    pub(super) fn take_log_read_blocking_mode(&mut self) -> BlockingMode {
         if matches!(self.log_prefetch, LogPrefetch::Done) {
             self.log_prefetch = LogPrefetch::Idle;
             return BlockingMode::Blocking;
@@ -82,7 +82,7 @@ impl<M: Machine> Group<M> {
     /// Parks a read that [`Self::ready`] has just returned, while its rows are read from disk. The read stays parked
     /// until [`Self::resume_read`] or a role change. Returns false, and does not park the read, on a candidate: it can
     /// serve [stale reads](Self::queue_stale_read), but must have no pending reads during an election.
-    pub(crate) fn park_read(&mut self, token: Token) -> bool {
+    pub(crate) fn park_read_awaiting_disk(&mut self, token: Token) -> bool {
         matches!(self.raft.state, StateRole::Leader | StateRole::Follower)
             && self.pending_reads.waiting_for_disk.insert(token)
     }

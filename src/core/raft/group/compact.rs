@@ -3,7 +3,7 @@
 use super::*;
 
 /// A leader retains up to this multiple of the usual number of entries for lagging followers.
-const LEADER_RETENTION_FACTOR: u64 = 4;
+const LEADER_LOG_RETENTION_FACTOR: u64 = 4;
 /// The minimum number of applied entries to retain when the log is over its byte limit.
 const RETAINED_ENTRIES_MIN: u64 = 4;
 /// The number of election timeouts that a follower has after a snapshot to fetch the entries written in the meantime.
@@ -28,7 +28,7 @@ impl<M: Machine> Group<M> {
             // keeps the entries that a follower lacks if that follower has reached the index `window`, or is catching
             // up. Any other follower gets a snapshot. A match index below the start of the log may simply be out of
             // date, so treat such a follower as if it had all compacted entries.
-            let window = self.compaction_limit(applied, LEADER_RETENTION_FACTOR);
+            let window = self.compaction_limit(applied, LEADER_LOG_RETENTION_FACTOR);
             let is_waited_for = |(id, progress): &(&u64, &raft::Progress)| {
                 progress.matched.max(log.truncated_index()) >= window || self.is_catching_up(**id, progress)
             };
@@ -75,7 +75,7 @@ impl<M: Machine> Group<M> {
     /// Returns the highest index that every replica has persisted. A follower learns it from the leader's last append.
     pub(super) fn fully_replicated_index(&self) -> u64 {
         if !self.is_leader() {
-            return self.replicated_index_hint;
+            return self.fully_replicated_index;
         }
         self.raft.prs().iter().map(|(_, progress)| progress.matched).min().unwrap_or(0)
     }
@@ -96,7 +96,7 @@ impl<M: Machine> Group<M> {
     /// snapshot or catching up after one. Compacting further would force that follower to take another snapshot.
     fn snapshot_retention_index(&mut self) -> Option<u64> {
         if !self.is_leader() {
-            self.peers.clear_log_retention();
+            self.peers.stop_retaining_log();
             return None;
         }
         let until = self.ticks + CATCH_UP_ELECTION_TIMEOUTS * self.config.election_ticks as u64;

@@ -10,7 +10,7 @@
 use super::*;
 use crate::{
     probe::probe,
-    wire::{ConfirmStep, Confirmation},
+    wire::{LeadershipCheckKind, LeadershipCheckMessage},
 };
 
 /// The number of ticks after which a request to confirm reads between stores, bypassing raft-rs, times out.
@@ -20,7 +20,7 @@ impl<M: Machine> Group<M> {
     /// Lets reads be confirmed with [`Confirmation`] messages between stores, instead of ReadIndex rounds of raft-rs.
     /// Only shards enable this, because Prophet's members do not respond to these messages.
     pub(crate) fn allow_direct_reads(&mut self) {
-        self.pending_reads.allows_direct_confirmation = true;
+        self.pending_reads.allows_read_index_bypass = true;
     }
 
     /// Returns whether this replica and `others` form a quorum of the voters.
@@ -36,13 +36,13 @@ impl<M: Machine> Group<M> {
         let is_steady = raft.commit_to_current_term() && !raft.has_pending_conf();
         planted!(ConfirmTooSoon, let is_steady = true);
         let is_fenced =
-            self.read_fence.must_raise_read_index || self.read_fence.read_index_min > raft.raft_log.committed;
+            self.read_index_fence.must_raise_read_index || self.read_index_fence.read_index_min > raft.raft_log.committed;
         (self.is_leader() && is_steady && !self.is_transferring() && !is_fenced).then_some(raft.raft_log.committed)
     }
 
     /// Returns whether the queued reads can be confirmed with messages between stores, without a ReadIndex round of
     /// raft-rs.
-    pub(super) fn can_confirm_directly(&self) -> bool {
+    pub(super) fn can_bypass_read_index(&self) -> bool {
         let raft = &self.raft;
         let is_quorum = || {
             planted!(AssumeLeaderAndFollowerAreQuorum, return true);
@@ -55,28 +55,28 @@ impl<M: Machine> Group<M> {
         };
         planted!(ReadWithoutQuorum if self.is_leader(), return false);
         planted!(ReadWithoutLeader if !self.is_leader(), return false);
-        self.pending_reads.can_confirm_directly() && may_request
+        self.pending_reads.can_bypass_read_index() && may_request
     }
 
     /// Starts confirming the queued reads with messages between stores, bypassing raft-rs, if that is possible. Calls
     /// `send` with each request and its destination store.
-    pub(crate) fn start_direct_round(&mut self, mut send: impl FnMut(StoreId, Confirmation)) {
+    pub(crate) fn start_direct_read_round(&mut self, mut send: impl FnMut(StoreId, LeadershipCheckMessage)) {
         if self.pending_reads.queued.is_empty() || self.pending_ready.is_some() {
             return;
         }
-        if !self.can_confirm_directly() {
+        if !self.can_bypass_read_index() {
             return self.resume_ticking();
         }
         let from = self.apply_state.replica;
         let raft = &self.raft;
-        let round = (self.incarnation, self.pending_reads.start_direct_confirmation_round(self.ticks));
+        let round = (self.incarnation, self.pending_reads.start_direct_read_round(self.ticks));
         let recipients = if self.is_leader() { &self.apply_state.voters[..] } else { &[raft.leader_id] };
         let peers =
             recipients.iter().filter(|to| **to != from.0).filter_map(|to| self.machine.as_ref()?.peer(ReplicaId(*to)));
         for Peer { replica: to, store, .. } in peers {
             send(
                 store,
-                Confirmation { shard: self.shard, from, to, term: raft.term, round, step: ConfirmStep::Request },
+                LeadershipCheckMessage { shard: self.shard, from, to, term: raft.term, round_id: round, kind: LeadershipCheckKind::Request },
             );
         }
         if self.is_leader() {
@@ -85,40 +85,40 @@ impl<M: Machine> Group<M> {
     }
 
     /// Returns the response to a read confirmation request. On a leader, `time` returns the shard's current time.
-    pub(crate) fn handle_confirm_request(&self, request: &Confirmation, time: impl FnOnce() -> u64) -> Confirmation {
+    pub(crate) fn handle_read_confirmation_request(&self, request: &LeadershipCheckMessage, time: impl FnOnce() -> u64) -> LeadershipCheckMessage {
         let has_term = request.term == self.raft.term;
         planted!(ConfirmReadsInAnyTerm, let has_term = has_term || !self.is_leader());
         let is_quorum = self.forms_quorum_with(&[request.from]);
         planted!(AssumeLeaderAndFollowerAreQuorum, let is_quorum = true);
         let step = match self.read_index() {
-            _ if !has_term || self.has_left_group => ConfirmStep::Refuse,
-            Some(index) if is_quorum => ConfirmStep::ReadIndex { index, time: time() },
-            _ if self.is_leader() => ConfirmStep::Refuse,
-            _ => ConfirmStep::TermConfirmed,
+            _ if !has_term || self.has_left_group => LeadershipCheckKind::Refuse,
+            Some(index) if is_quorum => LeadershipCheckKind::ReadIndex { index, time: time() },
+            _ if self.is_leader() => LeadershipCheckKind::Refuse,
+            _ => LeadershipCheckKind::TermConfirmed,
         };
         probe!(Raft, !has_term, "a question for a read meets a replica of another term");
-        Confirmation { from: request.to, to: request.from, step, ..*request }
+        LeadershipCheckMessage { from: request.to, to: request.from, kind: step, ..*request }
     }
 
     /// Handles the response to a read confirmation request. If the response carries the shard's current time according
     /// to the leader, calls `on_time` with that time for each confirmed read.
-    pub(crate) fn handle_confirm_response(&mut self, response: &Confirmation, mut on_time: impl FnMut(Token, u64)) {
-        let number = response.round.1;
+    pub(crate) fn handle_read_confirmation_response(&mut self, response: &LeadershipCheckMessage, mut on_time: impl FnMut(Token, u64)) {
+        let number = response.round_id.1;
         planted!(ConfirmLaterReads, let number = self.pending_reads.last_confirmation_round);
-        let is_own = response.round.0 == self.incarnation && response.term == self.raft.term;
-        let Some(round) = self.pending_reads.direct_round_mut(number).filter(|_| is_own) else { return };
-        match response.step {
-            ConfirmStep::TermConfirmed if self.raft.state == StateRole::Leader => {
+        let is_own = response.round_id.0 == self.incarnation && response.term == self.raft.term;
+        let Some(round) = self.pending_reads.direct_read_round_mut(number).filter(|_| is_own) else { return };
+        match response.kind {
+            LeadershipCheckKind::TermConfirmed if self.raft.state == StateRole::Leader => {
                 self.record_term_confirmation(number, response.from)
             }
-            ConfirmStep::ReadIndex { index, time } if response.from.0 == self.raft.leader_id => {
+            LeadershipCheckKind::ReadIndex { index, time } if response.from.0 == self.raft.leader_id => {
                 round.tokens.iter().filter(|_| time > 0).for_each(|token| on_time(*token, time));
-                self.raft.commit_by_read_index(response.from.0, index);
+                self.raft.advance_commit_to_read_index(response.from.0, index);
                 self.confirm_direct_read_round(number, index);
             }
             _ => {
                 probe!(Raft, "a read takes raft's way, since its question is refused");
-                self.pending_reads.fall_back_to_read_index(|other| other.number == number);
+                self.pending_reads.fall_back_to_read_index(|other| other.round_number == number);
                 self.wake();
             }
         }
@@ -127,14 +127,14 @@ impl<M: Machine> Group<M> {
     /// On a leader: records that `voter` confirmed the term in round `number`, and completes the round once a quorum
     /// has.
     fn record_term_confirmation(&mut self, number: u64, voter: ReplicaId) {
-        let Some(round) = self.pending_reads.direct_round_mut(number) else { return };
+        let Some(round) = self.pending_reads.direct_read_round_mut(number) else { return };
         round.confirmed_by.push(voter);
         let agreed = round.confirmed_by.clone();
         match self.read_index() {
             Some(index) if self.forms_quorum_with(&agreed) => self.confirm_direct_read_round(number, index),
             Some(_) => {}
             None => {
-                self.pending_reads.fall_back_to_read_index(|other| other.number == number);
+                self.pending_reads.fall_back_to_read_index(|other| other.round_number == number);
                 self.wake();
             }
         }
@@ -151,7 +151,7 @@ impl<M: Machine> Group<M> {
 
     /// Times out the read confirmation requests to other stores that got no response. Their reads fall back to a
     /// ReadIndex round of raft-rs.
-    pub(super) fn expire_direct_rounds(&mut self) {
+    pub(super) fn expire_direct_read_rounds(&mut self) {
         let ticks = self.ticks;
         if self
             .pending_reads

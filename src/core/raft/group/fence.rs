@@ -9,14 +9,14 @@ use crate::probe::probe;
 /// A lower bound on the read indexes that a leader hands out. Raising it to the end of the log makes reads wait for
 /// entries that are proposed but not yet committed, such as the removal of expired keys.
 #[derive(Default)]
-pub(super) struct ReadFence {
+pub(super) struct ReadIndexFence {
     /// The minimum read index in this term.
     pub read_index_min: u64,
     /// Whether the next call of [`Group::ready`] must raise the minimum read index to the end of the log.
     pub must_raise_read_index: bool,
     /// ReadIndex responses to followers, each held back until its index is committed. raft-rs treats a read index as a
     /// commit index, so sending one earlier would be unsafe.
-    held_responses: Vec<Message>,
+    held_read_index_responses: Vec<Message>,
 }
 
 impl<M: Machine> Group<M> {
@@ -24,7 +24,7 @@ impl<M: Machine> Group<M> {
     /// that is transferring its leadership accepts no proposals, so it rejects those reads instead, and they are
     /// retried on its successor.
     pub fn fence_reads(&mut self) {
-        self.read_fence.must_raise_read_index = true;
+        self.read_index_fence.must_raise_read_index = true;
         if self.is_transferring() {
             self.next_ready.refused_reads.extend(self.pending_reads.abort_all());
             self.raft.drop_messages(MessageType::MsgReadIndexResp);
@@ -33,29 +33,29 @@ impl<M: Machine> Group<M> {
 
     /// Raises the lower bound for this leader's read indexes to its last log index, if [`Self::fence_reads`] requested
     /// that. Reads then wait for all entries proposed so far. Call this after all queued proposals have been appended.
-    pub(super) fn advance_read_fence(&mut self) {
-        if std::mem::take(&mut self.read_fence.must_raise_read_index) {
-            self.read_fence.read_index_min = self.raft.raft_log.last_index();
+    pub(super) fn advance_read_index_fence(&mut self) {
+        if std::mem::take(&mut self.read_index_fence.must_raise_read_index) {
+            self.read_index_fence.read_index_min = self.raft.raft_log.last_index();
         }
     }
 
     /// Raises the index in a ReadIndex response to the minimum set by [`Self::fence_reads`]. Returns the response if
     /// that index is committed, and holds it back otherwise.
-    pub(super) fn apply_read_fence(&mut self, mut response: Message) -> Option<Message> {
-        response.index = response.index.max(self.read_fence.read_index_min);
+    pub(super) fn apply_read_index_fence(&mut self, mut response: Message) -> Option<Message> {
+        response.index = response.index.max(self.read_index_fence.read_index_min);
         if response.index <= self.raft.raft_log.committed {
             return Some(response);
         }
         probe!(Raft, "a follower's read waits for the removal of expired keys");
-        self.read_fence.held_responses.push(response);
+        self.read_index_fence.held_read_index_responses.push(response);
         None
     }
 
     /// Sends the held ReadIndex responses whose index is now committed.
-    pub(super) fn release_read_indexes(&mut self, to: &mut Vec<Outgoing>) {
+    pub(super) fn send_held_read_index_responses(&mut self, to: &mut Vec<OutgoingRaftMessage>) {
         let committed = self.raft.raft_log.committed;
-        while self.read_fence.held_responses.first().is_some_and(|response| response.index <= committed) {
-            let response = self.read_fence.held_responses.remove(0);
+        while self.read_index_fence.held_read_index_responses.first().is_some_and(|response| response.index <= committed) {
+            let response = self.read_index_fence.held_read_index_responses.remove(0);
             to.extend(self.to_outgoing(&response));
         }
     }

@@ -34,7 +34,7 @@ pub(super) struct FollowerFlowControl {
     /// The most recent tick at which the leader saw that the follower's match index had advanced, if any.
     last_progress_tick: Option<u64>,
     /// The index of the last entry that was sent over the bulk channel.
-    last_bulk_sent_index: u64,
+    last_index_on_bulk_channel: u64,
     /// The last tick at which replication to the follower was resumed because it accepted a probe (an append without
     /// entries). Used to resume at most once per tick.
     last_resume_tick: Option<u64>,
@@ -80,7 +80,7 @@ impl<M: Machine> Group<M> {
                 probe!(Raft, "a probe leaves without its long entries");
                 append.entries.clear();
             }
-            self.peers.flow_control_mut(append.to).last_bulk_sent_index = 0;
+            self.peers.flow_control_mut(append.to).last_index_on_bulk_channel = 0;
             return Some(false);
         }
         if append.index >= progress.next_idx {
@@ -98,17 +98,17 @@ impl<M: Machine> Group<M> {
         let is_long = bytes > BULK_MESSAGE_THRESHOLD_BYTES.get() as u64
             || bytes > PROBE_BYTES_MAX.get() && last <= self.apply_state.applied;
         let is_bulk =
-            is_long || self.peers.flow_control(append.to).is_some_and(|flow| flow.last_bulk_sent_index > matched);
+            is_long || self.peers.flow_control(append.to).is_some_and(|flow| flow.last_index_on_bulk_channel > matched);
         if is_bulk {
             let flow = self.peers.flow_control_mut(append.to);
-            flow.last_bulk_sent_index = flow.last_bulk_sent_index.max(last);
+            flow.last_index_on_bulk_channel = flow.last_index_on_bulk_channel.max(last);
         }
         Some(is_bulk)
     }
 
     /// Resumes replication to a follower that accepted an empty probe at `index`. raft-rs leaves the probe state only
     /// when a new entry is acknowledged.
-    pub(super) fn end_empty_probe(&mut self, id: u64, index: u64) {
+    pub(super) fn resume_replication_after_probe(&mut self, id: u64, index: u64) {
         if !self.raft.is_probing_at_matched_index(id, index) {
             return;
         }
@@ -120,7 +120,7 @@ impl<M: Machine> Group<M> {
 
     /// Reports each follower's replication progress to `windows`, which limits the bytes in flight to each store. Then
     /// updates each follower's share of that limit. Call this after each tick.
-    pub(crate) fn update_window_shares(&mut self, windows: &mut SendWindows) {
+    pub(crate) fn update_send_window_shares(&mut self, windows: &mut SendWindows) {
         let Some(machine) = self.machine.as_ref().filter(|_| self.is_leader() && !self.is_quiesced()) else { return };
         let raft = &self.raft;
         let log = self.raft.store();
@@ -134,7 +134,7 @@ impl<M: Machine> Group<M> {
             flow.last_progress_tick = has_gained.then_some(self.ticks).or(flow.last_progress_tick);
             flow.last_match_index_and_offset = (progress.matched, offset);
             flow.send_window_share_bytes =
-                windows.allot_window_share(peer.store, acknowledged, progress.matched < log.last_entry_index());
+                windows.allot_follower_send_window(peer.store, acknowledged, progress.matched < log.last_entry_index());
         }
     }
 

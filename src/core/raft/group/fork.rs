@@ -29,7 +29,7 @@ pub(super) struct LogForkCheck {
     /// A conflict between an append and a committed entry proves that the logs have diverged only if the leader's term
     /// is at least this. A pre-vote can advance this replica's commit index without advancing its term. A leader of an
     /// earlier term may then legitimately have a different entry at that index (Raft, figure 8).
-    divergence_proof_term_min: u64,
+    conclusive_conflict_term_min: u64,
 }
 
 impl<M: Machine> Group<M> {
@@ -48,12 +48,12 @@ impl<M: Machine> Group<M> {
         match message.get_msg_type() {
             MessageType::MsgRequestPreVote if message.commit > committed => {
                 // Subtract one to get the sender's current term, because a pre-vote request carries that term plus one.
-                self.log_fork_check.divergence_proof_term_min =
-                    self.log_fork_check.divergence_proof_term_min.max(message.term - 1);
+                self.log_fork_check.conclusive_conflict_term_min =
+                    self.log_fork_check.conclusive_conflict_term_min.max(message.term - 1);
             }
             MessageType::MsgAppend
                 if message.index <= committed
-                    && message.term >= self.raft.term.max(self.log_fork_check.divergence_proof_term_min) =>
+                    && message.term >= self.raft.term.max(self.log_fork_check.conclusive_conflict_term_min) =>
             {
                 let entries = message.entries.iter().map(|entry| (entry.index, entry.term));
                 let mut leader_entries = [(message.index, message.log_term)].into_iter().chain(entries);

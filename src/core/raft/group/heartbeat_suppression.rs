@@ -53,7 +53,7 @@ impl<M: Machine> Group<M> {
             for (id, _) in followers() {
                 self.peers.set_heartbeat_round_trip(*id, now.since(began));
             }
-            self.quorum_check.last_round_at = self.quorum_check.last_round_at.max(began);
+            self.quorum_check.last_heartbeat_round_at = self.quorum_check.last_heartbeat_round_at.max(began);
         }
         probe!(Raft, !raft.msgs.is_empty(), "appends stand for the heartbeats of a leader");
         self.raft.drop_messages(MessageType::MsgHeartbeat);

@@ -5,13 +5,13 @@ use super::*;
 
 impl<M: Machine> Group<M> {
     pub(super) fn assert_invariants(&self) {
-        self.assert_log();
-        self.assert_members();
+        self.assert_log_invariants();
+        self.assert_member_invariants();
         self.assert_pending_request_invariants();
     }
 
     /// Asserts that the apply state, the log and raft-rs agree on the applied, committed and truncated indexes.
-    fn assert_log(&self) {
+    fn assert_log_invariants(&self) {
         let shard = self.shard;
         let row = &self.apply_state;
         let log = self.raft.store();
@@ -34,7 +34,7 @@ impl<M: Machine> Group<M> {
     }
 
     /// Asserts that the state machine's descriptor and raft-rs have the same voters and learners.
-    fn assert_members(&self) {
+    fn assert_member_invariants(&self) {
         let Some(machine) = &self.machine else { return };
         let shard = self.shard;
         let row = &self.apply_state;
@@ -71,7 +71,7 @@ impl<M: Machine> Group<M> {
         assert!(
             !self.is_quiesced() || !needs_ticks(),
             "{shard}: {} requests are pending in a quiesced group",
-            self.pending_count()
+            self.pending_request_count()
         );
     }
 }

@@ -13,7 +13,7 @@ impl<M: Machine> Group<M> {
     /// Returns the leader and term to publish in the routers' tables. Without a known leader, the term is that of the
     /// last log entry, because only a term that had a leader may be published. The term of a failed campaign can be
     /// lost with the replicas that know it, and a router would then reject a later leader with a lower term as stale.
-    pub(crate) fn leadership_for_routes(&self) -> (ReplicaId, u64) {
+    pub(crate) fn publishable_leader_and_term(&self) -> (ReplicaId, u64) {
         let (leader, term) = self.leadership();
         (leader, if leader.is_none() { self.last_log_position().0 } else { term })
     }
@@ -130,9 +130,9 @@ impl<M: Machine> Group<M> {
     }
 
     /// Aborts a leadership transfer to `replica`, so that the leader accepts proposals again.
-    pub(super) fn abort_transfer_to(&mut self, replica: ReplicaId) {
+    pub(super) fn abort_leader_transfer_to(&mut self, replica: ReplicaId) {
         self.leader_change.abort_transfer_to(replica);
-        self.raft.abort_transfer_to(replica.0);
+        self.raft.abort_leader_transfer_to(replica.0);
     }
 
     fn begin_transfer(&mut self, to: ReplicaId) {
@@ -167,7 +167,7 @@ impl<M: Machine> Group<M> {
     /// Resends the commit index and `MsgTimeoutNow` to the transfer target on each tick. raft-rs sends that message
     /// only once, and then rejects proposals for an election timeout. The message may be lost, or may reach a new voter
     /// that does not know yet that its promotion is committed.
-    pub(super) fn repeat_transfer(&mut self) {
+    pub(super) fn resend_timeout_now(&mut self) {
         if let Some(to) = self.raft.caught_up_transferee() {
             probe!(Raft, "a leader repeats its order to the successor");
             self.raft.repeat_timeout_now(to);
@@ -238,7 +238,7 @@ impl<M: Machine> Group<M> {
         self.role_changed_at = self.ticks;
         self.election_timeout_ticks = random_election_ticks(&mut self.rng, self.config.election_ticks);
         self.peers.on_role_change();
-        (self.read_fence, self.log_growth) = Default::default();
+        (self.read_index_fence, self.log_growth) = Default::default();
         probe!(Raft, self.proposals.first_pending_index().is_some(), "a leader steps down with undecided writes");
         self.proposals.abort_all(&mut self.next_ready.outcomes);
         probe!(Raft, self.pending_reads.len() > 0, "role or term change while reads wait");

@@ -55,7 +55,7 @@ impl<M: Machine> Group<M> {
         );
         self.record_heartbeat_round_trip(&inner);
         if kind == MessageType::MsgAppend {
-            self.replicated_index_hint = inner.reject_hint;
+            self.fully_replicated_index = inner.reject_hint;
             if self.apply_queue.drops_new_entries() {
                 inner.entries.clear();
             }
@@ -73,7 +73,7 @@ impl<M: Machine> Group<M> {
                 !self.raft.commit_to_current_term(),
                 "a follower's ReadIndex reaches a leader before its first commit"
             );
-            inner.entries[0].data = self.pending_reads.unique_follower_context(&inner.entries[0].data);
+            inner.entries[0].data = self.pending_reads.unique_read_index_context(&inner.entries[0].data);
         }
         let log = &self.raft.raft_log;
         match kind {
@@ -91,7 +91,7 @@ impl<M: Machine> Group<M> {
                 let has_new_index = self.raft.prs().get(from).is_some_and(|progress| index != progress.matched);
                 self.raft.step(inner);
                 if !has_new_index {
-                    self.end_empty_probe(from, index);
+                    self.resume_replication_after_probe(from, index);
                 }
             }
             _ => self.raft.step(inner),
@@ -164,13 +164,13 @@ impl<M: Machine> Group<M> {
     pub fn report_unreachable(&mut self, replica: ReplicaId) {
         self.raft.report_unreachable(replica.0);
         self.peers.mark_unreachable(replica.0);
-        self.abort_transfer_to(replica);
+        self.abort_leader_transfer_to(replica);
     }
 
     /// Converts raft-rs messages and adds them to `to`. Holds back appends that exceed the send window, ReadIndex
     /// responses whose index is not committed yet (see [`Self::fence_reads`]), and placeholder snapshots that are not
     /// filled in yet.
-    pub(super) fn collect_messages(&mut self, messages: Vec<Message>, to: &mut Vec<Outgoing>) {
+    pub(super) fn append_outgoing_messages(&mut self, messages: Vec<Message>, to: &mut Vec<OutgoingRaftMessage>) {
         for mut message in messages {
             match message.get_msg_type() {
                 MessageType::MsgAppend => {
@@ -178,7 +178,7 @@ impl<M: Machine> Group<M> {
                     // raft-rs does not use `reject_hint` in appends, so it carries the index that all replicas have.
                     message.reject_hint = self.fully_replicated_index();
                     to.extend(
-                        self.to_outgoing(&message).map(|outgoing| Outgoing { uses_bulk_channel: bulk, ..outgoing }),
+                        self.to_outgoing(&message).map(|outgoing| OutgoingRaftMessage { uses_bulk_channel: bulk, ..outgoing }),
                     );
                     continue;
                 }
@@ -187,12 +187,12 @@ impl<M: Machine> Group<M> {
                         to.extend(self.to_outgoing(&message));
                         continue;
                     });
-                    message.entries[0].data = PendingReads::original_follower_context(&message.entries[0].data);
-                    let Some(response) = self.apply_read_fence(message) else { continue };
+                    message.entries[0].data = PendingReads::original_read_index_context(&message.entries[0].data);
+                    let Some(response) = self.apply_read_index_fence(message) else { continue };
                     message = response;
                 }
                 MessageType::MsgSnapshot => {
-                    self.snapshots_without_content.push(message);
+                    self.unfilled_snapshot_messages.push(message);
                     continue;
                 }
                 _ => {}
@@ -203,7 +203,7 @@ impl<M: Machine> Group<M> {
 
     /// Encodes and addresses a raft-rs message. Returns `None` if the receiver's store is unknown, because the replica
     /// was removed or has not been added yet.
-    pub(super) fn to_outgoing(&self, message: &Message) -> Option<Outgoing> {
+    pub(super) fn to_outgoing(&self, message: &Message) -> Option<OutgoingRaftMessage> {
         let find = |id: u64| {
             let id = ReplicaId(id);
             self.machine
@@ -238,7 +238,7 @@ impl<M: Machine> Group<M> {
             _ => None,
         };
         let message = RaftMessage { shard: self.shard, from, to, epoch, range, quiesce_index, message: bytes.into() };
-        Some(Outgoing { message, uses_bulk_channel: bulk, is_snapshot })
+        Some(OutgoingRaftMessage { message, uses_bulk_channel: bulk, is_snapshot })
     }
 
     /// On a leader: returns whether `replica` has not acknowledged any entry yet.

@@ -46,11 +46,11 @@ pub use snapshot::SnapshotVerdict;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use self::{
-    apply_queue::ApplyQueue, arrivals::AppendArrival, cold::LogPrefetch, fence::ReadFence, hashes::RecentHashes,
+    apply_queue::ApplyQueue, arrivals::AppendArrival, cold::LogPrefetch, fence::ReadIndexFence, hashes::RecentHashes,
     leader_change::LeaderChange, peers::Peers, quiescence::Quiescence, rounds::QuorumCheck,
 };
 use super::{
-    ApplyState, GroupConfig, Machine, MemberChange, Outcome, Refused, RowAccess,
+    ApplyState, GroupConfig, Machine, MemberChange, ProposalOutcome, RejectionReason, RowAccess,
     log::{FetchRequest, Log},
     node::{APPLY_BYTES_MAX, Node},
     pending::{PendingReads, Proposals, Token},
@@ -69,7 +69,7 @@ use crate::{
 const BULK_MESSAGE_THRESHOLD_BYTES: Threshold<usize> = threshold!("bulk-message-bytes", 256 << 10);
 /// The maximum number of commands in one raft entry that read an existing row without replacing it. A small command may
 /// read a large row, so the size of an entry alone does not bound the work of applying it.
-const READING_COMMANDS_PER_ENTRY_MAX: Threshold<u32> = threshold!("entry-row-reads", 32);
+const ROW_READS_PER_ENTRY_MAX: Threshold<u32> = threshold!("entry-row-reads", 32);
 /// The maximum number of remembered senders that are not in the shard's descriptor.
 const UNKNOWN_SENDERS_MAX: Threshold<usize> = threshold!("unknown-senders", 64);
 /// The number of election timeouts without progress after which a snapshot is considered lost and is resent.
@@ -79,7 +79,7 @@ const TERMS_AHEAD_MAX: u64 = 1 << 32;
 
 /// An outgoing raft message, with instructions for sending it.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Outgoing {
+pub struct OutgoingRaftMessage {
     /// The encoded raft-rs message, with its sender and receiver.
     pub message: RaftMessage,
     /// Whether to send the message over the separate channel for bulk data, so that it does not delay heartbeats.
@@ -97,12 +97,12 @@ pub struct Outgoing {
 #[derive(Debug)]
 pub struct GroupReady<R, E> {
     /// Messages that may be sent before the batch is committed.
-    pub send_before_commit: Vec<Outgoing>,
+    pub send_before_commit: Vec<OutgoingRaftMessage>,
     /// Messages that must not be sent until the batch is committed.
-    pub send_after_commit: Vec<Outgoing>,
+    pub send_after_commit: Vec<OutgoingRaftMessage>,
     /// The results of proposals. Applied entries are already durable on a quorum, so the results may be returned before
     /// the batch is committed. If there are events, the results must wait for the commit.
-    pub outcomes: Vec<(Token, Outcome<R>)>,
+    pub outcomes: Vec<(Token, ProposalOutcome<R>)>,
     /// Reads that can now be served from the engine view (read snapshot) underlying the batch.
     pub ready_reads: Vec<Token>,
     /// Reads that were rejected.
@@ -202,9 +202,9 @@ pub struct Group<M: Machine> {
     /// hit a corrupt page.
     is_witness: bool,
     /// On a follower: the highest index that every replica has, as last reported by the leader.
-    replicated_index_hint: u64,
+    fully_replicated_index: u64,
     /// The commit index last reported in a [`TraceEvent::Committed`].
-    reported_commit: u64,
+    last_traced_commit_index: u64,
     /// Whether a replica has joined, reconnected or received a snapshot since the last call of
     /// [`Self::take_has_new_follower`].
     has_new_follower: bool,
@@ -214,18 +214,18 @@ pub struct Group<M: Machine> {
     /// Whether the simulator is checking this group's trace events.
     is_observed_by_simulator: bool,
     /// On a follower: when the last two appends arrived, and up to which entry they reached. Oldest first.
-    append_arrivals: [AppendArrival; 2],
+    recent_append_arrivals: [AppendArrival; 2],
     /// The lowest entry index received in any append since this replica was opened.
-    first_received_index: u64,
+    lowest_received_log_index: u64,
     /// The epoch, leader and term as of the last call of [`Self::take_route_changed`].
     reported_leadership: Option<(Epoch, ReplicaId, u64)>,
     log_growth: heartbeat_suppression::LogGrowthTracker,
     peers: Peers,
-    read_fence: ReadFence,
+    read_index_fence: ReadIndexFence,
     log_fork_check: fork::LogForkCheck,
     /// Snapshot messages that raft-rs has created without content. The next call of [`Self::ready`] fills them in from
     /// the stored state.
-    snapshots_without_content: Vec<Message>,
+    unfilled_snapshot_messages: Vec<Message>,
     quorum_check: QuorumCheck,
     quiescence: Quiescence,
 }
@@ -276,7 +276,7 @@ impl<M: Machine> Group<M> {
 
     /// Returns how many bytes of the budget from [`Self::limit_row_reads`] are still unused.
     pub(crate) fn row_read_bytes_left(&self) -> u64 {
-        self.apply_queue.row_bytes_left()
+        self.apply_queue.row_read_bytes_left()
     }
 
     /// Returns the membership version (`conf_ver`) of the leader or candidate whose message created this replica.
@@ -295,14 +295,14 @@ impl<M: Machine> Group<M> {
     }
 
     /// Returns the number of pending proposals and reads.
-    pub fn pending_count(&self) -> usize {
+    pub fn pending_request_count(&self) -> usize {
         self.proposals.len() + self.pending_reads.len()
     }
 
     /// Returns the number of pending proposals and reads, plus the results that the next call of [`Self::ready`] has
     /// yet to report.
-    pub fn unreported_request_count(&self) -> usize {
-        self.pending_count() + self.next_ready.outcomes.len() + self.next_ready.refused_reads.len()
+    pub fn unanswered_request_count(&self) -> usize {
+        self.pending_request_count() + self.next_ready.outcomes.len() + self.next_ready.refused_reads.len()
     }
 
     /// Opens the replica of `shard` from `view`. `ticks` is the current value of the counter passed to [`Self::tick`].
@@ -362,17 +362,17 @@ impl<M: Machine> Group<M> {
             leader_change: LeaderChange::default(),
             log_read_bytes_max: u64::MAX,
             is_witness: false,
-            replicated_index_hint: 0,
-            reported_commit: 0,
+            fully_replicated_index: 0,
+            last_traced_commit_index: 0,
             has_new_follower: false,
-            append_arrivals: Default::default(),
-            first_received_index: u64::MAX,
+            recent_append_arrivals: Default::default(),
+            lowest_received_log_index: u64::MAX,
             reported_leadership: None,
             log_growth: heartbeat_suppression::LogGrowthTracker::default(),
             peers: Peers::default(),
-            read_fence: ReadFence::default(),
+            read_index_fence: ReadIndexFence::default(),
             log_fork_check: fork::LogForkCheck::default(),
-            snapshots_without_content: Vec::new(),
+            unfilled_snapshot_messages: Vec::new(),
             quorum_check: QuorumCheck::default(),
             quiescence: Quiescence::default(),
             has_left_group: false,
@@ -416,8 +416,8 @@ impl<M: Machine> Group<M> {
 
     /// Allows the next call of [`Self::ready`] to apply the entry that takes over the key range of
     /// [`Self::shard_awaiting_free_range`]. The caller guarantees that the range is free during that call.
-    pub(crate) fn grant_range_claim(&mut self) {
-        self.apply_queue.grant_range_claim();
+    pub(crate) fn allow_range_takeover(&mut self) {
+        self.apply_queue.allow_range_takeover();
     }
 
     /// Returns whether this replica has [stopped participating](Self::leave) in its group.
@@ -438,7 +438,7 @@ impl<M: Machine> Group<M> {
     }
 
     /// Returns whether the epoch, leader or term has changed since the last call.
-    pub(crate) fn take_route_changed(&mut self) -> bool {
+    pub(crate) fn take_has_route_changed(&mut self) -> bool {
         let (leader, term) = self.leadership();
         let current = self.machine.as_ref().map(|machine| (machine.epoch(), leader, term));
         std::mem::replace(&mut self.reported_leadership, current) != current
@@ -492,7 +492,7 @@ impl<M: Machine> Group<M> {
         if self.now.replace(now).is_none() {
             self.pending_reads.reset_timers(now);
         }
-        self.expire_direct_rounds();
+        self.expire_direct_read_rounds();
         if self.quiescence.is_quiesced || self.has_left_group || self.witness_skips_tick() {
             return;
         }
@@ -503,7 +503,7 @@ impl<M: Machine> Group<M> {
         self.retry_snapshots();
         self.probe_for_lost_appends();
         self.tick_heartbeat_rounds();
-        self.repeat_transfer();
+        self.resend_timeout_now();
         self.start_pending_transfer();
         self.handle_role_change();
         self.maybe_quiesce(lost);

@@ -18,7 +18,7 @@ struct PeerState {
     /// The tick at which the peer's last message arrived.
     last_message_tick: Option<u64>,
     /// The tick at which the peer was first heard from again after being silent.
-    silence_ended_at: Option<u64>,
+    contact_resumed_tick: Option<u64>,
     /// Whether the peer's store was reported unreachable since its last message.
     is_unreachable: bool,
     /// Whether the peer's store had stopped responding when the group quiesced. If so, the peer keeps counting as
@@ -51,7 +51,7 @@ impl Peers {
     }
 
     #[inline]
-    fn entry(&mut self, id: u64) -> &mut PeerState {
+    fn get_or_insert(&mut self, id: u64) -> &mut PeerState {
         let index = self.0.iter().position(|(own, _)| *own >= id).unwrap_or(self.0.len());
         if self.0.get(index).is_none_or(|(own, _)| *own != id) {
             self.0.insert(index, (id, PeerState::default()));
@@ -85,7 +85,7 @@ impl Peers {
         }
         self.0.retain(|(_, peer)| *peer != PeerState::default());
         for id in members {
-            self.entry(*id).last_message_tick.get_or_insert(now);
+            self.get_or_insert(*id).last_message_tick.get_or_insert(now);
         }
     }
 }
@@ -95,10 +95,10 @@ impl Peers {
     /// Records a message from member `id` at tick `now`.
     #[inline]
     pub fn record_message(&mut self, id: u64, now: u64, was_silent: bool) {
-        let peer = self.entry(id);
+        let peer = self.get_or_insert(id);
         peer.last_message_tick = Some(now);
         if was_silent {
-            peer.silence_ended_at = Some(now);
+            peer.contact_resumed_tick = Some(now);
         }
     }
 
@@ -107,12 +107,12 @@ impl Peers {
         self.get(id)?.last_message_tick
     }
 
-    pub fn silence_ended_at(&self, id: u64) -> Option<u64> {
-        self.get(id)?.silence_ended_at
+    pub fn contact_resumed_tick(&self, id: u64) -> Option<u64> {
+        self.get(id)?.contact_resumed_tick
     }
 
     pub fn mark_unreachable(&mut self, id: u64) {
-        self.entry(id).is_unreachable = true;
+        self.get_or_insert(id).is_unreachable = true;
     }
 
     /// Marks `id` as reachable, and returns whether it was marked unreachable before.
@@ -131,7 +131,7 @@ impl Peers {
             peer.was_absent_when_quiesced = false;
         }
         for id in absent {
-            self.entry(*id).was_absent_when_quiesced = true;
+            self.get_or_insert(*id).was_absent_when_quiesced = true;
         }
     }
 
@@ -152,7 +152,7 @@ impl Peers {
     }
 
     pub fn set_heartbeat_round_trip(&mut self, id: u64, took: Duration) {
-        self.entry(id).heartbeat_round_trip = Some(took);
+        self.get_or_insert(id).heartbeat_round_trip = Some(took);
     }
 
     pub fn clear_heartbeat_round_trips(&mut self) {
@@ -170,11 +170,11 @@ impl Peers {
     }
 
     pub fn flow_control_mut(&mut self, id: u64) -> &mut FollowerFlowControl {
-        &mut self.entry(id).flow_control
+        &mut self.get_or_insert(id).flow_control
     }
 
     pub fn begin_snapshot(&mut self, id: u64) {
-        self.entry(id).snapshot_idle_ticks = Some(0);
+        self.get_or_insert(id).snapshot_idle_ticks = Some(0);
     }
 
     /// Records progress of the snapshot transfer to `id`.
@@ -212,14 +212,14 @@ impl Peers {
     }
 
     pub fn retain_log_until(&mut self, id: u64, tick: u64) {
-        self.entry(id).retain_log_until = Some(tick);
+        self.get_or_insert(id).retain_log_until = Some(tick);
     }
 
     pub fn is_log_retained(&self, id: u64, now: u64) -> bool {
         self.get(id).and_then(|peer| peer.retain_log_until).is_some_and(|until| now < until)
     }
 
-    pub fn clear_log_retention(&mut self) {
+    pub fn stop_retaining_log(&mut self) {
         for peer in self.all() {
             peer.retain_log_until = None;
         }

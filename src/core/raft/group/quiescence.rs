@@ -116,7 +116,7 @@ impl<M: Machine> Group<M> {
             && self.pending_reads.oldest_round_started_at().is_none();
         let is_idle = self.proposals.len() == 0 && has_no_reads && raft.lead_transferee.is_none();
         let is_member = self.machine.as_ref().is_some_and(|machine| machine.peer(self.apply_state.replica).is_some());
-        if !is_done || !is_idle || !is_member || !self.snapshots_without_content.is_empty() {
+        if !is_done || !is_idle || !is_member || !self.unfilled_snapshot_messages.is_empty() {
             return false;
         }
         let absent = self.replicas_on(lost);

@@ -9,7 +9,7 @@ impl<M: Machine> Group<M> {
     /// Leaves the group and marks the whole log as committed, because only the lost voters knew the real commit index.
     /// Leaving is necessary because a membership change in the log could give the replica a quorum among the survivors,
     /// and it would then lead them instead of the recovered group.
-    pub fn leave_and_commit_whole_log(&mut self) {
+    pub fn leave_group_and_force_commit(&mut self) {
         self.leave_group();
         self.raft.force_commit_all();
     }
@@ -22,7 +22,7 @@ impl<M: Machine> Group<M> {
     }
 
     /// Returns whether every entry in the log is applied.
-    pub fn has_applied_all(&self) -> bool {
+    pub fn has_applied_whole_log(&self) -> bool {
         self.apply_state.applied == self.raft.raft_log.last_index()
     }
 

@@ -10,24 +10,24 @@ use crate::probe::probe;
 impl<M: Machine> Group<M> {
     /// Queues a command, which the next call of [`Self::ready`] appends to the log. A membership change is appended
     /// immediately. A later call of `ready` reports the outcome under `token`.
-    pub fn propose(&mut self, token: Token, command: &M::Command) -> Result<(), Refused> {
+    pub fn propose(&mut self, token: Token, command: &M::Command) -> Result<(), RejectionReason> {
         // Wake a quiesced group even if this replica rejects the proposal. The router may have sent it to a follower
         // because the leader is down, and the group must then be awake to elect a new one.
         self.wake_for_request();
         if !self.is_leader() {
-            return Err(Refused::NotLeader);
+            return Err(RejectionReason::NotLeader);
         }
         if self.is_transferring() {
             probe!(Raft, "a write reaches a leader that hands over");
-            return Err(Refused::Transferring);
+            return Err(RejectionReason::Transferring);
         }
         if self.proposals.len() >= self.config.pending_proposals_max {
-            return Err(Refused::Overloaded);
+            return Err(RejectionReason::Overloaded);
         }
         let encoded = encode(command);
         let row_access = M::row_access(command);
         if encoded.len() as u64 > self.config.max_entry_bytes && row_access != RowAccess::ImportsShardRows {
-            return Err(Refused::TooLarge);
+            return Err(RejectionReason::TooLarge);
         }
         match M::membership_change(command) {
             Some(change) => self.propose_membership(token, change, encoded),
@@ -38,20 +38,20 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    fn propose_membership(&mut self, token: Token, change: MemberChange, encoded: Vec<u8>) -> Result<(), Refused> {
+    fn propose_membership(&mut self, token: Token, change: MemberChange, encoded: Vec<u8>) -> Result<(), RejectionReason> {
         // Reject the proposal if another membership change is still pending. raft-rs would silently append an empty
         // entry in its place, and the proposal would appear to have succeeded.
         if self.raft.has_pending_conf() {
             probe!(Raft, "a membership change meets another one");
-            return Err(Refused::ChangePending);
+            return Err(RejectionReason::ChangePending);
         }
         let (change_type, replica) = match change {
-            MemberChange::AddOrUpdate(peer) if peer.role == PeerRole::Voter => (ConfChangeType::AddNode, peer.replica),
-            MemberChange::AddOrUpdate(peer) => (ConfChangeType::AddLearnerNode, peer.replica),
+            MemberChange::AddOrChangeRole(peer) if peer.role == PeerRole::Voter => (ConfChangeType::AddNode, peer.replica),
+            MemberChange::AddOrChangeRole(peer) => (ConfChangeType::AddLearnerNode, peer.replica),
             MemberChange::Remove(replica) if replica == self.apply_state.replica => {
-                return Err(Refused::LeaderRemovesItself);
+                return Err(RejectionReason::LeaderRemovesItself);
             }
-            MemberChange::Remove(replica) if !self.may_remove(replica) => return Err(Refused::WouldLoseQuorum),
+            MemberChange::Remove(replica) if !self.may_remove(replica) => return Err(RejectionReason::WouldLoseQuorum),
             MemberChange::Remove(replica) => (ConfChangeType::RemoveNode, replica),
         };
         planted!(PhantomVoter, let change_type = {
@@ -60,7 +60,7 @@ impl<M: Machine> Group<M> {
         let change = ConfChange { change_type, node_id: replica.0, ..Default::default() };
         let context = encode(&vec![Bytes::from(encoded)]);
         self.flush_proposals();
-        self.raft.propose_conf_change(context, change).map_err(|_| Refused::Overloaded)?;
+        self.raft.propose_conf_change(context, change).map_err(|_| RejectionReason::Overloaded)?;
         self.record_appended_proposals(vec![token]);
         Ok(())
     }
@@ -68,22 +68,22 @@ impl<M: Machine> Group<M> {
     /// Returns whether [`Self::ready`] has work to do. Always false between `ready` and [`Self::advance`], because a
     /// store may visit a group twice in one ready cycle.
     pub fn has_work(&self) -> bool {
-        self.pending_ready.is_none() && self.has_reads_or_other_work()
+        self.pending_ready.is_none() && self.has_servable_reads_or_work()
     }
 
     /// Returns whether this replica is the leader and has uncommitted entries.
-    pub fn awaits_followers(&self) -> bool {
+    pub fn has_entries_awaiting_quorum(&self) -> bool {
         let log = &self.raft.raft_log;
         self.is_leader() && log.committed < log.last_index()
     }
 
-    fn has_reads_or_other_work(&self) -> bool {
+    fn has_servable_reads_or_work(&self) -> bool {
         self.pending_reads.has_ready(self.servable_read_index_max()) || self.has_non_read_work()
     }
 
     /// Takes the reads that can be served, as a fast path that replaces [`Self::ready`]. Returns `None` if the group
     /// has other work too.
-    pub(crate) fn take_reads_if_idle(&mut self) -> Option<Vec<Token>> {
+    pub(crate) fn take_ready_reads_if_idle(&mut self) -> Option<Vec<Token>> {
         let has_only_reads = self.pending_ready.is_none() && !self.has_non_read_work();
         has_only_reads.then(|| self.pending_reads.take_ready(self.servable_read_index_max()))
     }
@@ -95,7 +95,7 @@ impl<M: Machine> Group<M> {
             || !self.proposals.awaiting_append.is_empty()
             || self.can_start_read_index()
             || self.raft.store().has_fetch_requests()
-            || !self.snapshots_without_content.is_empty()
+            || !self.unfilled_snapshot_messages.is_empty()
             || !self.next_ready.outcomes.is_empty()
             || !self.next_ready.refused_reads.is_empty()
             || !self.next_ready.trace_events.is_empty()
@@ -110,12 +110,12 @@ impl<M: Machine> Group<M> {
         // view before this ready cycle applies more entries.
         let applied_in_view = self.apply_state.applied;
         self.flush_proposals();
-        self.advance_read_fence();
+        self.advance_read_index_fence();
         self.flush_reads();
         let mut out = std::mem::take(&mut self.next_ready);
         out.trace_events.extend(self.commit_trace_event());
         self.read_entries(batch.view())?;
-        self.fill_snapshots(batch.view(), &mut out)?;
+        self.fill_snapshot_messages(batch.view(), &mut out)?;
         let mut ready = self.raft.ready();
         for state in ready.take_read_states() {
             probe!(
@@ -123,7 +123,7 @@ impl<M: Machine> Group<M> {
                 state.index > applied_in_view && !self.is_leader(),
                 "a follower's read index is ahead of what it has applied"
             );
-            self.pending_reads.confirm(&state.request_ctx, state.index.max(self.read_fence.read_index_min));
+            self.pending_reads.confirm(&state.request_ctx, state.index.max(self.read_index_fence.read_index_min));
         }
         probe!(
             Raft,
@@ -140,16 +140,16 @@ impl<M: Machine> Group<M> {
         } else {
             &mut out.send_after_commit
         };
-        self.collect_messages(ready.take_messages(), leader_messages);
-        self.release_read_indexes(leader_messages);
+        self.append_outgoing_messages(ready.take_messages(), leader_messages);
+        self.send_held_read_index_responses(leader_messages);
         self.quiescence.has_unsent_quiesce_heartbeats = false;
-        self.collect_messages(ready.take_persisted_messages(), &mut out.send_after_commit);
+        self.append_outgoing_messages(ready.take_persisted_messages(), &mut out.send_after_commit);
         if !ready.snapshot().is_empty() {
             // The snapshot's index is beyond the commit index, so the snapshot already includes all committed entries
             // that are waiting to be applied. Drop them.
             let covered = self.apply_queue.len();
             planted!(ApplyBehindSnapshot, let covered = 0);
-            self.apply_queue.drop_covered_entries(covered);
+            self.apply_queue.drop_entries_covered_by_snapshot(covered);
             self.install_snapshot(ready.snapshot().clone(), batch, &mut out)?;
             out.last_timestamped_entry = Some(TimestampedEntry {
                 index: self.apply_state.applied,
@@ -244,13 +244,13 @@ impl<M: Machine> Group<M> {
         let index = raft.raft_log.committed;
         let term = raft.term;
         if !self.is_observed_by_simulator
-            || index <= self.reported_commit
+            || index <= self.last_traced_commit_index
             || !self.is_leader()
             || !raft.commit_to_current_term()
         {
             return None;
         }
-        self.reported_commit = index;
+        self.last_traced_commit_index = index;
         Some(TraceEvent::Committed {
             shard: self.shard,
             replica: self.apply_state.replica,
@@ -277,9 +277,9 @@ impl<M: Machine> Group<M> {
                 bytes += command.len() as u64;
                 tokens.push(token);
                 commands.push(Bytes::from(command));
-                reads += u32::from(row_access == RowAccess::Reads);
+                reads += u32::from(row_access == RowAccess::ReadsRow);
                 if matches!(row_access, RowAccess::CopiesOldValue | RowAccess::ImportsShardRows)
-                    || reads == READING_COMMANDS_PER_ENTRY_MAX.get()
+                    || reads == ROW_READS_PER_ENTRY_MAX.get()
                 {
                     break;
                 }
@@ -287,7 +287,7 @@ impl<M: Machine> Group<M> {
             match self.raft.propose(encode(&commands)) {
                 Ok(()) => self.record_appended_proposals(tokens),
                 Err(_) => {
-                    let refused = tokens.into_iter().map(|token| (token, Outcome::Refused(Refused::Overloaded)));
+                    let refused = tokens.into_iter().map(|token| (token, ProposalOutcome::Refused(RejectionReason::Overloaded)));
                     self.next_ready.outcomes.extend(refused);
                 }
             }
@@ -306,8 +306,8 @@ impl<M: Machine> Group<M> {
             // the entries again.
             let Some(credit) = self.log_fetch_budget_bytes(request.first_index) else { continue };
             let bytes_max = self.log_read_bytes_max.min(credit);
-            let mode = self.take_log_blocking_mode();
-            match mode.run(|| self.raft.mut_store().read(&request, bytes_max, view)) {
+            let mode = self.take_log_read_blocking_mode();
+            match mode.run_in_this_mode(|| self.raft.mut_store().read(&request, bytes_max, view)) {
                 Ok(()) => self.raft.on_entries_fetched(request.context),
                 Err(EngineError::NotCached(miss)) => self.wait_for_log_prefetch(request, miss),
                 Err(error) => return Err(error),
@@ -323,7 +323,7 @@ impl<M: Machine> Group<M> {
     /// The entries may be applied once other replicas have committed them, because their rows follow them in the WAL. A
     /// leader counts itself towards the quorum only after [`Self::on_synced`], so it returns the term and index of its
     /// last entry for that call.
-    pub(crate) fn on_written_unsynced(&mut self) -> Option<(u64, u64)> {
+    pub(crate) fn on_batch_written_unsynced(&mut self) -> Option<(u64, u64)> {
         let last = self.last_log_position();
         let leads = self.is_leader();
         let has_staged = self.pending_ready.is_some() && self.raft.raft_log.persisted != last.1;
@@ -337,7 +337,7 @@ impl<M: Machine> Group<M> {
 
     /// Reports that the log is durable up to the position that [`Self::on_written_unsynced`] returned. Returns whether
     /// the commit index advanced.
-    pub(crate) fn on_synced(&mut self, (term, index): (u64, u64)) -> bool {
+    pub(crate) fn on_batch_synced(&mut self, (term, index): (u64, u64)) -> bool {
         let leads = self.is_leader() && self.raft.term == term;
         probe!(
             Raft,
@@ -348,15 +348,15 @@ impl<M: Machine> Group<M> {
     }
 
     /// Reports that the batch of the last [`Self::ready`] is committed, and returns the messages that may now be sent.
-    pub fn advance(&mut self) -> Vec<Outgoing> {
+    pub fn advance(&mut self) -> Vec<OutgoingRaftMessage> {
         let Some(ready) = self.pending_ready.take() else { return Vec::new() };
         let final_messages = self.step_down_if_removed();
         let mut light = self.raft.advance(*ready, self.apply_state.applied);
         self.apply_queue.push(light.take_committed_entries());
         let mut messages = Vec::new();
         let mut after = Vec::new();
-        self.collect_messages(final_messages, &mut messages);
-        self.collect_messages(
+        self.append_outgoing_messages(final_messages, &mut messages);
+        self.append_outgoing_messages(
             light.take_messages(),
             if self.has_unapplied_conf_change() { &mut after } else { &mut messages },
         );

@@ -31,7 +31,7 @@ const TRANSFER_COOLDOWN_ELECTION_TIMEOUTS: u64 = 3;
 #[derive(Default)]
 pub(super) struct QuorumCheck {
     /// The start time of the last heartbeat round.
-    pub last_round_at: Instant,
+    pub last_heartbeat_round_at: Instant,
     /// Whether this replica has stepped down, because a quorum responded to its heartbeats too slowly, since the last
     /// call of [`Group::take_stepped_down_flag`].
     pub stepped_down_on_timeout: bool,
@@ -59,7 +59,7 @@ impl<M: Machine> Group<M> {
         // Wake first, because a quiesced group does not count ticks.
         self.wake();
         let steady_ticks = TRANSFER_COOLDOWN_ELECTION_TIMEOUTS * self.config.election_ticks as u64;
-        if self.peers.silence_ended_at(to.0).is_none_or(|at| self.ticks >= at + steady_ticks) {
+        if self.peers.contact_resumed_tick(to.0).is_none_or(|at| self.ticks >= at + steady_ticks) {
             self.transfer_leadership(to);
         }
     }
@@ -72,25 +72,25 @@ impl<M: Machine> Group<M> {
     /// Wakes a quiesced leader, and makes it start a heartbeat round on the next tick.
     pub fn check_leadership(&mut self) {
         self.wake();
-        self.quorum_check.last_round_at = Instant::default();
+        self.quorum_check.last_heartbeat_round_at = Instant::default();
     }
 
     /// Queues a linearizable read. A later call of [`Self::ready`] returns `token` once the read can be served. A
     /// follower accepts the read only if `may_ask_leader` lets it request a read index. A [witness] (a replica that
     /// does not apply entries) rejects the read, because it would never reach that index.
-    pub fn read(&mut self, token: Token, may_ask_leader: bool) -> Result<(), Refused> {
+    pub fn read(&mut self, token: Token, may_ask_leader: bool) -> Result<(), RejectionReason> {
         let asks_leader = may_ask_leader && !self.is_witness;
         planted!(WitnessServesReads, let asks_leader = may_ask_leader);
-        if !self.can_confirm_directly() || !self.is_leader() && !asks_leader {
+        if !self.can_bypass_read_index() || !self.is_leader() && !asks_leader {
             probe!(Raft, self.is_quiesced(), "a read wakes a quiet group");
             self.wake_for_request();
         }
         let may_read = self.is_leader() || asks_leader && self.raft.has_leader();
         if !may_read {
-            return Err(Refused::NotLeader);
+            return Err(RejectionReason::NotLeader);
         }
         if self.pending_reads.len() >= self.config.pending_reads_max {
-            return Err(Refused::Overloaded);
+            return Err(RejectionReason::Overloaded);
         }
         probe!(
             Raft,
@@ -104,7 +104,7 @@ impl<M: Machine> Group<M> {
         );
         probe!(Raft, self.raft.lead_transferee.is_some(), "a read reaches a leader that hands over");
         self.pending_reads.queued.push(token);
-        planted!(JoinReadIndex if !self.is_leader(), if let Some((_, tokens)) = self.pending_reads.in_flight.values_mut().next_back() {
+        planted!(JoinReadIndex if !self.is_leader(), if let Some((_, tokens)) = self.pending_reads.read_index_rounds_in_flight.values_mut().next_back() {
             tokens.append(&mut self.pending_reads.queued);
         });
         Ok(())
@@ -112,16 +112,16 @@ impl<M: Machine> Group<M> {
 
     /// Queues a read of the applied state, without a read index. The sender must have its own bound on how stale this
     /// replica may be.
-    pub fn queue_stale_read(&mut self, token: Token) -> Result<(), Refused> {
+    pub fn queue_stale_read(&mut self, token: Token) -> Result<(), RejectionReason> {
         if self.is_witness {
-            return Err(Refused::NotLeader);
+            return Err(RejectionReason::NotLeader);
         }
         if self.pending_reads.len() >= self.config.pending_reads_max {
-            return Err(Refused::Overloaded);
+            return Err(RejectionReason::Overloaded);
         }
         // Confirm the read with a read index of zero. Every replica has applied that index, so the next ready cycle
         // returns the read, even if this replica is a candidate.
-        self.pending_reads.confirm_one(token, 0, self.now());
+        self.pending_reads.add_confirmed_read(token, 0, self.now());
         Ok(())
     }
 
@@ -155,14 +155,14 @@ impl<M: Machine> Group<M> {
     /// Starts a ReadIndex round for all queued reads. A leader asks its followers to confirm its leadership. A follower
     /// asks its leader, which runs the round and responds with the read index.
     fn start_read_index_round(&mut self) {
-        self.quorum_check.last_round_at = self.now();
+        self.quorum_check.last_heartbeat_round_at = self.now();
         if self.apply_state.voters == [self.apply_state.replica.0] {
             // A sole voter confirms a read without sending heartbeats, so the latencies of its learners are not
             // measured again. Clear the old measurements. Otherwise a learner that was slow once would count as slow
             // forever, and never be promoted.
             self.peers.clear_heartbeat_round_trips();
         }
-        let context = self.pending_reads.start_round(self.apply_state.replica.0, self.incarnation.0, self.now());
+        let context = self.pending_reads.start_read_index_round(self.apply_state.replica.0, self.incarnation.0, self.now());
         self.raft.read_index(context);
     }
 
@@ -205,7 +205,7 @@ impl<M: Machine> Group<M> {
             self.quorum_check.stepped_down_on_timeout = true;
             return self.raft.step_down();
         }
-        if oldest.is_none() && now.since(self.quorum_check.last_round_at) >= timeout {
+        if oldest.is_none() && now.since(self.quorum_check.last_heartbeat_round_at) >= timeout {
             self.start_read_index_round();
         }
     }

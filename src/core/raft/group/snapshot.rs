@@ -28,7 +28,7 @@ fn snapshot_metadata(message: &Message) -> &SnapshotMetadata {
 
 impl<M: Machine> Group<M> {
     /// Returns the state machine that installing the snapshot in `message` would produce.
-    pub fn snapshot_machine(message: &RaftMessage, view: &View) -> Result<M, EngineError> {
+    pub fn machine_from_snapshot(message: &RaftMessage, view: &View) -> Result<M, EngineError> {
         M::open(&Self::snapshot_machine_row(message)?, view)
     }
 
@@ -60,7 +60,7 @@ impl<M: Machine> Group<M> {
         // hit that page again.
         let needed =
             if self.is_witness && self.machine.is_some() { SnapshotVerdict::Outdated } else { SnapshotVerdict::Needed };
-        if self.apply_queue.needs_snapshot() && self.is_log_covered_by(metadata.index) {
+        if self.apply_queue.needs_snapshot() && self.can_snapshot_replace_log(metadata.index) {
             return needed;
         }
         let log = &raft.raft_log;
@@ -104,19 +104,19 @@ impl<M: Machine> Group<M> {
 
     /// Adds the content to the raft snapshot messages that were created empty since the last ready cycle, and queues
     /// them for sending.
-    pub(super) fn fill_snapshots(
+    pub(super) fn fill_snapshot_messages(
         &mut self,
         view: &View,
         out: &mut GroupReady<M::Reply, M::Event>,
     ) -> Result<(), EngineError> {
-        let placeholders = std::mem::take(&mut self.snapshots_without_content);
+        let placeholders = std::mem::take(&mut self.unfilled_snapshot_messages);
         if placeholders.is_empty() || !self.is_leader() {
             return Ok(());
         }
         let row = ApplyState::read(view, self.shard)?.filter(|row| row.is_initialised());
         let row =
             row.ok_or_else(|| EngineError::CorruptRow(format!("{}: the leader has no apply state", self.shard)))?;
-        let snapshot = snapshot(&row, encode(&(row.rolling_hash, M::snapshot(&row.machine_metadata, view)?)));
+        let snapshot = build_raft_snapshot(&row, encode(&(row.rolling_hash, M::snapshot(&row.machine_metadata, view)?)));
         for mut message in placeholders.into_iter().filter(|message| message.term == self.raft.term) {
             message.set_snapshot(snapshot.clone());
             self.peers.begin_snapshot(message.to);
@@ -175,7 +175,7 @@ impl<M: Machine> Group<M> {
 }
 
 /// Builds a raft snapshot from the apply state `row` and the state machine's payload `data`.
-fn snapshot(row: &ApplyState, data: Vec<u8>) -> Snapshot {
+fn build_raft_snapshot(row: &ApplyState, data: Vec<u8>) -> Snapshot {
     let metadata = SnapshotMetadata {
         index: row.applied,
         term: row.applied_term,

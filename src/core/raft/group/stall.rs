@@ -15,15 +15,15 @@ use crate::probe::probe;
 
 impl<M: Machine> Group<M> {
     /// Returns the key whose corrupt value prevents this replica from applying its log, if any.
-    pub(crate) fn stalled_key(&self) -> Option<&Bytes> {
+    pub(crate) fn blocking_corrupt_key(&self) -> Option<&Bytes> {
         // Report no key if raft-rs has just accepted a snapshot. The snapshot covers the log entry that needs the
         // corrupt value, so that entry no longer has to be applied.
-        self.apply_queue.stalled_key().filter(|_| self.raft.snap().is_none())
+        self.apply_queue.blocking_corrupt_key().filter(|_| self.raft.snap().is_none())
     }
 
     /// Makes the next call of [`Self::ready`] retry the entry that needs a corrupt value, because the value may have
     /// been repaired.
-    pub(crate) fn retry_stalled(&mut self) {
+    pub(crate) fn retry_stalled_entry(&mut self) {
         self.apply_queue.allow_stalled_entry_retry();
     }
 
@@ -31,7 +31,7 @@ impl<M: Machine> Group<M> {
     /// the other replicas have applied the entry and overwritten the value. A follower requests the snapshot. A leader
     /// transfers leadership first.
     pub(crate) fn catch_up_by_snapshot(&mut self) {
-        if self.apply_queue.stalled_key().is_none() {
+        if self.apply_queue.blocking_corrupt_key().is_none() {
             return;
         }
         self.apply_queue.set_needs_snapshot(true);
@@ -54,8 +54,8 @@ impl<M: Machine> Group<M> {
     /// Sets whether the shard is waiting to delete a value that is corrupt on every replica, and that an administrator
     /// has discarded. While it is, a replica that cannot apply its log keeps appending entries despite its backlog, so
     /// that the deletion can commit.
-    pub(crate) fn set_awaits_deletion(&mut self, awaits_deletion: bool) {
-        self.apply_queue.set_awaits_deletion(awaits_deletion);
+    pub(crate) fn set_awaits_lost_key_deletion(&mut self, awaits_deletion: bool) {
+        self.apply_queue.set_awaits_lost_key_deletion(awaits_deletion);
     }
 
     /// Makes a leader that is blocked on a corrupt value apply the entry as if the key did not exist. Called when no
@@ -88,14 +88,14 @@ impl<M: Machine> Group<M> {
     }
 
     /// Returns whether a snapshot at `index` covers the whole log, and so can replace its unapplied entries.
-    pub(super) fn is_log_covered_by(&self, index: u64) -> bool {
+    pub(super) fn can_snapshot_replace_log(&self, index: u64) -> bool {
         index > self.apply_state.applied && index == self.raft.raft_log.last_index()
     }
 
     /// Passes a snapshot message to raft-rs. The snapshot's rows must already be stored.
     pub(super) fn step_snapshot(&mut self, message: Message) {
         let index = message.get_snapshot().get_metadata().index;
-        if self.is_log_covered_by(index) && self.machine.as_ref().is_some_and(|machine| machine.range().is_some()) {
+        if self.can_snapshot_replace_log(index) && self.machine.as_ref().is_some_and(|machine| machine.range().is_some()) {
             probe!(Corruption, "a snapshot takes the place of entries that a replica cannot apply");
             self.raft.force_install_snapshot(message);
         } else {

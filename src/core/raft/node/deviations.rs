@@ -146,7 +146,7 @@ impl Node {
 
     /// Aborts a leadership transfer to `id`, so that the leader accepts proposals again. raft-rs does the same after an
     /// election timeout. If the target already received `MsgTimeoutNow`, it wins or loses an ordinary election.
-    pub fn abort_transfer_to(&mut self, id: u64) {
+    pub fn abort_leader_transfer_to(&mut self, id: u64) {
         if self.lead_transferee == Some(id) {
             self.raw.raft.abort_leader_transfer();
         }
@@ -312,7 +312,7 @@ impl Node {
     /// Advances the commit index to a read index from the leader `from`, as raft-rs does for `MsgReadIndexResp`. This
     /// takes effect only if the local entry at `index` has the current term, which proves that both logs match up to
     /// it.
-    pub fn commit_by_read_index(&mut self, from: u64, index: u64) {
+    pub fn advance_commit_to_read_index(&mut self, from: u64, index: u64) {
         assert_eq!(from, self.leader_id);
         let term = self.term;
         self.raw.raft.raft_log.maybe_commit(index, term);

@@ -28,7 +28,7 @@ use crate::{
     planted,
     probe::probe,
     types::ShardId,
-    wire::{ConditionResult, SessionSequence, StaleSequenceNumber},
+    wire::{ConditionalWriteResult, SessionSequence, StaleSequenceNumber},
 };
 
 /// The minimum interval in milliseconds at which writes trigger a search for idle sessions.
@@ -47,7 +47,7 @@ pub(super) struct SessionSummary {
     /// The highest sequence number that was ever executed.
     highest_sequence_number: u64,
     /// The shard's service time (its clock minus outages) when idle sessions were last removed.
-    pruned_at: u64,
+    last_pruned_at: u64,
     /// Whether an authenticated user has written in a session. Until then, an anonymous write need not scan other
     /// users' entries.
     has_authenticated_sessions: bool,
@@ -66,10 +66,10 @@ impl SessionSummary {
         sequence: SessionSequence,
         hash: [u8; 16],
         batch: &Batch,
-    ) -> Result<Result<Option<ConditionResult>, StaleSequenceNumber>, EngineError> {
+    ) -> Result<Result<Option<ConditionalWriteResult>, StaleSequenceNumber>, EngineError> {
         let entries = self.matching_session_entries(shard, sequence, batch)?;
         planted!(ForgetWriteIds, let entries = Vec::new());
-        if let Some((_, result)) = entries.iter().filter_map(|entry| entry.result).find(|(known, _)| *known == hash) {
+        if let Some((_, result)) = entries.iter().filter_map(|entry| entry.write_hash_and_result).find(|(known, _)| *known == hash) {
             probe!(Retries, "a retry in a session meets the result of its first try");
             return Ok(Ok(Some(result)));
         }
@@ -98,7 +98,7 @@ impl SessionSummary {
         batch: &Batch,
     ) -> Result<Vec<SessionWatermark>, EngineError> {
         let own = SessionKey::from_sequence(sequence);
-        let anonymous = SessionKey::from_sequence(sequence.anonymous());
+        let anonymous = SessionKey::from_sequence(sequence.with_anonymous_user());
         planted!(RetryAsOtherUser, {
             return Ok(rows::read_session_entry(shard, own, batch)?
                 .into_iter()
@@ -121,11 +121,11 @@ impl SessionSummary {
 
     /// Records the hash and result of a write that is executed at `time`. Returns the hash of the session's previous
     /// write, which can no longer be retried.
-    pub fn record(
+    pub fn record_write_result(
         &mut self,
         shard: ShardId,
         sequence: SessionSequence,
-        result: ([u8; 16], ConditionResult),
+        result: ([u8; 16], ConditionalWriteResult),
         time: u64,
         batch: &mut Batch,
     ) -> Result<Option<[u8; 16]>, EngineError> {
@@ -138,7 +138,7 @@ impl SessionSummary {
             return Ok(None);
         }
         self.highest_sequence_number = self.highest_sequence_number.max(sequence.number);
-        self.has_authenticated_sessions |= sequence != sequence.anonymous();
+        self.has_authenticated_sessions |= sequence != sequence.with_anonymous_user();
         self.replace_entry(
             shard,
             owner,
@@ -146,14 +146,14 @@ impl SessionSummary {
             Some(SessionWatermark {
                 last_sequence_number: sequence.number,
                 last_change_millis: time,
-                result: Some(result),
+                write_hash_and_result: Some(result),
             }),
             batch,
         );
-        if self.entry_count >= SESSION_ENTRIES_MAX || time >= self.pruned_at.saturating_add(PRUNE_INTERVAL_MILLIS) {
-            self.add_and_prune(shard, SessionTable::default(), time, batch)?;
+        if self.entry_count >= SESSION_ENTRIES_MAX || time >= self.last_pruned_at.saturating_add(PRUNE_INTERVAL_MILLIS) {
+            self.add_sessions_and_prune(shard, SessionTable::default(), time, batch)?;
         }
-        Ok(last.and_then(|last| last.result).map(|(hash, _)| hash))
+        Ok(last.and_then(|last| last.write_hash_and_result).map(|(hash, _)| hash))
     }
 
     /// Adds the client sessions of a shard that is merged into this one.
@@ -172,7 +172,7 @@ impl SessionSummary {
         self.stale_sequence_number_max = self.stale_sequence_number_max.max(other.stale_sequence_number_max);
         self.highest_sequence_number = self.highest_sequence_number.max(other.highest_sequence_number);
         self.has_authenticated_sessions |= other.has_authenticated_sessions;
-        self.add_and_prune(shard, table, time, batch)
+        self.add_sessions_and_prune(shard, table, time, batch)
     }
 
     /// Returns a summary in which all client sessions have expired. A shard with that summary stores no sessions, but
@@ -201,7 +201,7 @@ impl SessionSummary {
 
     /// Writes the client sessions in `table`, which arrived with a raft snapshot or a split, as the replica's rows.
     /// Fails if they do not match this summary.
-    pub fn install(&self, shard: ShardId, table: SessionTable, batch: &mut Batch) -> Result<(), EngineError> {
+    pub fn install_session_table(&self, shard: ShardId, table: SessionTable, batch: &mut Batch) -> Result<(), EngineError> {
         self.verify_table_checksum(shard, &table)?;
         if self.has_session_writes() {
             probe!(Retries, "a split or a snapshot carries client sessions");
@@ -220,7 +220,7 @@ impl SessionSummary {
         Err(EngineError::CorruptRow(format!("the stored client sessions of {shard} do not match their checksum")))
     }
 
-    fn add_and_prune(
+    fn add_sessions_and_prune(
         &mut self,
         shard: ShardId,
         added: SessionTable,
@@ -235,7 +235,7 @@ impl SessionSummary {
             new.insert_if_higher(owner, SessionWatermark { last_change_millis: time, ..entry });
         }
         self.stale_sequence_number_max = self.stale_sequence_number_max.max(new.prune(time));
-        self.pruned_at = time;
+        self.last_pruned_at = time;
         for (owner, entry) in new.0 {
             self.replace_entry(shard, owner, old.0.remove(&owner), Some(entry), batch);
         }

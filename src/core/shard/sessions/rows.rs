@@ -15,7 +15,7 @@ use crate::{
 const SESSION_KEY_PREFIX: &[u8] = b"session/";
 
 fn session_row_key(shard: ShardId, owner: SessionKey) -> Vec<u8> {
-    [SESSION_KEY_PREFIX, [shard.0, owner.session, owner.user].map(u64::to_be_bytes).as_flattened()].concat()
+    [SESSION_KEY_PREFIX, [shard.0, owner.session, owner.user_hash].map(u64::to_be_bytes).as_flattened()].concat()
 }
 
 fn parse(key: &[u8]) -> Result<(ShardId, SessionKey), EngineError> {
@@ -26,13 +26,13 @@ fn parse(key: &[u8]) -> Result<(ShardId, SessionKey), EngineError> {
         )));
     };
     let [shard, session, user] = [shard, session, user].map(u64::from_be_bytes);
-    Ok((ShardId(shard), SessionKey { user, session }))
+    Ok((ShardId(shard), SessionKey { user_hash: user, session }))
 }
 
 /// Returns the inclusive start key and exclusive end key of a shard's session rows.
 fn session_row_key_range(shard: ShardId) -> [Vec<u8>; 2] {
-    let last = session_row_key(shard, SessionKey { user: u64::MAX, session: u64::MAX });
-    [session_row_key(shard, SessionKey { user: 0, session: 0 }), [&last[..], &[0]].concat()]
+    let last = session_row_key(shard, SessionKey { user_hash: u64::MAX, session: u64::MAX });
+    [session_row_key(shard, SessionKey { user_hash: 0, session: 0 }), [&last[..], &[0]].concat()]
 }
 
 pub(super) fn session_entry_hash(owner: SessionKey, entry: SessionWatermark) -> u64 {
@@ -53,7 +53,7 @@ pub(super) fn read_entries_for_all_users(
     owner: SessionKey,
     batch: &Batch,
 ) -> Result<Vec<SessionWatermark>, EngineError> {
-    let [start, mut end] = [0, u64::MAX].map(|user| session_row_key(shard, SessionKey { user, ..owner }));
+    let [start, mut end] = [0, u64::MAX].map(|user| session_row_key(shard, SessionKey { user_hash: user, ..owner }));
     end.push(0);
     batch.scan(Table::Meta, &start, &end)?.map(|row| Ok(decode(&row?.1)?)).collect()
 }

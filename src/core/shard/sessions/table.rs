@@ -5,7 +5,7 @@ use std::{cmp::Reverse, collections::BTreeMap};
 
 use serde::{Deserialize, Serialize};
 
-use crate::wire::{ConditionResult, SessionSequence};
+use crate::wire::{ConditionalWriteResult, SessionSequence};
 
 /// A client session expires after this many milliseconds without a write, not counting outages of the shard.
 pub(super) const IDLE_TIMEOUT_MILLIS: u64 = 10 * 60_000;
@@ -13,7 +13,7 @@ pub(super) const IDLE_TIMEOUT_MILLIS: u64 = 10 * 60_000;
 /// message with the shard's rows, and that message must fit into a network frame.
 pub(super) const SESSION_ENTRIES_MAX: u32 = 4096;
 /// The maximum number of sessions left after pruning. The gap to [`SESSION_ENTRIES_MAX`] amortizes pruning over many writes.
-pub(super) const SESSIONS_KEPT: usize = 3072;
+pub(super) const SESSIONS_AFTER_PRUNING_MAX: usize = 3072;
 /// The maximum number of per-user floors left after pruning. A floor is the highest sequence number of a user's expired
 /// sessions.
 const USER_SEQUENCE_FLOORS_KEPT: usize = 512;
@@ -21,7 +21,7 @@ const USER_SEQUENCE_FLOORS_KEPT: usize = 512;
 /// The key of an entry in the session table: a user and a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct SessionKey {
-    pub user: u64,
+    pub user_hash: u64,
     /// The session id, or zero for the entry that holds the user's floor: the highest sequence number of their expired
     /// sessions.
     pub session: u64,
@@ -29,7 +29,7 @@ pub(super) struct SessionKey {
 
 impl SessionKey {
     pub fn from_sequence(sequence: SessionSequence) -> SessionKey {
-        SessionKey { user: sequence.user, session: sequence.session.get() }
+        SessionKey { user_hash: sequence.user, session: sequence.session.get() }
     }
 
     /// Returns the key of the entry that holds this user's floor: the highest sequence number of their expired
@@ -48,7 +48,7 @@ pub(super) struct SessionWatermark {
     pub last_change_millis: u64,
     /// The hash of the write's id, and the write's result. `None` if the entry only holds the highest sequence number
     /// of a user's expired sessions.
-    pub result: Option<([u8; 16], ConditionResult)>,
+    pub write_hash_and_result: Option<([u8; 16], ConditionalWriteResult)>,
 }
 
 /// The last write of each client session in a shard, and for each user the highest sequence number of their expired
@@ -76,7 +76,7 @@ impl SessionTable {
         let mut count_by_user = BTreeMap::new();
         let mut sessions = Vec::new();
         for (owner, entry) in self.newest_first(|owner| owner != owner.expired_sessions_key()) {
-            let rank: &mut usize = count_by_user.entry(owner.user).or_default();
+            let rank: &mut usize = count_by_user.entry(owner.user_hash).or_default();
             *rank += 1;
             let is_idle = entry.last_change_millis.saturating_add(IDLE_TIMEOUT_MILLIS) < time;
             sessions.push((is_idle, *rank, owner, entry.last_sequence_number));
@@ -85,11 +85,11 @@ impl SessionTable {
         // on. Eviction removes from the end, so a user who opens many sessions evicts only their own.
         sessions.sort_by_key(|(is_idle, rank, ..)| (*is_idle, *rank));
         for (index, (is_idle, _, owner, number)) in sessions.into_iter().enumerate() {
-            if is_idle || index >= SESSIONS_KEPT {
+            if is_idle || index >= SESSIONS_AFTER_PRUNING_MAX {
                 self.0.remove(&owner);
                 self.insert_if_higher(
                     owner.expired_sessions_key(),
-                    SessionWatermark { last_sequence_number: number, last_change_millis: time, result: None },
+                    SessionWatermark { last_sequence_number: number, last_change_millis: time, write_hash_and_result: None },
                 );
             }
         }

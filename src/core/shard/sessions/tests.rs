@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    table::{IDLE_TIMEOUT_MILLIS, SESSIONS_KEPT},
+    table::{IDLE_TIMEOUT_MILLIS, SESSIONS_AFTER_PRUNING_MAX},
     *,
 };
 use crate::{engine::Engine, env::MemoryDisk, types::Rng, wire::WriteId};
 
-const DONE: ConditionResult = ConditionResult { is_applied: true, version: None };
+const DONE: ConditionalWriteResult = ConditionalWriteResult { is_applied: true, version: None };
 
 #[derive(Clone, Copy, Default)]
 struct Shard {
@@ -21,13 +21,13 @@ impl Shard {
         &self,
         sequence: SessionSequence,
         batch: &Batch,
-    ) -> Result<Option<ConditionResult>, StaleSequenceNumber> {
+    ) -> Result<Option<ConditionalWriteResult>, StaleSequenceNumber> {
         self.sessions.find_earlier_result(self.id, sequence, WriteId::in_session(sequence, &()).bytes(), batch).unwrap()
     }
 
     fn record(&mut self, sequence: SessionSequence, time: u64, batch: &mut Batch) {
         let hash = WriteId::in_session(sequence, &()).bytes();
-        self.sessions.record(self.id, sequence, (hash, DONE), time, batch).unwrap();
+        self.sessions.record_write_result(self.id, sequence, (hash, DONE), time, batch).unwrap();
     }
 }
 
@@ -66,7 +66,7 @@ fn no_number_is_executed_twice_across_expiry_splits_and_merges() {
                     let right = Shard { id: ShardId(step), ..*shard };
                     right
                         .sessions
-                        .install(right.id, shard.sessions.load_sessions(shard.id, batch).unwrap(), batch)
+                        .install_session_table(right.id, shard.sessions.load_sessions(shard.id, batch).unwrap(), batch)
                         .unwrap();
                     by_first_key.insert(key, right);
                 }
@@ -114,7 +114,7 @@ fn a_flood_of_sessions_expires_only_those_of_its_user() {
         assert!(shard.sessions.entry_count < SESSION_ENTRIES_MAX);
     }
     assert!(shard.find_earlier_result(greedy(1), batch).is_err());
-    assert_eq!(shard.find_earlier_result(greedy(last - SESSIONS_KEPT as u64), batch), Ok(Some(DONE)));
+    assert_eq!(shard.find_earlier_result(greedy(last - SESSIONS_AFTER_PRUNING_MAX as u64), batch), Ok(Some(DONE)));
     assert_eq!(shard.find_earlier_result(modest, batch), Ok(Some(DONE)));
     assert_eq!(shard.find_earlier_result(SessionSequence::new("modest", b"new", 1), batch), Ok(None));
 }

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use super::recover::QuorumLossRecoveries;
 use crate::{
     planted,
-    raft::Refused,
+    raft::RejectionReason,
     shard::KvMachine,
     store::{
         StoreReady,
@@ -26,33 +26,33 @@ use crate::{
 
 /// Tracks the replicas of a store that are the left shard of a merge in progress.
 #[derive(Default)]
-pub struct MergeTargets {
+pub struct ReplicasAwaitingMerge {
     /// The shards whose replica is about to absorb its right neighbour in a merge, and is waiting for this store to
     /// free the neighbour's key range. Each maps to the neighbour for which a trace event was last emitted, if any.
     shards_awaiting_free_range: BTreeMap<ShardId, Option<ShardId>>,
 }
 
-impl MergeTargets {
+impl ReplicasAwaitingMerge {
     pub fn len(&self) -> usize {
         self.shards_awaiting_free_range.len()
     }
 
     /// Records that the replica of `shard` has paused before an `Absorb` entry, and is waiting for this store to free
     /// the absorbed shard's keys.
-    pub fn record_waiting_replica(&mut self, shard: ShardId) {
+    pub fn record_awaiting_free_range(&mut self, shard: ShardId) {
         self.shards_awaiting_free_range.entry(shard).or_default();
     }
 
     /// Returns the shards whose replicas cannot apply a merge yet, because this store has not freed the right
     /// neighbour's key range. Stops tracking the shards that no longer wait for that.
-    pub fn waiting_shards(&mut self, replicas: &Replicas) -> Vec<ShardId> {
+    pub fn shards_awaiting_free_range(&mut self, replicas: &Replicas) -> Vec<ShardId> {
         self.shards_awaiting_free_range
             .retain(|shard, _| replicas.group(*shard).is_some_and(|group| group.shard_awaiting_free_range().is_some()));
         self.shards_awaiting_free_range.keys().copied().collect()
     }
 
     /// Emits a trace event, only once, that `shard` is waiting for the keys of `right`.
-    pub fn trace_wait_for_merged_keys(&mut self, shard: ShardId, right: &Shard, out: &mut StoreReady) {
+    pub fn trace_merge_awaiting_range(&mut self, shard: ShardId, right: &Shard, out: &mut StoreReady) {
         let reported = self.shards_awaiting_free_range.get_mut(&shard).expect("shard is waiting for merge keys");
         if reported.replace(right.id) != Some(right.id) {
             out.trace_events.push(TraceEvent::ShardMerging { shard, right: right.clone() });
@@ -62,7 +62,7 @@ impl MergeTargets {
     /// Returns whether a replica that is waiting to apply a merge can make progress: either the absorbed shard's keys
     /// are free, or the replicas that still own them can be destroyed.
     #[inline]
-    pub fn has_work(&self, arbiter: &MergeRangeClaimChecker) -> bool {
+    pub fn has_work(&self, arbiter: &MergeRangeTakeoverChecker) -> bool {
         let can_proceed = |shard, right| {
             arbiter.is_merged_range_free(shard, right) || !arbiter.replicas_to_destroy_for(right).is_empty()
         };
@@ -76,7 +76,7 @@ impl MergeTargets {
 impl Replica {
     /// Records the epoch version of the sender of `message`, if a merge is waiting for confirmation.
     #[inline]
-    pub fn record_member_version(&mut self, message: &RaftMessage) {
+    pub fn record_sender_epoch_version(&mut self, message: &RaftMessage) {
         if let Some(versions) = &mut self.member_epoch_versions {
             let version = versions.entry(message.from.replica).or_default();
             *version = message.epoch.version.max(*version);
@@ -96,20 +96,20 @@ impl Replica {
 }
 
 /// Decides whether a replica may take over the keys of a merged shard, and which replicas must be destroyed first.
-pub struct MergeRangeClaimChecker<'a> {
+pub struct MergeRangeTakeoverChecker<'a> {
     pub replicas: &'a Replicas,
     pub key_space: &'a KeySpace,
     pub quorum_loss_recoveries: &'a QuorumLossRecoveries,
 }
 
-impl MergeRangeClaimChecker<'_> {
+impl MergeRangeTakeoverChecker<'_> {
     /// Returns the right-hand shard of a merge, whose keys the replica of `shard` needs before it can apply that merge.
     /// Returns `None` during a recovery whose plan does not include those keys: such a recovery stops applying the log
     /// before the merge.
     pub fn awaited_merge_source(&self, shard: ShardId) -> Option<&Shard> {
         let group = self.replicas.active(shard)?;
         let is_planned = |right: &&Shard| {
-            let mut targets = self.quorum_loss_recoveries.targets();
+            let mut targets = self.quorum_loss_recoveries.shards_to_create();
             let own = self.key_space.range_of(shard);
             targets
                 .any(|target| own.is_some_and(|own| target.range.overlaps(own)) && target.range.overlaps(&right.range))
@@ -119,7 +119,7 @@ impl MergeRangeClaimChecker<'_> {
 
     /// Returns whether a recovery must stop applying the log of `shard`, because the next entry is a merge that Prophet
     /// did not plan for.
-    pub fn is_at_unplanned_merge(&self, shard: ShardId) -> bool {
+    pub fn is_next_entry_unplanned_merge(&self, shard: ShardId) -> bool {
         self.replicas.active(shard).is_some_and(|group| group.shard_awaiting_free_range().is_some())
             && self.awaited_merge_source(shard).is_none()
     }
@@ -177,7 +177,7 @@ pub fn precheck_absorb(
         false if is_status_check && replicas.machine_if_leader(shard).is_some() => {
             invalid("the left shard has not absorbed the frozen shard")
         }
-        false if is_status_check => Some(DataReply::Refused(replicas.to_refusal(shard, Refused::NotLeader))),
+        false if is_status_check => Some(DataReply::Refused(replicas.to_refusal(shard, RejectionReason::NotLeader))),
         false => None,
     }
 }

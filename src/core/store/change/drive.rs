@@ -2,7 +2,7 @@
 //! histories between replicas when those commands are applied.
 
 use super::{
-    absorb::MergeRangeClaimChecker,
+    absorb::MergeRangeTakeoverChecker,
     merge::{self, MergeAction},
     split,
 };
@@ -14,11 +14,11 @@ use crate::{
     shard::{Command, KvMachine},
     store::{
         Send, Store,
-        budget::{Budget, delete_within_budget},
+        budget::{CycleWorkBudget, delete_within_budget},
         keyspace::orphaned_ranges::OrphanedRange,
-        lifecycle::replica::FirstLeader,
+        lifecycle::replica::InitialLeadershipMode,
         readers::job::BackgroundWork,
-        tokens::Proposer,
+        tokens::InternalProposer,
     },
     types::{Epoch, Shard, ShardId, TraceEvent},
     wire::{FrozenShard, RangeReply, RemovalNotice, SplitOrMergeCommand},
@@ -27,7 +27,7 @@ use crate::{
 impl Store {
     /// Advances the split jobs that are ready: scans their rows and proposes their commands.
     pub(in crate::store) fn work_on_splits(&mut self, view: &View) -> Result<(), EngineError> {
-        let mut budget = Budget::with_bytes(split::SCAN_BYTES_PER_CYCLE.get());
+        let mut budget = CycleWorkBudget::with_bytes(split::SPLIT_SCAN_BYTES_PER_CYCLE.get());
         for shard in self.jobs.splits.runnable_shards() {
             if budget.is_exhausted() {
                 break;
@@ -38,30 +38,30 @@ impl Store {
             // node.
             let range = self.replicas.descriptor(shard).map(|shard| &shard.range);
             if let Some((key, _)) = range.and_then(|range| {
-                self.disk_state.corruption.values_in(range).max_by_key(|(_, repair_state)| *repair_state)
+                self.disk_state.corruption.corrupt_values_in(range).max_by_key(|(_, repair_state)| *repair_state)
             }) {
-                let refusal = self.disk_state.corruption.refusal(key);
+                let refusal = self.disk_state.corruption.corrupt_value_refusal(key);
                 self.jobs.splits.abort(shard, refusal, &mut self.cx);
                 continue;
             }
-            let scanned = self.jobs.splits.scanned_view_of(shard).unwrap_or(view).clone();
+            let scanned = self.jobs.splits.view_being_scanned(shard).unwrap_or(view).clone();
             let end = range.map(|range| range.end.clone()).unwrap_or_default();
-            let rows = (&scanned, &end[..], split::SCAN_BYTES_PER_CYCLE.get());
+            let rows = (&scanned, &end[..], split::SPLIT_SCAN_BYTES_PER_CYCLE.get());
             let advance = || self.jobs.splits.advance(&mut self.replicas[shard], view, &mut budget, &mut self.cx);
             match self
                 .jobs
                 .background_reads
-                .try_background_work(BackgroundWork::Splits, rows, advance)
+                .try_work_without_blocking(BackgroundWork::Splits, rows, advance)
                 .map(Option::flatten)
             {
                 Ok(Some(command)) => {
-                    let token = self.propose(shard, &command, Proposer::Split);
+                    let token = self.propose(shard, &command, InternalProposer::Split);
                     self.jobs.splits.on_proposed(shard, token, &mut self.cx);
                 }
                 Ok(None) => {}
                 Err(EngineError::CorruptRow(reason)) => self.quarantine(shard, reason),
                 Err(EngineError::CorruptValue(key)) => {
-                    self.jobs.splits.abort(shard, self.disk_state.corruption.refusal(&key), &mut self.cx);
+                    self.jobs.splits.abort(shard, self.disk_state.corruption.corrupt_value_refusal(&key), &mut self.cx);
                 }
                 Err(error) => return Err(error),
             }
@@ -91,11 +91,11 @@ impl Store {
         self.jobs.incoming_snapshots.abort(left_id, &mut self.cx.key_space);
         planted!(KeepSnapshotOverSplit, let left_id = left.id);
         self.cx.key_space.set_owner(left.id, &left.range);
-        self.replicas[left.id].idle = None;
+        self.replicas[left.id].idle_period = None;
         let kept = left.range.clone();
-        self.cx.out.trace_events.push(TraceEvent::Split { replica, left, right: shard.clone(), is_leader });
+        self.cx.pending_output.trace_events.push(TraceEvent::Split { replica, left, right: shard.clone(), is_leader });
         let local_replica = shard.peer_on(self.cx.store_id).map(|peer| peer.replica);
-        let was_proposed_here = self.jobs.splits.take_locally_proposed_flag(shard.id);
+        let was_proposed_here = self.jobs.splits.take_split_proposed_locally(shard.id);
         let newer = |id| self.replicas.group(shard.id).is_some_and(|group| group.replica() > id);
         let is_quarantined = self.replicas.quarantined(shard.id).is_some();
         let Some(replica) =
@@ -112,7 +112,7 @@ impl Store {
             self.discard_or_orphan_rows(&rows, None, batch);
             return Ok(());
         };
-        right.unpack_sessions(batch)?;
+        right.unpack_deduplication_state(batch)?;
         Group::write_initial_state(shard.id, replica, &shard.peers, &right, batch)?;
         probe!(
             SplitsAndMerges,
@@ -121,15 +121,15 @@ impl Store {
         );
         planted!(ManyFirstLeaders, let was_proposed_here = was_proposed_here || is_leader);
         let first_leader = if was_proposed_here {
-            Some(FirstLeader::WithoutElection)
+            Some(InitialLeadershipMode::WithoutElection)
         } else {
-            is_leader.then_some(FirstLeader::Campaign)
+            is_leader.then_some(InitialLeadershipMode::Campaign)
         };
         let parent = &mut self.replicas[left_id];
         let clock = parent.ttl.clock;
         let histories = parent.change_histories.split(&kept, Some(&shard));
         self.jobs.history_budget.charge_split_histories(shard.id, &histories);
-        let created = self.create_with_data(shard, first_leader);
+        let created = self.create_replica_over_existing_rows(shard, first_leader);
         created.ttl.clock = clock.or(created.ttl.clock);
         if histories.for_watches.is_some() {
             created.change_histories = histories;
@@ -141,13 +141,13 @@ impl Store {
     #[inline]
     pub(in crate::store) fn is_merging(&self, shard: ShardId) -> bool {
         let is_frozen = || self.replicas.group(shard).and_then(Group::machine).is_some_and(KvMachine::is_frozen);
-        self.jobs.merges.is_merging(shard) || self.jobs.shards_with_range_work.contains(&shard) && is_frozen()
+        self.jobs.merges.is_merging(shard) || self.jobs.shards_merging_or_deleting_ranges.contains(&shard) && is_frozen()
     }
 
     /// Advances the merge jobs that are ready to read their rows. `view` must contain everything that the raft groups
     /// have applied.
     pub(in crate::store) fn work_on_merges(&mut self, view: &View) -> Result<(), EngineError> {
-        let mut budget = Budget::with_bytes(merge::MERGE_BYTES_PER_CYCLE.get());
+        let mut budget = CycleWorkBudget::with_bytes(merge::MERGE_BYTES_PER_CYCLE.get());
         let runnable: Vec<_> =
             self.jobs.merges.runnable_shards(&self.replicas, self.jobs.consistent_snapshots.is_paused()).collect();
         for shard in runnable {
@@ -158,23 +158,23 @@ impl Store {
             let time = leader.map(|replica| replica.ttl.time_at(self.cx.now));
             let end = self.replicas.descriptor(shard).map_or(&[][..], |shard| &shard.range.end);
             let advance = || self.jobs.merges.advance(shard, time, view, &mut budget, &self.replicas, &mut self.cx);
-            match self.jobs.background_reads.try_background_work(
+            match self.jobs.background_reads.try_work_without_blocking(
                 BackgroundWork::Merges,
-                (view, end, FrozenShard::BYTES_MAX),
+                (view, end, FrozenShard::MERGEABLE_BYTES_MAX),
                 advance,
             ) {
                 Ok(Some(MergeAction::Done) | None) => {}
-                Ok(Some(MergeAction::TooLarge)) => self.replicas[shard].idle = None,
+                Ok(Some(MergeAction::TooLarge)) => self.replicas[shard].idle_period = None,
                 Ok(Some(MergeAction::Freeze { epoch_version, stats })) => {
                     let token =
-                        self.propose(shard, &Command::Freeze { epoch_version, stats }, Proposer::FreezeForMerge);
+                        self.propose(shard, &Command::Freeze { epoch_version, stats }, InternalProposer::FreezeForMerge);
                     self.jobs.merges.on_proposed(shard, token, &mut self.cx);
                 }
                 Err(EngineError::CorruptValue(_)) => {
-                    self.jobs.merges.abort(shard, "has a corrupt value on this store", &mut self.cx.out);
+                    self.jobs.merges.abort(shard, "has a corrupt value on this store", &mut self.cx.pending_output);
                 }
                 Err(EngineError::CorruptRow(reason)) => {
-                    self.jobs.merges.abort(shard, "has a corrupt row on this store", &mut self.cx.out);
+                    self.jobs.merges.abort(shard, "has a corrupt row on this store", &mut self.cx.pending_output);
                     self.quarantine(shard, reason);
                 }
                 Err(error) => return Err(error),
@@ -196,14 +196,14 @@ impl Store {
         for peer in frozen.peers {
             let removal = RemovalNotice { shard, replica: peer.replica, epoch };
             match peer.store == self.cx.store_id {
-                true => self.on_removal_from_peer(removal),
-                false => self.cx.out.send_before_commit.push(Send::ReplicaRemovedNotice { to: peer.store, removal }),
+                true => self.on_peer_removal_notice(removal),
+                false => self.cx.pending_output.send_before_commit.push(Send::ReplicaRemovedNotice { to: peer.store, removal }),
             }
         }
     }
 
-    pub(in crate::store) fn merge_range_claim_checker(&self) -> MergeRangeClaimChecker<'_> {
-        MergeRangeClaimChecker {
+    pub(in crate::store) fn merge_range_takeover_checker(&self) -> MergeRangeTakeoverChecker<'_> {
+        MergeRangeTakeoverChecker {
             replicas: &self.replicas,
             key_space: &self.cx.key_space,
             quorum_loss_recoveries: &self.jobs.recoveries,
@@ -213,17 +213,17 @@ impl Store {
     /// Frees the key ranges that replicas need in order to apply a merge, by removing this store's replicas of the
     /// shard that is merged away. Once a range is free, the waiting replica applies its merge in the same write batch.
     pub(in crate::store) fn free_ranges_for_merges(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
-        let mut budget = Budget::with_bytes(self.cx.config.snapshot_chunk_bytes);
-        for shard in self.jobs.merge_targets.waiting_shards(&self.replicas) {
-            let Some(right) = self.merge_range_claim_checker().awaited_merge_source(shard).cloned() else { continue };
-            let owners = self.merge_range_claim_checker().replicas_to_destroy_for(&right);
+        let mut budget = CycleWorkBudget::with_bytes(self.cx.config.snapshot_chunk_bytes);
+        for shard in self.jobs.replicas_awaiting_merge.shards_awaiting_free_range(&self.replicas) {
+            let Some(right) = self.merge_range_takeover_checker().awaited_merge_source(shard).cloned() else { continue };
+            let owners = self.merge_range_takeover_checker().replicas_to_destroy_for(&right);
             probe!(SplitsAndMerges, !owners.is_empty(), "a store destroys the replica of a shard that is merged");
-            self.jobs.merge_targets.trace_wait_for_merged_keys(shard, &right, &mut self.cx.out);
-            owners.into_iter().for_each(|owner| self.mark_removed(owner, Some(right.range.clone())));
+            self.jobs.replicas_awaiting_merge.trace_merge_awaiting_range(shard, &right, &mut self.cx.pending_output);
+            owners.into_iter().for_each(|owner| self.mark_replica_removed(owner, Some(right.range.clone())));
             for owner in self.jobs.incoming_snapshots.older_overlapping_shards(&right) {
                 self.jobs.incoming_snapshots.abort(owner, &mut self.cx.key_space);
             }
-            if !self.merge_range_claim_checker().is_merged_range_free(shard, &right) {
+            if !self.merge_range_takeover_checker().is_merged_range_free(shard, &right) {
                 continue;
             }
             // Forget the orphaned ranges (rows kept from former replicas) within the merged range. The next statement
@@ -235,8 +235,8 @@ impl Store {
             // Delete any rows left in the merged range, for example by a destroyed replica whose key range was
             // unreadable. Usually there are none, so this blocks on the disk for only one lookup.
             let clear = || delete_within_budget(Table::Data, &right.range.start, &right.range.end, batch, &mut budget);
-            if BlockingMode::Blocking.run(clear)?.is_none() {
-                self.with_group(shard, Group::grant_range_claim);
+            if BlockingMode::Blocking.run_in_this_mode(clear)?.is_none() {
+                self.with_group(shard, Group::allow_range_takeover);
                 self.mark_dirty(shard);
             }
         }
@@ -252,25 +252,25 @@ impl Store {
         self.cx.key_space.set_owner(left.id, &left.range);
         let merged = &mut self.replicas[left.id];
         merged.change_histories.record_shard_merge(&right.range.start, revision);
-        self.jobs.ttls.scan_from(merged, &right.range.start, &self.cx);
+        self.jobs.ttls.scan_merged_rows_for_ttls(merged, &right.range.start, &self.cx);
         // A merge changes the shard's stats, which normally counts as activity. Forget the old stats, so that the shard
         // stays idle and can be merged again.
-        if let Some(idle) = &mut merged.idle {
+        if let Some(idle) = &mut merged.idle_period {
             idle.last_seen_stats = None;
         }
-        self.cx.out.trace_events.push(TraceEvent::Merged { replica, left, right, is_leader });
+        self.cx.pending_output.trace_events.push(TraceEvent::Merged { replica, left, right, is_leader });
     }
 
     /// Proposes `ConfirmMerge` for `shard`, which this store leads, once all members have applied its last merge. Until
     /// then, keeps the raft group awake, so that the members' messages reveal their progress.
-    fn confirm_merge(&mut self, shard: ShardId) {
+    fn confirm_merge_if_all_applied(&mut self, shard: ShardId) {
         let replica = &mut self.replicas[shard];
         let Some(merged) = replica.machine_if_leader().map(KvMachine::shard).cloned() else { return };
         if replica.have_all_members_applied_merge(&merged, self.cx.store_id)
             && !self.jobs.consistent_snapshots.is_paused()
         {
             replica.member_epoch_versions = None;
-            self.propose(shard, &Command::ConfirmMerge { epoch_version: merged.epoch.version }, Proposer::ConfirmMerge);
+            self.propose(shard, &Command::ConfirmMerge { epoch_version: merged.epoch.version }, InternalProposer::ConfirmMerge);
         } else {
             self.with_group(shard, Group::wake);
         }
@@ -283,11 +283,11 @@ impl Store {
         SplitOrMergeCommand { shard, epoch_version: version, split_key }: SplitOrMergeCommand,
     ) {
         let machine = self.replicas.machine_if_leader(shard).filter(|machine| machine.shard().epoch.version == version);
-        let Some(machine) = machine.filter(|machine| !machine.has_pending_range_work()) else { return };
+        let Some(machine) = machine.filter(|machine| !machine.has_pending_merge_or_deletion()) else { return };
         if self.jobs.merges.is_merging(shard) || self.jobs.splits.is_splitting(shard) {
             return;
         }
-        let is_idle = self.replicas[shard].idle.is_none_or(|idle| idle.last_seen_stats == Some(machine.stats()));
+        let is_idle = self.replicas[shard].idle_period.is_none_or(|idle| idle.last_seen_stats == Some(machine.stats()));
         match split_key {
             Some(key) if machine.shard().range.contains(&key) => {
                 drop(self.jobs.splits.split_at(None, &self.replicas[shard], key, false, &mut self.cx))
@@ -300,16 +300,16 @@ impl Store {
     }
 
     /// Continues the unfinished merges and range deletions of the shards that this store leads.
-    pub(in crate::store) fn finish_pending_changes(&mut self) {
-        for shard in self.jobs.shards_with_range_work.clone() {
+    pub(in crate::store) fn resume_merges_and_deletions(&mut self) {
+        for shard in self.jobs.shards_merging_or_deleting_ranges.clone() {
             let machine = self.replicas.group(shard).and_then(Group::machine);
-            if !machine.is_some_and(KvMachine::has_pending_range_work) {
-                self.jobs.shards_with_range_work.remove(&shard);
+            if !machine.is_some_and(KvMachine::has_pending_merge_or_deletion) {
+                self.jobs.shards_merging_or_deleting_ranges.remove(&shard);
             }
             let Some(replica) = self.replicas.get_mut(shard) else { continue };
             match replica.machine_if_leader() {
                 Some(machine) if machine.is_frozen() => self.jobs.merges.begin(shard, None, &self.replicas, &self.cx),
-                Some(machine) if machine.has_unconfirmed_merge() => self.confirm_merge(shard),
+                Some(machine) if machine.has_unconfirmed_merge() => self.confirm_merge_if_all_applied(shard),
                 _ => replica.member_epoch_versions = None,
             }
         }

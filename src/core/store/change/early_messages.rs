@@ -18,9 +18,9 @@ use crate::{
 };
 
 /// The maximum number of messages buffered for one replica.
-const MESSAGES_PER_REPLICA_MAX: Threshold<usize> = threshold!("early-messages", 8);
+const EARLY_MESSAGES_PER_REPLICA_MAX: Threshold<usize> = threshold!("early-messages", 8);
 /// The maximum number of not yet created replicas for which messages are buffered.
-const AWAITED_REPLICAS_MAX: Threshold<usize> = threshold!("missing-replicas", 1024);
+const UNCREATED_REPLICAS_MAX: Threshold<usize> = threshold!("missing-replicas", 1024);
 /// The maximum size of a buffered append, in bytes. A new leader's first append holds only an empty entry. Larger
 /// appends are dropped and resent.
 const BUFFERED_APPEND_BYTES_MAX: usize = 1 << 10;
@@ -42,14 +42,14 @@ pub fn could_be_first_append(message: &RaftMessage) -> bool {
 impl EarlyMessages {
     /// Buffers a message, replacing any earlier one of the same sender and type.
     pub fn buffer(&mut self, message: RaftMessage) {
-        if !self.0.contains_key(&message.shard) && self.0.len() >= AWAITED_REPLICAS_MAX.get() {
+        if !self.0.contains_key(&message.shard) && self.0.len() >= UNCREATED_REPLICAS_MAX.get() {
             self.0.pop_first();
         }
         let buffered = self.0.entry(message.shard).or_default();
         buffered.retain(|before| {
             before.from.replica != message.from.replica || message_type(before) != message_type(&message)
         });
-        if buffered.len() < MESSAGES_PER_REPLICA_MAX.get() {
+        if buffered.len() < EARLY_MESSAGES_PER_REPLICA_MAX.get() {
             buffered.push(message);
         }
     }
@@ -90,11 +90,11 @@ mod tests {
     #[test]
     fn memory_is_bounded() {
         let mut buffered = EarlyMessages::default();
-        for shard in 0..2 * AWAITED_REPLICAS_MAX.get() as u64 {
-            (0..2 * MESSAGES_PER_REPLICA_MAX.get() as u64)
+        for shard in 0..2 * UNCREATED_REPLICAS_MAX.get() as u64 {
+            (0..2 * EARLY_MESSAGES_PER_REPLICA_MAX.get() as u64)
                 .for_each(|from| buffered.buffer(message(shard, from, MessageType::MsgRequestVote, 5)));
         }
-        assert_eq!(buffered.0.len(), AWAITED_REPLICAS_MAX.get());
-        assert!(buffered.0.values().all(|messages| messages.len() == MESSAGES_PER_REPLICA_MAX.get()));
+        assert_eq!(buffered.0.len(), UNCREATED_REPLICAS_MAX.get());
+        assert!(buffered.0.values().all(|messages| messages.len() == EARLY_MESSAGES_PER_REPLICA_MAX.get()));
     }
 }

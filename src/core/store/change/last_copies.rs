@@ -10,7 +10,7 @@ use crate::{
     engine::{EngineError, Table, View},
     probe::probe,
     store::{
-        budget::Budget,
+        budget::CycleWorkBudget,
         context::Context,
         lifecycle::replica::Replicas,
         panic_guard::catch_replica_fault,
@@ -23,14 +23,14 @@ use crate::{
 /// A leader's scan of its shard's rows for corrupt values. It must finish before the leader removes a voter, which may
 /// hold the last intact copy of such a value. `conf_ver` identifies the membership from which the voter is to be
 /// removed.
-struct LastCopyCheck {
+struct VoterRemovalScan {
     conf_ver: u64,
     /// Prophet's removal order, and the time at which it was last received.
-    removal_command: (OperatorCommand, Instant),
-    progress: LastCopyCheckProgress,
+    voter_removal_command: (OperatorCommand, Instant),
+    progress: VoterRemovalScanProgress,
 }
 
-enum LastCopyCheckProgress {
+enum VoterRemovalScanProgress {
     /// The scan continues at this key.
     ResumeAt(Vec<u8>),
     /// The scan hit a corrupt value at this key, and resumes when Prophet repeats the order.
@@ -40,23 +40,23 @@ enum LastCopyCheckProgress {
 
 /// The scans that leaders run before removing a voter that may hold the last intact copy of a value, by shard.
 #[derive(Default)]
-pub struct LastCopyChecks(BTreeMap<ShardId, LastCopyCheck>);
+pub struct VoterRemovalScans(BTreeMap<ShardId, VoterRemovalScan>);
 
-impl LastCopyChecks {
+impl VoterRemovalScans {
     /// Returns whether the shard's leader may remove a voter as Prophet's `order` demands. It must first scan all its
     /// own rows for corruption, because that voter may hold the last intact copy of a value. If the scan is not done,
     /// starts or resumes it, and relies on Prophet to repeat the order.
     pub fn may_remove_voter(&mut self, order: OperatorCommand, now: Instant) -> bool {
         let OperatorCommand { shard, conf_ver, .. } = order;
         let progress = match self.0.remove(&shard).filter(|check| check.conf_ver == conf_ver) {
-            Some(LastCopyCheck { progress: LastCopyCheckProgress::Done, .. }) => return true,
-            Some(LastCopyCheck {
-                progress: LastCopyCheckProgress::ResumeAt(key) | LastCopyCheckProgress::PausedAtKey(key),
+            Some(VoterRemovalScan { progress: VoterRemovalScanProgress::Done, .. }) => return true,
+            Some(VoterRemovalScan {
+                progress: VoterRemovalScanProgress::ResumeAt(key) | VoterRemovalScanProgress::PausedAtKey(key),
                 ..
-            }) => LastCopyCheckProgress::ResumeAt(key),
-            None => LastCopyCheckProgress::ResumeAt(Vec::new()),
+            }) => VoterRemovalScanProgress::ResumeAt(key),
+            None => VoterRemovalScanProgress::ResumeAt(Vec::new()),
         };
-        self.0.insert(shard, LastCopyCheck { conf_ver, removal_command: (order, now), progress });
+        self.0.insert(shard, VoterRemovalScan { conf_ver, voter_removal_command: (order, now), progress });
         false
     }
 
@@ -72,36 +72,36 @@ impl LastCopyChecks {
     ) -> Result<Vec<OperatorCommand>, EngineError> {
         let mut ready_orders = Vec::new();
         self.0.retain(|shard, _| replicas.machine_if_leader(*shard).is_some());
-        let mut budget = Budget::with_bytes(cx.config.snapshot_chunk_bytes);
+        let mut budget = CycleWorkBudget::with_bytes(cx.config.snapshot_chunk_bytes);
         for (shard, check) in &mut self.0 {
-            let LastCopyCheckProgress::ResumeAt(from) = &check.progress else { continue };
+            let VoterRemovalScanProgress::ResumeAt(from) = &check.progress else { continue };
             let range = &replicas.descriptor(*shard).expect("leader has a descriptor").range;
             let from = from.max(&range.start);
             let read = || {
                 if !range.contains(from) {
-                    return Ok(LastCopyCheckProgress::Done);
+                    return Ok(VoterRemovalScanProgress::Done);
                 }
                 for row in view.scan(Table::Data, from, &range.end)? {
                     let (key, row) = row?;
                     if budget.is_exhausted() {
-                        return Ok(LastCopyCheckProgress::ResumeAt(key));
+                        return Ok(VoterRemovalScanProgress::ResumeAt(key));
                     }
                     budget.charge_row(key.len() + row.len());
                 }
                 probe!(Corruption, "a leader has read all its rows before a replica goes without a successor");
-                Ok(LastCopyCheckProgress::Done)
+                Ok(VoterRemovalScanProgress::Done)
             };
             let rows = (view, &range.end[..], cx.config.snapshot_chunk_bytes);
             check.progress =
-                match readers.try_background_work(BackgroundWork::LastCopyChecks, rows, || catch_replica_fault(read)) {
+                match readers.try_work_without_blocking(BackgroundWork::LastCopyChecks, rows, || catch_replica_fault(read)) {
                     Ok(None) => break,
                     Ok(Some(Ok(progress))) => progress,
-                    Ok(Some(Err(_))) => LastCopyCheckProgress::PausedAtKey(from.clone()),
-                    Err(EngineError::CorruptValue(key)) => LastCopyCheckProgress::PausedAtKey(key.into()),
+                    Ok(Some(Err(_))) => VoterRemovalScanProgress::PausedAtKey(from.clone()),
+                    Err(EngineError::CorruptValue(key)) => VoterRemovalScanProgress::PausedAtKey(key.into()),
                     Err(error) => return Err(error),
                 };
-            let (order, received_at) = check.removal_command;
-            if matches!(check.progress, LastCopyCheckProgress::Done) && cx.now.since(received_at) < cx.config.group.tick
+            let (order, received_at) = check.voter_removal_command;
+            if matches!(check.progress, VoterRemovalScanProgress::Done) && cx.now.since(received_at) < cx.config.group.tick
             {
                 ready_orders.push(order);
             }
@@ -114,6 +114,6 @@ impl LastCopyChecks {
     pub fn has_work(&self, readers: &ReadJobScheduler) -> bool {
         !self.0.is_empty()
             && !readers.is_waiting_for_prefetch(BackgroundWork::LastCopyChecks)
-            && self.0.values().any(|check| matches!(check.progress, LastCopyCheckProgress::ResumeAt(_)))
+            && self.0.values().any(|check| matches!(check.progress, VoterRemovalScanProgress::ResumeAt(_)))
     }
 }

@@ -30,7 +30,7 @@ use crate::{
             replica::{ReplicaState, StateKind},
         },
     },
-    types::{Epoch, Instant, KeyRange, Peer, Shard, ShardId, StaleMessage},
+    types::{Epoch, Instant, KeyRange, Peer, Shard, ShardId, StaleMessageKind},
     wire::{MembershipQuery, RaftMessage, RemovalNotice},
 };
 
@@ -55,12 +55,12 @@ impl Store {
         }
         if self.was_destroyed(shard, message.to.replica) {
             probe!(Membership, "a message arrives for a destroyed replica");
-            self.trace_stale_message(shard, StaleMessage::ForDestroyedReplica);
+            self.trace_stale_message(shard, StaleMessageKind::ForDestroyedReplica);
             return false;
         }
         if self.reject_removed_sender(message) {
             probe!(Membership, "a removed replica sends a message");
-            self.trace_stale_message(shard, StaleMessage::Removed);
+            self.trace_stale_message(shard, StaleMessageKind::Removed);
             return false;
         }
         if let Some(replica) = self.replicas.get_mut(shard)
@@ -74,8 +74,8 @@ impl Store {
         match self.replicas.state(shard) {
             None | Some(ReplicaState::Creating(_)) => self.handle_message_for_absent_replica(message),
             Some(ours) if is_superseded(ours, message) => {
-                let copied = message.range.clone().or_else(|| self.range_of_peer(shard, message.epoch));
-                self.mark_removed(shard, copied);
+                let copied = message.range.clone().or_else(|| self.shard_range_at_epoch(shard, message.epoch));
+                self.mark_replica_removed(shard, copied);
             }
             Some(_) => {}
         }
@@ -126,27 +126,27 @@ impl Store {
     }
 
     fn buffer_early_message(&mut self, message: RaftMessage) {
-        self.trace_stale_message(message.shard, StaleMessage::ReplicaNotCreatedYet);
+        self.trace_stale_message(message.shard, StaleMessageKind::ReplicaNotCreatedYet);
         probe!(Membership, "a message arrives before the split that creates its replica");
         self.replica_lifecycle.early_messages.buffer(message);
     }
 
     /// Returns the key range that `shard` has at `epoch`, the epoch reported by another replica. Returns `None` unless
     /// the local replica has the same epoch version, since the range is unknown otherwise.
-    fn range_of_peer(&self, shard: ShardId, epoch: Epoch) -> Option<KeyRange> {
+    fn shard_range_at_epoch(&self, shard: ShardId, epoch: Epoch) -> Option<KeyRange> {
         let own = self.replicas.descriptor(shard)?;
         (own.epoch.version == epoch.version).then(|| own.range.clone())
     }
 
     /// Handles another replica's report that a replica on this store was removed from its shard. The reporting replica
     /// has data, so the report also proves that a copy of its keys exists on another store.
-    pub(in crate::store) fn on_removal_from_peer(&mut self, removal: RemovalNotice) {
-        self.on_removal(removal, self.range_of_peer(removal.shard, removal.epoch));
+    pub(in crate::store) fn on_peer_removal_notice(&mut self, removal: RemovalNotice) {
+        self.on_replica_removal_notice(removal, self.shard_range_at_epoch(removal.shard, removal.epoch));
     }
 
     /// Marks the local replica as removed, if `removal` applies to it. `copied` is the part of its key range that is
     /// known to have another copy.
-    pub(in crate::store) fn on_removal(&mut self, removal: RemovalNotice, copied: Option<KeyRange>) {
+    pub(in crate::store) fn on_replica_removal_notice(&mut self, removal: RemovalNotice, copied: Option<KeyRange>) {
         let RemovalNotice { shard, replica, epoch } = removal;
         let was_destroyed = self.was_destroyed(shard, replica);
         if let Some(group) = self.replicas.active(shard) {
@@ -154,7 +154,7 @@ impl Store {
             planted!(HonourAnyDestroy, let is_target = true);
             planted!(ReadAfterRemoval if was_destroyed, return);
             if is_target {
-                self.mark_removed(shard, copied);
+                self.mark_replica_removed(shard, copied);
             }
         } else if let Some(quarantined) = self.replicas.quarantined_mut(shard) {
             // If the id of the quarantined replica is unreadable, accept any removal notice for this shard. A store has
@@ -164,7 +164,7 @@ impl Store {
             if is_target && !was_destroyed && epoch.conf_ver > quarantined.first_conf_ver {
                 probe!(Membership, "a quarantined replica hears of its removal");
                 quarantined.replica = replica;
-                self.mark_removed(shard, copied);
+                self.mark_replica_removed(shard, copied);
             }
         }
     }
@@ -180,7 +180,7 @@ impl Store {
             return false;
         }
         let removal = RemovalNotice { shard: shard.id, replica: message.from.replica, epoch: shard.epoch };
-        self.cx.out.send_before_commit.push(Send::ReplicaRemovedNotice { to: message.from.store, removal });
+        self.cx.pending_output.send_before_commit.push(Send::ReplicaRemovedNotice { to: message.from.store, removal });
         true
     }
 
@@ -196,13 +196,13 @@ impl Store {
                 // alone does not prove it: after a restart, it may be replayed from the local log although the other
                 // replicas no longer exist.
                 let has_leader = !group.leadership().0.is_none();
-                self.mark_removed(shard, has_leader.then(KeyRange::all));
+                self.mark_replica_removed(shard, has_leader.then(KeyRange::all));
             }
         } else if group.is_leader() {
             planted!(LingeringLearner if removed.role == crate::types::PeerRole::Learner, return);
             let epoch = group.machine().expect("replica has data after a membership change").shard().epoch;
             let removal = RemovalNotice { shard, replica: removed.replica, epoch };
-            self.cx.out.send_after_commit.push(Send::ReplicaRemovedNotice { to: removed.store, removal });
+            self.cx.pending_output.send_after_commit.push(Send::ReplicaRemovedNotice { to: removed.store, removal });
         }
     }
 
@@ -210,8 +210,8 @@ impl Store {
     /// local replica occupies keys that another shard needs. That replica may be obsolete because its shard was merged
     /// into another one, which only Prophet can tell.
     pub(in crate::store) fn check_membership_soon(&mut self) {
-        self.reporting_state.timers.next_membership_check_at =
-            self.reporting_state.timers.next_membership_check_at.min(self.cx.now + self.shard_heartbeat_interval());
+        self.status_reporting_state.timers.next_membership_check_at =
+            self.status_reporting_state.timers.next_membership_check_at.min(self.cx.now + self.shard_heartbeat_interval());
     }
 
     /// Periodically checks with Prophet that the local replicas are still members of their shards.
@@ -220,17 +220,17 @@ impl Store {
     /// otherwise. So are the leaders of frozen shards, and quiesced leaders, which contact no follower and would not
     /// notice that the group has moved on without them.
     pub(in crate::store) fn check_membership(&mut self, now: Instant) {
-        if now < self.reporting_state.timers.next_membership_check_at {
+        if now < self.status_reporting_state.timers.next_membership_check_at {
             return;
         }
-        self.reporting_state.timers.next_membership_check_at = now + self.cx.config.membership_check_interval;
+        self.status_reporting_state.timers.next_membership_check_at = now + self.cx.config.membership_check_interval;
         let all = self
             .replicas
             .groups()
             .filter(|(shard, group)| !group.is_leader() || group.is_quiesced() || self.jobs.merges.is_merging(*shard));
         let queries =
             all.map(|(shard, group)| MembershipQuery { shard, replica: group.replica(), conf_ver: group.conf_ver() });
-        let queries: Vec<_> = queries.chain(self.replicas.quarantined_member_queries()).collect();
+        let queries: Vec<_> = queries.chain(self.replicas.membership_queries_for_quarantined()).collect();
         // If a local replica predates a restore, repeat the membership check soon. Such a replica should be destroyed
         // quickly, because it occupies the disk space that its replacement needs.
         if queries.iter().any(|query| self.predates_last_restore(query.replica)) {
@@ -238,7 +238,7 @@ impl Store {
         }
         planted!(LingeringLearner, return);
         if !queries.is_empty() {
-            self.cx.out.send_before_commit.push(Send::CheckMembership(queries));
+            self.cx.pending_output.send_before_commit.push(Send::CheckMembership(queries));
         }
     }
 }

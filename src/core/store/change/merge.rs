@@ -15,15 +15,15 @@ use crate::{
     engine::{EngineError, Table, View},
     planted,
     probe::probe,
-    raft::{Machine, Outcome},
+    raft::{Machine, ProposalOutcome},
     shard::{KvMachine, Reply, ShardStats},
     store::{
         Send, StoreReady, Ticket,
-        budget::Budget,
+        budget::CycleWorkBudget,
         context::Context,
         lifecycle::replica::Replicas,
         readers::{ReadJobScheduler, job::BackgroundWork},
-        route,
+        shard_route_of,
     },
     threshold::{Threshold, threshold},
     types::{Instant, KeyRange, Shard, ShardId},
@@ -39,7 +39,7 @@ const ROW_OVERHEAD_BYTES: usize = 8;
 /// is frozen.
 const WRITE_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The timeout for the node's response to [`Send::AbsorbRequest`], after which the response is considered lost.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+const ABSORB_RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The delay before a frozen shard's request to be absorbed is sent to its left neighbour again.
 const ABSORB_RETRY_DELAY: Duration = Duration::from_millis(300);
 
@@ -47,7 +47,7 @@ enum MergeStage {
     /// The store's next ready cycle checks that the shard is small enough to merge.
     CheckingSize,
     /// Waiting for the outcome of the `Freeze` proposal with this token.
-    Freezing(u64),
+    AwaitingFreezeProposal(u64),
     /// The store's next ready cycle sends the frozen shard to its left neighbour.
     SendingFrozenShard,
     /// The frozen shard's rows were sent to its left neighbour, whose response is pending.
@@ -111,7 +111,7 @@ impl Merges {
         let group = replicas.group(shard).expect("caller checked that the replica is open");
         let machine = group.machine().ok_or(RefusalCause::NoSuchShard(shard))?;
         if !group.is_leader() {
-            return Err(RefusalCause::NotLeader(Box::new(route(group).expect("replica has data"))).into());
+            return Err(RefusalCause::NotLeader(Box::new(shard_route_of(group).expect("replica has data"))).into());
         }
         if machine.shard().range.start != key {
             return Err(Refusal::invalid(format!("key: no shard begins there; it lies within {shard}")));
@@ -150,7 +150,7 @@ impl Merges {
         let reply = match self.jobs.get(&shard).map(|job| &job.stage) {
             Some(MergeStage::CheckingSize) => DataReply::Refused(Refusal::unavailable(format!("{shard} {reason}"))),
             _ => {
-                DataReply::Unknown(format!("{shard} {reason}; if it is already frozen, the merge will still complete"))
+                DataReply::OutcomeUnknown(format!("{shard} {reason}; if it is already frozen, the merge will still complete"))
             }
         };
         self.respond(shard, reply, out);
@@ -167,7 +167,7 @@ impl Merges {
         let runnable = self.jobs.iter().filter(move |(shard, job)| match job.stage {
             MergeStage::CheckingSize => !are_writes_paused && (job.ticket.is_none() || !has_writes(**shard)),
             MergeStage::SendingFrozenShard => true,
-            MergeStage::Freezing(_) | MergeStage::AwaitingResponse | MergeStage::BackingOff => false,
+            MergeStage::AwaitingFreezeProposal(_) | MergeStage::AwaitingResponse | MergeStage::BackingOff => false,
         });
         runnable.map(|(shard, _)| *shard)
     }
@@ -179,7 +179,7 @@ impl Merges {
         shard: ShardId,
         time: Option<u64>,
         view: &View,
-        budget: &mut Budget,
+        budget: &mut CycleWorkBudget,
         replicas: &Replicas,
         cx: &mut Context,
     ) -> Result<MergeAction, EngineError> {
@@ -197,22 +197,22 @@ impl Merges {
         let Some(machine) =
             replicas.machine_if_leader(shard).filter(|own| own.shard().epoch.version == version).cloned()
         else {
-            self.abort(shard, "has changed its leader or key range", &mut cx.out);
+            self.abort(shard, "has changed its leader or key range", &mut cx.pending_output);
             return Ok(MergeAction::Done);
         };
         let is_pinned = || {
-            machine.is_start_key_pinned() || cx.pending_requests.ops_of(shard).any(|op| matches!(op, Op::Split { .. }))
+            machine.is_start_boundary_pinned() || cx.pending_requests.ops_of(shard).any(|op| matches!(op, Op::Split { .. }))
         };
         let must_keep_boundary = !machine.is_frozen() && job.ticket.is_none() && is_pinned();
         planted!(MergePinned, let must_keep_boundary = false);
         if must_keep_boundary {
-            self.abort(shard, "starts at a boundary that an administrator has pinned", &mut cx.out);
+            self.abort(shard, "starts at a boundary that an administrator has pinned", &mut cx.pending_output);
             return Ok(MergeAction::Done);
         }
-        let bytes_max = if machine.is_frozen() { usize::MAX } else { FrozenShard::BYTES_MAX as usize };
+        let bytes_max = if machine.is_frozen() { usize::MAX } else { FrozenShard::MERGEABLE_BYTES_MAX as usize };
         let Some(rows) = read_all_rows(view, &machine.shard().range, bytes_max, budget)? else {
             let reason = format!("{shard} has over {bytes_max} bytes of rows, and is too large to merge");
-            self.respond(shard, DataReply::Refused(Refusal::invalid(reason)), &mut cx.out);
+            self.respond(shard, DataReply::Refused(Refusal::invalid(reason)), &mut cx.pending_output);
             self.jobs.remove(&shard);
             return Ok(MergeAction::TooLarge);
         };
@@ -223,7 +223,7 @@ impl Merges {
             self.set_stage(shard, MergeStage::BackingOff, cx.now);
             return Ok(MergeAction::Done);
         };
-        let mut copy = machine.clone().pack_sessions(view)?;
+        let mut copy = machine.clone().pack_deduplication_state(view)?;
         copy.advance_clock_while_frozen(time);
         let right = FrozenShard { encoded_state_machine: copy.encode_metadata().into(), rows };
         if KvMachine::from_frozen(&right).is_none() {
@@ -238,30 +238,30 @@ impl Merges {
     /// the job.
     pub fn on_proposed(&mut self, shard: ShardId, token: Option<u64>, cx: &mut Context) {
         match token {
-            Some(token) => self.set_stage(shard, MergeStage::Freezing(token), cx.now),
-            None => self.abort(shard, "is not accepting proposals right now", &mut cx.out),
+            Some(token) => self.set_stage(shard, MergeStage::AwaitingFreezeProposal(token), cx.now),
+            None => self.abort(shard, "is not accepting proposals right now", &mut cx.pending_output),
         }
     }
 
     fn send_absorb_request(&mut self, shard: ShardId, right: FrozenShard, is_status_check: bool, cx: &mut Context) {
         assert!(self.jobs[&shard].machine.is_frozen(), "{shard} is sent to its neighbour before it is frozen");
         let start = Bytes::from(self.jobs[&shard].machine.shard().range.start.clone());
-        cx.out.send_before_commit.push(Send::AbsorbRequest { shard, start, right: Box::new(right), is_status_check });
+        cx.pending_output.send_before_commit.push(Send::AbsorbRequest { shard, start, right: Box::new(right), is_status_check });
         self.set_stage(shard, MergeStage::AwaitingResponse, cx.now);
     }
 
     /// Handles the outcome of a `Freeze` proposal.
-    pub fn on_proposal_outcome(&mut self, shard: ShardId, token: u64, outcome: &Outcome<Reply>, cx: &mut Context) {
-        let is_awaited = |job: &MergeJob| matches!(job.stage, MergeStage::Freezing(own) if own == token);
+    pub fn on_proposal_outcome(&mut self, shard: ShardId, token: u64, outcome: &ProposalOutcome<Reply>, cx: &mut Context) {
+        let is_awaited = |job: &MergeJob| matches!(job.stage, MergeStage::AwaitingFreezeProposal(own) if own == token);
         if !self.jobs.get(&shard).is_some_and(is_awaited) {
             return;
         }
         match outcome {
-            Outcome::Applied(Reply::Done) => self.set_stage(shard, MergeStage::SendingFrozenShard, cx.now),
-            Outcome::Unknown => self.abort(shard, "has lost its leader", &mut cx.out),
+            ProposalOutcome::Applied(Reply::Done) => self.set_stage(shard, MergeStage::SendingFrozenShard, cx.now),
+            ProposalOutcome::Unknown => self.abort(shard, "has lost its leader", &mut cx.pending_output),
             _ => {
                 self.set_stage(shard, MergeStage::CheckingSize, cx.now);
-                self.abort(shard, "has changed before it was frozen", &mut cx.out);
+                self.abort(shard, "has changed before it was frozen", &mut cx.pending_output);
             }
         }
     }
@@ -279,8 +279,8 @@ impl Merges {
         let is_absorbed = matches!(response, Some(RangeReply::Done | RangeReply::MergeUnconfirmed));
         job.absorbed_at = is_absorbed.then(|| job.absorbed_at.unwrap_or(cx.now));
         let frozen = replicas.descriptor(shard).unwrap_or(job.machine.shard()).clone();
-        let unknown = || DataReply::Unknown(format!("{shard} is frozen, but its left neighbour has not responded yet"));
-        self.respond(shard, if is_absorbed { RangeReply::Done.into() } else { unknown() }, &mut cx.out);
+        let unknown = || DataReply::OutcomeUnknown(format!("{shard} is frozen, but its left neighbour has not responded yet"));
+        self.respond(shard, if is_absorbed { RangeReply::Done.into() } else { unknown() }, &mut cx.pending_output);
         if response != Some(RangeReply::Done) {
             self.set_stage(shard, MergeStage::BackingOff, cx.now);
             return None;
@@ -294,7 +294,7 @@ impl Merges {
     pub fn tick(&mut self, replicas: &Replicas, cx: &mut Context) {
         let mut timed_out = Vec::new();
         for (shard, job) in &mut self.jobs {
-            let is_orphan = job.absorbed_at.is_some_and(|since| cx.now.since(since) > RESPONSE_TIMEOUT);
+            let is_orphan = job.absorbed_at.is_some_and(|since| cx.now.since(since) > ABSORB_RESPONSE_TIMEOUT);
             match (&job.stage, cx.now.since(job.stage_started_at)) {
                 _ if is_orphan && replicas.group(*shard).is_none_or(|group| !group.is_leader()) => {
                     timed_out.push(*shard)
@@ -303,12 +303,12 @@ impl Merges {
                     job.stage = MergeStage::SendingFrozenShard
                 }
                 (MergeStage::CheckingSize, age) if age > WRITE_DRAIN_TIMEOUT => timed_out.push(*shard),
-                (MergeStage::Freezing(_), _) if replicas.group(*shard).is_none() => timed_out.push(*shard),
-                (MergeStage::AwaitingResponse, age) if age > RESPONSE_TIMEOUT => timed_out.push(*shard),
+                (MergeStage::AwaitingFreezeProposal(_), _) if replicas.group(*shard).is_none() => timed_out.push(*shard),
+                (MergeStage::AwaitingResponse, age) if age > ABSORB_RESPONSE_TIMEOUT => timed_out.push(*shard),
                 _ => {}
             }
         }
-        timed_out.into_iter().for_each(|shard| self.abort(shard, "was not merged in time", &mut cx.out));
+        timed_out.into_iter().for_each(|shard| self.abort(shard, "was not merged in time", &mut cx.pending_output));
     }
 
     /// Returns whether a merge job can advance in the next ready cycle.
@@ -324,7 +324,7 @@ fn read_all_rows(
     view: &View,
     range: &KeyRange,
     bytes_max: usize,
-    budget: &mut Budget,
+    budget: &mut CycleWorkBudget,
 ) -> Result<Option<Vec<(Bytes, Bytes)>>, EngineError> {
     let mut rows = Vec::new();
     let mut bytes = 0;

@@ -8,21 +8,21 @@ use crate::{
     raft::Group,
     shard::{Command, KvMachine},
     store::Store,
-    types::{Peer, PeerRole, StaleMessage},
+    types::{Peer, PeerRole, StaleMessageKind},
     wire::{OperatorCommand, ShardStep},
 };
 
 impl Store {
     /// Executes Prophet's orders. More are likely to follow, so the store polls for orders at every tick for a while.
-    pub(in crate::store) fn execute_orders(&mut self, orders: Vec<OperatorCommand>) {
+    pub(in crate::store) fn execute_operator_commands(&mut self, orders: Vec<OperatorCommand>) {
         if !orders.is_empty() {
-            self.reporting_state.timers.fast_order_polling_until = self.cx.now + self.shard_heartbeat_interval() * 2;
+            self.status_reporting_state.timers.fast_operator_polling_until = self.cx.now + self.shard_heartbeat_interval() * 2;
         }
-        orders.into_iter().for_each(|order| self.execute_order(order));
+        orders.into_iter().for_each(|order| self.execute_operator_command(order));
     }
 
     /// Executes one membership or leadership order. There is no response: the next heartbeat shows the effect.
-    pub(in crate::store) fn execute_order(&mut self, order: OperatorCommand) {
+    pub(in crate::store) fn execute_operator_command(&mut self, order: OperatorCommand) {
         // Defer Prophet's order while a consistent snapshot has paused writes. A shard that gets a new log entry or a
         // new leader during the pause is excluded from the snapshot, so otherwise every snapshot attempt would fail
         // during a rebalance.
@@ -35,7 +35,7 @@ impl Store {
         planted!(ExecuteStaleOperator, let conf_ver = current.unwrap_or(conf_ver));
         let Some(current) = current.filter(|current| *current == conf_ver) else {
             probe!(Membership, "an order of Prophet arrives for an older membership");
-            return self.trace_stale_message(shard, StaleMessage::OutdatedOperatorStep);
+            return self.trace_stale_message(shard, StaleMessageKind::OutdatedOperatorStep);
         };
         if !group.is_leader() {
             return;
@@ -50,7 +50,7 @@ impl Store {
         if matches!(step, ShardStep::Remove(peer) if peer.replica != group.replica() && is_last(peer))
             && !self
                 .jobs
-                .last_copy_checks
+                .voter_removal_scans
                 .may_remove_voter(OperatorCommand { shard, conf_ver: current, step }, self.cx.now)
         {
             return;

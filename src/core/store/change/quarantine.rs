@@ -73,8 +73,8 @@ impl Store {
     /// Schedules an immediate heartbeat to Prophet and a status update, after the set of quarantined replicas has
     /// changed.
     pub(in crate::store) fn on_quarantine_changed(&mut self) {
-        self.reporting_state.status.mark_quarantine_changed();
-        self.reporting_state.timers.next_store_heartbeat_at = self.cx.now;
+        self.status_reporting_state.replica_status.mark_quarantine_changed();
+        self.status_reporting_state.timers.next_store_heartbeat_at = self.cx.now;
     }
 }
 
@@ -92,7 +92,7 @@ impl Replicas {
     }
 
     /// Returns the shards that are quarantined here and also have a replica on `store`.
-    pub fn quarantined_shared_with(&self, store: StoreId) -> Vec<ShardId> {
+    pub fn quarantined_shards_shared_with(&self, store: StoreId) -> Vec<ShardId> {
         let shared = |quarantined: &QuarantinedReplica| quarantined.peers.iter().any(|peer| peer.store == store);
         let all = self.all_quarantined().filter(|(_, quarantined)| shared(quarantined));
         all.map(|(shard, _)| shard).take(REPORTED_QUARANTINED_REPLICAS_MAX).collect()
@@ -105,7 +105,7 @@ impl Replicas {
 
     /// Returns the membership checks for the quarantined replicas, which must learn of their removal like any other
     /// replica.
-    pub fn quarantined_member_queries(&self) -> impl Iterator<Item = MembershipQuery> {
+    pub fn membership_queries_for_quarantined(&self) -> impl Iterator<Item = MembershipQuery> {
         self.all_quarantined().map(|(shard, quarantined)| MembershipQuery {
             shard,
             replica: quarantined.replica,

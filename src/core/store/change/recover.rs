@@ -40,12 +40,12 @@ pub struct QuorumLossRecoveries {
     pending_by_source_shard: BTreeMap<ShardId, ShardRecoveryCommand>,
     /// Shards that the next ready cycle rebuilds from an orphaned range (rows kept from a former replica), each with
     /// the id of that former replica.
-    orphan_recoveries: Vec<(ReplicaId, Shard)>,
+    orphaned_range_recoveries: Vec<(ReplicaId, Shard)>,
     /// Shards that have lost their quorum, and for which Prophet is looking for surviving data.
     shards_without_quorum: Vec<ShardId>,
     /// Shards without a local replica whose leader recently sent a message. Each has its key range, and the time until
     /// which it is considered alive.
-    live_shards: BTreeMap<ShardId, (KeyRange, Instant)>,
+    shards_with_live_leader: BTreeMap<ShardId, (KeyRange, Instant)>,
 }
 
 impl QuorumLossRecoveries {
@@ -53,8 +53,8 @@ impl QuorumLossRecoveries {
         self.pending_by_source_shard.len()
     }
 
-    pub fn has_pending_orphan_recoveries(&self) -> bool {
-        !self.orphan_recoveries.is_empty()
+    pub fn has_pending_orphaned_range_recoveries(&self) -> bool {
+        !self.orphaned_range_recoveries.is_empty()
     }
 
     /// Returns whether a pending recovery needs the rows of `shard`.
@@ -63,7 +63,7 @@ impl QuorumLossRecoveries {
     }
 
     /// Returns the shards that the pending recoveries will create.
-    pub fn targets(&self) -> impl Iterator<Item = &Shard> {
+    pub fn shards_to_create(&self) -> impl Iterator<Item = &Shard> {
         self.pending_by_source_shard.values().flat_map(|recovery| &recovery.new_shards)
     }
 
@@ -81,9 +81,9 @@ impl QuorumLossRecoveries {
     pub fn record_live_leader(&mut self, message: &RaftMessage, now: Instant, config: &StoreConfig) {
         let group = &config.group;
         let live_period = group.tick * group.election_ticks as u32 * SHARD_LIVENESS_ELECTION_TIMEOUTS;
-        self.live_shards.retain(|_, (_, until)| now < *until);
-        if let Some(range) = message.range.clone().filter(|_| self.live_shards.len() < TRACKED_LIVE_SHARDS_MAX) {
-            self.live_shards.insert(message.shard, (range, now + live_period));
+        self.shards_with_live_leader.retain(|_, (_, until)| now < *until);
+        if let Some(range) = message.range.clone().filter(|_| self.shards_with_live_leader.len() < TRACKED_LIVE_SHARDS_MAX) {
+            self.shards_with_live_leader.insert(message.shard, (range, now + live_period));
         }
     }
 
@@ -92,7 +92,7 @@ impl QuorumLossRecoveries {
     /// replica.
     fn conflicting_live_shard(&self, recovery: &ShardRecoveryCommand, now: Instant) -> Option<ShardId> {
         let is_wanted = |range: &KeyRange| recovery.new_shards.iter().any(|target| target.range.overlaps(range));
-        self.live_shards.iter().find(|(_, (range, until))| now < *until && is_wanted(range)).map(|(shard, _)| *shard)
+        self.shards_with_live_leader.iter().find(|(_, (range, until))| now < *until && is_wanted(range)).map(|(shard, _)| *shard)
     }
 }
 
@@ -101,7 +101,7 @@ impl Store {
     /// in raft. It is kept even if its own log removes it from its shard, because the replica that replaced it may be
     /// missing from the volume snapshots of the other nodes.
     pub(in crate::store) fn predates_last_restore(&self, replica: ReplicaId) -> bool {
-        replica < self.cx.config.min_unfenced_replica
+        replica < self.cx.config.first_replica_after_restore
     }
 
     /// Returns the local replicas that have data but know no leader, and the local learners of the shards that Prophet
@@ -150,7 +150,7 @@ impl Store {
     /// a learner never campaigns, and so keeps its old leader.
     fn is_leaderless(&self, group: &Group<KvMachine>) -> bool {
         let leader = group.machine().and_then(|machine| machine.shard().peer(group.leadership().0));
-        leader.is_none_or(|leader| self.peers.liveness.lost.contains(&leader.store))
+        leader.is_none_or(|leader| self.peers.liveness.lost_stores.contains(&leader.store))
     }
 
     /// Starts the recovery that Prophet ordered. The order is idempotent.
@@ -169,14 +169,14 @@ impl Store {
             return recovery.new_shards.into_iter().for_each(|shard| self.create_first_replica(shard));
         }
         let has_orphan = |target: &&Shard| {
-            self.cx.key_space.orphaned_ranges.find_containing_start_of(&target.range, recovery.replica).is_some()
+            self.cx.key_space.orphaned_ranges.find_at_range_start(&target.range, recovery.replica).is_some()
         };
         let targets: Vec<_> = recovery.new_shards.iter().filter(has_orphan).cloned().collect();
         if !targets.is_empty() {
             return self
                 .jobs
                 .recoveries
-                .orphan_recoveries
+                .orphaned_range_recoveries
                 .extend(targets.into_iter().map(|target| (recovery.replica, target)));
         }
         let mut sources = vec![recovery.shard];
@@ -192,8 +192,8 @@ impl Store {
         for shard in sources {
             let recovers =
                 |shard: &Shard| TraceEvent::RecoveryForced { range: shard.range.clone(), epoch: shard.epoch };
-            self.cx.out.trace_events.extend(self.replicas.descriptor(shard).map(recovers));
-            self.with_group(shard, Group::leave_and_commit_whole_log);
+            self.cx.pending_output.trace_events.extend(self.replicas.descriptor(shard).map(recovers));
+            self.with_group(shard, Group::leave_group_and_force_commit);
             self.mark_dirty(shard);
         }
         self.jobs.recoveries.pending_by_source_shard.insert(recovery.shard, recovery);
@@ -213,7 +213,7 @@ impl Store {
     /// Completes the recoveries from quorum loss whose source replicas have applied their logs, and those that rebuild
     /// a shard from the rows kept from a former replica.
     pub(in crate::store) fn work_on_recoveries(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
-        for (replica, target) in std::mem::take(&mut self.jobs.recoveries.orphan_recoveries) {
+        for (replica, target) in std::mem::take(&mut self.jobs.recoveries.orphaned_range_recoveries) {
             self.recover_from_orphaned_range(replica, target, batch)?;
         }
         for (id, recovery) in self.jobs.recoveries.pending_by_source_shard.clone() {
@@ -224,7 +224,7 @@ impl Store {
             }
             let is_unfinished = |shard: ShardId| match self.replicas.active(shard) {
                 Some(group) => {
-                    !group.has_applied_all() && !self.merge_range_claim_checker().is_at_unplanned_merge(shard)
+                    !group.has_applied_whole_log() && !self.merge_range_takeover_checker().is_next_entry_unplanned_merge(shard)
                 }
                 None => self.replicas.get(shard).is_some(),
             };
@@ -243,7 +243,7 @@ impl Store {
                 }
             }
             for (source, targets) in by_source {
-                self.replace_with_successors(source, targets, batch)?;
+                self.replace_with_recovered_shards(source, targets, batch)?;
             }
         }
         Ok(())
@@ -256,7 +256,7 @@ impl Store {
         let is_older = self.replicas.active(shard.id).is_some_and(|old| old.replica() < replica);
         let is_in_the_way = is_older && self.replicas.is_in_state(shard.id, StateKind::AwaitingSnapshot);
         if is_in_the_way && shard.epoch.quorum_losses() > 0 && self.cx.key_space.is_range_free(shard.id, &shard.range) {
-            self.cx.out.trace_events.push(TraceEvent::DescriptorChanged {
+            self.cx.pending_output.trace_events.push(TraceEvent::DescriptorChanged {
                 replica,
                 shard: shard.clone(),
                 voters: Some(vec![replica]),
@@ -267,7 +267,7 @@ impl Store {
     }
 
     /// Destroys the replica of `source`, and creates a replica for each of `shards` over its rows.
-    fn replace_with_successors(
+    fn replace_with_recovered_shards(
         &mut self,
         source: ShardId,
         shards: Vec<Shard>,
@@ -296,14 +296,14 @@ impl Store {
         target: Shard,
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
-        let Some(orphan) = self.cx.key_space.orphaned_ranges.find_containing_start_of(&target.range, replica) else {
+        let Some(orphan) = self.cx.key_space.orphaned_ranges.find_at_range_start(&target.range, replica) else {
             return Ok(());
         };
         let shared = orphan.range().intersection(&target.range).expect("orphaned range contains the start key");
         let is_id_free =
             self.replicas.get(target.id).is_none() || self.replicas.is_in_state(target.id, StateKind::AwaitingSnapshot);
         if !is_id_free
-            || !self.cx.key_space.is_unused(&shared)
+            || !self.cx.key_space.is_range_unused(&shared)
             || self.was_destroyed(target.id, target.peers[0].replica)
         {
             return Ok(());
@@ -311,7 +311,7 @@ impl Store {
         probe!(Recovery, "a shard goes on with the rows that a store has kept of a former replica");
         for rows in self.cx.key_space.orphaned_ranges.take_range(&shared, Some(replica), batch) {
             self.cx
-                .out
+                .pending_output
                 .trace_events
                 .push(TraceEvent::RecoveryForced { range: shared.clone(), epoch: rows.former_replica.shard.epoch });
             self.create_recovered_replica(&rows, rows.former_replica.last_log_term_and_index, target.clone(), batch)?;
@@ -341,7 +341,7 @@ impl Store {
         let peer = peers[0];
         let shard = Shard { id, range: shared, epoch, peers };
         let voters = Some(vec![peer.replica]);
-        self.cx.out.trace_events.push(TraceEvent::DescriptorChanged {
+        self.cx.pending_output.trace_events.push(TraceEvent::DescriptorChanged {
             replica: peer.replica,
             shard: shard.clone(),
             voters,
@@ -359,7 +359,7 @@ impl Store {
             reusing
         });
         Group::write_recovered_group(end, id, peer, &successor, batch);
-        self.create_with_data(shard, None);
+        self.create_replica_over_existing_rows(shard, None);
         invariant!(
             successor.shard_time_millis() >= machine.shard_time_millis(),
             "{id}: recovery moved the shard time backwards"

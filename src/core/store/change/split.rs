@@ -20,29 +20,29 @@ use crate::{
     invariant::invariant,
     planted,
     probe::probe,
-    raft::{ApplyState, Group, Outcome},
+    raft::{ApplyState, Group, ProposalOutcome},
     shard::{Command, KvMachine, Reply, RowHeader, ShardStats, valid_split_key},
     store::{
         Send, Ticket,
-        budget::Budget,
+        budget::CycleWorkBudget,
         context::Context,
         lifecycle::replica::{Replica, Replicas},
         readers::{ReadJobScheduler, job::BackgroundWork},
-        route,
+        shard_route_of,
     },
     threshold::{Threshold, threshold},
     types::{Epoch, Instant, KeyRange, ReplicaId, Shard, ShardId, TraceEvent},
-    wire::{DataReply, OpResult, Refusal, RefusalCause, Written},
+    wire::{DataReply, OpResult, Refusal, RefusalCause, WriteResult},
 };
 
 /// The bytes of rows that all split jobs together read per ready cycle.
-pub const SCAN_BYTES_PER_CYCLE: Threshold<u64> = threshold!("split-slice-bytes", 256 << 10);
+pub const SPLIT_SCAN_BYTES_PER_CYCLE: Threshold<u64> = threshold!("split-slice-bytes", 256 << 10);
 /// The maximum number of concurrent split jobs. Further oversized shards wait.
 const SPLIT_JOBS_MAX: Threshold<usize> = threshold!("split-jobs", 64);
 /// A split job is dropped if it waits longer than this for Prophet or for a proposal.
-const STAGE_TIMEOUT: Duration = Duration::from_secs(5);
+const SPLIT_STAGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delay before a failed split is retried.
-const RETRY_DELAY: Duration = Duration::from_secs(2);
+const SPLIT_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// The ids that Prophet allocated for the new shard and its replicas.
 type SplitIds = (ShardId, Vec<ReplicaId>);
@@ -59,11 +59,11 @@ enum SplitStage {
     /// `PrepareSplit`, unless a consistent snapshot has paused writes.
     IdsAllocated(SplitIds),
     /// Waiting for the outcome of the `PrepareSplit` proposal.
-    Preparing(SplitIds),
+    AwaitingPrepareSplit(SplitIds),
     /// The leader is scanning a view to compute the stats of the rows left of the split key. That view may include
     /// writes that were applied after `PrepareSplit`. The `ShardStats` hold the effect of those writes, which is
     /// subtracted from the scan's result to get the stats as of `PrepareSplit`.
-    Counting(SplitIds, Option<(SplitScan, ShardStats)>),
+    ComputingLeftStats(SplitIds, Option<(SplitScan, ShardStats)>),
     /// Waiting for the outcome of the `Split` proposal, which creates the given shard.
     Splitting(ShardId),
 }
@@ -72,7 +72,7 @@ enum SplitStage {
 struct SplitJob {
     epoch: Epoch,
     /// The split key, or `None` while the job is still searching for one.
-    key: Option<Bytes>,
+    split_key: Option<Bytes>,
     stage: SplitStage,
     /// The time from which the split job's timeout, [`STAGE_TIMEOUT`], is measured.
     stage_timer_started_at: Instant,
@@ -92,7 +92,7 @@ impl SplitJob {
             SplitStage::FindingSplitKey(_)
                 | SplitStage::KeyChosen
                 | SplitStage::IdsAllocated(_)
-                | SplitStage::Counting(..)
+                | SplitStage::ComputingLeftStats(..)
         )
     }
 }
@@ -128,7 +128,7 @@ impl SplitScan {
     }
 
     /// Reads rows until `stop` returns a boundary, the budget is exhausted, or the range ends.
-    fn read(&mut self, budget: &mut Budget, stop: ScanStopCondition) -> Result<ScanProgress, EngineError> {
+    fn read(&mut self, budget: &mut CycleWorkBudget, stop: ScanStopCondition) -> Result<ScanProgress, EngineError> {
         let mut counted = None;
         let progress = self.read_rows(budget, stop, &mut counted);
         // Make the next call resume after the last key that was counted, even if this call failed because a row was not
@@ -144,7 +144,7 @@ impl SplitScan {
     /// was added to the stats in `counted`.
     fn read_rows(
         &mut self,
-        budget: &mut Budget,
+        budget: &mut CycleWorkBudget,
         stop: ScanStopCondition,
         counted: &mut Option<Vec<u8>>,
     ) -> Result<ScanProgress, EngineError> {
@@ -173,17 +173,17 @@ impl SplitScan {
 
 /// The splits in progress for the shards that this store leads.
 #[derive(Default)]
-pub struct Splits {
+pub struct PendingSplits {
     jobs: BTreeMap<ShardId, SplitJob>,
     /// The new shards of splits that this store proposed. An entry lives from the proposal's outcome until the same
     /// ready cycle creates the replica.
     new_shards_proposed_locally: BTreeSet<ShardId>,
     /// Shards whose split failed, each with the earliest time for a retry. An entry is kept even after the shard's
     /// replica has left service on this store, because that is itself one of the ways in which a split gets aborted.
-    retry_at: BTreeMap<ShardId, Instant>,
+    retry_at_by_shard: BTreeMap<ShardId, Instant>,
 }
 
-impl Splits {
+impl PendingSplits {
     /// Returns the number of pending items: split jobs, their proposals, and applied splits whose new replica is not
     /// created yet.
     pub fn len(&self) -> usize {
@@ -200,8 +200,8 @@ impl Splits {
     /// Starts splitting the shards that exceed their capacity, and drops the jobs that have timed out.
     pub fn tick(&mut self, is_merging: impl Fn(ShardId) -> bool, replicas: &Replicas, cx: &mut Context) {
         let now = cx.now;
-        self.retry_at.retain(|_, until| *until > now);
-        let late = |job: &SplitJob| !job.is_runnable() && now.since(job.stage_timer_started_at) > STAGE_TIMEOUT;
+        self.retry_at_by_shard.retain(|_, until| *until > now);
+        let late = |job: &SplitJob| !job.is_runnable() && now.since(job.stage_timer_started_at) > SPLIT_STAGE_TIMEOUT;
         let late: Vec<_> = self.jobs.iter().filter(|(_, job)| late(job)).map(|(shard, _)| *shard).collect();
         for shard in late {
             self.abort(shard, Refusal::unavailable("the split was not done in time".into()), cx);
@@ -216,8 +216,8 @@ impl Splits {
                 continue;
             };
             let is_single = replica.stats_when_unsplittable == Some(machine.stats());
-            let must_wait = is_single || self.jobs.contains_key(&shard) || self.retry_at.contains_key(&shard);
-            let must_wait = must_wait || machine.has_pending_range_work() || is_merging(shard);
+            let must_wait = is_single || self.jobs.contains_key(&shard) || self.retry_at_by_shard.contains_key(&shard);
+            let must_wait = must_wait || machine.has_pending_merge_or_deletion() || is_merging(shard);
             if must_wait || machine.shard().peer(replica.id()).is_none() {
                 continue;
             }
@@ -227,7 +227,7 @@ impl Splits {
                 shard,
                 SplitJob {
                     epoch,
-                    key: None,
+                    split_key: None,
                     stage,
                     stage_timer_started_at: now,
                     ticket: None,
@@ -254,7 +254,7 @@ impl Splits {
         let machine = group.machine().ok_or(RefusalCause::NoSuchShard(shard))?;
         let Shard { range, epoch, peers, .. } = machine.shard();
         if !group.is_leader() {
-            return Err(RefusalCause::NotLeader(Box::new(route(group).expect("replica has data"))).into());
+            return Err(RefusalCause::NotLeader(Box::new(shard_route_of(group).expect("replica has data"))).into());
         }
         if key <= range.start {
             return Err(Refusal::invalid(format!(
@@ -270,14 +270,14 @@ impl Splits {
             return Err(Refusal::overloaded(format!("a replica of {shard} has not applied its last merge yet")));
         }
         if is_pinned {
-            cx.out.send_before_commit.push(Send::RequestSplitIds { shard, replicas: peers.len() as u32 });
+            cx.pending_output.send_before_commit.push(Send::RequestSplitIds { shard, replicas: peers.len() as u32 });
         }
         let epoch = *epoch;
         let since = cx.now;
         let stage = if is_pinned { SplitStage::AwaitingIds } else { SplitStage::KeyChosen };
         let job = SplitJob {
             epoch,
-            key: Some(key),
+            split_key: Some(key),
             stage,
             stage_timer_started_at: since,
             ticket,
@@ -289,7 +289,7 @@ impl Splits {
     }
 
     /// Handles Prophet's response to [`Send::RequestSplitIds`].
-    pub fn on_ids(&mut self, shard: ShardId, ids: Option<SplitIds>, replicas: &Replicas, cx: &mut Context) {
+    pub fn on_split_ids_allocated(&mut self, shard: ShardId, ids: Option<SplitIds>, replicas: &Replicas, cx: &mut Context) {
         let Some(job) = self.jobs.get_mut(&shard).filter(|job| matches!(job.stage, SplitStage::AwaitingIds)) else {
             return;
         };
@@ -312,7 +312,7 @@ impl Splits {
         }
         let job = self.jobs.get_mut(&shard).expect("split job exists after its proposal");
         assert!(
-            matches!(job.stage, SplitStage::Preparing(_) | SplitStage::Splitting(_)),
+            matches!(job.stage, SplitStage::AwaitingPrepareSplit(_) | SplitStage::Splitting(_)),
             "{shard}: split job is not in a proposing stage"
         );
         assert!(job.pending_proposal_token.is_none(), "{shard}: split job already has a pending proposal");
@@ -320,7 +320,7 @@ impl Splits {
     }
 
     /// Handles the outcome of a `PrepareSplit` or `Split` proposal.
-    pub fn on_proposal_outcome(&mut self, shard: ShardId, token: u64, outcome: &Outcome<Reply>, cx: &mut Context) {
+    pub fn on_proposal_outcome(&mut self, shard: ShardId, token: u64, outcome: &ProposalOutcome<Reply>, cx: &mut Context) {
         // A late outcome of a dropped job must not advance the shard's next job.
         let Some(job) = self.jobs.get_mut(&shard).filter(|job| job.pending_proposal_token == Some(token)) else {
             return;
@@ -328,20 +328,20 @@ impl Splits {
         job.pending_proposal_token = None;
         let stage = std::mem::replace(&mut job.stage, SplitStage::AwaitingIds);
         match (stage, outcome) {
-            (SplitStage::Preparing(ids), Outcome::Applied(Reply::SplitPrepared)) => {
-                (job.stage, job.stage_timer_started_at) = (SplitStage::Counting(ids, None), cx.now);
+            (SplitStage::AwaitingPrepareSplit(ids), ProposalOutcome::Applied(Reply::SplitPrepared)) => {
+                (job.stage, job.stage_timer_started_at) = (SplitStage::ComputingLeftStats(ids, None), cx.now);
             }
-            (SplitStage::Splitting(new), Outcome::Applied(Reply::DescriptorChanged(_))) => {
+            (SplitStage::Splitting(new), ProposalOutcome::Applied(Reply::DescriptorChanged(_))) => {
                 self.new_shards_proposed_locally.insert(new);
                 let ticket = self.jobs.remove(&shard).and_then(|job| job.ticket);
-                let reply = DataReply::Done(OpResult::Written(Written::APPLIED));
-                cx.out.send_after_commit.extend(ticket.map(|ticket| Send::Reply { ticket, reply }));
+                let reply = DataReply::Done(OpResult::Written(WriteResult::APPLIED));
+                cx.pending_output.send_after_commit.extend(ticket.map(|ticket| Send::Reply { ticket, reply }));
             }
-            (_, Outcome::Unknown) => {
+            (_, ProposalOutcome::Unknown) => {
                 probe!(SplitsAndMerges, "leadership is lost in the middle of a split");
                 let ticket = self.jobs.remove(&shard).and_then(|job| job.ticket);
-                let reply = DataReply::Unknown("leadership was lost before the split was decided".into());
-                cx.out.send_after_commit.extend(ticket.map(|ticket| Send::Reply { ticket, reply }));
+                let reply = DataReply::OutcomeUnknown("leadership was lost before the split was decided".into());
+                cx.pending_output.send_after_commit.extend(ticket.map(|ticket| Send::Reply { ticket, reply }));
             }
             _ => self.abort(shard, Refusal::unavailable(format!("{shard} changed while it was being split")), cx),
         }
@@ -350,15 +350,15 @@ impl Splits {
     /// Drops the split job of `shard`, delays its retry, and responds to the administrator with `refusal`.
     pub fn abort(&mut self, shard: ShardId, refusal: Refusal, cx: &mut Context) {
         let Some(job) = self.jobs.remove(&shard) else { return };
-        self.retry_at.insert(shard, cx.now + RETRY_DELAY);
+        self.retry_at_by_shard.insert(shard, cx.now + SPLIT_RETRY_DELAY);
         // Report an unknown outcome if `Split` is already proposed, because it may still be applied.
         let reply = match job.stage {
             SplitStage::Splitting(_) if job.pending_proposal_token.is_some() => {
-                DataReply::Unknown("timed out waiting for the split to commit; it may still be applied".into())
+                DataReply::OutcomeUnknown("timed out waiting for the split to commit; it may still be applied".into())
             }
             _ => DataReply::Refused(refusal),
         };
-        cx.out.send_before_commit.extend(job.ticket.map(|ticket| Send::Reply { ticket, reply }));
+        cx.pending_output.send_before_commit.extend(job.ticket.map(|ticket| Send::Reply { ticket, reply }));
     }
 
     /// Returns the shards whose split jobs have rows to read or a command to propose.
@@ -367,9 +367,9 @@ impl Splits {
     }
 
     /// Returns the view that the split job of `shard` is scanning, if it has started a scan.
-    pub fn scanned_view_of(&self, shard: ShardId) -> Option<&View> {
+    pub fn view_being_scanned(&self, shard: ShardId) -> Option<&View> {
         match &self.jobs.get(&shard)?.stage {
-            SplitStage::FindingSplitKey(Some(scan)) | SplitStage::Counting(_, Some((scan, _))) => Some(&scan.view),
+            SplitStage::FindingSplitKey(Some(scan)) | SplitStage::ComputingLeftStats(_, Some((scan, _))) => Some(&scan.view),
             _ => None,
         }
     }
@@ -380,7 +380,7 @@ impl Splits {
         &mut self,
         replica: &mut Replica,
         view: &View,
-        budget: &mut Budget,
+        budget: &mut CycleWorkBudget,
         cx: &mut Context,
     ) -> Result<Option<Command>, EngineError> {
         let shard = replica.shard;
@@ -391,9 +391,9 @@ impl Splits {
         }
         let job = self.jobs.get_mut(&shard).expect("split job exists");
         if let SplitStage::IdsAllocated(ids) = &job.stage {
-            let key = job.key.clone().expect("split key is chosen before ids are allocated");
+            let key = job.split_key.clone().expect("split key is chosen before ids are allocated");
             let command = Command::PrepareSplit { epoch_version: job.epoch.version, key, shard: ids.0 };
-            job.stage = SplitStage::Preparing(ids.clone());
+            job.stage = SplitStage::AwaitingPrepareSplit(ids.clone());
             return Ok(Some(command));
         }
         self.find_split_key(replica, view, budget, cx)?;
@@ -405,7 +405,7 @@ impl Splits {
         &mut self,
         replica: &mut Replica,
         view: &View,
-        budget: &mut Budget,
+        budget: &mut CycleWorkBudget,
         cx: &mut Context,
     ) -> Result<(), EngineError> {
         let shard = replica.shard;
@@ -414,7 +414,7 @@ impl Splits {
         let range = &machine.shard().range;
         let job = self.jobs.get_mut(&shard).expect("split job exists");
         let boundary = match &mut job.stage {
-            SplitStage::KeyChosen => valid_split_key(view, range, job.key.as_ref().expect("split key is set"))?,
+            SplitStage::KeyChosen => valid_split_key(view, range, job.split_key.as_ref().expect("split key is set"))?,
             SplitStage::FindingSplitKey(scan) => {
                 let scan = scan.get_or_insert_with(|| SplitScan::new(view, range.clone()));
                 let stop = |scan: &SplitScan, key: &[u8]| {
@@ -440,8 +440,8 @@ impl Splits {
             self.abort(shard, Refusal::invalid(reason.into()), cx);
             return Ok(());
         };
-        (job.key, job.stage, job.stage_timer_started_at) = (Some(boundary.into()), SplitStage::AwaitingIds, cx.now);
-        cx.out.send_before_commit.push(Send::RequestSplitIds { shard, replicas: peer_count });
+        (job.split_key, job.stage, job.stage_timer_started_at) = (Some(boundary.into()), SplitStage::AwaitingIds, cx.now);
+        cx.pending_output.send_before_commit.push(Send::RequestSplitIds { shard, replicas: peer_count });
         Ok(())
     }
 
@@ -450,21 +450,21 @@ impl Splits {
         &mut self,
         shard: ShardId,
         view: &View,
-        budget: &mut Budget,
+        budget: &mut CycleWorkBudget,
         cx: &mut Context,
     ) -> Result<Option<Command>, EngineError> {
         let Some(job) = self.jobs.get_mut(&shard) else { return Ok(None) };
-        let SplitStage::Counting(ids, scan) = &mut job.stage else { return Ok(None) };
+        let SplitStage::ComputingLeftStats(ids, scan) = &mut job.stage else { return Ok(None) };
         if scan.is_none() {
             let Some(row) = ApplyState::read(view, shard)? else { return Ok(None) };
             let machine = KvMachine::decode(&row.machine_metadata)?;
             // The `PrepareSplit` command is committed, but `view` may be too old to show its effect. In that case, try
             // again later.
-            let Some(ours) = machine.prepared_split().filter(|preparation| preparation.shard == ids.0) else {
+            let Some(ours) = machine.prepared_split().filter(|preparation| preparation.new_shard_id == ids.0) else {
                 return Ok(None);
             };
             let left = KeyRange { start: machine.shard().range.start.clone(), end: ours.key.to_vec() };
-            *scan = Some((SplitScan::new(view, left), ours.left_delta));
+            *scan = Some((SplitScan::new(view, left), ours.left_half_stats_delta));
         }
         let (scan, changed) = scan.as_mut().expect("scan was just created");
         if scan.read(budget, &|_, _| Ok(None))? == ScanProgress::BudgetExhausted {
@@ -474,12 +474,12 @@ impl Splits {
         planted!(CountChangesTwice, let left = scan.stats);
         (job.stage, job.stage_timer_started_at) = (SplitStage::Splitting(new), cx.now);
         let is_pinned = job.is_boundary_pinned;
-        cx.out.trace_events.push(TraceEvent::SplitProposed { shard });
+        cx.pending_output.trace_events.push(TraceEvent::SplitProposed { shard });
         Ok(Some(Command::Split { epoch, shard: new, replicas, left, is_pinned }))
     }
 
     /// Returns whether this store proposed the split that creates the shard `new`. Returns true only once per split.
-    pub fn take_locally_proposed_flag(&mut self, new: ShardId) -> bool {
+    pub fn take_split_proposed_locally(&mut self, new: ShardId) -> bool {
         self.new_shards_proposed_locally.remove(&new)
     }
 

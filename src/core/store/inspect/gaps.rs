@@ -11,7 +11,7 @@ use crate::engine::{EngineError, Table, View};
 const BISECTION_STEPS: usize = 256;
 
 /// An item produced by a scan of a corrupt file.
-pub enum ScanItem {
+pub enum CorruptFileScanItem {
     Row(Vec<u8>, Bytes),
     /// The value of this key is corrupt.
     Corrupt(Bytes),
@@ -24,32 +24,32 @@ pub enum ScanItem {
 pub fn scan_skipping_corruption(
     view: View,
     open: &mut dyn FnMut() -> Result<View, EngineError>,
-    mut emit: impl FnMut(ScanItem),
+    mut emit: impl FnMut(CorruptFileScanItem),
 ) -> Result<View, EngineError> {
-    let mut reader = GapReader { view, reopen_view: open };
+    let mut reader = CorruptionSkippingReader { view, reopen_view: open };
     let mut from = Vec::new();
     while reader.scan(&mut from, &mut emit).is_err() {
         reader.view = (reader.reopen_view)()?;
         let after_gap = reader.first_key_after_gap(&from)?;
-        emit(ScanItem::Gap(from, after_gap.clone().unwrap_or_default()));
+        emit(CorruptFileScanItem::Gap(from, after_gap.clone().unwrap_or_default()));
         let Some(after_gap) = after_gap else { break };
         from = after_gap;
     }
     Ok(reader.view)
 }
 
-struct GapReader<'a> {
+struct CorruptionSkippingReader<'a> {
     view: View,
     reopen_view: &'a mut dyn FnMut() -> Result<View, EngineError>,
 }
 
-impl GapReader<'_> {
+impl CorruptionSkippingReader<'_> {
     /// Scans from `from` to the end of the table or the first error, advancing `from` past each key that it reads.
-    fn scan(&self, from: &mut Vec<u8>, emit: &mut impl FnMut(ScanItem)) -> Result<(), EngineError> {
+    fn scan(&self, from: &mut Vec<u8>, emit: &mut impl FnMut(CorruptFileScanItem)) -> Result<(), EngineError> {
         for row in self.view.scan(Table::Data, from, &[])? {
             let (next, found) = match row {
-                Ok((key, row)) => ([&key[..], &[0]].concat(), ScanItem::Row(key, row)),
-                Err(EngineError::CorruptValue(key)) => ([&key[..], &[0]].concat(), ScanItem::Corrupt(key)),
+                Ok((key, row)) => ([&key[..], &[0]].concat(), CorruptFileScanItem::Row(key, row)),
+                Err(EngineError::CorruptValue(key)) => ([&key[..], &[0]].concat(), CorruptFileScanItem::Corrupt(key)),
                 Err(error) => return Err(error),
             };
             *from = next;

@@ -12,7 +12,7 @@ pub mod rescue;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    keyspace::{garbage::Garbage, orphaned_ranges::OrphanedRanges, ranges::ReplicaRangeIndex},
+    keyspace::{garbage::GarbageRanges, orphaned_ranges::OrphanedRanges, ranges::ReplicaRangeIndex},
     lifecycle::replica::SnapshotInstallRecord,
 };
 use crate::{
@@ -28,7 +28,7 @@ const DESCRIBED_INCONSISTENCIES_MAX: usize = 20;
 
 /// The result of [`inspect`]: counts of replicas and rows, and the inconsistencies found.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Inspection {
+pub struct InspectionReport {
     /// The number of replicas with data.
     pub replicas_with_data: u64,
     /// The number of replicas that are waiting for their first snapshot.
@@ -57,7 +57,7 @@ pub struct Inspection {
     pub inconsistencies_omitted: u64,
 }
 
-impl Inspection {
+impl InspectionReport {
     fn record_inconsistency(&mut self, description: String) {
         if self.inconsistencies.len() < DESCRIBED_INCONSISTENCIES_MAX {
             self.inconsistencies.push(description);
@@ -72,7 +72,7 @@ pub(super) enum RangeOwner {
     /// A replica with data, and its stored stats.
     Replica(ShardId, ShardStats),
     /// A replica whose rows a snapshot is replacing.
-    Installing,
+    InstallingSnapshot,
     /// A destroyed replica whose rows still have to be deleted.
     Garbage,
     /// A former replica whose rows are kept because no other copy is known.
@@ -80,9 +80,9 @@ pub(super) enum RangeOwner {
 }
 
 /// Checks all rows of `view` for consistency with the replicas' metadata.
-pub fn inspect(view: &View) -> Result<Inspection, EngineError> {
+pub fn inspect(view: &View) -> Result<InspectionReport, EngineError> {
     let mut inspection =
-        Inspection { shard_tombstone_count: count_rows(view, Table::Tombstone)?, ..Inspection::default() };
+        InspectionReport { shard_tombstone_count: count_rows(view, Table::Tombstone)?, ..InspectionReport::default() };
     let owners = collect_range_owners(view, &mut inspection)?;
     inspect_rows(view, &owners, &mut inspection)?;
     inspect_logs(view, &mut inspection)?;
@@ -91,14 +91,14 @@ pub fn inspect(view: &View) -> Result<Inspection, EngineError> {
 }
 
 /// Checks that each replica's stored client sessions match its count, and that no sessions are left without a replica.
-fn inspect_sessions(view: &View, inspection: &mut Inspection) -> Result<(), EngineError> {
+fn inspect_sessions(view: &View, inspection: &mut InspectionReport) -> Result<(), EngineError> {
     let mut unowned = shards_with_sessions(view)?;
     for row in view.scan(Table::Group, &[], &[])? {
         let (key, row) = row?;
         let shard = shard_of(&key)?;
         match decode_machine(shard, &row) {
             Ok(Some(machine)) if machine.has_sessions() => {
-                if let Err(error) = machine.pack_sessions(view) {
+                if let Err(error) = machine.pack_deduplication_state(view) {
                     inspection.record_inconsistency(error.to_string());
                 }
             }
@@ -122,7 +122,7 @@ fn count_rows(view: &View, table: Table) -> Result<u64, EngineError> {
 /// `inspection`.
 pub(super) fn collect_range_owners(
     view: &View,
-    inspection: &mut Inspection,
+    inspection: &mut InspectionReport,
 ) -> Result<Vec<(KeyRange, RangeOwner)>, EngineError> {
     let mut held = ReplicaRangeIndex::default();
     let mut owners = BTreeMap::new();
@@ -141,11 +141,11 @@ pub(super) fn collect_range_owners(
                 // range. Both start at the same key, and the snapshot's is longer if it includes a merge that the
                 // replica has not applied.
                 let old = &machine.shard().range;
-                (installing.range().filter(|new| new.covers(old)).unwrap_or(old).clone(), RangeOwner::Installing)
+                (installing.range().filter(|new| new.covers(old)).unwrap_or(old).clone(), RangeOwner::InstallingSnapshot)
             }
             (Ok(Some(machine)), None) => (machine.shard().range.clone(), RangeOwner::Replica(shard, machine.stats())),
             (Ok(None), Some(installing)) => match installing.range() {
-                Some(range) => (range.clone(), RangeOwner::Installing),
+                Some(range) => (range.clone(), RangeOwner::InstallingSnapshot),
                 None => continue,
             },
             (Ok(None), None) => {
@@ -162,13 +162,13 @@ pub(super) fn collect_range_owners(
             continue;
         }
         match owner {
-            RangeOwner::Installing => inspection.installing_replicas += 1,
+            RangeOwner::InstallingSnapshot => inspection.installing_replicas += 1,
             _ => inspection.replicas_with_data += 1,
         }
         held.set(shard, &range);
         owners.insert(range.start.clone(), (range, owner));
     }
-    let garbage = Garbage::open(view)?;
+    let garbage = GarbageRanges::open(view)?;
     inspection.garbage_ranges += garbage.unknown_bounds_range_count() as u64;
     for range in garbage.ranges() {
         inspection.garbage_ranges += 1;
@@ -216,7 +216,7 @@ fn decode_machine(shard: ShardId, row: &[u8]) -> Result<Option<KvMachine>, Engin
 fn inspect_rows(
     view: &View,
     owners: &[(KeyRange, RangeOwner)],
-    inspection: &mut Inspection,
+    inspection: &mut InspectionReport,
 ) -> Result<(), EngineError> {
     let rows = view.scan(Table::Data, &[], &[])?.map(|row| match row {
         Err(EngineError::CorruptValue(key)) => Ok((key.into(), None)),
@@ -242,7 +242,7 @@ fn inspect_rows(
         match owner {
             RangeOwner::Garbage => inspection.garbage_rows += count,
             RangeOwner::Orphaned => inspection.orphaned_range_rows += count,
-            RangeOwner::Installing => inspection.rows_being_installed += count,
+            RangeOwner::InstallingSnapshot => inspection.rows_being_installed += count,
             RangeOwner::Replica(shard, counted) => {
                 inspection.replica_row_count += count;
                 inspection.key_value_bytes += stats.bytes;
@@ -263,7 +263,7 @@ fn inspect_rows(
 
 fn count_unowned_rows<V>(
     rows: &mut std::iter::Peekable<impl Iterator<Item = Result<(Vec<u8>, V), EngineError>>>,
-    inspection: &mut Inspection,
+    inspection: &mut InspectionReport,
     is_before: impl Fn(&[u8]) -> bool,
 ) -> Result<(), EngineError> {
     // Consume errors too, so that they are returned to the caller.
@@ -277,7 +277,7 @@ fn count_unowned_rows<V>(
     Ok(())
 }
 
-fn inspect_logs(view: &View, inspection: &mut Inspection) -> Result<(), EngineError> {
+fn inspect_logs(view: &View, inspection: &mut InspectionReport) -> Result<(), EngineError> {
     let shards = |table| -> Result<BTreeSet<ShardId>, EngineError> {
         view.scan(table, &[], &[])?.map(|row| shard_of(&row?.0)).collect()
     };

@@ -5,8 +5,8 @@ use std::{collections::BTreeMap, sync::Arc};
 use bytes::Bytes;
 
 use super::{
-    Inspection, RangeOwner, collect_range_owners,
-    gaps::{ScanItem, scan_skipping_corruption},
+    InspectionReport, RangeOwner, collect_range_owners,
+    gaps::{CorruptFileScanItem, scan_skipping_corruption},
 };
 use crate::{
     engine::{EngineError, Table, View, shard_of},
@@ -18,9 +18,9 @@ use crate::{
 
 /// The TTL of a rescued row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RescuedTtl {
+pub struct RescuedRowTtl {
     /// The remaining TTL in milliseconds, as of the last timestamp that the replica applied from its log.
-    pub millis: u64,
+    pub remaining_millis: u64,
     /// The Unix time in milliseconds at which `millis` of the TTL remained. This time differs between replicas, because
     /// one replica may lag far behind the others.
     pub as_of_unix_millis: Option<u64>,
@@ -30,7 +30,7 @@ pub struct RescuedTtl {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RescuedItem {
     /// The key, value and TTL of a row that belongs to a replica.
-    Row(Vec<u8>, Bytes, Option<RescuedTtl>),
+    Row(Vec<u8>, Bytes, Option<RescuedRowTtl>),
     /// A row that may be stale: a snapshot was replacing it, or its replica was destroyed or is unreadable. The key may
     /// have been changed or deleted since.
     MaybeStale(Vec<u8>, Bytes),
@@ -40,7 +40,7 @@ pub enum RescuedItem {
     /// A key whose value is corrupt.
     Corrupt(Bytes),
     /// The rows between these two keys are unreadable because of a corrupt page. An empty key means unbounded.
-    Gap(Vec<u8>, Vec<u8>),
+    UnreadableRange(Vec<u8>, Vec<u8>),
 }
 
 /// Passes all rows of `view` to `emit` in key order. Then passes the writes that may not have been applied yet, from
@@ -56,7 +56,7 @@ pub fn rescue_past_corrupt_pages(
     mut emit: impl FnMut(RescuedItem),
 ) -> Result<(), EngineError> {
     let view = &open()?;
-    let owners = collect_range_owners(view, &mut Inspection::default())?;
+    let owners = collect_range_owners(view, &mut InspectionReport::default())?;
     let mut committed = Vec::new();
     let mut deleting = Vec::new();
     // Each replica's TTL clock reading and the corresponding Unix time, for computing the remaining TTLs.
@@ -75,28 +75,28 @@ pub fn rescue_past_corrupt_pages(
     let mut remaining_owners = owners.iter().peekable();
     let view = &scan_skipping_corruption(view.clone(), &mut open, |found| {
         let (key, row) = match found {
-            ScanItem::Row(key, row) => match Row::decode(&row) {
+            CorruptFileScanItem::Row(key, row) => match Row::decode(&row) {
                 Ok(row) => (key, row),
                 Err(_) => return emit(RescuedItem::Corrupt(key.into())),
             },
-            ScanItem::Corrupt(key) => return emit(RescuedItem::Corrupt(key)),
-            ScanItem::Gap(start, end) => return emit(RescuedItem::Gap(start, end)),
+            CorruptFileScanItem::Corrupt(key) => return emit(RescuedItem::Corrupt(key)),
+            CorruptFileScanItem::Gap(start, end) => return emit(RescuedItem::UnreadableRange(start, end)),
         };
         if deleting.iter().any(|machine| machine.is_deleted(&key, &row)) {
             return;
         }
         let Row { content, lock, .. } = row;
-        committed.extend(lock.and_then(|lock| lock.unapplied_writes).into_iter().flat_map(writes_of));
+        committed.extend(lock.and_then(|lock| lock.unapplied_writes).into_iter().flat_map(unapplied_writes_of));
         let Some(VersionedValue { value, expiry, .. }) = content else { return };
         while remaining_owners.next_if(|(range, _)| !range.end.is_empty() && range.end <= key).is_some() {}
         match remaining_owners.peek().filter(|(range, _)| range.contains(&key)) {
             Some((_, RangeOwner::Replica(shard, _))) => {
                 let (time, stamp) = times[shard];
                 let ttl = expiry
-                    .map(|expiry| RescuedTtl { millis: expiry.saturating_sub(time).max(1), as_of_unix_millis: stamp });
+                    .map(|expiry| RescuedRowTtl { remaining_millis: expiry.saturating_sub(time).max(1), as_of_unix_millis: stamp });
                 emit(RescuedItem::Row(key, value, ttl))
             }
-            Some((_, RangeOwner::Garbage | RangeOwner::Orphaned | RangeOwner::Installing)) | None => {
+            Some((_, RangeOwner::Garbage | RangeOwner::Orphaned | RangeOwner::InstallingSnapshot)) | None => {
                 emit(RescuedItem::MaybeStale(key, value))
             }
         }
@@ -113,11 +113,11 @@ pub fn rescue_past_corrupt_pages(
                     emit(RescuedItem::UnappliedWrite(key, None))
                 }
                 Command::Txn(op, _) => match Arc::unwrap_or_clone(op) {
-                    TxnOp::Decide(_, settlements) | TxnOp::Settle(_, settlements) => {
-                        writes_of(settlements).for_each(&mut emit)
+                    TxnOp::CommitPrimary(_, settlements) | TxnOp::ApplyAndUnlock(_, settlements) => {
+                        unapplied_writes_of(settlements).for_each(&mut emit)
                     }
                     TxnOp::SettleMany(keys) => {
-                        writes_of(keys.into_iter().map(|(key, (_, effect))| (key, effect)).collect())
+                        unapplied_writes_of(keys.into_iter().map(|(key, (_, effect))| (key, effect)).collect())
                             .for_each(&mut emit)
                     }
                     TxnOp::Run(program, _) | TxnOp::RunSteps(program) | TxnOp::Commit(_, program, _) => {
@@ -144,7 +144,7 @@ pub fn rescue_past_corrupt_pages(
     Ok(())
 }
 
-fn writes_of(settlements: KeysToUnlock) -> impl Iterator<Item = RescuedItem> {
+fn unapplied_writes_of(settlements: KeysToUnlock) -> impl Iterator<Item = RescuedItem> {
     settlements.into_iter().filter_map(|(key, effect)| match effect?.change? {
         Change::Put(value, _) => Some(RescuedItem::UnappliedWrite(key, Some(value))),
         Change::Remove => Some(RescuedItem::UnappliedWrite(key, None)),

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use crate::{
     engine::{Batch, EngineError, Table, View},
     planted,
-    store::budget::{Budget, delete_within_budget},
+    store::budget::{CycleWorkBudget, delete_within_budget},
     stored::garbage::{GarbageOrigin, encode_garbage_key, parse_garbage_key},
     types::{KeyRange, ReplicaId, ShardId},
     wire::{decode, encode},
@@ -33,7 +33,7 @@ const SNAPSHOT_WAIT_GRACE_FACTOR: u64 = 16;
 
 /// The key ranges whose rows still have to be deleted.
 #[derive(Default)]
-pub struct Garbage {
+pub struct GarbageRanges {
     /// The garbage ranges. `None` stands for an unknown range, which is stored on disk as an empty value.
     ranges: BTreeMap<GarbageId, Option<KeyRange>>,
     /// The position at which the last sweep stopped. Resuming there avoids scanning past the rows that were just
@@ -44,9 +44,9 @@ pub struct Garbage {
     grace_period_ticks_left: u64,
 }
 
-impl Garbage {
+impl GarbageRanges {
     /// Loads the persisted garbage ranges from `view`.
-    pub fn open(view: &View) -> Result<Garbage, EngineError> {
+    pub fn open(view: &View) -> Result<GarbageRanges, EngineError> {
         let mut ranges = BTreeMap::new();
         for row in view.scan(Table::Garbage, &[], &[])? {
             let (key, value) = row?;
@@ -54,7 +54,7 @@ impl Garbage {
             let range = if value.is_empty() { None } else { Some(decode(&value)?) };
             ranges.insert(parse_garbage_key(&key).ok_or_else(corrupt)?, range);
         }
-        Ok(Garbage { ranges, sweep_cursor: None, grace_period_ticks_left: 0 })
+        Ok(GarbageRanges { ranges, sweep_cursor: None, grace_period_ticks_left: 0 })
     }
 
     /// Marks the rows of `range` as garbage, in the batch in which they lose their owner.
@@ -89,7 +89,7 @@ impl Garbage {
     /// Returns the key ranges of the incoming raft snapshots that the garbage table marks as unfinished. An aborted
     /// snapshot stays marked until the rows that it has written are deleted.
     pub fn unfinished_snapshot_ranges(view: &View) -> Result<Vec<KeyRange>, EngineError> {
-        let ranges = Garbage::open(view)?.ranges.into_iter();
+        let ranges = GarbageRanges::open(view)?.ranges.into_iter();
         Ok(ranges
             .filter(|((_, origin), _)| *origin == GarbageOrigin::UnfinishedSnapshot)
             .filter_map(|(_, range)| range)
@@ -99,10 +99,10 @@ impl Garbage {
     /// Records that a replica with an unreadable key range is destroyed in this batch. Its rows can only be found by
     /// sweeping all keys without an owner.
     pub fn add_unknown_range(&mut self, shard: ShardId, replica: ReplicaId, batch: &mut Batch) {
-        self.add_without_range(shard, GarbageOrigin::Replica(replica), batch);
+        self.add_with_unknown_bounds(shard, GarbageOrigin::Replica(replica), batch);
     }
 
-    fn add_without_range(&mut self, shard: ShardId, origin: GarbageOrigin, batch: &mut Batch) {
+    fn add_with_unknown_bounds(&mut self, shard: ShardId, origin: GarbageOrigin, batch: &mut Batch) {
         batch.put(Table::Garbage, encode_garbage_key(shard, origin), Bytes::new());
         self.ranges.insert((shard, origin), None);
     }
@@ -119,14 +119,14 @@ impl Garbage {
     /// Records in `batch` that some rows of `shard` no longer belong to any replica. Their key range is not reserved,
     /// so a new replica may still take it. The store deletes the rows in its next sweep over all unowned keys.
     pub fn schedule_unowned_row_sweep(&mut self, shard: ShardId, batch: &mut Batch) {
-        self.add_without_range(shard, GarbageOrigin::Unowned, batch);
+        self.add_with_unknown_bounds(shard, GarbageOrigin::Unowned, batch);
         // Restart any sweep in progress, since it may already have passed these rows.
         self.sweep_cursor = None;
     }
 
     /// Returns whether `replica` has a range that is waiting to be deleted. A replica can have only one such range at a
     /// time.
-    pub fn has_range_of(&self, shard: ShardId, replica: ReplicaId) -> bool {
+    pub fn has_undeleted_replica_range(&self, shard: ShardId, replica: ReplicaId) -> bool {
         self.ranges.contains_key(&(shard, GarbageOrigin::Replica(replica)))
     }
 
@@ -181,13 +181,13 @@ impl Garbage {
 
     /// Returns whether all remaining garbage has an unknown key range, in which case [`Self::sweep`] needs the list of
     /// all unowned ranges.
-    pub fn has_only_unknown_ranges(&self) -> bool {
+    pub fn has_only_unknown_bounds(&self) -> bool {
         self.unknown_bounds_range_count() > 0 && self.ranges().next().is_none()
     }
 
     /// Deletes as many garbage rows as `budget` allows, starting with garbage whose key range is known. Garbage with an
     /// unknown range is deleted by clearing all of `unowned`, the key ranges that have no owner on this store.
-    pub fn sweep(&mut self, unowned: Vec<KeyRange>, batch: &mut Batch, budget: &mut Budget) -> Result<(), EngineError> {
+    pub fn sweep(&mut self, unowned: Vec<KeyRange>, batch: &mut Batch, budget: &mut CycleWorkBudget) -> Result<(), EngineError> {
         let next = self.ranges.iter().min_by_key(|(_, range)| range.is_none());
         let Some((owner, range)) = next.map(|(owner, range)| (*owner, range.clone())) else { return Ok(()) };
         let swept = self.sweep_cursor.clone().filter(|(of, _)| *of == owner).map_or_else(Vec::new, |(_, next)| next);

@@ -14,11 +14,11 @@ pub mod ranges;
 use std::collections::BTreeMap;
 
 use self::{
-    garbage::Garbage,
+    garbage::GarbageRanges,
     orphaned_ranges::{OrphanedRange, OrphanedRanges},
     ranges::ReplicaRangeIndex,
 };
-use super::{Store, budget::Budget};
+use super::{Store, budget::CycleWorkBudget};
 use crate::{
     engine::{Batch, EngineError, View},
     log, planted,
@@ -33,7 +33,7 @@ use crate::{
 pub struct KeySpace {
     replica_ranges: ReplicaRangeIndex,
     reserved_ranges: BTreeMap<ShardId, KeyRange>,
-    pub garbage: Garbage,
+    pub garbage: GarbageRanges,
     pub orphaned_ranges: OrphanedRanges,
     /// Keys for which the store keeps rows of a former replica, and that Prophet has reported as served by another
     /// replica. The next ready cycle drops those rows.
@@ -47,7 +47,7 @@ impl KeySpace {
         Ok(KeySpace {
             replica_ranges: ReplicaRangeIndex::default(),
             reserved_ranges: BTreeMap::new(),
-            garbage: Garbage::open(view)?,
+            garbage: GarbageRanges::open(view)?,
             orphaned_ranges: OrphanedRanges::open(view)?,
             orphans_served_elsewhere: Vec::new(),
         })
@@ -79,7 +79,7 @@ impl KeySpace {
         // Do not delete the range as a whole if it overlaps an orphaned range, whose rows may be the last copy. That
         // happens if a replica is quarantined while it installs a snapshot from after a split: the split-off rows are
         // already orphaned, but the replica still holds their keys.
-        if self.orphaned_ranges.overlapping(&range).next().is_some() || self.garbage.has_range_of(shard, replica) {
+        if self.orphaned_ranges.overlapping(&range).next().is_some() || self.garbage.has_undeleted_replica_range(shard, replica) {
             self.garbage.schedule_unowned_row_sweep(shard, batch);
         } else {
             self.garbage.add(shard, replica, range, batch);
@@ -94,7 +94,7 @@ impl KeySpace {
             // Registering the range as garbage gets its rows deleted immediately, and keeps new replicas out of the
             // range until then. Do that only if nothing else uses the keys, and no unowned rows are being kept for a
             // grace period. Otherwise, leave the rows to the later sweep of all keys without an owner.
-            if self.is_unused(&shard.range) && !self.garbage.is_in_grace_period() {
+            if self.is_range_unused(&shard.range) && !self.garbage.is_in_grace_period() {
                 self.mark_as_garbage(shard.id, replica, shard.range, batch);
             } else {
                 self.garbage.schedule_unowned_row_sweep(shard.id, batch);
@@ -103,7 +103,7 @@ impl KeySpace {
     }
 
     /// Returns whether `range` overlaps no replica, no incoming snapshot and no garbage.
-    pub fn is_unused(&self, range: &KeyRange) -> bool {
+    pub fn is_range_unused(&self, range: &KeyRange) -> bool {
         self.replica_ranges.overlapping(range).next().is_none()
             && !self.garbage.overlaps(range)
             && !self.reserved_ranges.values().any(|reserved| reserved.overlaps(range))
@@ -174,9 +174,9 @@ impl Store {
         for range in rows.range().subtract(Vec::from_iter(copied.cloned())) {
             probe!(Membership, "a store keeps rows of which it knows no other copy");
             log::info!(shard = %rows.former_replica.shard.id, ?range, "keeping the rows of a former replica until their keys are served elsewhere");
-            self.cx.out.trace_events.push(TraceEvent::OrphanedRangeKept { range: range.clone() });
+            self.cx.pending_output.trace_events.push(TraceEvent::OrphanedRangeKept { range: range.clone() });
             self.cx.key_space.orphaned_ranges.add(rows.narrowed_to(range), batch);
-            self.reporting_state.timers.next_store_heartbeat_at = self.cx.now;
+            self.status_reporting_state.timers.next_store_heartbeat_at = self.cx.now;
         }
     }
 
@@ -223,8 +223,8 @@ impl Store {
         if !self.can_sweep_garbage() {
             return Ok(());
         }
-        let mut budget = Budget::with_bytes(self.cx.config.snapshot_chunk_bytes);
-        let unowned = if self.cx.key_space.garbage.has_only_unknown_ranges() {
+        let mut budget = CycleWorkBudget::with_bytes(self.cx.config.snapshot_chunk_bytes);
+        let unowned = if self.cx.key_space.garbage.has_only_unknown_bounds() {
             self.cx.key_space.unowned_ranges()
         } else {
             Vec::new()
@@ -232,7 +232,7 @@ impl Store {
         let rows = (&batch.view().clone(), &[][..], self.cx.config.snapshot_chunk_bytes);
         self.jobs
             .background_reads
-            .try_background_work(BackgroundWork::GarbageDeletion, rows, || {
+            .try_work_without_blocking(BackgroundWork::GarbageDeletion, rows, || {
                 self.cx.key_space.garbage.sweep(unowned, batch, &mut budget)
             })
             .map(drop)

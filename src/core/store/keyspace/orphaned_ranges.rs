@@ -115,7 +115,7 @@ impl OrphanedRanges {
     }
 
     /// Returns the orphaned range that contains the start of `range`, if `replica` left it behind.
-    pub fn find_containing_start_of<'a>(
+    pub fn find_at_range_start<'a>(
         &'a self,
         range: &'a KeyRange,
         replica: ReplicaId,

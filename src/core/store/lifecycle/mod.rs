@@ -33,7 +33,7 @@ pub mod replica;
 use std::collections::{BTreeMap, BTreeSet};
 
 use self::replica::{
-    CreatingReplica, FirstLeader, OpenReplica, QuarantinedReplica, Replica, ReplicaState, SnapshotInstallRecord,
+    ReplicaBeingCreated, InitialLeadershipMode, OpenReplica, QuarantinedReplica, Replica, ReplicaState, SnapshotInstallRecord,
     StateKind,
 };
 use super::{
@@ -55,7 +55,7 @@ use crate::{
 
 /// What a store keeps for replicas that do not exist yet, or no longer exist.
 #[derive(Default)]
-pub(super) struct Lifecycle {
+pub(super) struct ReplicaLifecycleState {
     /// For each shard whose replica was destroyed here, the lowest replica id that may still be created.
     min_replica_ids: BTreeMap<ShardId, ReplicaId>,
     /// Replicas that the next ready cycle creates on disk.
@@ -113,11 +113,11 @@ impl Store {
                     // they are never merged away automatically.
                     let is_pinned = shard.epoch == Epoch::FIRST && !shard.range.start.is_empty();
                     let machine = match KvMachine::bootstrap(shard.clone()) {
-                        machine if is_pinned => machine.with_pinned_boundary(),
+                        machine if is_pinned => machine.with_start_boundary_pinned(),
                         machine => machine,
                     };
                     Group::write_initial_state(shard.id, replica, &shard.peers, &machine, batch)?;
-                    self.create_with_data(shard, None);
+                    self.create_replica_over_existing_rows(shard, None);
                 }
                 PendingCreation::AwaitingSnapshot { shard, replica, first_conf_ver } => {
                     Group::<KvMachine>::write_uninitialised(shard, replica, first_conf_ver, batch);
@@ -130,11 +130,11 @@ impl Store {
 
     /// Registers a replica of `shard` that the current batch creates over existing rows. This replaces the state of any
     /// replica of the shard that is awaiting a snapshot; that replica's persisted vote is kept.
-    pub(super) fn create_with_data(&mut self, shard: Shard, first_leader: Option<FirstLeader>) -> &mut Replica {
+    pub(super) fn create_replica_over_existing_rows(&mut self, shard: Shard, first_leader: Option<InitialLeadershipMode>) -> &mut Replica {
         let id = shard.id;
         self.jobs.incoming_snapshots.abort(id, &mut self.cx.key_space);
         self.cx.key_space.set_owner(id, &shard.range);
-        let state = ReplicaState::Creating(Box::new(CreatingReplica { shard: Some(shard), first_leader }));
+        let state = ReplicaState::Creating(Box::new(ReplicaBeingCreated { shard: Some(shard), first_leader }));
         if self.replicas.get(id).is_some() {
             self.replicas.set_state(id, state);
         } else {
@@ -159,8 +159,8 @@ impl Store {
                     .filter(|message| message.to.replica == replica)
                     .for_each(|message| group.step(message));
                 match first_leader {
-                    Some(FirstLeader::WithoutElection) => group.lead_first_term(),
-                    Some(FirstLeader::Campaign) => group.campaign(),
+                    Some(InitialLeadershipMode::WithoutElection) => group.lead_first_term(),
+                    Some(InitialLeadershipMode::Campaign) => group.campaign(),
                     None => {}
                 }
             });
@@ -190,7 +190,7 @@ impl Store {
             }
             Ok(Box::new(OpenReplica { group, last_heartbeat: None }))
         });
-        match opened?.and_then(|open| self.initial_state(shard, open)) {
+        match opened?.and_then(|open| self.initial_replica_state(shard, open)) {
             Ok(state) => _ = self.replicas.set_state(shard, state),
             Err(ReplicaFault(reason)) => {
                 self.quarantine_unopened(shard, reason, view);
@@ -204,7 +204,7 @@ impl Store {
 
     /// Returns the initial state of a replica that was just opened. If the replica has data, registers it as the owner
     /// of its key range.
-    fn initial_state(&mut self, shard: ShardId, open: Box<OpenReplica>) -> Result<ReplicaState, ReplicaFault> {
+    fn initial_replica_state(&mut self, shard: ShardId, open: Box<OpenReplica>) -> Result<ReplicaState, ReplicaFault> {
         let Some(machine) = open.group.machine() else { return Ok(ReplicaState::AwaitingSnapshot(open)) };
         let replica = open.group.replica();
         let descriptor = machine.shard().clone();
@@ -212,10 +212,10 @@ impl Store {
             return Err(ReplicaFault(format!("its keys {:?} belong to another replica as well", descriptor.range)));
         }
         self.cx.key_space.set_owner(shard, &descriptor.range);
-        self.replicas[shard].change_histories.open(machine.revision(), self.jobs.history_budget.is_backup_active());
+        self.replicas[shard].change_histories.init_at_revision(machine.revision(), self.jobs.history_budget.is_backup_active());
         // The replica may have applied its own removal before the store stopped.
         let is_member = descriptor.peer(replica).is_some();
-        self.cx.out.trace_events.push(TraceEvent::DescriptorChanged {
+        self.cx.pending_output.trace_events.push(TraceEvent::DescriptorChanged {
             replica,
             shard: descriptor,
             voters: Some(open.group.voters()),
@@ -277,7 +277,7 @@ impl Store {
                  that this one was removed"
             );
         }
-        self.cx.out.trace_events.push(TraceEvent::Quarantined { shard, replica: *replica, reason: reason.clone() });
+        self.cx.pending_output.trace_events.push(TraceEvent::Quarantined { shard, replica: *replica, reason: reason.clone() });
         let retired = self.replicas.remove(shard);
         self.replicas.insert(shard, ReplicaState::Quarantined(Box::new(quarantined)));
         self.on_quarantine_changed();
@@ -289,7 +289,7 @@ impl Store {
 impl Store {
     /// Marks an active or quarantined replica for destruction, because it is no longer a member of its shard. `copied`
     /// is the key range of which another replica is known to have a copy that is at least as recent.
-    pub(super) fn mark_removed(&mut self, shard: ShardId, copied: Option<KeyRange>) {
+    pub(super) fn mark_replica_removed(&mut self, shard: ShardId, copied: Option<KeyRange>) {
         if let Some(quarantined) = self.replicas.quarantined_mut(shard) {
             quarantined.is_removed = true;
             return;
@@ -298,7 +298,7 @@ impl Store {
     }
 
     /// Destroys the replicas that are marked as removed.
-    pub(super) fn destroy_removed(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
+    pub(super) fn destroy_removed_replica(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
         for shard in self.replicas.removed().collect::<BTreeSet<_>>() {
             // Keep a replica whose rows a recovery still needs, even if it has applied its own removal.
             let must_keep = self.jobs.recoveries.needs_rows_of(shard);
@@ -321,7 +321,7 @@ impl Store {
                 continue;
             }
             let replica =
-                if is_quarantined { self.erase_quarantined(shard, batch)? } else { self.erase_removed(shard, batch) };
+                if is_quarantined { self.erase_quarantined_replica(shard, batch)? } else { self.erase_removed_replica(shard, batch) };
             erase_sessions(shard, batch)?;
             self.write_tombstone(replica, batch);
         }
@@ -340,7 +340,7 @@ impl Store {
 
     /// Deletes the raft state of a replica that is marked as removed. Unlike [`Self::erase_raft_state`], this also gives up the
     /// replica's key range, and either discards its rows or keeps them as an orphaned range.
-    fn erase_removed(&mut self, shard: ShardId, batch: &mut Batch) -> Replica {
+    fn erase_removed_replica(&mut self, shard: ShardId, batch: &mut Batch) -> Replica {
         let replica = self.replicas.remove(shard);
         let ReplicaState::Removing(open, copied) = replica.state() else {
             panic!("{shard}: its replica is not being removed");
@@ -356,7 +356,7 @@ impl Store {
     /// Deletes the raft state of a quarantined replica, and any interrupted snapshot installation. Unlike in
     /// [`Self::erase_removed`], all rows become garbage, because a recovery could not trust the rows of a corrupt
     /// replica.
-    fn erase_quarantined(&mut self, shard: ShardId, batch: &mut Batch) -> Result<Replica, EngineError> {
+    fn erase_quarantined_replica(&mut self, shard: ShardId, batch: &mut Batch) -> Result<Replica, EngineError> {
         let erased = self.replicas.remove(shard);
         let ReplicaState::Quarantined(quarantined) = erased.state() else {
             panic!("{shard}: its replica is not quarantined");
@@ -385,7 +385,7 @@ impl Store {
         self.replica_lifecycle.min_replica_ids.insert(shard, min_next);
         self.retire(erased, RetireReason::Removed);
         log::info!(%shard, %replica, "destroyed a replica that was removed from its shard");
-        self.cx.out.trace_events.push(TraceEvent::ReplicaDestroyed { shard, replica });
+        self.cx.pending_output.trace_events.push(TraceEvent::ReplicaDestroyed { shard, replica });
     }
 
     pub(super) fn read_tombstones(&mut self, view: &View) -> Result<(), EngineError> {
@@ -413,7 +413,7 @@ impl Store {
     /// shard may already have another entry in the store: a quarantined replica, or a successor from a recovery.
     fn retire(&mut self, mut replica: Replica, reason: RetireReason) {
         let shard = replica.shard;
-        self.reporting_state.status.mark_dirty(shard);
+        self.status_reporting_state.replica_status.mark_dirty(shard);
         self.replica_lifecycle.early_messages.take(shard);
         self.cx.proposal_tokens.remove_shard(shard);
         self.jobs.incoming_snapshots.abort(shard, &mut self.cx.key_space);
@@ -422,20 +422,20 @@ impl Store {
         self.jobs.ttls.remove_shard(shard);
         self.jobs.watch_polls.mark_dirty(shard);
         replica.refuse_queued_requests(&mut self.cx);
-        self.jobs.consistent_snapshots.fail_confirmations(shard, &mut self.cx.out);
+        self.jobs.consistent_snapshots.fail_leadership_confirmations(shard, &mut self.cx.pending_output);
         let message = match reason {
             RetireReason::Removed => "the replica was removed from its shard",
             RetireReason::Quarantined => "the replica was quarantined",
         };
         for token in self.cx.pending_requests.tokens_of(shard) {
             probe!(Membership, "a replica is destroyed or quarantined while requests wait");
-            self.fail_as_unknown(token, message);
+            self.fail_with_unknown_outcome(token, message);
         }
         // Consistent snapshots and exports keep serving a removed replica's rows from their pinned views. They must
         // stop serving a quarantined replica, whose rows may be corrupt in those views too.
         if reason == RetireReason::Quarantined {
             self.jobs.consistent_snapshots.remove_shard(shard);
-            self.jobs.exports.abort_quarantined(shard, &mut self.cx.out);
+            self.jobs.exports.abort_quarantined(shard, &mut self.cx.pending_output);
         }
     }
 }

@@ -10,14 +10,14 @@ use serde::{Deserialize, Serialize};
 use strum::EnumCount;
 
 use crate::{
-    raft::{Group, Refused},
+    raft::{Group, RejectionReason},
     shard::{KvMachine, ShardStats},
     store::{
         by_shard::ShardMap,
         history::{AppendedChanges, ChangeHistories},
         requests::lock_queues::ShardLockQueues,
-        route,
-        ttl::state::ShardTtl,
+        shard_route_of,
+        ttl::state::ShardTtlState,
     },
     types::{Epoch, Instant, KeyRange, Peer, ReplicaId, Shard, ShardId, ShardRoute, StoreId},
     wire::{RaftMessage, Refusal, RefusalCause, SnapshotId},
@@ -26,7 +26,7 @@ use crate::{
 /// The state of a shard as its leader last reported it to Prophet.
 pub struct LastHeartbeat {
     /// The term, the epoch, and the replicas that have caught up. Any change triggers a heartbeat at the next tick.
-    pub term_epoch_and_caught_up: (u64, Epoch, Vec<ReplicaId>),
+    pub reported_raft_state: (u64, Epoch, Vec<ReplicaId>),
     /// Whether the shard was quiesced when it was reported. If so, the report stays valid until the shard wakes.
     pub is_quiesced: bool,
 }
@@ -37,7 +37,7 @@ pub struct LastHeartbeat {
 pub struct Replica {
     pub shard: ShardId,
     state: ReplicaState,
-    pub ttl: ShardTtl,
+    pub ttl: ShardTtlState,
     pub change_histories: ChangeHistories,
     /// The known locks and the requests that wait for them. Only a leader has any.
     pub locks: Option<ShardLockQueues>,
@@ -46,7 +46,7 @@ pub struct Replica {
     pub stats_when_unsplittable: Option<ShardStats>,
     /// The period for which the shard has had no changes, which decides when it may be merged. `None` if it is too
     /// large to merge, or has not been measured yet.
-    pub idle: Option<IdlePeriod>,
+    pub idle_period: Option<ShardIdlePeriod>,
     /// The highest epoch version seen in each member's messages. Only tracked by a leader with an unconfirmed merge.
     pub member_epoch_versions: Option<BTreeMap<ReplicaId, u64>>,
     /// The highest epoch version seen in any peer's message while this replica had data. If that is above the
@@ -56,11 +56,11 @@ pub struct Replica {
 
 /// The period for which a shard's stats have not changed.
 #[derive(Clone, Copy)]
-pub struct IdlePeriod {
+pub struct ShardIdlePeriod {
     /// The shard's stats when they were last checked. A merge resets this to `None`, so that the change in stats from
     /// the absorbed rows does not count as activity.
     pub last_seen_stats: Option<ShardStats>,
-    pub since: Instant,
+    pub idle_since: Instant,
 }
 
 /// The lifecycle state of a replica.
@@ -68,7 +68,7 @@ pub struct IdlePeriod {
 #[strum_discriminants(name(StateKind), derive(EnumCount))]
 pub enum ReplicaState {
     /// The current batch is writing the replica. It is opened once that batch is durable.
-    Creating(Box<CreatingReplica>),
+    Creating(Box<ReplicaBeingCreated>),
     /// The replica has no data yet. It can vote, and waits for its first snapshot.
     AwaitingSnapshot(Box<OpenReplica>),
     /// The replica has data, and participates in its raft group.
@@ -84,16 +84,16 @@ pub enum ReplicaState {
 
 /// The state of a replica while the write batch that creates it is not committed yet.
 #[derive(Default)]
-pub struct CreatingReplica {
+pub struct ReplicaBeingCreated {
     /// The shard descriptor, or `None` if the replica starts without data and waits for a snapshot.
     pub shard: Option<Shard>,
     /// How the replica becomes leader when it is opened, or `None` if it starts as a follower.
-    pub first_leader: Option<FirstLeader>,
+    pub first_leader: Option<InitialLeadershipMode>,
 }
 
 /// How a replica that a split created becomes the first leader of its new shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum FirstLeader {
+pub enum InitialLeadershipMode {
     /// Lead without an election, because this store proposed the split. See [`Group::lead_first_term`].
     WithoutElection,
     /// Campaign without waiting for an election timeout, because this store leads the shard from which the new shard
@@ -172,11 +172,11 @@ impl Replica {
         Replica {
             shard,
             state,
-            ttl: ShardTtl::default(),
+            ttl: ShardTtlState::default(),
             change_histories: ChangeHistories::default(),
             locks: None,
             stats_when_unsplittable: None,
-            idle: None,
+            idle_period: None,
             member_epoch_versions: None,
             max_peer_epoch_version: 0,
         }
@@ -209,7 +209,7 @@ impl Replica {
     }
 
     /// Borrows the TTL state mutably together with the raft group, which [`Self::group`] would not allow.
-    pub fn ttl_and_group(&mut self) -> (&mut ShardTtl, Option<&Group<KvMachine>>) {
+    pub fn ttl_and_group(&mut self) -> (&mut ShardTtlState, Option<&Group<KvMachine>>) {
         (&mut self.ttl, self.state.group())
     }
 
@@ -236,8 +236,8 @@ impl Replica {
     }
 
     /// Converts the error with which the raft group rejected a request into the error for the client.
-    pub fn to_refusal(&self, refused: Refused) -> Refusal {
-        match self.group().and_then(route) {
+    pub fn to_refusal(&self, refused: RejectionReason) -> Refusal {
+        match self.group().and_then(shard_route_of) {
             Some(local_route) => refusal(refused, local_route),
             None => RefusalCause::NoSuchShard(self.shard).into(),
         }
@@ -443,11 +443,11 @@ impl Replicas {
             let leader = creating.first_leader.and_then(|_| shard.peer_on(store).copied());
             Some(ShardRoute { shard, leader, term: 0 })
         };
-        self.group(shard).and_then(route).or_else(created)
+        self.group(shard).and_then(shard_route_of).or_else(created)
     }
 
     /// Converts the error with which the raft group of `shard` rejected a request into the error for the client.
-    pub fn to_refusal(&self, shard: ShardId, refused: Refused) -> Refusal {
+    pub fn to_refusal(&self, shard: ShardId, refused: RejectionReason) -> Refusal {
         match self.get(shard) {
             Some(replica) => replica.to_refusal(refused),
             None => RefusalCause::NoSuchShard(shard).into(),
@@ -455,13 +455,13 @@ impl Replicas {
     }
 }
 
-fn refusal(refused: Refused, local_route: ShardRoute) -> Refusal {
+fn refusal(refused: RejectionReason, local_route: ShardRoute) -> Refusal {
     match refused {
-        Refused::NotLeader => RefusalCause::NotLeader(Box::new(local_route)).into(),
-        Refused::Overloaded => Refusal::overloaded(refused.to_string()),
-        Refused::Transferring | Refused::ChangePending | Refused::LeaderRemovesItself | Refused::WouldLoseQuorum => {
+        RejectionReason::NotLeader => RefusalCause::NotLeader(Box::new(local_route)).into(),
+        RejectionReason::Overloaded => Refusal::overloaded(refused.to_string()),
+        RejectionReason::Transferring | RejectionReason::ChangePending | RejectionReason::LeaderRemovesItself | RejectionReason::WouldLoseQuorum => {
             Refusal::unavailable(refused.to_string())
         }
-        Refused::TooLarge => Refusal::invalid(format!("the request is {refused}")),
+        RejectionReason::TooLarge => Refusal::invalid(format!("the request is {refused}")),
     }
 }

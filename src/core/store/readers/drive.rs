@@ -34,7 +34,7 @@ impl Store {
         let op = request.op.clone();
         let rows = view.prefetcher();
         let timeout = request.deadline.since(self.cx.now);
-        if self.with_group(shard, |group| group.park_read(token)) != Some(true) {
+        if self.with_group(shard, |group| group.park_read_awaiting_disk(token)) != Some(true) {
             return false;
         }
         let is_first = self.cx.pending_requests.prefetch_count(token) == 0;
@@ -46,7 +46,7 @@ impl Store {
             };
             (ReadOutput::RequestPrefetched(shard, token), result)
         };
-        self.jobs.background_reads.submit(ReadQueue::Requests, Some(shard), read).timeout_and_fallback =
+        self.jobs.background_reads.submit(ReadQueue::ClientReadPrefetches, Some(shard), read).timeout_and_fallback =
             Some((timeout, ReadOutput::ExpiredRequest(shard, token)));
         true
     }
@@ -111,7 +111,7 @@ impl Store {
             ReadOutput::ExpiredRequest(shard, token) => {
                 let was_parked = self.with_group(shard, |group| group.remove_read_awaiting_disk(token)) == Some(true);
                 if was_parked && let Some(request) = self.cx.pending_requests.remove(token) {
-                    self.cx.out.reply(request.ticket, DataReply::Refused(Refusal::deadline_exceeded()));
+                    self.cx.pending_output.reply(request.ticket, DataReply::Refused(Refusal::deadline_exceeded()));
                 }
             }
             ReadOutput::EntryRowsPrefetched(shard) => {
@@ -129,7 +129,7 @@ impl Store {
                 let page = self.jobs.consistent_snapshots.finish_page_read(
                     read,
                     &self.disk_state.corruption,
-                    &mut self.cx.out,
+                    &mut self.cx.pending_output,
                 )?;
                 self.send_page(page);
             }
@@ -174,9 +174,9 @@ impl Store {
     pub(in crate::store) fn dispatch_read_jobs(&mut self) {
         if !self.jobs.background_reads.jobs.is_empty() {
             self.cx
-                .out
+                .pending_output
                 .send_before_commit
-                .extend(self.jobs.background_reads.jobs.drain(..).map(|job| Send::Read(Box::new(job))));
+                .extend(self.jobs.background_reads.jobs.drain(..).map(|job| Send::RunReadJob(Box::new(job))));
         }
     }
 }

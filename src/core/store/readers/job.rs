@@ -17,7 +17,7 @@ use crate::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReadQueue {
     /// Prefetches for client reads.
-    Requests,
+    ClientReadPrefetches,
     /// Jobs that prefetch the rows needed to apply committed raft entries.
     CommittedEntries,
     /// Jobs that read many rows. They have a lower priority than the other two queues.
@@ -36,7 +36,7 @@ pub enum BackgroundWork {
     LastCopyChecks,
     GarbageDeletion,
     /// The deletion of the staged rows of aborted snapshots.
-    StaleStagedRows,
+    AbortedSnapshotCleanup,
     SnapshotInstallations,
 }
 
@@ -56,7 +56,7 @@ pub enum ReadOutput {
     Chunk(ChunkReadResult),
 }
 
-type Work = Box<dyn FnOnce() -> (ReadOutput, Result<(), EngineError>) + Send>;
+type ReadJobFn = Box<dyn FnOnce() -> (ReadOutput, Result<(), EngineError>) + Send>;
 
 /// A blocking disk read for a reader thread. The node must pass its result back to the store as
 /// [`Input::ReadJobFinished`](crate::store::Input::ReadJobFinished).
@@ -67,7 +67,7 @@ pub struct ReadJob {
     /// For a job that serves a client request: the time left until the request times out, and the output to report
     /// instead of reading if the job waits in the queue for that long. `None` for other jobs.
     pub(super) timeout_and_fallback: Option<(Duration, ReadOutput)>,
-    work: Work,
+    work: ReadJobFn,
 }
 
 /// The result of a [`ReadJob`].
@@ -79,7 +79,7 @@ pub struct ReadResult {
 }
 
 impl ReadJob {
-    pub(super) fn new(queue: ReadQueue, shard: Option<ShardId>, work: Work) -> ReadJob {
+    pub(super) fn new(queue: ReadQueue, shard: Option<ShardId>, work: ReadJobFn) -> ReadJob {
         ReadJob { queue, shard, timeout_and_fallback: None, work }
     }
 

@@ -119,7 +119,7 @@ impl ReadJobScheduler {
     /// `work` must return that error even if it has already processed some rows. If a prefetch evicts its own rows,
     /// each attempt processes only a row or two. The errors are counted, so that such work eventually blocks on the
     /// disk instead.
-    pub fn try_background_work<T>(
+    pub fn try_work_without_blocking<T>(
         &mut self,
         kind: BackgroundWork,
         (view, end, bytes): (&View, &[u8], u64),
@@ -134,7 +134,7 @@ impl ReadJobScheduler {
         } else {
             BlockingMode::Blocking
         };
-        let miss = match blocking_mode.run(work) {
+        let miss = match blocking_mode.run_in_this_mode(work) {
             Err(EngineError::NotCached(miss)) => miss,
             result => return result.map(Some),
         };

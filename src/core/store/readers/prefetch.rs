@@ -42,7 +42,7 @@ pub fn prefetch_for_read(rows: &Prefetcher, op: &Op, page_bytes: usize) -> Resul
             page(&KeyRange { start: from.to_vec(), end: Vec::new() }, u32::MAX, *bytes_max, PrefetchDepth::WholeRow)
         }
         Op::Range(op) => match &**op {
-            RangeOp::List { range, rows_max, bytes_max } => page(range, *rows_max, *bytes_max, PrefetchDepth::WholeRow),
+            RangeOp::ListForWatch { range, rows_max, bytes_max } => page(range, *rows_max, *bytes_max, PrefetchDepth::WholeRow),
             RangeOp::CheckUnchanged(span) => {
                 rows.prefetch_lock_and_ttl_rows((&span.range.start, &span.range.end), page_bytes / ASSUMED_ROW_BYTES)
             }
@@ -100,7 +100,7 @@ pub fn prefetch_for_entries(
                 break;
             }
             let commands = decode::<Vec<&[u8]>>(entry).unwrap_or_default();
-            commands.into_iter().filter_map(|command| decode(command).ok()).for_each(|c| add_keys(c, &mut wanted));
+            commands.into_iter().filter_map(|command| decode(command).ok()).for_each(|c| add_keys_to_prefetch(c, &mut wanted));
         }
         let mut wanted: Vec<_> = wanted.iter().map(|(key, depth)| (&key[..], *depth)).collect();
         match &miss.scan_end {
@@ -119,7 +119,7 @@ pub fn prefetch_for_entries(
     })
 }
 
-fn add_keys(command: Command, wanted: &mut Vec<(Bytes, PrefetchDepth)>) {
+fn add_keys_to_prefetch(command: Command, wanted: &mut Vec<(Bytes, PrefetchDepth)>) {
     match command {
         Command::Write(write, _) => {
             let depth = if needs_old_value(&write) { PrefetchDepth::WholeRow } else { PrefetchDepth::Header };
@@ -161,7 +161,7 @@ pub fn prefetch_for_background_work(
             }
             BackgroundWork::Splits
             | BackgroundWork::GarbageDeletion
-            | BackgroundWork::StaleStagedRows
+            | BackgroundWork::AbortedSnapshotCleanup
             | BackgroundWork::SnapshotInstallations => {
                 rows.prefetch_range(miss.table, range, limits, PrefetchDepth::Header)
             }

@@ -20,7 +20,7 @@ use bytes::Bytes;
 
 pub use self::admission::SnapshotPurpose;
 use super::{
-    pages::{SnapshotPageJob, SnapshotPageResult},
+    pages::{SnapshotPageReadJob, SnapshotPageResult},
     waiting::{PendingDataRequest, PendingDataRequests},
 };
 use crate::{
@@ -51,7 +51,7 @@ use crate::{
 const SNAPSHOT_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The idle timeout of a consistent snapshot whose coordinator has not sent the `Resume` step yet, which ends the write
 /// pause.
-const PAUSED_SNAPSHOT_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
+const WRITE_PAUSE_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// After a write pause, no new pause starts for this multiple of its length.
 const WRITE_PAUSE_COOLDOWN_FACTOR: u32 = 9;
 
@@ -68,10 +68,10 @@ struct WritePause {
     ticket: Option<Ticket>,
     /// Whether to pin the snapshot's engine view now, without waiting any longer for this store's leaders to apply
     /// their logs.
-    must_pin_view_now: bool,
+    must_pin_read_view_now: bool,
     started_at: Instant,
     ends_at: Instant,
-    writes: Vec<PendingDataRequest>,
+    paused_writes: Vec<PendingDataRequest>,
     /// The latest order from Prophet for each shard, deferred until the pause ends.
     deferred_operator_commands: BTreeMap<ShardId, OperatorCommand>,
 }
@@ -160,10 +160,10 @@ pub struct ConsistentSnapshots {
     next_pause_allowed_at: Instant,
     /// Reserves the next write pause for an administrator: the id of that snapshot attempt, and the time until which
     /// other users' snapshots are rejected. Cleared when the attempt reaches its `Resume` step.
-    admin_reservation: Option<(ConsistentSnapshotId, Instant)>,
+    admin_pause_reservation: Option<(ConsistentSnapshotId, Instant)>,
     /// Until this time, all write pauses are reserved for the consistent snapshots that scans share
     /// ([`SnapshotPurpose::SharedByScans`]).
-    shared_snapshots_only_until: Instant,
+    reserved_for_scans_until: Instant,
     pinned: BTreeMap<ConsistentSnapshotId, PinnedSnapshot>,
     /// The queued requests for rows, which the next ready cycle serves.
     page_requests: VecDeque<QueuedPageRequest>,
@@ -196,12 +196,12 @@ impl ConsistentSnapshots {
     /// Defers a write until the pause ends.
     pub fn defer_write(&mut self, write: PendingDataRequest, waiting: &mut PendingDataRequests) {
         probe!(ConsistentSnapshots, "a write waits for a cut");
-        waiting.park(&write);
-        self.write_pause.as_mut().expect("caller checked that writes are paused").writes.push(write);
+        waiting.count_as_waiting(&write);
+        self.write_pause.as_mut().expect("caller checked that writes are paused").paused_writes.push(write);
     }
 
     pub fn paused_writes(&self) -> impl Iterator<Item = &PendingDataRequest> {
-        self.write_pause.iter().flat_map(|pause| &pause.writes)
+        self.write_pause.iter().flat_map(|pause| &pause.paused_writes)
     }
 
     /// Resets the idle timeout of a consistent snapshot, because its coordinator has sent a request.
@@ -228,7 +228,7 @@ impl ConsistentSnapshots {
         let time_of = |shard_view: &SnapshotShardView| {
             Some(ShardViewTime {
                 shard: shard_view.shard,
-                time: shard_view.ttl_clock_millis,
+                shard_time_millis: shard_view.ttl_clock_millis,
                 ttl_base_unix_millis: shard_view.unix_millis?,
             })
         };
@@ -306,7 +306,7 @@ impl ConsistentSnapshots {
         // A store may pin one more consistent snapshot than configured, because one slot is reserved for a snapshot
         // that is shared between scans.
         invariant!(
-            self.pinned.len() <= cx.config.snapshots_max.max(2) + 1,
+            self.pinned.len() <= cx.config.outgoing_snapshots_max.max(2) + 1,
             "too many consistent snapshots: {}",
             self.pinned.len()
         );
@@ -328,7 +328,7 @@ impl ConsistentSnapshots {
         );
         invariant!(
             purpose == SnapshotPurpose::SharedByScans
-                || self.admin_reservation.is_none_or(|(own, until)| own == snapshot_id || until <= now),
+                || self.admin_pause_reservation.is_none_or(|(own, until)| own == snapshot_id || until <= now),
             "consistent snapshot {snapshot_id} took a write pause reserved for an administrator"
         );
         let since = now;
@@ -339,10 +339,10 @@ impl ConsistentSnapshots {
             snapshot_id,
             purpose,
             ticket: Some(ticket),
-            must_pin_view_now: false,
+            must_pin_read_view_now: false,
             started_at: since,
             ends_at: until,
-            writes,
+            paused_writes: writes,
             deferred_operator_commands: orders,
         });
     }
@@ -352,7 +352,7 @@ impl ConsistentSnapshots {
     pub fn on_pause_timer(&mut self, id: ConsistentSnapshotId, is_over: bool) -> bool {
         let Some(pause) = self.write_pause.as_mut().filter(|pause| pause.snapshot_id == id) else { return false };
         probe!(ConsistentSnapshots, is_over, "a store resumes its writes by itself");
-        pause.must_pin_view_now = true;
+        pause.must_pin_read_view_now = true;
         is_over
     }
 
@@ -370,14 +370,14 @@ impl ConsistentSnapshots {
         now: Instant,
         out: &mut StoreReady,
     ) -> Vec<PendingDataRequest> {
-        let Some(WritePause { ticket, started_at: since, writes, .. }) =
+        let Some(WritePause { ticket, started_at: since, paused_writes: writes, .. }) =
             self.write_pause.take_if(|pause| pause.snapshot_id == id)
         else {
             return Vec::new();
         };
         let duration = now.since(since);
         out.trace_events.push(TraceEvent::WritesResumed { since, duration });
-        self.next_pause_allowed_at = now + duration.min(PAUSED_SNAPSHOT_IDLE_TIMEOUT) * WRITE_PAUSE_COOLDOWN_FACTOR;
+        self.next_pause_allowed_at = now + duration.min(WRITE_PAUSE_IDLE_TIMEOUT) * WRITE_PAUSE_COOLDOWN_FACTOR;
         if let Some(ticket) = ticket {
             out.send_before_commit.push(Send::ConsistentSnapshotResponse {
                 ticket,
@@ -398,15 +398,15 @@ impl ConsistentSnapshots {
 
     /// Removes and returns the shards that may become part of the consistent snapshot `id`. Only the coordinator's
     /// first `Resume` request gets them, and later calls return `None`.
-    pub fn take_candidate_shard_views(&mut self, id: ConsistentSnapshotId) -> Option<Vec<SnapshotShardView>> {
-        self.admin_reservation.take_if(|(reserved_for, _)| *reserved_for == id);
+    pub fn take_snapshot_candidate_shards(&mut self, id: ConsistentSnapshotId) -> Option<Vec<SnapshotShardView>> {
+        self.admin_pause_reservation.take_if(|(reserved_for, _)| *reserved_for == id);
         self.pinned.get_mut(&id)?.candidate_shards.take()
     }
 
     /// Defers the response to a consistent snapshot's `Resume` request, which ends the write pause, until this store's
     /// leadership of each shard in `confirming` has been confirmed. Returns the response immediately if `confirming` is
     /// empty.
-    pub fn await_confirmations(
+    pub fn await_leadership_confirmations(
         &mut self,
         ticket: Ticket,
         id: ConsistentSnapshotId,
@@ -431,7 +431,7 @@ impl ConsistentSnapshots {
 
     /// Handles the result of a read that confirms this store's leadership of one shard in a consistent snapshot. After
     /// the last such read, returns the response to the snapshot coordinator's `Resume` request.
-    pub fn confirm_shard_view(&mut self, token: u64, is_confirmed: bool) -> Option<Send> {
+    pub fn on_leadership_confirmation(&mut self, token: u64, is_confirmed: bool) -> Option<Send> {
         let snapshot =
             self.pinned.values_mut().find(|snapshot| snapshot.awaiting_leader_confirmation.contains_key(&token))?;
         let shard_view = snapshot.awaiting_leader_confirmation.remove(&token).filter(|_| is_confirmed);
@@ -442,18 +442,18 @@ impl ConsistentSnapshots {
 
     /// Returns whether the view for the current write pause should be pinned now: all leaders have applied their logs,
     /// or half of the pause has elapsed.
-    pub fn should_pin_view(&self, replicas: &Replicas) -> bool {
+    pub fn should_pin_read_view_now(&self, replicas: &Replicas) -> bool {
         let is_applied =
             || replicas.groups().all(|(_, group)| !group.is_leader() || group.fully_applied_position().is_some());
         self.write_pause
             .as_ref()
-            .is_some_and(|pause| pause.ticket.is_some() && (pause.must_pin_view_now || is_applied()))
+            .is_some_and(|pause| pause.ticket.is_some() && (pause.must_pin_read_view_now || is_applied()))
     }
 
     /// Pins `view` for the current write pause. The view must contain everything that the raft groups have applied.
     /// `time_of` returns the TTL clock of a shard that this store leads, or `None` to exclude the shard because it may
     /// still show a key that had expired when the pause began.
-    pub(in crate::store) fn pin_view(
+    pub(in crate::store) fn pin_read_view(
         &mut self,
         view: &View,
         time_of: impl Fn(&Replica, Instant) -> Option<u64>,
@@ -472,7 +472,7 @@ impl ConsistentSnapshots {
             let locked = known.by_ref().take(LISTED_LOCKS_MAX.get()).collect();
             // A new leader finds the locks taken under earlier leaders by scanning its rows, so keys that the scan has
             // not reached may have further locks.
-            let first_unscanned = ttls.first_unscanned_key(replica).map(|key| key.max(&range.start));
+            let first_unscanned = ttls.first_key_awaiting_ttl_scan(replica).map(|key| key.max(&range.start));
             let more_locks_from = known.next().into_iter().chain(first_unscanned.map(Bytes::copy_from_slice)).min();
             let more_locks_from = more_locks_from.filter(|key| range.contains(key));
             Some(SnapshotShardView {
@@ -499,7 +499,7 @@ impl ConsistentSnapshots {
         let ticket = pause.ticket.take().expect("write pause is waiting for its view");
         let id = pause.snapshot_id;
         self.insert_pinned(id, snapshot, cx);
-        cx.out
+        cx.pending_output
             .send_before_commit
             .push(Send::ConsistentSnapshotResponse { ticket, reply: ConsistentSnapshotReply::Paused });
     }
@@ -533,15 +533,15 @@ impl ConsistentSnapshots {
         request: QueuedPageRequest,
         view: Option<View>,
         out: &mut StoreReady,
-    ) -> Option<SnapshotPageJob> {
+    ) -> Option<SnapshotPageReadJob> {
         let QueuedPageRequest { ticket, id, step } = request;
         let key = match &step {
-            ConsistentSnapshotStep::CommittedWrites(owner) => &owner.primary[..],
+            ConsistentSnapshotStep::ReadCommittedWrites(owner) => &owner.primary[..],
             ConsistentSnapshotStep::ReadPage { range, .. }
             | ConsistentSnapshotStep::ReadReversePage { range, .. }
             | ConsistentSnapshotStep::ReadKeysPage { range, .. }
-            | ConsistentSnapshotStep::LockedKeys(range) => &range.start,
-            ConsistentSnapshotStep::Rows { keys, .. } => &keys[0],
+            | ConsistentSnapshotStep::ListLockedKeys(range) => &range.start,
+            ConsistentSnapshotStep::ReadRows { keys, .. } => &keys[0],
             _ => unreachable!("only steps that read rows are queued"),
         };
         let Some((shard_view, view)) = self.pinned.get(&id).and_then(|snapshot| snapshot.shard_view(key)).zip(view)
@@ -550,7 +550,7 @@ impl ConsistentSnapshots {
                 .push(Send::ConsistentSnapshotResponse { ticket, reply: ConsistentSnapshotReply::NotFound });
             return None;
         };
-        Some(SnapshotPageJob {
+        Some(SnapshotPageReadJob {
             ticket,
             snapshot_id: id,
             shard: shard_view.shard,
@@ -584,7 +584,7 @@ impl ConsistentSnapshots {
                 corruption = Some((shard, reason));
                 ConsistentSnapshotReply::NotFound
             }
-            Ok(Err(EngineError::CorruptValue(key))) => match corrupt_values.refusal(&key) {
+            Ok(Err(EngineError::CorruptValue(key))) => match corrupt_values.corrupt_value_refusal(&key) {
                 refusal if refusal.cause == RefusalCause::ValueLost => {
                     ConsistentSnapshotReply::Lost(refusal.to_string())
                 }
@@ -608,7 +608,7 @@ impl ConsistentSnapshots {
         let expired = self.pinned.iter_mut().filter_map(|(id, snapshot)| {
             snapshot.view.tick();
             let timeout =
-                if snapshot.candidate_shards.is_some() { PAUSED_SNAPSHOT_IDLE_TIMEOUT } else { SNAPSHOT_IDLE_TIMEOUT };
+                if snapshot.candidate_shards.is_some() { WRITE_PAUSE_IDLE_TIMEOUT } else { SNAPSHOT_IDLE_TIMEOUT };
             // Release a snapshot for its age only if the disk is full. Its pinned view keeps disk space from being
             // reused, but a large backup legitimately needs its snapshot for a long time.
             (snapshot.view.is_expired() && is_disk_full || now.since(snapshot.last_request_at) > timeout).then_some(*id)
@@ -619,16 +619,16 @@ impl ConsistentSnapshots {
     /// Returns whether the next ready cycle can read a requested page, or must pin the view for a write pause.
     #[inline]
     pub fn has_work(&self, replicas: &Replicas, readers: &ReadJobScheduler) -> bool {
-        !self.page_requests.is_empty() && readers.has_room_for_page() || self.should_pin_view(replicas)
+        !self.page_requests.is_empty() && readers.has_room_for_page() || self.should_pin_read_view_now(replicas)
     }
 
     /// Fails the pending leadership confirmations of `shard`, whose raft group is gone.
-    pub fn fail_confirmations(&mut self, shard: ShardId, out: &mut StoreReady) {
+    pub fn fail_leadership_confirmations(&mut self, shard: ShardId, out: &mut StoreReady) {
         let confirming = self.pinned.values().flat_map(|snapshot| &snapshot.awaiting_leader_confirmation);
         let tokens: Vec<u64> =
             confirming.filter(|(_, shard_view)| shard_view.shard == shard).map(|(token, _)| *token).collect();
         for token in tokens {
-            let response = self.confirm_shard_view(token, false);
+            let response = self.on_leadership_confirmation(token, false);
             out.send_before_commit.extend(response);
         }
     }
@@ -667,10 +667,10 @@ mod tests {
             snapshot_id,
             purpose: SnapshotPurpose::User,
             ticket: Some(Ticket(7)),
-            must_pin_view_now: false,
+            must_pin_read_view_now: false,
             started_at: at(0),
             ends_at: at(10),
-            writes: vec![],
+            paused_writes: vec![],
             deferred_operator_commands: BTreeMap::new(),
         };
         let mut snapshots = ConsistentSnapshots { write_pause: Some(pause), ..ConsistentSnapshots::default() };

@@ -16,7 +16,7 @@ impl Store {
     /// Restarts a request that waited for a lock or a write pause. Uses the current epoch, since the shard may have
     /// split meanwhile.
     fn restart_request(&mut self, request: PendingDataRequest) {
-        self.cx.pending_requests.unpark(&request);
+        self.cx.pending_requests.stop_counting_as_waiting(&request);
         let epoch_version = self.replicas.descriptor(request.shard).map_or(0, |here| here.epoch.version);
         self.begin_or_refuse(request, epoch_version);
     }
@@ -26,9 +26,9 @@ impl Store {
         let mut failed = Vec::new();
         // Blocking is acceptable: these rows were written or read a moment ago, so they are likely cached.
         let reports = BlockingMode::Blocking
-            .run(|| self.jobs.lock_scheduler.take_overdue(&mut self.replicas, view, self.cx.now, &mut failed))?;
+            .run_in_this_mode(|| self.jobs.lock_scheduler.take_overdue_lock_reports(&mut self.replicas, view, self.cx.now, &mut failed))?;
         self.quarantine_all(failed);
-        self.cx.out.send_before_commit.extend(reports);
+        self.cx.pending_output.send_before_commit.extend(reports);
         while let Some((shard, key, reads)) =
             self.jobs.lock_scheduler.next_ready_queue(&mut self.replicas, &mut self.cx)
         {
@@ -52,21 +52,21 @@ impl Store {
 
     /// Returns whether this ready cycle's responses leave room in the memory budget for another one.
     #[inline]
-    pub(in crate::store) fn has_response_budget(&self) -> bool {
-        self.cycle.response_bytes < self.cx.config.response_bytes_max
+    pub(in crate::store) fn has_memory_for_response(&self) -> bool {
+        self.ready_cycle_state.response_bytes < self.cx.config.response_bytes_max
     }
 
     #[inline]
-    pub(in crate::store) fn may_read_page(&self) -> bool {
-        self.has_response_budget() && self.jobs.background_reads.has_room_for_page()
+    pub(in crate::store) fn may_read_scan_page(&self) -> bool {
+        self.has_memory_for_response() && self.jobs.background_reads.has_room_for_page()
     }
 
     pub(in crate::store) fn send_page(&mut self, page: PageResponse) {
         if let Some((shard, reason)) = page.corruption {
             self.quarantine(shard, reason);
         }
-        self.cycle.response_bytes += page.row_bytes;
-        self.cx.out.send_before_commit.push(page.reply);
+        self.ready_cycle_state.response_bytes += page.row_bytes;
+        self.cx.pending_output.send_before_commit.push(page.reply);
     }
 
     pub(in crate::store) fn step_consistent_snapshot(
@@ -87,37 +87,37 @@ impl Store {
                 self.pause_for_snapshot(ticket, id, length, SnapshotPurpose::SharedByScans)
             }
             ConsistentSnapshotStep::AnnounceSharedSnapshot => {
-                Some(self.jobs.consistent_snapshots.reserve_pause_for_shared_snapshot(&mut self.cx))
+                Some(self.jobs.consistent_snapshots.reserve_next_write_pause(&mut self.cx))
             }
             ConsistentSnapshotStep::CopySharedSnapshot { shared, is_admin } => {
                 let purpose = if is_admin { SnapshotPurpose::Admin } else { SnapshotPurpose::User };
                 Some(self.jobs.consistent_snapshots.copy_shared_snapshot(shared, id, purpose, &self.cx))
             }
             ConsistentSnapshotStep::ResumeWrites => self.resume_writes_after_snapshot(ticket, id),
-            ConsistentSnapshotStep::ShardViews => Some(self.jobs.consistent_snapshots.served_ranges(id)),
+            ConsistentSnapshotStep::ListShardViews => Some(self.jobs.consistent_snapshots.served_ranges(id)),
             ConsistentSnapshotStep::Release => {
                 self.end_write_pause(id);
-                self.jobs.consistent_snapshots.release(id, &mut self.cx.out);
+                self.jobs.consistent_snapshots.release(id, &mut self.cx.pending_output);
                 Some(ConsistentSnapshotReply::NotFound)
             }
             ConsistentSnapshotStep::ListShardRevisions => {
-                self.jobs.history_budget.keep_for_backup(&mut self.replicas, self.cx.now);
+                self.jobs.history_budget.retain_backup_history(&mut self.replicas, self.cx.now);
                 Some(self.jobs.consistent_snapshots.shard_revisions_reply(id, &self.cx))
             }
-            ConsistentSnapshotStep::ChangedKeys { range, after } => {
+            ConsistentSnapshotStep::ListChangedKeys { range, after } => {
                 Some(self.jobs.consistent_snapshots.changed_keys(id, &range, after, &self.replicas))
             }
             ConsistentSnapshotStep::ReadPage { .. }
             | ConsistentSnapshotStep::ReadReversePage { .. }
             | ConsistentSnapshotStep::ReadKeysPage { .. }
-            | ConsistentSnapshotStep::CommittedWrites(_)
-            | ConsistentSnapshotStep::LockedKeys(_)
-            | ConsistentSnapshotStep::Rows { .. } => {
-                self.jobs.consistent_snapshots.queue_page_request(ticket, id, step, self.cx.config.requests_max)
+            | ConsistentSnapshotStep::ReadCommittedWrites(_)
+            | ConsistentSnapshotStep::ListLockedKeys(_)
+            | ConsistentSnapshotStep::ReadRows { .. } => {
+                self.jobs.consistent_snapshots.queue_page_request(ticket, id, step, self.cx.config.pending_requests_max)
             }
         };
         if let Some(reply) = reply {
-            self.cx.out.send_before_commit.push(Send::ConsistentSnapshotResponse { ticket, reply });
+            self.cx.pending_output.send_before_commit.push(Send::ConsistentSnapshotResponse { ticket, reply });
         }
     }
 
@@ -133,7 +133,7 @@ impl Store {
         if refusal.is_none() {
             // Propose the removal of expired keys now, because nothing can be proposed once the consistent snapshot has
             // paused writes.
-            self.expire_before_snapshot();
+            self.expire_keys_before_consistent_snapshot();
             self.jobs.consistent_snapshots.begin_write_pause(ticket, id, purpose, length, self.cx.now);
         }
         refusal
@@ -141,13 +141,13 @@ impl Store {
 
     pub(in crate::store) fn end_write_pause(&mut self, id: ConsistentSnapshotId) {
         let orders = self.jobs.consistent_snapshots.take_deferred_operator_commands(id);
-        for write in self.jobs.consistent_snapshots.end_write_pause(id, self.cx.now, &mut self.cx.out) {
+        for write in self.jobs.consistent_snapshots.end_write_pause(id, self.cx.now, &mut self.cx.pending_output) {
             self.restart_request(write);
         }
         // Run the operator commands that Prophet sent during the pause only after restarting the paused writes. A
         // command may start a leadership transfer, during which the leader would reject those writes.
         for order in orders.into_values() {
-            self.execute_order(order);
+            self.execute_operator_command(order);
         }
     }
 
@@ -158,7 +158,7 @@ impl Store {
         ticket: Ticket,
         id: ConsistentSnapshotId,
     ) -> Option<ConsistentSnapshotReply> {
-        let Some(candidates) = self.jobs.consistent_snapshots.take_candidate_shard_views(id) else {
+        let Some(candidates) = self.jobs.consistent_snapshots.take_snapshot_candidate_shards(id) else {
             return Some(ConsistentSnapshotReply::NotFound);
         };
         let mut confirming = BTreeMap::new();
@@ -187,14 +187,14 @@ impl Store {
         // Resume the paused writes only now, after checking that no shard's raft log has grown since the snapshot's
         // view was pinned. The resumed writes append to those logs, and would make that check fail.
         self.end_write_pause(id);
-        self.jobs.consistent_snapshots.await_confirmations(ticket, id, confirming)
+        self.jobs.consistent_snapshots.await_leadership_confirmations(ticket, id, confirming)
     }
 
     /// Does the pending work for consistent snapshots: pins `view` for the snapshot that has paused this store's
     /// writes, if it is time to do so, and reads the requested pages of rows. `view` must contain everything that the
     /// raft groups have applied.
-    pub(in crate::store) fn work_on_consistent_snapshots(&mut self, view: &View) -> Result<(), EngineError> {
-        if self.jobs.consistent_snapshots.should_pin_view(&self.replicas) {
+    pub(in crate::store) fn advance_consistent_snapshots(&mut self, view: &View) -> Result<(), EngineError> {
+        if self.jobs.consistent_snapshots.should_pin_read_view_now(&self.replicas) {
             // Ignore expired keys on a full disk: they cannot be removed, and a backup must still be possible.
             let is_disk_full = self.has_no_space_for_entries();
             let ttls = &self.jobs.ttls;
@@ -203,13 +203,13 @@ impl Store {
                 let can_join = is_disk_full || !ttls.may_show_expired_keys(replica, arrived);
                 can_join.then(|| replica.ttl.time_at(now))
             };
-            self.jobs.consistent_snapshots.pin_view(view, time_of, ttls, &self.replicas, &mut self.cx);
+            self.jobs.consistent_snapshots.pin_read_view(view, time_of, ttls, &self.replicas, &mut self.cx);
         }
-        while self.may_read_page()
+        while self.may_read_scan_page()
             && let Some((request, pinned)) = self.jobs.consistent_snapshots.next_page_request()
         {
             planted!(ConsistentSnapshotReadsLatest, let pinned = Some(view.clone()));
-            if let Some(page) = self.jobs.consistent_snapshots.begin_page_read(request, pinned, &mut self.cx.out) {
+            if let Some(page) = self.jobs.consistent_snapshots.begin_page_read(request, pinned, &mut self.cx.pending_output) {
                 self.read_page(page.shard(), || ReadOutput::ConsistentSnapshotPage(page.read()))?;
             }
         }

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::{
-    pages::{ExportPageJob, ExportPageResult},
+    pages::{ExportPageReadJob, ExportPageResult},
     read::response_bytes,
 };
 use crate::{
@@ -33,7 +33,7 @@ const EXPORT_IDLE_TICKS_MAX: u64 = 100;
 /// A pending request for the next page of an export.
 struct ExportPageRequest {
     ticket: Ticket,
-    from: Bytes,
+    start_key: Bytes,
     bytes_max: u32,
 }
 
@@ -92,7 +92,7 @@ impl Exports {
         if page.next_page_cursor.is_none() {
             return reply;
         }
-        if self.len() >= config.snapshots_max.div_ceil(2) {
+        if self.len() >= config.outgoing_snapshots_max.div_ceil(2) {
             return DataReply::Refused(Refusal::overloaded("too many exports are in progress on this store".into()));
         }
         self.started_count += 1;
@@ -125,9 +125,9 @@ impl Exports {
         export.view.mark_used();
         // If this export already has a pending page request, its sender has timed out and this request is the retry.
         // Reject the earlier request.
-        let earlier = export.pending_request.replace(ExportPageRequest { ticket, from, bytes_max });
+        let earlier = export.pending_request.replace(ExportPageRequest { ticket, start_key: from, bytes_max });
         if let Some(ExportPageRequest { ticket, .. }) = earlier {
-            cx.out.reply(
+            cx.pending_output.reply(
                 ticket,
                 DataReply::Refused(Refusal::unavailable("superseded by a newer request for the same page".into())),
             );
@@ -143,9 +143,9 @@ impl Exports {
     }
 
     /// Creates the read job for the export that [`Self::next_page_request`] returned.
-    pub fn begin_page_read(&mut self, number: u64, view: View, replicas: &Replicas, cx: &Context) -> ExportPageJob {
+    pub fn begin_page_read(&mut self, number: u64, view: View, replicas: &Replicas, cx: &Context) -> ExportPageReadJob {
         let export = self.in_progress.get_mut(&number).expect("export has a pending page request");
-        let ExportPageRequest { ticket, from, bytes_max } =
+        let ExportPageRequest { ticket, start_key: from, bytes_max } =
             export.pending_request.take().expect("export has a pending page request");
         probe!(Backups, "a later page of an export is read from its held view");
         probe!(
@@ -159,11 +159,11 @@ impl Exports {
             "an export outlives the leadership of its replica"
         );
         let held = PinnedViewId { store: cx.store_id, incarnation: cx.incarnation, number };
-        ExportPageJob {
+        ExportPageReadJob {
             ticket,
             view_id: held,
             shard: export.shard,
-            from,
+            start_key: from,
             bytes_max,
             ttl_clock_millis: export.ttl_clock_millis,
             view,
@@ -194,7 +194,7 @@ impl Exports {
                 DataReply::Refused(Refusal::unavailable("a row is damaged".into()))
             }
             // Keep the export, since the router will retry the page.
-            Ok(Err(EngineError::CorruptValue(key))) => return Ok(refused(corrupt_values.refusal(&key))),
+            Ok(Err(EngineError::CorruptValue(key))) => return Ok(refused(corrupt_values.corrupt_value_refusal(&key))),
             Ok(read) => read?.unwrap_or_else(|NotOwned| {
                 DataReply::Refused(Refusal::invalid("the key is outside the exported shard".into()))
             }),
@@ -204,7 +204,7 @@ impl Exports {
         }
         // After the last page, end the export and release its view, unless the router has requested that page again
         // while it was being read.
-        if !has_more(&reply) && export.pending_request.is_none() {
+        if !has_more_export_pages(&reply) && export.pending_request.is_none() {
             self.in_progress.remove(&held.number);
         }
         Ok(PageResponse { row_bytes: response_bytes(&reply), reply: Send::Reply { ticket, reply }, corruption })
@@ -247,10 +247,10 @@ impl Exports {
 
     /// Asserts that the number of pinned views is within its limit.
     pub fn check_invariants(&self, config: &StoreConfig) {
-        invariant!(self.len() <= config.snapshots_max.div_ceil(2), "too many exports: {}", self.len());
+        invariant!(self.len() <= config.outgoing_snapshots_max.div_ceil(2), "too many exports: {}", self.len());
     }
 }
 
-fn has_more(reply: &DataReply) -> bool {
+fn has_more_export_pages(reply: &DataReply) -> bool {
     matches!(reply, DataReply::Done(OpResult::Exported(page)) if page.next_page_cursor.is_some())
 }

@@ -20,7 +20,7 @@ pub fn check_load(op: &Op, waiting: &PendingDataRequests, config: &StoreConfig) 
     let is_exempt = matches!(op, Op::Txn(op) if op.finishes_txn())
         || matches!(op, Op::Range(op) if matches!(**op, RangeOp::AbsorbRightNeighbour { .. }));
     // Give small writes extra room, so that large ones cannot starve them.
-    let limit = config.requests_bytes_max;
+    let limit = config.pending_request_bytes_max;
     let limit = if op.bytes() <= limit / SMALL_WRITE_SIZE_DIVISOR {
         limit + limit / SMALL_WRITE_HEADROOM_DIVISOR
     } else {
@@ -30,7 +30,7 @@ pub fn check_load(op: &Op, waiting: &PendingDataRequests, config: &StoreConfig) 
         let reason = "too many bytes of writes are pending in this store (limits.memory-max)";
         return Err(Refusal::overloaded(reason.into()));
     }
-    if waiting.len() >= config.requests_max && !is_exempt {
+    if waiting.len() >= config.pending_requests_max && !is_exempt {
         return Err(Refusal::overloaded("too many requests wait in this store".into()));
     }
     Ok(())
@@ -44,7 +44,7 @@ pub fn check_limits(op: &Op, config: &StoreConfig) -> Result<(), Refusal> {
         // Do not apply the key length limit to range operations. A range may start just after a key of the maximum
         // length, which makes its start key one byte longer than the limit.
         let is_empty = matches!(&**op, RangeOp::Merge(key) if key.is_empty())
-            || matches!(&**op, RangeOp::List { range, .. } | RangeOp::Delete(range) if !range.contains(&range.start));
+            || matches!(&**op, RangeOp::ListForWatch { range, .. } | RangeOp::Delete(range) if !range.contains(&range.start));
         return if is_empty { Err(Refusal::invalid("the range or the key is empty".into())) } else { Ok(()) };
     }
     // Do not apply the key length limit to the start key of a scan or export. Each page starts where the previous one

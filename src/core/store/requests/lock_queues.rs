@@ -60,7 +60,7 @@ impl LockQueue {
 /// The raft term and the shard's epoch version under which a leader has queued the requests that wait for locked keys.
 /// The queues are valid only while both stay the same.
 #[derive(Clone, Copy, PartialEq)]
-pub struct LockQueueLeadership {
+pub struct TermAndEpochVersion {
     pub term: u64,
     /// The shard's epoch version, which changes with its range.
     pub epoch_version: u64,
@@ -68,6 +68,6 @@ pub struct LockQueueLeadership {
 
 /// The queues of requests that wait for locked keys in one shard.
 pub struct ShardLockQueues {
-    pub leadership: LockQueueLeadership,
+    pub leadership: TermAndEpochVersion,
     pub by_key: BTreeMap<Bytes, LockQueue>,
 }

@@ -19,14 +19,14 @@ use std::{
 use bytes::Bytes;
 
 use super::{
-    lock_queues::{KnownLock, LockQueue, LockQueueLeadership, ShardLockQueues},
-    waiting::{PendingDataRequest, WaitState},
+    lock_queues::{KnownLock, LockQueue, TermAndEpochVersion, ShardLockQueues},
+    waiting::{PendingDataRequest, LockWaitState},
 };
 use crate::{
     engine::{EngineError, View},
     invariant::invariant,
     probe::probe,
-    raft::Refused,
+    raft::RejectionReason,
     shard::ShardView,
     store::{
         OverdueTxnKeys, Send, Ticket,
@@ -38,7 +38,7 @@ use crate::{
 };
 
 /// The age at which a lock is reported to the node, which then checks whether its transaction is still running.
-const REPORT_LOCK_OLDER_THAN: Duration = Duration::from_millis(200);
+const OVERDUE_LOCK_AGE: Duration = Duration::from_millis(200);
 /// The interval at which a long-held lock is reported again.
 const LOCK_REPORT_INTERVAL: Duration = Duration::from_millis(400);
 
@@ -56,10 +56,10 @@ impl Replica {
 
     /// Returns the term and epoch version for which lock wait queues are currently valid, or `None` if this replica
     /// does not lead or its shard is frozen for a merge.
-    fn leadership_for_lock_queues(&self) -> Option<LockQueueLeadership> {
+    fn leading_term_and_epoch_version(&self) -> Option<TermAndEpochVersion> {
         let group = self.group().filter(|group| group.is_leader())?;
         let machine = group.machine().filter(|own| !own.is_frozen())?;
-        Some(LockQueueLeadership { term: group.leadership().1, epoch_version: machine.shard().epoch.version })
+        Some(TermAndEpochVersion { term: group.leadership().1, epoch_version: machine.shard().epoch.version })
     }
 
     /// Returns whether `key` is in the shard's range, as this replica has applied it.
@@ -71,21 +71,21 @@ impl Replica {
     /// start of a merge.
     pub fn prune_stale_lock_queues(&mut self, cx: &mut Context) {
         let Some(before) = self.locks.as_ref().map(|queues| queues.leadership) else { return };
-        let current = self.leadership_for_lock_queues();
+        let current = self.leading_term_and_epoch_version();
         if current == Some(before) {
             return;
         }
         let mut by_key = self.locks.take().expect("replica has lock queues").by_key;
         let current = current.filter(|current| current.term == before.term);
         let lost = by_key.extract_if(.., |key, _| current.is_none() || !self.owns_key(key));
-        refuse_queues(lost, &self.to_refusal(Refused::NotLeader), cx);
+        refuse_lock_waiters(lost, &self.to_refusal(RejectionReason::NotLeader), cx);
         self.locks = current.map(|leadership| ShardLockQueues { leadership, by_key });
     }
 
     /// Rejects all requests that wait for locks, because this replica is destroyed or quarantined.
     pub fn refuse_queued_requests(&mut self, cx: &mut Context) {
         if let Some(queues) = self.locks.take() {
-            refuse_queues(queues.by_key, &RefusalCause::NoSuchShard(self.shard).into(), cx);
+            refuse_lock_waiters(queues.by_key, &RefusalCause::NoSuchShard(self.shard).into(), cx);
         }
     }
 
@@ -107,9 +107,9 @@ impl Replica {
     }
 
     /// Returns the wait queue for `key`, and creates it if needed. Returns `None` unless this store leads the key.
-    fn queue_or_insert(&mut self, key: Bytes, cx: &mut Context) -> Option<&mut LockQueue> {
+    fn get_or_create_lock_queue(&mut self, key: Bytes, cx: &mut Context) -> Option<&mut LockQueue> {
         self.prune_stale_lock_queues(cx);
-        let leadership = self.leadership_for_lock_queues().filter(|_| self.owns_key(&key))?;
+        let leadership = self.leading_term_and_epoch_version().filter(|_| self.owns_key(&key))?;
         let queues = self.locks.get_or_insert(ShardLockQueues { leadership, by_key: BTreeMap::new() });
         Some(queues.by_key.entry(key).or_default())
     }
@@ -117,11 +117,11 @@ impl Replica {
     /// Records that `owner` has locked `key`.
     pub fn record_lock(&mut self, key: Bytes, owner: &LockOwner, cx: &mut Context) {
         let now = cx.now;
-        if let Some(queue) = self.queue_or_insert(key, cx).filter(|queue| !queue.is_locked_by(Some(owner.id))) {
+        if let Some(queue) = self.get_or_create_lock_queue(key, cx).filter(|queue| !queue.is_locked_by(Some(owner.id))) {
             queue.lock = Some(KnownLock {
                 owner: owner.clone(),
                 first_seen_at: now,
-                next_overdue_report_at: now + REPORT_LOCK_OLDER_THAN,
+                next_overdue_report_at: now + OVERDUE_LOCK_AGE,
                 is_releasing: false,
             });
             // Reject any queued lock request from the transaction that now owns the lock. Such a request is a retry
@@ -134,10 +134,10 @@ impl Replica {
 
     /// Decides whether a write is proposed, queued behind a lock, or rejected as a conflict. If a lock request is
     /// willing to wait and only its later keys are blocked, it is shortened to the keys before the first blocked one.
-    pub fn check_locks(&mut self, request: &mut PendingDataRequest, cx: &mut Context) -> LockDecision {
-        let Some(queues) = &self.locks else { return LockDecision::Propose };
+    pub fn check_locks(&mut self, request: &mut PendingDataRequest, cx: &mut Context) -> WriteLockCheckResult {
+        let Some(queues) = &self.locks else { return WriteLockCheckResult::Propose };
         let is_blocked = |key: &Bytes, id| {
-            let was_dequeued = matches!(&request.wait_state, WaitState::DequeuedFromLockQueue(own) if own == key);
+            let was_dequeued = matches!(&request.wait_state, LockWaitState::DequeuedFromLockQueue(own) if own == key);
             queues
                 .by_key
                 .get(key)
@@ -161,7 +161,7 @@ impl Replica {
                         position => position.map(|position| lock_request.keys[position].0.clone()),
                     }
                 }
-                TxnOp::Settle(id, keys) => {
+                TxnOp::ApplyAndUnlock(id, keys) => {
                     for (key, effect) in keys {
                         self.on_release_proposed(key, *id, cx);
                         if effect.is_none() {
@@ -178,7 +178,7 @@ impl Replica {
             },
             _ => None,
         };
-        blocked_key.map_or(LockDecision::Propose, |key| LockDecision::for_locked_key(&key, request))
+        blocked_key.map_or(WriteLockCheckResult::Propose, |key| WriteLockCheckResult::for_locked_key(&key, request))
     }
 
     /// Records that transaction `id` is about to release `key`, and rejects its queued lock requests for that key.
@@ -194,7 +194,7 @@ impl Replica {
     /// queue is ordered by deadline.
     fn refuse_coordinator_requests(&mut self, key: &[u8], id: TxnId, cx: &mut Context) {
         let is_overdue =
-            |lock: &KnownLock| lock.owner.id == id && cx.now.since(lock.first_seen_at) >= REPORT_LOCK_OLDER_THAN;
+            |lock: &KnownLock| lock.owner.id == id && cx.now.since(lock.first_seen_at) >= OVERDUE_LOCK_AGE;
         let Some(queue) = self.queue_mut(key).filter(|queue| queue.lock.as_ref().is_some_and(is_overdue)) else {
             return;
         };
@@ -220,7 +220,7 @@ impl Replica {
             queue.writes.values().all(|other| write.deadline <= other.deadline),
             "{shard}: dequeued a write ahead of one with an earlier deadline"
         );
-        Some(PendingDataRequest { wait_state: WaitState::DequeuedFromLockQueue(key.clone()), ..write })
+        Some(PendingDataRequest { wait_state: LockWaitState::DequeuedFromLockQueue(key.clone()), ..write })
     }
 
     /// Blocks the wait queue until the write from [`Self::next_queued_write`], which was proposed and will lock the
@@ -265,14 +265,14 @@ impl LockScheduler {
         cx: &mut Context,
     ) -> Option<Send> {
         replica.record_lock(key.clone(), owner, cx);
-        match LockDecision::for_locked_key(&key, &request) {
-            LockDecision::Wait(key) if request.op.is_read() => self.enqueue(
+        match WriteLockCheckResult::for_locked_key(&key, &request) {
+            WriteLockCheckResult::Wait(key) if request.op.is_read() => self.enqueue(
                 replica,
-                PendingDataRequest { wait_state: WaitState::WaitedFor(owner.id), ..request },
+                PendingDataRequest { wait_state: LockWaitState::WaitedFor(owner.id), ..request },
                 key,
                 cx,
             ),
-            LockDecision::Wait(key) => self.enqueue(replica, request, key, cx),
+            WriteLockCheckResult::Wait(key) => self.enqueue(replica, request, key, cx),
             _ => Some(Send::Reply { ticket: request.ticket, reply: TxnReply::Conflict.into() }),
         }
     }
@@ -287,18 +287,18 @@ impl LockScheduler {
         cx: &mut Context,
     ) -> Option<Send> {
         let ticket = request.ticket;
-        if replica.queue_or_insert(key.clone(), cx).is_none() {
+        if replica.get_or_create_lock_queue(key.clone(), cx).is_none() {
             probe!(Transactions, request.op.is_read(), "a follower refuses the read of a held key");
-            return Some(Send::Reply { ticket, reply: DataReply::Refused(replica.to_refusal(Refused::NotLeader)) });
+            return Some(Send::Reply { ticket, reply: DataReply::Refused(replica.to_refusal(RejectionReason::NotLeader)) });
         }
         // Reject the write now if its deadline may pass before the next tick checks the queue. Otherwise the sender
         // would time out without learning that the write had no effect.
-        if !request.op.is_idempotent() && request.deadline < queued_request_deadline_cutoff(cx) {
+        if !request.op.is_idempotent() && request.deadline < earliest_deadline_for_lock_wait(cx) {
             return Some(Send::Reply { ticket, reply: DataReply::Refused(RefusalCause::Locked.into()) });
         }
         probe!(Transactions, request.op.is_read(), "a read waits for a held key");
         probe!(Transactions, !request.op.is_read(), "a write waits for a held key");
-        cx.pending_requests.park(&request);
+        cx.pending_requests.count_as_waiting(&request);
         let queue = replica.queue_mut(&key).expect("queue was just created");
         match request.op.is_read() {
             true => queue.reads.push(request),
@@ -314,7 +314,7 @@ impl LockScheduler {
     /// this when the proposal of `request` has a result.
     #[inline]
     pub fn wake_queue_of(&mut self, replica: &mut Replica, request: &PendingDataRequest) {
-        let WaitState::DequeuedFromLockQueue(key) = &request.wait_state else { return };
+        let LockWaitState::DequeuedFromLockQueue(key) = &request.wait_state else { return };
         if let Some(queue) = replica.queue_mut(key).filter(|queue| queue.in_flight_lock_request == Some(request.ticket))
         {
             queue.in_flight_lock_request = None;
@@ -331,7 +331,7 @@ impl LockScheduler {
         released: Vec<Bytes>,
         cx: &mut Context,
     ) {
-        if let (Op::Txn(op), TxnReply::Observed(observed)) = (&request.op, response)
+        if let (Op::Txn(op), TxnReply::ObservedKeys(observed)) = (&request.op, response)
             && let TxnOp::Lock(lock_request) = &**op
         {
             lock_request
@@ -352,7 +352,7 @@ impl LockScheduler {
     /// Rejects queued requests shortly before their deadlines, while their senders are still waiting, and marks
     /// long-held locks for reporting.
     pub fn tick(&mut self, replicas: &mut Replicas, cx: &mut Context) {
-        let cutoff = queued_request_deadline_cutoff(cx);
+        let cutoff = earliest_deadline_for_lock_wait(cx);
         let mut expiring = Vec::new();
         for replica in replicas.iter_mut() {
             let shard = replica.shard;
@@ -401,7 +401,7 @@ impl LockScheduler {
     }
 
     /// Returns reports for the long-held locks that still exist in `view`. Adds shards with a corrupt row to `failed`.
-    pub fn take_overdue(
+    pub fn take_overdue_lock_reports(
         &mut self,
         replicas: &mut Replicas,
         view: &View,
@@ -464,7 +464,7 @@ impl LockScheduler {
 }
 
 /// What happens to a new write after it is checked against the known locks.
-pub enum LockDecision {
+pub enum WriteLockCheckResult {
     /// The write does not have to wait, and is proposed to the shard's raft group.
     Propose,
     /// The write waits in the queue of this key.
@@ -473,28 +473,28 @@ pub enum LockDecision {
     Conflict,
 }
 
-impl LockDecision {
+impl WriteLockCheckResult {
     /// Decides whether a request that found `key` locked waits for the lock or fails with a conflict. A transaction
     /// that runs in a single command waits at most once, because its other keys may have been locked by the time `key`
     /// is released.
-    fn for_locked_key(key: &Bytes, request: &PendingDataRequest) -> LockDecision {
+    fn for_locked_key(key: &Bytes, request: &PendingDataRequest) -> WriteLockCheckResult {
         let waits = match &request.op {
             Op::Txn(op) => match &**op {
                 TxnOp::Lock(lock_request) => lock_request.waits_on_conflict,
                 // A commit never waits: its transaction may already hold locks on later keys, so waiting could
                 // deadlock.
                 TxnOp::Commit(..) => false,
-                _ => request.wait_state == WaitState::New,
+                _ => request.wait_state == LockWaitState::New,
             },
             _ => true,
         };
-        if waits { LockDecision::Wait(key.clone()) } else { LockDecision::Conflict }
+        if waits { WriteLockCheckResult::Wait(key.clone()) } else { WriteLockCheckResult::Conflict }
     }
 }
 
 /// Returns the earliest deadline that a request waiting for a lock may have in order to keep waiting. Requests with an
 /// earlier deadline are rejected now, since they could time out before the next tick.
-fn queued_request_deadline_cutoff(cx: &Context) -> Instant {
+fn earliest_deadline_for_lock_wait(cx: &Context) -> Instant {
     cx.now + 2 * cx.config.group.tick
 }
 
@@ -508,7 +508,7 @@ fn refuse_lock_requests_of(queue: &mut LockQueue, id: TxnId, cx: &mut Context) {
 
 /// Rejects all requests in the given lock wait queues with `refusal`. Called when the replica no longer serves their
 /// keys, for example after a split or an election.
-fn refuse_queues(queues: impl IntoIterator<Item = (Bytes, LockQueue)>, refusal: &Refusal, cx: &mut Context) {
+fn refuse_lock_waiters(queues: impl IntoIterator<Item = (Bytes, LockQueue)>, refusal: &Refusal, cx: &mut Context) {
     for request in queues.into_iter().flat_map(|(_, queue)| queue.into_requests()) {
         probe!(Transactions, "a split or an election refuses a request that waits for a held key");
         refuse(request, refusal.clone(), cx);
@@ -517,8 +517,8 @@ fn refuse_queues(queues: impl IntoIterator<Item = (Bytes, LockQueue)>, refusal: 
 
 /// Rejects a request that was removed from a wait queue.
 fn refuse(request: PendingDataRequest, refusal: Refusal, cx: &mut Context) {
-    cx.pending_requests.unpark(&request);
-    cx.out.reply(request.ticket, DataReply::Refused(refusal));
+    cx.pending_requests.stop_counting_as_waiting(&request);
+    cx.pending_output.reply(request.ticket, DataReply::Refused(refusal));
 }
 
 #[cfg(test)]
@@ -535,11 +535,11 @@ mod tests {
             let op = Op::Split { key: key.clone(), pins_boundary: true };
             queue.writes.insert(
                 (deadline, ticket),
-                PendingDataRequest { ticket, shard, op, accepted_at: Instant(0), deadline, wait_state: WaitState::New },
+                PendingDataRequest { ticket, shard, op, accepted_at: Instant(0), deadline, wait_state: LockWaitState::New },
             );
         }
         let queues = ShardLockQueues {
-            leadership: LockQueueLeadership { term: 1, epoch_version: 1 },
+            leadership: TermAndEpochVersion { term: 1, epoch_version: 1 },
             by_key: [(key.clone(), queue)].into(),
         };
         let mut replica = Replica::new(shard, ReplicaState::Creating(Box::default()));

@@ -19,22 +19,22 @@ use bytes::Bytes;
 
 use self::{
     limits::{check_limits, check_load},
-    locks::LockDecision,
+    locks::WriteLockCheckResult,
     read::{ReadContext, read, response_bytes},
-    waiting::{PendingDataRequest, WaitState},
+    waiting::{PendingDataRequest, LockWaitState},
 };
-use super::{Send, Store, Ticket, change::absorb::precheck_absorb, panic_guard::catch_panic, tokens::Proposer};
+use super::{Send, Store, Ticket, change::absorb::precheck_absorb, panic_guard::catch_panic, tokens::InternalProposer};
 use crate::{
     engine::{BlockingMode, EngineError},
     invariant::invariant,
     planted,
     probe::probe,
-    raft::{Group, Outcome, Refused},
-    shard::{BlockingLock, Command, ProposalContext, ReadBlocker, Reply, ShardView, TxnCommandResult, deduct_wait},
+    raft::{Group, ProposalOutcome, RejectionReason},
+    shard::{BlockingLock, Command, ProposalContext, ReadBlocker, Reply, ShardView, TxnCommandResult, deduct_wait_from_ttls},
     threshold::{Threshold, threshold},
-    types::{ClusterVersion, KeyRange, Shard, ShardId, ShardRoute, StaleMessage, TraceEvent},
+    types::{ClusterVersion, KeyRange, Shard, ShardId, ShardRoute, StaleMessageKind, TraceEvent},
     wire::{
-        DataReply, DataRequest, FoundValue, Op, OpResult, RangeOp, Refusal, RefusalCause, TxnOp, TxnReply, Written,
+        DataReply, DataRequest, FoundValue, Op, OpResult, RangeOp, Refusal, RefusalCause, TxnOp, TxnReply, WriteResult,
     },
 };
 
@@ -44,7 +44,7 @@ const ROUTES_PER_REFUSAL_MAX: Threshold<usize> = threshold!("routes-in-refusal",
 impl Store {
     pub(super) fn handle_request(&mut self, ticket: Ticket, request: DataRequest) {
         let DataRequest { shard, epoch, timeout, op, is_local_read: is_local } = request;
-        let wait_state = if is_local && op.allows_follower_read() { WaitState::LocalRead } else { WaitState::New };
+        let wait_state = if is_local && op.allows_follower_read() { LockWaitState::LocalRead } else { LockWaitState::New };
         self.jobs.copy_pacer.record_client_activity(self.cx.now);
         let request = PendingDataRequest {
             ticket,
@@ -62,22 +62,22 @@ impl Store {
     fn begin_or_refuse(&mut self, request: PendingDataRequest, epoch_version: u64) {
         let ticket = request.ticket;
         if let Err(refusal) = self.try_request(request, epoch_version) {
-            self.cx.out.reply(ticket, DataReply::Refused(refusal));
+            self.cx.pending_output.reply(ticket, DataReply::Refused(refusal));
         }
     }
 
     fn try_request(&mut self, request: PendingDataRequest, epoch_version: u64) -> Result<(), Refusal> {
         let PendingDataRequest { ticket, shard, mut op, accepted_at, deadline, wait_state } = request;
-        deduct_wait(&mut op, self.jobs.ttls.elapsed(accepted_at, self.cx.now));
+        deduct_wait_from_ttls(&mut op, self.jobs.ttls.elapsed(accepted_at, self.cx.now));
         let since = op.min_version();
-        if since > self.cx.max_required_version {
-            self.cx.max_required_version = since;
-            self.cx.out.trace_events.push(TraceEvent::ClusterVersionRequired { version: self.cx.max_required_version });
+        if since > self.cx.max_required_cluster_version {
+            self.cx.max_required_cluster_version = since;
+            self.cx.pending_output.trace_events.push(TraceEvent::ClusterVersionRequired { version: self.cx.max_required_cluster_version });
         }
         let is_late = deadline <= self.cx.now;
         if is_late {
             probe!(Routing, "a request waits in a store until its sender has given up");
-            self.trace_stale_message(shard, StaleMessage::SenderTimedOut);
+            self.trace_stale_message(shard, StaleMessageKind::SenderTimedOut);
             return Err(Refusal::deadline_exceeded());
         }
         check_limits(&op, &self.cx.config)?;
@@ -115,13 +115,13 @@ impl Store {
                 !routes.is_empty() || !descriptor.range.contains(op.key()),
                 "{shard}: stale epoch error has no route"
             );
-            self.trace_stale_message(shard, StaleMessage::OutdatedRoute);
+            self.trace_stale_message(shard, StaleMessageKind::OutdatedRoute);
             return Err(RefusalCause::StaleEpoch(routes).into());
         }
         let is_removed = descriptor.peer(group.replica()).is_none();
         planted!(ReadAfterRemoval, let is_removed = false);
         if is_removed {
-            let (_, term) = group.leadership_for_routes();
+            let (_, term) = group.publishable_leader_and_term();
             return Err(RefusalCause::NotLeader(Box::new(ShardRoute {
                 shard: descriptor.clone(),
                 leader: None,
@@ -136,8 +136,8 @@ impl Store {
             probe!(Routing, "a request reaches a shard that is being merged");
             return Err(Refusal::unavailable(format!("{shard} is being merged into the shard before it")));
         }
-        if let Some(key) = group.stalled_key() {
-            return Err(self.disk_state.corruption.refusal(key));
+        if let Some(key) = group.blocking_corrupt_key() {
+            return Err(self.disk_state.corruption.corrupt_value_refusal(key));
         }
         // Only a leader rejects for a full disk or a corrupt value. A follower redirects to its leader, which may have
         // neither problem.
@@ -169,14 +169,14 @@ impl Store {
                 RangeOp::AbsorbRightNeighbour { right, confirm_only, .. } => {
                     match precheck_absorb(shard, right, *confirm_only, &self.replicas) {
                         Some(reply) => {
-                            self.cx.out.reply(ticket, reply);
+                            self.cx.pending_output.reply(ticket, reply);
                             Ok(())
                         }
                         None => self.begin_write(request, epoch_version),
                     }
                 }
                 RangeOp::Delete(_) | RangeOp::RaiseGeneration { .. } => self.begin_write(request, epoch_version),
-                RangeOp::List { .. } | RangeOp::CheckUnchanged(_) => self.begin_read(request),
+                RangeOp::ListForWatch { .. } | RangeOp::CheckUnchanged(_) => self.begin_read(request),
             },
             op if op.is_read() => self.begin_read(request),
             _ => self.begin_write(request, epoch_version),
@@ -198,24 +198,24 @@ impl Store {
     }
 
     /// Proposes a write or a transaction step, unless it has to wait for a lock or for a consistent snapshot.
-    fn begin_write(&mut self, mut request: PendingDataRequest, epoch_version: u64) -> Result<(), Refused> {
+    fn begin_write(&mut self, mut request: PendingDataRequest, epoch_version: u64) -> Result<(), RejectionReason> {
         if self.jobs.consistent_snapshots.is_paused() {
             self.jobs.consistent_snapshots.defer_write(request, &mut self.cx.pending_requests);
             return Ok(());
         }
         let replica = &mut self.replicas[request.shard];
         match replica.check_locks(&mut request, &mut self.cx) {
-            LockDecision::Propose => return self.propose_write(request, epoch_version),
-            LockDecision::Conflict => self.cx.out.reply(request.ticket, TxnReply::Conflict.into()),
-            LockDecision::Wait(key) => {
+            WriteLockCheckResult::Propose => return self.propose_write(request, epoch_version),
+            WriteLockCheckResult::Conflict => self.cx.pending_output.reply(request.ticket, TxnReply::Conflict.into()),
+            WriteLockCheckResult::Wait(key) => {
                 let refusal = self.jobs.lock_scheduler.enqueue(replica, request, key, &mut self.cx);
-                self.cx.out.send_before_commit.extend(refusal);
+                self.cx.pending_output.send_before_commit.extend(refusal);
             }
         }
         Ok(())
     }
 
-    fn propose_write(&mut self, request: PendingDataRequest, epoch_version: u64) -> Result<(), Refused> {
+    fn propose_write(&mut self, request: PendingDataRequest, epoch_version: u64) -> Result<(), RejectionReason> {
         let PendingDataRequest { ticket, shard, op, accepted_at, deadline, wait_state } = request;
         invariant!(
             !self.jobs.consistent_snapshots.is_paused(),
@@ -244,13 +244,13 @@ impl Store {
             _ => unreachable!("only writes and transactions are proposed here"),
         };
         let token = self.cx.proposal_tokens.issue();
-        self.with_group(shard, |group| group.propose(token, &command)).unwrap_or(Err(Refused::NotLeader))?;
+        self.with_group(shard, |group| group.propose(token, &command)).unwrap_or(Err(RejectionReason::NotLeader))?;
         self.cx.dirty_shards.insert(shard);
         planted!(AcknowledgeBeforeCommit, {
             let is_plain =
                 matches!(&command, Command::Write(write, _) if write.id.is_none_or(|id| id.is_stored_in_key_row()));
             if is_plain {
-                self.cx.out.reply(ticket, DataReply::Done(OpResult::Written(Written::APPLIED)));
+                self.cx.pending_output.reply(ticket, DataReply::Done(OpResult::Written(WriteResult::APPLIED)));
                 return Ok(());
             }
         });
@@ -269,11 +269,11 @@ impl Store {
     }
 
     /// Returns the timestamp from the shard's TTL clock to put into the command for `op`, or zero if it needs none.
-    fn timestamp_for(&mut self, shard: ShardId, op: &Op) -> Result<u64, Refused> {
+    fn timestamp_for(&mut self, shard: ShardId, op: &Op) -> Result<u64, RejectionReason> {
         if self.replicas[shard].needs_ttl_timestamp(op) { self.proposal_timestamp(shard) } else { Ok(0) }
     }
 
-    fn begin_read(&mut self, request: PendingDataRequest) -> Result<(), Refused> {
+    fn begin_read(&mut self, request: PendingDataRequest) -> Result<(), RejectionReason> {
         let shard = request.shard;
         let op = &request.op;
         let token = self.cx.proposal_tokens.issue();
@@ -281,7 +281,7 @@ impl Store {
         // Do not serve follower or local reads during a snapshot installation: they would block until it ends.
         let is_active = self.replicas.active(shard).is_some();
         let may_ask_leader = may_ask_leader && is_active;
-        let is_local = request.wait_state == WaitState::LocalRead && is_active;
+        let is_local = request.wait_state == LockWaitState::LocalRead && is_active;
         planted!(ReadAfterRemoval, let is_local = {
             is_local || self.replicas.group(shard).is_some_and(|group| self.was_destroyed(shard, group.replica()))
         });
@@ -289,50 +289,50 @@ impl Store {
             group.allow_direct_reads();
             if is_local { group.queue_stale_read(token) } else { group.read(token, may_ask_leader) }
         });
-        accepted.unwrap_or(Err(Refused::NotLeader))?;
+        accepted.unwrap_or(Err(RejectionReason::NotLeader))?;
         self.cx.dirty_shards.insert(shard);
         self.jobs.load_meter.record_request(shard, &request.op);
-        if self.cx.traces_requests && request.wait_state != WaitState::LocalRead {
-            self.cx.out.trace_events.push(TraceEvent::ReadAccepted { shard, token });
+        if self.cx.traces_requests && request.wait_state != LockWaitState::LocalRead {
+            self.cx.pending_output.trace_events.push(TraceEvent::ReadAccepted { shard, token });
         }
         self.cx.pending_requests.insert(token, request);
         Ok(())
     }
 
     /// Fails the pending request with `token`. A read is rejected as unavailable, and a write gets an unknown outcome.
-    pub(super) fn fail_as_unknown(&mut self, token: u64, reason: &str) {
+    pub(super) fn fail_with_unknown_outcome(&mut self, token: u64, reason: &str) {
         if let Some(waiting) = self.cx.pending_requests.remove(token) {
             let reply = if waiting.op.is_read() {
                 DataReply::Refused(Refusal::unavailable(reason.into()))
             } else {
-                DataReply::Unknown(reason.into())
+                DataReply::OutcomeUnknown(reason.into())
             };
-            self.cx.out.reply(waiting.ticket, reply);
+            self.cx.pending_output.reply(waiting.ticket, reply);
         }
     }
 
     /// Handles the outcome of a proposal, and returns the response if a request is waiting for it.
-    pub(super) fn handle_outcome(&mut self, token: u64, outcome: Outcome<Reply>) -> Option<Send> {
-        self.jobs.is_tombstone_sweep_due |= matches!(outcome, Outcome::Applied(Reply::RangeDeleted { .. }));
+    pub(super) fn handle_outcome(&mut self, token: u64, outcome: ProposalOutcome<Reply>) -> Option<Send> {
+        self.jobs.is_tombstone_sweep_due |= matches!(outcome, ProposalOutcome::Applied(Reply::RangeDeleted { .. }));
         let Some(request) = self.cx.pending_requests.remove(token) else {
             let (shard, proposer) = self.cx.proposal_tokens.take(token)?;
             match proposer {
-                Proposer::KeyExpiry => {
+                InternalProposer::KeyExpiry => {
                     self.jobs.ttls.on_removal_outcome(&mut self.replicas[shard], token, &outcome, &self.cx)
                 }
-                Proposer::ClockUpdate => self.replicas[shard].ttl.on_clock_outcome(&outcome),
-                Proposer::Split => self.jobs.splits.on_proposal_outcome(shard, token, &outcome, &mut self.cx),
-                Proposer::FreezeForMerge => self.jobs.merges.on_proposal_outcome(shard, token, &outcome, &mut self.cx),
-                Proposer::TombstoneSweep => self.jobs.is_tombstone_sweep_due |= matches!(outcome, Outcome::Applied(_)),
+                InternalProposer::ClockUpdate => self.replicas[shard].ttl.on_clock_update_outcome(&outcome),
+                InternalProposer::Split => self.jobs.splits.on_proposal_outcome(shard, token, &outcome, &mut self.cx),
+                InternalProposer::FreezeForMerge => self.jobs.merges.on_proposal_outcome(shard, token, &outcome, &mut self.cx),
+                InternalProposer::TombstoneSweep => self.jobs.is_tombstone_sweep_due |= matches!(outcome, ProposalOutcome::Applied(_)),
                 // Nothing to do: if the merge is still unconfirmed, the shard proposes again on a later tick.
-                Proposer::ConfirmMerge => {}
+                InternalProposer::ConfirmMerge => {}
             }
             return None;
         };
         let PendingDataRequest { ticket, shard, ref op, .. } = request;
         self.jobs.lock_scheduler.wake_queue_of(&mut self.replicas[shard], &request);
         let reply = match outcome {
-            Outcome::Applied(Reply::Locked(key, owner)) => {
+            ProposalOutcome::Applied(Reply::Locked(key, owner)) => {
                 return self.jobs.lock_scheduler.on_lock_conflict(
                     &mut self.replicas[shard],
                     request,
@@ -341,9 +341,9 @@ impl Store {
                     &mut self.cx,
                 );
             }
-            Outcome::Applied(Reply::Transacted(transacted)) => {
+            ProposalOutcome::Applied(Reply::TxnResult(transacted)) => {
                 let TxnCommandResult { mut response, released_keys, expiries } = *transacted;
-                self.add_unix_time(shard, &mut response);
+                self.attach_unix_time_to_reply(shard, &mut response);
                 let replica = &mut self.replicas[shard];
                 self.jobs.lock_scheduler.on_txn_applied(replica, &request, &response, released_keys, &mut self.cx);
                 for (key, expiry) in expiries {
@@ -351,7 +351,7 @@ impl Store {
                 }
                 response.into()
             }
-            Outcome::Applied(Reply::Written(written, expiry, bucket_expiry)) => {
+            ProposalOutcome::Applied(Reply::Written(written, expiry, bucket_expiry)) => {
                 if let Some((bucket, expiry)) = bucket_expiry.map(|boxed| *boxed) {
                     self.jobs.ttls.record_expiry(&mut self.replicas[shard], bucket, expiry, &self.cx);
                 }
@@ -368,41 +368,41 @@ impl Store {
                 }
                 DataReply::Done(OpResult::Written(written))
             }
-            Outcome::Applied(Reply::Range(range_reply)) => range_reply.into(),
-            Outcome::Applied(Reply::RangeDeleted { end, is_at_boundary }) => {
+            ProposalOutcome::Applied(Reply::RangeOpResult(range_reply)) => range_reply.into(),
+            ProposalOutcome::Applied(Reply::RangeDeleted { end, is_at_boundary }) => {
                 ranges::deletion_response(op, end, is_at_boundary).into()
             }
-            Outcome::Applied(Reply::RetryLater(reason)) => DataReply::Refused(Refusal::overloaded(reason)),
-            Outcome::Applied(Reply::Done) => DataReply::Done(OpResult::Written(Written::APPLIED)),
-            Outcome::Applied(Reply::SplitPrepared | Reply::Expired(_)) => {
-                DataReply::Unknown("the write's log position was taken by another command".into())
+            ProposalOutcome::Applied(Reply::RetryLater(reason)) => DataReply::Refused(Refusal::overloaded(reason)),
+            ProposalOutcome::Applied(Reply::Done) => DataReply::Done(OpResult::Written(WriteResult::APPLIED)),
+            ProposalOutcome::Applied(Reply::SplitPrepared | Reply::Expired(_)) => {
+                DataReply::OutcomeUnknown("the write's log position was taken by another command".into())
             }
-            Outcome::Applied(Reply::EntryBudgetExceeded) => DataReply::Refused(Refusal::overloaded(
+            ProposalOutcome::Applied(Reply::EntryBudgetExceeded) => DataReply::Refused(Refusal::overloaded(
                 "other transactions in the same log entry copy too many large values".into(),
             )),
-            Outcome::Applied(Reply::KeyIsBusy(busy)) => {
+            ProposalOutcome::Applied(Reply::KeyIsBusy(busy)) => {
                 DataReply::Refused(Refusal::new(RefusalCause::KeyIsBusy(Some(busy)), busy.to_string()))
             }
-            Outcome::Applied(Reply::StaleSequenceNumber(stale)) => {
+            ProposalOutcome::Applied(Reply::StaleSequenceNumber(stale)) => {
                 DataReply::Refused(Refusal::new(RefusalCause::OutdatedSequenceNumber(stale), stale.to_string()))
             }
-            Outcome::Applied(Reply::IdempotencyKeyReused) => {
+            ProposalOutcome::Applied(Reply::IdempotencyKeyReused) => {
                 DataReply::Refused(RefusalCause::IdempotencyKeyReused.into())
             }
-            Outcome::Applied(Reply::Invalid(reason)) => DataReply::Refused(Refusal::invalid(reason)),
-            Outcome::Applied(Reply::StaleEpoch(current) | Reply::DescriptorChanged(current)) => DataReply::Refused(
+            ProposalOutcome::Applied(Reply::Invalid(reason)) => DataReply::Refused(Refusal::invalid(reason)),
+            ProposalOutcome::Applied(Reply::StaleEpoch(current) | Reply::DescriptorChanged(current)) => DataReply::Refused(
                 RefusalCause::StaleEpoch(self.routes_for_misrouted_key(Some(&current), op.key())).into(),
             ),
-            Outcome::Refused(refused) => DataReply::Refused(self.replicas.to_refusal(shard, refused)),
-            Outcome::Unknown => DataReply::Unknown("leadership was lost before the write was decided".into()),
+            ProposalOutcome::Refused(refused) => DataReply::Refused(self.replicas.to_refusal(shard, refused)),
+            ProposalOutcome::Unknown => DataReply::OutcomeUnknown("leadership was lost before the write was decided".into()),
         };
         Some(Send::Reply { ticket, reply })
     }
 
     /// Adds the current Unix time, according to the shard's clock, to the response to a transaction's read. Scripts
     /// that run in the transaction use it as their time.
-    fn add_unix_time(&mut self, shard: ShardId, txn_reply: &mut TxnReply) {
-        if self.cx.cluster_version >= ClusterVersion::SAFE_DEFAULTS && matches!(txn_reply, TxnReply::Observed(_)) {
+    fn attach_unix_time_to_reply(&mut self, shard: ShardId, txn_reply: &mut TxnReply) {
+        if self.cx.cluster_version >= ClusterVersion::SAFE_DEFAULTS && matches!(txn_reply, TxnReply::ObservedKeys(_)) {
             let unix_time = self.jobs.ttls.wall_time(&self.replicas[shard], &self.cx);
             if unix_time > 0 {
                 txn_reply.set_unix_time(unix_time);
@@ -423,49 +423,49 @@ impl Store {
         let Some(request @ PendingDataRequest { ticket, shard, op, wait_state, .. }) =
             self.cx.pending_requests.get(token)
         else {
-            return Ok(self.jobs.consistent_snapshots.confirm_shard_view(token, true));
+            return Ok(self.jobs.consistent_snapshots.on_leadership_confirmation(token, true));
         };
         let ticket = *ticket;
         let shard = *shard;
-        if !self.has_response_budget() {
+        if !self.has_memory_for_response() {
             self.cx.pending_requests.remove(token);
             let reason = "too many bytes are being read at once (limits.memory-max)".into();
             return Ok(Some(Send::Reply { ticket, reply: DataReply::Refused(Refusal::overloaded(reason)) }));
         }
         // If the read below panics, the replica keeps running, because a read changes no state. The request is then
         // rejected permanently, since it would panic on another store too.
-        let leader_time = || self.cx.pending_requests.leader_clock_time(token);
+        let leader_time = || self.cx.pending_requests.leader_clock_millis(token);
         let is_disk_full = self.has_no_space_for_entries();
         let times =
             self.jobs.ttls.ttl_times_for_read(&self.replicas[shard], request, leader_time, is_disk_full, self.cx.now);
-        let waited_for = if let WaitState::WaitedFor(id) = wait_state { Some(*id) } else { None };
+        let waited_for = if let LockWaitState::WaitedFor(id) = wait_state { Some(*id) } else { None };
         planted!(ReadLocallyDuringInstall, keep unguarded = ShardView::new(rows.view, shard));
-        planted!(ReadLocallyDuringInstall if *wait_state == WaitState::LocalRead, let rows = {
-            unguarded.is_installing.get_or_init(|| false);
+        planted!(ReadLocallyDuringInstall if *wait_state == LockWaitState::LocalRead, let rows = {
+            unguarded.is_installing_snapshot.get_or_init(|| false);
             &unguarded
         });
         if matches!(op, Op::Scan { .. })
-            && let Some(scan) = self.detach_scan(token, rows, times)?
+            && let Some(scan) = self.offload_long_scan(token, rows, times)?
         {
             return Ok(Some(scan));
         }
         let op = &self.cx.pending_requests.get(token).expect("read is pending").op;
         let export_view = self.jobs.exports.next_view_id(self.cx.store_id, self.cx.incarnation);
         let replica = &self.replicas[shard];
-        let reader = ReadContext { replica, export_view, times, waited_for_txn: waited_for };
+        let reader = ReadContext { replica, export_view_id: export_view, ttl_timestamps: times, waited_for_txn: waited_for };
         let own = replica.group().filter(|_| is_view_current).and_then(Group::applied_machine);
-        let known = own.map(|(applied, machine)| rows.with_machine(applied, machine)).transpose()?;
+        let known = own.map(|(applied, machine)| rows.with_preloaded_machine(applied, machine)).transpose()?;
         // If the rows of this read were already prefetched twice, block on the disk instead of prefetching again: the
         // caches may be too small to hold all rows of a long result page.
         let may_block =
             !self.jobs.background_reads.uses_reader_threads() || self.cx.pending_requests.prefetch_count(token) >= 2;
         let blocking_mode = if may_block { BlockingMode::Blocking } else { BlockingMode::NonBlocking };
-        let read = catch_panic(|| blocking_mode.run(|| read(known.as_ref().unwrap_or(rows), op, &reader)))
+        let read = catch_panic(|| blocking_mode.run_in_this_mode(|| read(known.as_ref().unwrap_or(rows), op, &reader)))
             .unwrap_or_else(|fault| Ok(Ok(DataReply::Refused(Refusal::new(RefusalCause::Panicked, fault.0)))));
         let read = match read {
             Err(EngineError::CorruptValue(key)) => {
                 probe!(Routing, "a read meets a damaged value");
-                Ok(DataReply::Refused(self.disk_state.corruption.refusal(&key)))
+                Ok(DataReply::Refused(self.disk_state.corruption.corrupt_value_refusal(&key)))
             }
             Err(EngineError::NotCached(miss)) => {
                 let is_waiting = self.park_read_and_prefetch(token, miss, rows.view);
@@ -494,7 +494,7 @@ impl Store {
         probe!(
             Routing,
             matches!(read, Ok(DataReply::Done(OpResult::Found(Some(FoundValue { millis_left: Some(_), .. }), _))))
-                && self.cx.pending_requests.leader_clock_time(token).is_some(),
+                && self.cx.pending_requests.leader_clock_millis(token).is_some(),
             "a follower answers a read with the rest of a lifetime"
         );
         if self.cx.traces_requests
@@ -502,19 +502,19 @@ impl Store {
             && (read.is_ok() || !rows.is_frozen())
         {
             assert!(own.is_none_or(|(own, _)| own == applied), "{shard}: the view has another applied index");
-            self.cx.out.trace_events.push(TraceEvent::ReadServed { shard, replica: group.replica(), token, applied });
+            self.cx.pending_output.trace_events.push(TraceEvent::ReadServed { shard, replica: group.replica(), token, applied });
         }
         let PendingDataRequest { op, .. } = self.cx.pending_requests.remove(token).expect("read is pending");
         let read = read.map(|mut reply| {
             if let (Op::Txn(op), DataReply::Done(OpResult::Txn(txn_reply))) = (&op, &mut reply)
                 && matches!(**op, TxnOp::ReadWithUnixTime(_))
             {
-                self.add_unix_time(shard, txn_reply);
+                self.attach_unix_time_to_reply(shard, txn_reply);
             }
             let time = times.ttl_clock_millis.unwrap_or(0);
             self.jobs.exports.finish_first_page(reply, shard, rows.view, time, &self.replicas, &self.cx.config)
         });
-        self.cycle.response_bytes += read.as_ref().map_or(0, response_bytes);
+        self.ready_cycle_state.response_bytes += read.as_ref().map_or(0, response_bytes);
         let reply = read.unwrap_or_else(|_not_owned| {
             let addressed = self.replicas.descriptor(shard);
             DataReply::Refused(RefusalCause::StaleEpoch(self.routes_for_misrouted_key(addressed, op.key())).into())
@@ -525,8 +525,8 @@ impl Store {
     /// Removes a pending read that this replica cannot serve, and returns its rejection.
     pub(super) fn refuse_read(&mut self, token: u64) -> Option<Send> {
         let Some(PendingDataRequest { ticket, shard, .. }) = self.cx.pending_requests.remove(token) else {
-            return self.jobs.consistent_snapshots.confirm_shard_view(token, false);
+            return self.jobs.consistent_snapshots.on_leadership_confirmation(token, false);
         };
-        Some(Send::Reply { ticket, reply: DataReply::Refused(self.replicas.to_refusal(shard, Refused::NotLeader)) })
+        Some(Send::Reply { ticket, reply: DataReply::Refused(self.replicas.to_refusal(shard, RejectionReason::NotLeader)) })
     }
 }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use super::read::{SCAN_BYTES_MAX, read_export_page};
 use crate::{
     engine::{EngineError, View},
-    shard::{GuardedRow, NotOwned, PointInTimeValue, ShardView},
+    shard::{ReadCheckedRow, NotOwned, PointInTimeValue, ShardView},
     store::{
         Ticket,
         panic_guard::{ReplicaFault, catch_panic},
@@ -26,7 +26,7 @@ const LOCK_SEARCH_ROWS_MAX: Threshold<usize> = threshold!("cut-lock-search-rows"
 type ResultOrPanic<T> = Result<Result<T, EngineError>, ReplicaFault>;
 
 /// A job that reads a page of rows, or a transaction's primary lock, from a consistent snapshot.
-pub struct SnapshotPageJob {
+pub struct SnapshotPageReadJob {
     pub(super) ticket: Ticket,
     pub(super) snapshot_id: ConsistentSnapshotId,
     pub(super) shard: ShardId,
@@ -45,13 +45,13 @@ pub struct SnapshotPageResult {
     pub(super) row_bytes: u64,
 }
 
-impl SnapshotPageJob {
+impl SnapshotPageReadJob {
     pub fn shard(&self) -> ShardId {
         self.shard
     }
 
     pub fn read(self) -> SnapshotPageResult {
-        let SnapshotPageJob { ticket, snapshot_id, shard, ttl_clock_millis: time, step, view } = self;
+        let SnapshotPageReadJob { ticket, snapshot_id, shard, ttl_clock_millis: time, step, view } = self;
         let mut bytes = 0;
         let reply = catch_panic(|| read_snapshot_step(&ShardView::new(&view, shard), time, &step, &mut bytes));
         SnapshotPageResult { ticket, snapshot_id, shard, reply, row_bytes: bytes as u64 }
@@ -67,10 +67,10 @@ fn read_snapshot_step(
     bytes: &mut usize,
 ) -> Result<ConsistentSnapshotReply, EngineError> {
     let reply = match step {
-        ConsistentSnapshotStep::CommittedWrites(owner) => shard.row(&owner.primary)?.map(|row| {
+        ConsistentSnapshotStep::ReadCommittedWrites(owner) => shard.row(&owner.primary)?.map(|row| {
             let effects = row.lock().filter(|lock| lock.owner == *owner).and_then(|lock| lock.unapplied_writes.clone());
             let effects = effects.unwrap_or_default();
-            *bytes = effects.iter().filter_map(|(_, effect)| Some(effect.as_ref()?.change.as_ref()?.bytes())).sum();
+            *bytes = effects.iter().filter_map(|(_, effect)| Some(effect.as_ref()?.change.as_ref()?.written_value_bytes())).sum();
             ConsistentSnapshotReply::CommittedWrites(effects)
         }),
         ConsistentSnapshotStep::ReadPage { range, rows_max, bytes_max }
@@ -103,7 +103,7 @@ fn read_snapshot_step(
                 })
             })
         }
-        ConsistentSnapshotStep::Rows { keys, bytes_max } => {
+        ConsistentSnapshotStep::ReadRows { keys, bytes_max } => {
             let mut page = ConsistentSnapshotPage {
                 rows: Vec::new(),
                 next_page_cursor: None,
@@ -124,7 +124,7 @@ fn read_snapshot_step(
                 Ok(ConsistentSnapshotReply::Page(page))
             }
         }
-        ConsistentSnapshotStep::LockedKeys(range) => {
+        ConsistentSnapshotStep::ListLockedKeys(range) => {
             shard.locked_keys(range, LOCK_SEARCH_ROWS_MAX.get())?.map(|(keys, next)| {
                 *bytes = keys.iter().map(Bytes::len).sum();
                 let rows = keys
@@ -146,7 +146,7 @@ fn read_snapshot_step(
 
 /// Converts a row for a snapshot page, and adds its size to `bytes`. Returns `None` if the key has neither a value nor
 /// a write lock.
-fn snapshot_row(key: &Bytes, row: GuardedRow, time: u64, bytes: &mut usize) -> Option<ConsistentSnapshotRow> {
+fn snapshot_row(key: &Bytes, row: ReadCheckedRow, time: u64, bytes: &mut usize) -> Option<ConsistentSnapshotRow> {
     let PointInTimeValue { content, pending_writer: writer } = row.into_point_in_time_value();
     if content.is_none() && writer.is_none() {
         return None;
@@ -161,11 +161,11 @@ fn snapshot_row(key: &Bytes, row: GuardedRow, time: u64, bytes: &mut usize) -> O
 }
 
 /// A job that reads a page of an export, other than the first.
-pub struct ExportPageJob {
+pub struct ExportPageReadJob {
     pub(super) ticket: Ticket,
     pub(super) view_id: PinnedViewId,
     pub(super) shard: ShardId,
-    pub(super) from: Bytes,
+    pub(super) start_key: Bytes,
     pub(super) bytes_max: u32,
     /// The time on the shard's TTL clock when the view was pinned, if the pages include TTLs.
     pub(super) ttl_clock_millis: Option<u64>,
@@ -178,13 +178,13 @@ pub struct ExportPageResult {
     pub(super) reply: ResultOrPanic<Result<DataReply, NotOwned>>,
 }
 
-impl ExportPageJob {
+impl ExportPageReadJob {
     pub fn shard(&self) -> ShardId {
         self.shard
     }
 
     pub fn read(self) -> ExportPageResult {
-        let ExportPageJob { ticket, view_id: held, shard, from, bytes_max, ttl_clock_millis: time, view } = self;
+        let ExportPageReadJob { ticket, view_id: held, shard, start_key: from, bytes_max, ttl_clock_millis: time, view } = self;
         let reply = catch_panic(|| read_export_page(&ShardView::new(&view, shard), &from, bytes_max, held, time));
         ExportPageResult { ticket, pinned_view_id: held, reply }
     }

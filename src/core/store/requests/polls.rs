@@ -20,7 +20,7 @@ use crate::{
     planted,
     probe::probe,
     shard::KvMachine,
-    store::{Send, StoreReady, Ticket, context::Context, history::History, lifecycle::replica::Replicas},
+    store::{Send, StoreReady, Ticket, context::Context, history::KeyChangeHistory, lifecycle::replica::Replicas},
     types::{Instant, KeyRange, ShardId},
     wire::{ChangeEvent, PollOutcome, SpanUpdate, WatchPoll},
 };
@@ -29,12 +29,12 @@ use crate::{
 const WAITING_POLLS_MAX: usize = 4096;
 /// The maximum number of subranges in one long-poll watch request, after its watched key ranges have been divided at
 /// shard boundaries.
-const SPAN_PARTS_MAX: usize = 4 * WatchPoll::SPANS_MAX;
+const SUBRANGES_PER_POLL_MAX: usize = 4 * WatchPoll::SPANS_MAX;
 /// The maximum time that a long-poll watch request waits for changes.
 const LONG_POLL_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// The part of a watched key range (a *span*) that lies within one shard.
-struct SpanPart {
+struct WatchedShardRange {
     shard: ShardId,
     /// The shard's epoch version when the watch request arrived.
     epoch_version: u64,
@@ -49,7 +49,7 @@ struct SpanPart {
 
 struct PendingPoll {
     /// The watched key ranges, divided at shard boundaries and sorted by shard.
-    span_parts: Vec<SpanPart>,
+    watched_ranges_by_shard: Vec<WatchedShardRange>,
     deadline: Instant,
     bytes_max: usize,
     allows_followers: bool,
@@ -69,8 +69,8 @@ impl PendingWatchPolls {
         self.by_shard.range((shard, Ticket(0))..=(shard, Ticket(u64::MAX))).map(|(_, ticket)| *ticket)
     }
 
-    fn span_parts_by_request(&self) -> impl Iterator<Item = (Ticket, &SpanPart)> {
-        self.by_ticket.iter().flat_map(|(ticket, poll)| poll.span_parts.iter().map(|part| (*ticket, part)))
+    fn watched_ranges_by_request(&self) -> impl Iterator<Item = (Ticket, &WatchedShardRange)> {
+        self.by_ticket.iter().flat_map(|(ticket, poll)| poll.watched_ranges_by_shard.iter().map(|part| (*ticket, part)))
     }
 
     /// Schedules a check of the watch requests that wait on `shard`, because its replica has had a ready cycle or was
@@ -83,9 +83,9 @@ impl PendingWatchPolls {
     }
 
     /// Responds to a long-poll watch request immediately, or keeps it until its keys change or its wait time expires.
-    pub fn poll(&mut self, ticket: Ticket, poll: WatchPoll, sources: &WatchPollReplicas, cx: &mut Context) {
+    pub fn poll(&mut self, ticket: Ticket, poll: WatchPoll, sources: &WatchHistorySources, cx: &mut Context) {
         let WatchPoll { spans, wait_timeout: wait, response_bytes_max: bytes_max, allows_followers } = poll;
-        let mut reply = |polled| cx.out.send_before_commit.push(Send::PollResponse { ticket, polled });
+        let mut reply = |polled| cx.pending_output.send_before_commit.push(Send::WatchPollResponse { ticket, polled });
         let mut parts = Vec::new();
         let mut unknown = Vec::new();
         for (span, requested) in (0..).zip(spans) {
@@ -112,10 +112,10 @@ impl PendingWatchPolls {
                 }
                 let epoch_version = machine.shard().epoch.version;
                 let start_revision = requested.revision;
-                for (range, is_known) in history.split_by_completeness(&range, start_revision) {
+                for (range, is_known) in history.split_range_by_history_coverage(&range, start_revision) {
                     probe!(Watches, !is_known, "a poll asks for changes that a replica has forgotten");
                     match is_known {
-                        true => parts.push(SpanPart {
+                        true => parts.push(WatchedShardRange {
                             shard,
                             epoch_version,
                             span_index: span,
@@ -130,7 +130,7 @@ impl PendingWatchPolls {
             let elsewhere = |range| SpanUpdate { span_index: span, range, outcome: PollOutcome::NotServedHere(None) };
             unknown.extend(requested.range.subtract(known).into_iter().map(elsewhere));
             if parts.len() + unknown.len()
-                > SPAN_PARTS_MAX.max(sources.replicas.persisted_replica_count() + WatchPoll::SPANS_MAX)
+                > SUBRANGES_PER_POLL_MAX.max(sources.replicas.persisted_replica_count() + WatchPoll::SPANS_MAX)
             {
                 return reply(Err("the watched key ranges cover too many shards".into()));
             }
@@ -138,10 +138,10 @@ impl PendingWatchPolls {
         parts.sort_by_key(|part| part.shard);
         let deadline = cx.now + wait.min(LONG_POLL_WAIT_MAX);
         let bytes_max = SCAN_BYTES_MAX.get().min(bytes_max as usize);
-        let mut poll = PendingPoll { span_parts: parts, deadline, bytes_max, allows_followers };
+        let mut poll = PendingPoll { watched_ranges_by_shard: parts, deadline, bytes_max, allows_followers };
         if wait.is_zero()
             || !unknown.is_empty()
-            || !poll.span_parts.iter_mut().all(|part| sources.advance_if_unchanged(part, allows_followers))
+            || !poll.watched_ranges_by_shard.iter_mut().all(|part| sources.advance_revision_if_unchanged(part, allows_followers))
         {
             unknown.extend(sources.collect_changes(poll));
             return reply(Ok(unknown));
@@ -149,23 +149,23 @@ impl PendingWatchPolls {
         if self.by_ticket.len() >= WAITING_POLLS_MAX {
             return reply(Err(format!("too many watch polls are waiting in this store ({WAITING_POLLS_MAX})")));
         }
-        self.by_shard.extend(poll.span_parts.iter().map(|part| (part.shard, ticket)));
+        self.by_shard.extend(poll.watched_ranges_by_shard.iter().map(|part| (part.shard, ticket)));
         self.by_ticket.insert(ticket, poll);
     }
 
-    fn respond(&mut self, ticket: Ticket, poll: PendingPoll, sources: &WatchPollReplicas, out: &mut StoreReady) {
-        poll.span_parts.iter().for_each(|part| _ = self.by_shard.remove(&(part.shard, ticket)));
-        out.send_before_commit.push(Send::PollResponse { ticket, polled: Ok(sources.collect_changes(poll)) });
+    fn respond(&mut self, ticket: Ticket, poll: PendingPoll, sources: &WatchHistorySources, out: &mut StoreReady) {
+        poll.watched_ranges_by_shard.iter().for_each(|part| _ = self.by_shard.remove(&(part.shard, ticket)));
+        out.send_before_commit.push(Send::WatchPollResponse { ticket, polled: Ok(sources.collect_changes(poll)) });
     }
 
     /// Responds to the waiting watch requests whose keys have changed.
-    pub fn respond_to_changed_polls(&mut self, sources: &WatchPollReplicas, out: &mut StoreReady) {
+    pub fn respond_to_changed_polls(&mut self, sources: &WatchHistorySources, out: &mut StoreReady) {
         while let Some(shard) = self.dirty_shards.pop_first() {
             for ticket in self.tickets_for(shard).collect::<Vec<_>>() {
                 let mut poll = self.by_ticket.remove(&ticket).expect("indexed poll exists");
-                let first = poll.span_parts.partition_point(|part| part.shard < shard);
-                let mut own = poll.span_parts[first..].iter_mut().take_while(|part| part.shard == shard);
-                match own.all(|part| sources.advance_if_unchanged(part, poll.allows_followers)) {
+                let first = poll.watched_ranges_by_shard.partition_point(|part| part.shard < shard);
+                let mut own = poll.watched_ranges_by_shard[first..].iter_mut().take_while(|part| part.shard == shard);
+                match own.all(|part| sources.advance_revision_if_unchanged(part, poll.allows_followers)) {
                     true => drop(self.by_ticket.insert(ticket, poll)),
                     false => self.respond(ticket, poll, sources, out),
                 }
@@ -174,7 +174,7 @@ impl PendingWatchPolls {
     }
 
     /// Responds to the watch requests whose wait time has expired.
-    pub fn tick(&mut self, now: Instant, sources: &WatchPollReplicas, out: &mut StoreReady) {
+    pub fn tick(&mut self, now: Instant, sources: &WatchHistorySources, out: &mut StoreReady) {
         let expired: Vec<_> = self.by_ticket.extract_if(.., |_, poll| poll.deadline <= now).collect();
         expired.into_iter().for_each(|(ticket, poll)| self.respond(ticket, poll, sources, out));
         assert!(self.by_ticket.len() <= WAITING_POLLS_MAX, "too many waiting polls");
@@ -187,7 +187,7 @@ impl PendingWatchPolls {
             "a poll waits for changes of a frozen shard"
         );
         invariant!(
-            self.span_parts_by_request()
+            self.watched_ranges_by_request()
                 .all(|(_, part)| self.dirty_shards.contains(&part.shard) || !sources.has_changes(part)),
             "poll is still waiting although its keys have changed"
         );
@@ -201,26 +201,26 @@ impl PendingWatchPolls {
 
     /// Asserts that the index by shard lists exactly the waiting watch requests.
     pub fn check_invariants(&self) {
-        let waiting: BTreeSet<_> = self.span_parts_by_request().map(|(ticket, part)| (part.shard, ticket)).collect();
+        let waiting: BTreeSet<_> = self.watched_ranges_by_request().map(|(ticket, part)| (part.shard, ticket)).collect();
         invariant!(waiting == self.by_shard, "shard index does not match the waiting polls");
     }
 }
 
 /// The replicas from whose change histories watch requests are served.
-pub struct WatchPollReplicas<'a> {
+pub struct WatchHistorySources<'a> {
     replicas: &'a Replicas,
 
     /// An arbitrary, changing number that selects which shard of a watch request is served first, so that none starves.
     round_robin_offset: u64,
 }
 
-impl<'a> WatchPollReplicas<'a> {
+impl<'a> WatchHistorySources<'a> {
     pub fn new(replicas: &'a Replicas, rotation: u64) -> Self {
-        WatchPollReplicas { replicas, round_robin_offset: rotation }
+        WatchHistorySources { replicas, round_robin_offset: rotation }
     }
 
     /// Returns the state machine and change history of `shard`, if this replica may serve watch requests.
-    fn machine_and_history(&self, shard: ShardId, allows_followers: bool) -> Option<(&KvMachine, &History)> {
+    fn machine_and_history(&self, shard: ShardId, allows_followers: bool) -> Option<(&KvMachine, &KeyChangeHistory)> {
         let replica = self.replicas.get(shard)?;
         let group = replica.active_group().filter(|group| allows_followers || group.is_leader())?;
         group.machine().zip(replica.change_histories.for_watches.as_ref())
@@ -229,15 +229,15 @@ impl<'a> WatchPollReplicas<'a> {
     /// Returns the state machine and change history of the shard that contains `part`, a piece of a watched key range.
     /// Returns `None` if the shard's range has changed since the watch request arrived, or if its history no longer has
     /// all changes that the request needs.
-    fn machine_and_history_for(&self, part: &SpanPart, allows_followers: bool) -> Option<(&KvMachine, &History)> {
+    fn machine_and_history_for(&self, part: &WatchedShardRange, allows_followers: bool) -> Option<(&KvMachine, &KeyChangeHistory)> {
         self.machine_and_history(part.shard, allows_followers).filter(|(machine, history)| {
             let is_known = |(_, is_known): &(KeyRange, bool)| *is_known;
             machine.shard().epoch.version == part.epoch_version
-                && history.split_by_completeness(&part.range, part.unchanged_until_revision).iter().all(is_known)
+                && history.split_range_by_history_coverage(&part.range, part.unchanged_until_revision).iter().all(is_known)
         })
     }
 
-    fn has_changes(&self, part: &SpanPart) -> bool {
+    fn has_changes(&self, part: &WatchedShardRange) -> bool {
         let history = self.replicas.get(part.shard).and_then(|replica| replica.change_histories.for_watches.as_ref());
         history
             .is_some_and(|history| history.changes_after(&part.range, part.unchanged_until_revision).next().is_some())
@@ -246,7 +246,7 @@ impl<'a> WatchPollReplicas<'a> {
     /// Records that `part`, a watched key range within one shard, has no changes up to the shard's current revision.
     /// Returns false if the watch request must be answered instead of waiting longer: the keys have changed, or this
     /// replica can no longer serve them.
-    fn advance_if_unchanged(&self, part: &mut SpanPart, allows_followers: bool) -> bool {
+    fn advance_revision_if_unchanged(&self, part: &mut WatchedShardRange, allows_followers: bool) -> bool {
         let Some((machine, history)) = self.machine_and_history_for(part, allows_followers) else { return false };
         let is_same = history.changes_after(&part.range, part.unchanged_until_revision).next().is_none();
         if is_same {
@@ -259,7 +259,7 @@ impl<'a> WatchPollReplicas<'a> {
     /// changes, and the watcher learns the reason from its next request.
     fn collect_changes(
         &self,
-        PendingPoll { span_parts: mut parts, bytes_max, allows_followers, .. }: PendingPoll,
+        PendingPoll { watched_ranges_by_shard: mut parts, bytes_max, allows_followers, .. }: PendingPoll,
     ) -> Vec<SpanUpdate> {
         // Start with a different one of the watched key ranges each time, so that a busy shard cannot always use up the
         // response's byte budget before the other shards get their turn.

@@ -10,9 +10,9 @@ use crate::{
     invariant::invariant,
     planted,
     probe::probe,
-    raft::Refused,
+    raft::RejectionReason,
     shard::{Command, KvMachine},
-    store::{Store, tokens::Proposer},
+    store::{Store, tokens::InternalProposer},
     threshold::{Threshold, threshold},
     types::{KeyRange, ShardId},
     wire::{Op, RangeOp, RangeReply, TxnOp},
@@ -20,12 +20,12 @@ use crate::{
 
 /// The maximum number of shards that concurrently remove the rows under their range tombstones. Each of them may delete
 /// a batch of rows in the same ready cycle, which delays other requests.
-const CONCURRENT_SWEEPS_MAX: Threshold<usize> = threshold!("sweeps", 2);
+const CONCURRENT_TOMBSTONE_SWEEPS_MAX: Threshold<usize> = threshold!("sweeps", 2);
 
 /// The part of a range that one command may delete.
 enum DeletablePrefix {
     /// The keys in this range, a prefix of the requested one, can be deleted as far as they lie within the shard.
-    Range(KeyRange),
+    UnlockedRange(KeyRange),
     /// No key can be deleted, since the first key of the range is locked.
     FirstKeyLocked,
     /// No key can be deleted until the leader knows the locks that were taken under earlier leaders.
@@ -37,7 +37,7 @@ impl Store {
     /// That is the case if this store leads `shard`, and `key` is the shard's start key and is not pinned yet.
     pub(super) fn can_pin_boundary(&self, shard: ShardId, key: &[u8]) -> bool {
         let machine = self.replicas.machine_if_leader(shard);
-        machine.is_some_and(|machine| machine.shard().range.start == key && !machine.is_start_key_pinned())
+        machine.is_some_and(|machine| machine.shard().range.start == key && !machine.is_start_boundary_pinned())
     }
 
     /// Proposes a command that affects a whole key range: `DeleteRange`, `Absorb` (a merge), `RaiseGeneration` or
@@ -46,28 +46,28 @@ impl Store {
         &mut self,
         request: PendingDataRequest,
         epoch_version: u64,
-    ) -> Result<(), Refused> {
+    ) -> Result<(), RejectionReason> {
         let ticket = request.ticket;
         let shard = request.shard;
-        self.replicas.machine_if_leader(shard).ok_or(Refused::NotLeader)?;
+        self.replicas.machine_if_leader(shard).ok_or(RejectionReason::NotLeader)?;
         let op = if let Op::Range(op) = &request.op { Some(&**op) } else { None };
         let command = match op {
-            None => Command::PinBoundary { epoch_version },
+            None => Command::PinStartBoundary { epoch_version },
             Some(RangeOp::AbsorbRightNeighbour { right, .. }) => {
                 Command::Absorb { time: self.timestamp_for(shard, &request.op)?, right: Box::new(right.clone()) }
             }
             Some(RangeOp::Delete(range)) => match self.deletable_prefix(shard, range) {
-                DeletablePrefix::Range(range) => Command::DeleteRange { epoch_version, range },
+                DeletablePrefix::UnlockedRange(range) => Command::DeleteRange { epoch_version, range },
                 DeletablePrefix::FirstKeyLocked => {
-                    self.cx.out.reply(ticket, RangeReply::Locked(range.start.clone().into()).into());
+                    self.cx.pending_output.reply(ticket, RangeReply::Locked(range.start.clone().into()).into());
                     return Ok(());
                 }
-                DeletablePrefix::LocksNotYetScanned => return Err(Refused::Overloaded),
+                DeletablePrefix::LocksNotYetScanned => return Err(RejectionReason::Overloaded),
             },
             Some(&RangeOp::RaiseGeneration { generation, .. }) => {
                 Command::RaiseKeyVersionGeneration { epoch_version, generation }
             }
-            Some(RangeOp::List { .. } | RangeOp::CheckUnchanged(_) | RangeOp::Merge(_)) => {
+            Some(RangeOp::ListForWatch { .. } | RangeOp::CheckUnchanged(_) | RangeOp::Merge(_)) => {
                 unreachable!("List, Check and Merge are not proposed here")
             }
         };
@@ -75,14 +75,14 @@ impl Store {
             invariant!(self.replicas[shard].locked_keys(range).next().is_none(), "{shard}: a deletion covers a lock");
         }
         let token = self.cx.proposal_tokens.issue();
-        self.with_group(shard, |group| group.propose(token, &command)).unwrap_or(Err(Refused::NotLeader))?;
+        self.with_group(shard, |group| group.propose(token, &command)).unwrap_or(Err(RejectionReason::NotLeader))?;
         self.cx.dirty_shards.insert(shard);
         self.cx.pending_requests.insert(token, request);
         Ok(())
     }
 
     fn deletable_prefix(&self, shard: ShardId, range: &KeyRange) -> DeletablePrefix {
-        let first_unscanned = self.jobs.ttls.first_unscanned_key(&self.replicas[shard]);
+        let first_unscanned = self.jobs.ttls.first_key_awaiting_ttl_scan(&self.replicas[shard]);
         if first_unscanned.is_some_and(|first_unscanned| *first_unscanned <= *range.start) {
             return DeletablePrefix::LocksNotYetScanned;
         }
@@ -98,7 +98,7 @@ impl Store {
         match end {
             Some(end) if *end == *range.start => DeletablePrefix::FirstKeyLocked,
             _ => {
-                DeletablePrefix::Range(KeyRange { start: range.start.clone(), end: end.unwrap_or(&range.end).to_vec() })
+                DeletablePrefix::UnlockedRange(KeyRange { start: range.start.clone(), end: end.unwrap_or(&range.end).to_vec() })
             }
         }
     }
@@ -120,20 +120,20 @@ impl Store {
         {
             return;
         }
-        let sweeping: Vec<_> = self.cx.proposal_tokens.shards_awaiting_outcome(Proposer::TombstoneSweep).collect();
+        let sweeping: Vec<_> = self.cx.proposal_tokens.shards_awaiting_outcome(InternalProposer::TombstoneSweep).collect();
         let is_due = |shard: &ShardId| {
             self.replicas.machine_if_leader(*shard).is_some_and(KvMachine::has_deleted_ranges)
                 && !sweeping.contains(shard)
         };
         let due = self
             .jobs
-            .shards_with_range_work
+            .shards_merging_or_deleting_ranges
             .iter()
             .copied()
             .filter(is_due)
-            .take(CONCURRENT_SWEEPS_MAX.get() - sweeping.len());
+            .take(CONCURRENT_TOMBSTONE_SWEEPS_MAX.get() - sweeping.len());
         for shard in due.collect::<Vec<_>>() {
-            self.propose(shard, &Command::SweepTombstones, Proposer::TombstoneSweep);
+            self.propose(shard, &Command::SweepTombstones, InternalProposer::TombstoneSweep);
         }
     }
 }

@@ -6,7 +6,7 @@ use crate::{
     engine::EngineError,
     planted,
     shard::{
-        self, BlockingLock, CurrentValue, LinearizableReadBounds, NotOwned, Page, ReadBlocker, ShardView,
+        self, BlockingLock, LinearizableKeyState, LinearizableReadBounds, NotOwned, Page, ReadBlocker, ShardView,
         VersionedValue,
     },
     store::lifecycle::replica::Replica,
@@ -23,22 +23,22 @@ pub(in crate::store) const SCAN_BYTES_MAX: Threshold<usize> = threshold!("store-
 /// The times, in milliseconds on the shard's TTL clock, that a read needs to evaluate TTLs. The default is for a shard
 /// without TTLs.
 #[derive(Clone, Copy, Default)]
-pub struct TtlReadTimes {
+pub struct TtlReadTimestamps {
     /// The time on the leader's TTL clock at some moment during the read. `None` if a follower does not know it.
     pub ttl_clock_millis: Option<u64>,
     /// The read must not return a value that expires before this time on the shard's TTL clock.
     pub expiry_cutoff: u64,
     /// The earliest time on the shard's TTL clock at which an export may pin a view. The last timestamp applied from
     /// the shard's log must have reached it, because an older view could show keys that have expired.
-    pub export_shard_time_min: u64,
+    pub export_ttl_clock_millis_min: u64,
 }
 
 /// The context that a read needs in addition to its view.
 pub struct ReadContext<'a> {
     pub replica: &'a Replica,
     /// The view id that an export returns to its client if it has more pages.
-    pub export_view: PinnedViewId,
-    pub times: TtlReadTimes,
+    pub export_view_id: PinnedViewId,
+    pub ttl_timestamps: TtlReadTimestamps,
     /// The transaction whose lock the read has already waited for, if any.
     pub waited_for_txn: Option<TxnId>,
 }
@@ -50,7 +50,7 @@ pub(super) fn page_limits(rows_max: u32, bytes_max: u32) -> (usize, usize) {
 
 /// Reads the rows of `op`, if the shard owns them in this view.
 pub fn read(shard: &ShardView, op: &Op, reader: &ReadContext) -> Result<Result<DataReply, ReadBlocker>, EngineError> {
-    let ReadContext { export_view, times, waited_for_txn: waited_for, .. } = *reader;
+    let ReadContext { export_view_id: export_view, ttl_timestamps: times, waited_for_txn: waited_for, .. } = *reader;
     let since = LinearizableReadBounds { expiry_cutoff: times.expiry_cutoff, waited_for_txn: waited_for };
     Ok(match op {
         Op::Read(read) => return read_key(shard, read, reader),
@@ -64,7 +64,7 @@ pub fn read(shard: &ShardView, op: &Op, reader: &ReadContext) -> Result<Result<D
             *is_verifiable,
         )?
         .map(DataReply::Done),
-        Op::Export { .. } if shard.shard_time_millis()? < times.export_shard_time_min => {
+        Op::Export { .. } if shard.shard_time_millis()? < times.export_ttl_clock_millis_min => {
             Err(ReadBlocker::Expired(Vec::new()))
         }
         Op::Export { from, bytes_max, wants_ttls, .. } => {
@@ -86,12 +86,12 @@ pub fn read(shard: &ShardView, op: &Op, reader: &ReadContext) -> Result<Result<D
             };
             let time = times.ttl_clock_millis.unwrap_or(0).max(shard.shard_time_millis()?);
             let has_ttl =
-                |observed: &ObservedKey| observed.found.as_ref().is_some_and(|found| found.millis_left.is_some());
+                |observed: &ObservedKey| observed.found_value.as_ref().is_some_and(|found| found.millis_left.is_some());
             match shard::read_for_txn(shard, keys, newest, (time, times.expiry_cutoff))? {
                 Ok(observed) if times.ttl_clock_millis.is_none() && observed.iter().any(has_ttl) => {
                     Err(ReadBlocker::LeaderClockUnknown)
                 }
-                observed => observed.map(|observed| TxnReply::Observed(observed).into()),
+                observed => observed.map(|observed| TxnReply::ObservedKeys(observed).into()),
             }
         }
         Op::Range(op) if let RangeOp::CheckUnchanged(span) = &**op => {
@@ -99,7 +99,7 @@ pub fn read(shard: &ShardView, op: &Op, reader: &ReadContext) -> Result<Result<D
             checked.map(|is_unchanged| RangeReply::ChangeCheckResult { is_unchanged }.into())
         }
         Op::Range(op) => {
-            let RangeOp::List { range, rows_max, bytes_max } = &**op else {
+            let RangeOp::ListForWatch { range, rows_max, bytes_max } = &**op else {
                 unreachable!("range operation is not a read")
             };
             let limits = page_limits(*rows_max, *bytes_max);
@@ -131,17 +131,17 @@ fn read_key(
     reader: &ReadContext,
 ) -> Result<Result<DataReply, ReadBlocker>, EngineError> {
     let Ok(row) = shard.row(&read.key)? else { return Ok(Err(ReadBlocker::KeyNotInShard)) };
-    let times = reader.times;
+    let times = reader.ttl_timestamps;
     let since = LinearizableReadBounds { expiry_cutoff: times.expiry_cutoff, waited_for_txn: reader.waited_for_txn };
     planted!(FollowerReadsPastLock if reader.replica.group().is_some_and(|group| !group.is_leader()), let since = {
         LinearizableReadBounds { waited_for_txn: row.lock().map(|lock| TxnId { number: u64::MAX, ..lock.owner.id }), ..since }
     });
     let found = match row.linearizable_value(since) {
-        CurrentValue::NotLocked(found) | CurrentValue::ValueBeforeLock(found) => found,
-        CurrentValue::Locked(owner) => {
+        LinearizableKeyState::NotLocked(found) | LinearizableKeyState::ValueBeforeLock(found) => found,
+        LinearizableKeyState::Locked(owner) => {
             return Ok(Err(ReadBlocker::Locked(Box::new(BlockingLock(read.key.clone(), owner)))));
         }
-        CurrentValue::ExpiredAt(expiry) => {
+        LinearizableKeyState::ExpiredAt(expiry) => {
             return Ok(Err(ReadBlocker::Expired(vec![(Bytes::copy_from_slice(&read.key), expiry)])));
         }
     };
@@ -177,7 +177,7 @@ pub fn read_export_page(
         let next = next.filter(|next| *next != end).map(|next| (next, held));
         DataReply::Done(OpResult::Exported(ExportedPage {
             rows,
-            end,
+            shard_end_key: end,
             next_page_cursor: next,
             ttl_millis_by_row_index: time.map(|_| ttls),
             ttl_base_unix_millis: None,
@@ -194,10 +194,10 @@ pub fn response_bytes(reply: &DataReply) -> u64 {
             | OpResult::Range(RangeReply::ScanPageWithRevision { rows, .. })
             | OpResult::Exported(ExportedPage { rows, .. }),
         ) => rows.iter().map(|(key, value)| (key.len() + value.len()) as u64).sum(),
-        DataReply::Done(OpResult::Txn(TxnReply::Observed(observed))) => {
-            observed.iter().filter_map(|observed| Some(observed.found.as_ref()?.value.len() as u64)).sum()
+        DataReply::Done(OpResult::Txn(TxnReply::ObservedKeys(observed))) => {
+            observed.iter().filter_map(|observed| Some(observed.found_value.as_ref()?.value.len() as u64)).sum()
         }
-        DataReply::Done(OpResult::Range(RangeReply::Listed { rows, .. })) => {
+        DataReply::Done(OpResult::Range(RangeReply::ListedRows { rows, .. })) => {
             rows.iter().map(|(key, found)| (key.len() + found.value.len()) as u64).sum()
         }
         _ => 0,

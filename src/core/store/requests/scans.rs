@@ -5,14 +5,14 @@
 //! key or corruption goes back to the store as a new request, and is then read in a ready cycle (check L).
 
 use super::{
-    read::{SCAN_BYTES_MAX, TtlReadTimes, page_limits},
-    waiting::{PendingDataRequest, WaitState},
+    read::{SCAN_BYTES_MAX, TtlReadTimestamps, page_limits},
+    waiting::{PendingDataRequest, LockWaitState},
 };
 use crate::{
     engine::{BlockingMode, EngineError},
     probe::probe,
     shard::{self, LinearizableReadBounds, ShardView},
-    store::{DetachedScan, Send, Store, Ticket, panic_guard::catch_panic, readers::prefetch},
+    store::{OffloadedScan, Send, Store, Ticket, panic_guard::catch_panic, readers::prefetch},
     threshold::{Threshold, threshold},
     types::TraceEvent,
     wire::{DataRequest, Op, OpResult},
@@ -20,15 +20,15 @@ use crate::{
 
 /// The minimum row limit at which a scan is *detached*: handed to the node, to be read outside the store's loop.
 /// Reading a smaller page costs less than handing it to another task.
-const DETACH_ROWS_MIN: Threshold<u32> = threshold!("detached-scan-rows", 16);
+const OFFLOADED_SCAN_ROWS_MIN: Threshold<u32> = threshold!("detached-scan-rows", 16);
 /// The maximum number of memtable layers at which scans are still handed to the node to run outside the store's loop.
 /// While any view is held, each commit adds a layer, and every read searches all layers. Above this limit the store
 /// runs scans itself, so that views are released and the layers can be merged.
 const MEMTABLE_LAYERS_MAX: usize = 8;
 
-impl DetachedScan {
+impl OffloadedScan {
     /// Returns the maximum size of a page in bytes, excluding its last row.
-    pub fn bytes_max() -> u64 {
+    pub fn page_bytes_max() -> u64 {
         SCAN_BYTES_MAX.get() as u64
     }
 
@@ -39,16 +39,16 @@ impl DetachedScan {
         };
         let limits = page_limits(*rows_max, *bytes_max);
         let rows = ShardView::new(&self.view, self.request.shard);
-        let since = LinearizableReadBounds { expiry_cutoff: self.expiry_cutoff, waited_for_txn: None };
+        let since = LinearizableReadBounds { expiry_cutoff: self.expiry_cutoff_millis, waited_for_txn: None };
         match catch_panic(|| {
             blocking_mode
-                .run(|| shard::scan(&rows, range, *order, limits, since, (*detail, self.shard_time), *is_verifiable))
+                .run_in_this_mode(|| shard::scan(&rows, range, *order, limits, since, (*detail, self.shard_time_millis), *is_verifiable))
         }) {
             Ok(Ok(Ok(page))) => ScanResult::Page(page),
             Ok(Err(EngineError::NotCached(_))) => ScanResult::NotCached,
             // The scan hit a lock, an expired key or an error. Hand it back to the store, which will hit the same
             // obstacle when it repeats the scan, and can handle it.
-            _ => ScanResult::NeedsStoreLoop,
+            _ => ScanResult::MustRetryInEventLoop,
         }
     }
 
@@ -67,21 +67,21 @@ pub enum ScanResult {
     NotCached,
     /// The scan cannot finish outside the store's event loop, and must be sent back to the store as
     /// [`Input::RetryDetachedScan`](crate::store::Input::RetryDetachedScan).
-    NeedsStoreLoop,
+    MustRetryInEventLoop,
 }
 
 impl Store {
     /// Hands the read request `token`, whose read index is confirmed, to the node if it is a long scan, so that it runs
     /// outside the store's event loop. Returns `None` if the store must serve the read itself.
-    pub(super) fn detach_scan(
+    pub(super) fn offload_long_scan(
         &mut self,
         token: u64,
         rows: &ShardView,
-        times: TtlReadTimes,
+        times: TtlReadTimestamps,
     ) -> Result<Option<Send>, EngineError> {
-        let is_long = |op: &Op| matches!(op, Op::Scan { rows_max, .. } if *rows_max >= DETACH_ROWS_MIN.get());
+        let is_long = |op: &Op| matches!(op, Op::Scan { rows_max, .. } if *rows_max >= OFFLOADED_SCAN_ROWS_MIN.get());
         let request = self.cx.pending_requests.get(token).filter(|request| {
-            is_long(&request.op) && matches!(request.wait_state, WaitState::New | WaitState::LocalRead)
+            is_long(&request.op) && matches!(request.wait_state, LockWaitState::New | LockWaitState::LocalRead)
         });
         let Some(shard) =
             request.map(|request| request.shard).filter(|_| self.jobs.background_reads.uses_reader_threads())
@@ -95,20 +95,20 @@ impl Store {
         if self.cx.traces_requests && !rows.is_frozen() {
             let replica = group.replica();
             let applied = rows.applied_index()?;
-            self.cx.out.trace_events.push(TraceEvent::ReadServed { shard, replica, token, applied });
+            self.cx.pending_output.trace_events.push(TraceEvent::ReadServed { shard, replica, token, applied });
         }
         probe!(Reads, "a scan is read beside the turns of its store");
         let PendingDataRequest { ticket, op, deadline, .. } =
             self.cx.pending_requests.remove(token).expect("scan is pending");
         let request = DataRequest::new(shard, epoch, deadline.since(self.cx.now), op);
-        let scan = DetachedScan {
+        let scan = OffloadedScan {
             ticket,
             request,
             view: rows.view.clone(),
-            expiry_cutoff: times.expiry_cutoff,
-            shard_time: times.ttl_clock_millis.unwrap_or(0),
+            expiry_cutoff_millis: times.expiry_cutoff,
+            shard_time_millis: times.ttl_clock_millis.unwrap_or(0),
         };
-        Ok(Some(Send::Scan(Box::new(scan))))
+        Ok(Some(Send::RunOffloadedScan(Box::new(scan))))
     }
 
     /// Restarts a scan that the node ran outside the store's loop, and handed back because it hit a lock, an expired
@@ -125,7 +125,7 @@ impl Store {
             op,
             accepted_at: self.cx.now,
             deadline: self.cx.now + timeout,
-            wait_state: WaitState::ReturnedFromDetachedScan,
+            wait_state: LockWaitState::RetryingOffloadedScan,
         };
         self.begin_or_refuse(request, epoch.version);
     }

@@ -25,7 +25,7 @@ use crate::{
 };
 
 /// A write is throttled for at most its timeout divided by this.
-const THROTTLE_TIMEOUT_DIVISOR: u32 = 4;
+const THROTTLE_DELAY_TIMEOUT_DIVISOR: u32 = 4;
 /// The maximum bytes of throttled writes released in one ready cycle, plus one write. Releasing all of them together
 /// could fill the WAL.
 const RELEASED_BYTES_PER_CYCLE_MAX: Threshold<usize> = threshold!("throttle-release-bytes", 1 << 20);
@@ -71,7 +71,7 @@ impl Store {
         }
         probe!(Overload, "a write waits for a late flush");
         invariant!(!matches!(&request.op, Op::Txn(op) if op.finishes_txn()), "the end of a transaction is throttled");
-        self.cx.pending_requests.park(&request);
+        self.cx.pending_requests.count_as_waiting(&request);
         self.disk_state.write_throttle.writes.push((request, epoch_version));
         None
     }
@@ -88,8 +88,8 @@ impl Store {
     pub(in crate::store) fn throttle_append(&mut self, append: RaftMessage) {
         probe!(Overload, "an append waits for a late flush");
         let WriteThrottle { appends, append_bytes, .. } = &mut self.disk_state.write_throttle;
-        if appends.is_empty() || *append_bytes + bytes_of(&append) <= self.cx.config.requests_bytes_max / 2 {
-            *append_bytes += bytes_of(&append);
+        if appends.is_empty() || *append_bytes + append_message_bytes(&append) <= self.cx.config.pending_request_bytes_max / 2 {
+            *append_bytes += append_message_bytes(&append);
             appends.push_back(append);
         }
     }
@@ -115,8 +115,8 @@ impl Store {
             && let Some(append) = self.disk_state.write_throttle.appends.pop_front()
         {
             self.cx.now = now;
-            self.disk_state.write_throttle.append_bytes -= bytes_of(&append);
-            bytes += bytes_of(&append);
+            self.disk_state.write_throttle.append_bytes -= append_message_bytes(&append);
+            bytes += append_message_bytes(&append);
             self.step_throttled_append(append);
         }
     }
@@ -140,7 +140,7 @@ impl Store {
         let is_throttling = lag >= FlushLag::Late;
         let is_due = |write: &PendingDataRequest| {
             !is_throttling
-                || now.since(write.accepted_at) >= write.deadline.since(write.accepted_at) / THROTTLE_TIMEOUT_DIVISOR
+                || now.since(write.accepted_at) >= write.deadline.since(write.accepted_at) / THROTTLE_DELAY_TIMEOUT_DIVISOR
                 || !self.replicas.group(write.shard).is_some_and(Group::is_leader)
         };
         let mut bytes = 0;
@@ -159,20 +159,20 @@ impl Store {
         let count = released.len();
         for (write, epoch_version) in released {
             self.cx.now = now;
-            self.cx.pending_requests.unpark(&write);
+            self.cx.pending_requests.stop_counting_as_waiting(&write);
             self.begin_or_refuse(write, epoch_version);
         }
         count
     }
 }
 
-fn bytes_of(append: &RaftMessage) -> usize {
+fn append_message_bytes(append: &RaftMessage) -> usize {
     size_of::<RaftMessage>() + append.message.len()
 }
 
 fn is_throttleable_write(op: &Op) -> bool {
     matches!(op, Op::Write(_))
-        || matches!(op, Op::Txn(op) if op.may_grow() && (op.is_commit_without_locks() || !matches!(**op, TxnOp::Commit(..))))
+        || matches!(op, Op::Txn(op) if op.may_use_more_disk() && (op.is_commit_without_locks() || !matches!(**op, TxnOp::Commit(..))))
 }
 
 #[cfg(test)]
@@ -190,7 +190,7 @@ mod tests {
         let id = TxnId { number: 1, store: StoreId(2), incarnation: Incarnation(3) };
         let commit = |locked| TxnOp::Commit(LockOwner { id, primary: "anchor".into() }, program.clone(), locked);
         let observed = ObservedKey {
-            found: None,
+            found_value: None,
             expires_at_ms: None,
             revision: 1,
             last_removal_revision: 0,

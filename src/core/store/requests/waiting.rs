@@ -20,12 +20,12 @@ pub struct PendingDataRequest {
     pub accepted_at: Instant,
     /// The deadline at which the sender times out.
     pub deadline: Instant,
-    pub wait_state: WaitState,
+    pub wait_state: LockWaitState,
 }
 
 /// Whether a request has already waited for a lock, and other state that affects how it is processed.
 #[derive(Clone, PartialEq, Eq)]
-pub enum WaitState {
+pub enum LockWaitState {
     /// A new request that has not waited.
     New,
     /// A write that has just left the wait queue of this key.
@@ -35,7 +35,7 @@ pub enum WaitState {
     WaitedFor(TxnId),
     /// A [scan that was read outside the store's event loop](super::scans), but could not be completed there and was
     /// returned to the store. It has not waited for any lock yet.
-    ReturnedFromDetachedScan,
+    RetryingOffloadedScan,
     /// A read that is served from this replica's applied state without a read index, and so is not linearizable. It has
     /// not waited for any lock. If it finds a locked key, it continues as an ordinary read.
     LocalRead,
@@ -49,13 +49,13 @@ fn write_bytes(op: &Op) -> usize {
 #[derive(Default)]
 pub struct PendingDataRequests {
     by_token: BTreeMap<u64, PendingDataRequest>,
-    by_shard: BTreeMap<ShardId, usize>,
+    count_by_shard: BTreeMap<ShardId, usize>,
     bytes: usize,
     /// The number of requests that wait outside raft, in the queues for a lock, a consistent snapshot or a flush.
     /// `bytes` includes them.
     requests_waiting_outside_raft: usize,
     /// The time on the leader's TTL clock that arrived with the read index of each follower read, by token.
-    leader_ttl_times_by_token: BTreeMap<u64, u64>,
+    leader_clock_millis_by_read: BTreeMap<u64, u64>,
     /// The number of prefetches started for each read, by token.
     prefetch_counts_by_token: BTreeMap<u64, u8>,
 }
@@ -66,12 +66,12 @@ impl PendingDataRequests {
     }
 
     /// Counts a request that waits outside raft, such as for a lock, towards the load limits, until [`Self::unpark`].
-    pub fn park(&mut self, request: &PendingDataRequest) {
+    pub fn count_as_waiting(&mut self, request: &PendingDataRequest) {
         (self.requests_waiting_outside_raft, self.bytes) =
             (self.requests_waiting_outside_raft + 1, self.bytes + write_bytes(&request.op));
     }
 
-    pub fn unpark(&mut self, request: &PendingDataRequest) {
+    pub fn stop_counting_as_waiting(&mut self, request: &PendingDataRequest) {
         (self.requests_waiting_outside_raft, self.bytes) =
             (self.requests_waiting_outside_raft - 1, self.bytes - write_bytes(&request.op));
     }
@@ -83,7 +83,7 @@ impl PendingDataRequests {
 
     /// Returns the number of requests that wait for the raft group of `shard`.
     pub fn count_of(&self, shard: ShardId) -> usize {
-        self.by_shard.get(&shard).copied().unwrap_or(0)
+        self.count_by_shard.get(&shard).copied().unwrap_or(0)
     }
 
     /// Returns the tokens of the requests that wait for the raft group of `shard`.
@@ -115,12 +115,12 @@ impl PendingDataRequests {
         let mut by_shard = BTreeMap::new();
         self.in_raft_groups().for_each(|request| *by_shard.entry(request.shard).or_default() += 1);
         invariant!(
-            by_shard == self.by_shard,
+            by_shard == self.count_by_shard,
             "{by_shard:?} requests are pending, but the counters say {:?}",
-            self.by_shard
+            self.count_by_shard
         );
         invariant!(
-            self.leader_ttl_times_by_token
+            self.leader_clock_millis_by_read
                 .keys()
                 .chain(self.prefetch_counts_by_token.keys())
                 .all(|token| self.by_token.contains_key(token)),
@@ -132,13 +132,13 @@ impl PendingDataRequests {
         self.by_token.get(&token)
     }
 
-    pub fn leader_clock_time(&self, token: u64) -> Option<u64> {
-        self.leader_ttl_times_by_token.get(&token).copied()
+    pub fn leader_clock_millis(&self, token: u64) -> Option<u64> {
+        self.leader_clock_millis_by_read.get(&token).copied()
     }
 
-    pub fn set_leader_clock_time(&mut self, token: u64, time: u64) {
+    pub fn set_leader_clock_millis(&mut self, token: u64, time: u64) {
         if self.by_token.contains_key(&token) {
-            self.leader_ttl_times_by_token.insert(token, time);
+            self.leader_clock_millis_by_read.insert(token, time);
         }
     }
 
@@ -153,24 +153,24 @@ impl PendingDataRequests {
 
     pub fn insert(&mut self, token: u64, waiting: PendingDataRequest) {
         self.bytes += write_bytes(&waiting.op);
-        *self.by_shard.entry(waiting.shard).or_default() += 1;
+        *self.count_by_shard.entry(waiting.shard).or_default() += 1;
         let before = self.by_token.insert(token, waiting);
         assert!(before.is_none(), "duplicate request token");
     }
 
     pub fn remove(&mut self, token: u64) -> Option<PendingDataRequest> {
         let waiting = self.by_token.remove(&token)?;
-        if !self.leader_ttl_times_by_token.is_empty() {
-            self.leader_ttl_times_by_token.remove(&token);
+        if !self.leader_clock_millis_by_read.is_empty() {
+            self.leader_clock_millis_by_read.remove(&token);
         }
         if !self.prefetch_counts_by_token.is_empty() {
             self.prefetch_counts_by_token.remove(&token);
         }
         self.bytes -= write_bytes(&waiting.op);
-        let count = self.by_shard.get_mut(&waiting.shard).expect("shard has a request count");
+        let count = self.count_by_shard.get_mut(&waiting.shard).expect("shard has a request count");
         *count -= 1;
         if *count == 0 {
-            self.by_shard.remove(&waiting.shard);
+            self.count_by_shard.remove(&waiting.shard);
         }
         Some(waiting)
     }

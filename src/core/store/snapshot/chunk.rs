@@ -9,9 +9,9 @@ use crate::{
 
 /// The parameters for reading one chunk of an outgoing snapshot.
 pub struct ChunkJob {
-    pub id: SnapshotId,
-    pub number: u32,
-    pub header: RaftMessage,
+    pub snapshot_id: SnapshotId,
+    pub chunk_number: u32,
+    pub snapshot_message: RaftMessage,
     /// The part of the snapshot's key range that is left to read, from this chunk on.
     pub range: KeyRange,
     pub bytes_max: u64,
@@ -36,7 +36,7 @@ pub struct Chunk {
 
 impl ChunkJob {
     pub fn read(self) -> ChunkReadResult {
-        let ChunkJob { id, number, header, range, bytes_max, view } = self;
+        let ChunkJob { snapshot_id: id, chunk_number: number, snapshot_message: header, range, bytes_max, view } = self;
         let chunk = catch_replica_fault(|| {
             let (rows, next_key) = read(&view, &range, bytes_max)?;
             let message = Box::new(SnapshotChunk::new(id, number, next_key.is_none(), header, &rows));

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::{
     install::{is_intact, ranges_to_clear, replica_missed_split},
-    receive::{IncomingSnapshot, SnapshotRejected, ack, respond},
+    receive::{IncomingSnapshot, SnapshotRejected, build_snapshot_ack, respond},
     send::AckOutcome,
 };
 use crate::{
@@ -15,9 +15,9 @@ use crate::{
     shard::KvMachine,
     store::{
         Store,
-        budget::Budget,
-        copying::SyncMode,
-        keyspace::{garbage::Garbage, orphaned_ranges::OrphanedRange},
+        budget::CycleWorkBudget,
+        copying::BatchSyncMode,
+        keyspace::{garbage::GarbageRanges, orphaned_ranges::OrphanedRange},
         lifecycle::replica::{SnapshotInstallRecord, StateKind},
         panic_guard::catch_replica_fault,
         readers::job::BackgroundWork,
@@ -58,7 +58,7 @@ impl Store {
             self.receive_chunk(chunk);
         } else if !has_space || self.replicas.quarantined(chunk.raft_message.shard).is_some() {
             // Reject explicitly, or the sender would wait until its timeout.
-            respond(&chunk, SnapshotState::Refused, &mut self.cx.out);
+            respond(&chunk, SnapshotState::Refused, &mut self.cx.pending_output);
         }
     }
 
@@ -71,17 +71,17 @@ impl Store {
             if (*id, header.from) == (chunk.id, chunk.raft_message.from) {
                 planted!(InstallSilently, return);
                 probe!(Snapshots, "the sender of a snapshot hears that its installation goes on");
-                respond(&chunk, SnapshotState::ChunksStaged(chunk.number.saturating_add(1)), &mut self.cx.out);
+                respond(&chunk, SnapshotState::ChunksStaged(chunk.number.saturating_add(1)), &mut self.cx.pending_output);
             }
             return;
         }
         match self.with_group(shard, |group| group.check_snapshot(&chunk.raft_message)) {
             Some(SnapshotVerdict::Needed) => {}
-            Some(SnapshotVerdict::Redundant) => return respond(&chunk, SnapshotState::Done, &mut self.cx.out),
-            Some(SnapshotVerdict::Outdated) | None => return respond(&chunk, SnapshotState::Refused, &mut self.cx.out),
+            Some(SnapshotVerdict::Redundant) => return respond(&chunk, SnapshotState::Done, &mut self.cx.pending_output),
+            Some(SnapshotVerdict::Outdated) | None => return respond(&chunk, SnapshotState::Refused, &mut self.cx.pending_output),
         }
         if let Err(SnapshotRejected) =
-            self.jobs.incoming_snapshots.accept_chunk(chunk, &mut self.cx.key_space, &mut self.cx.out)
+            self.jobs.incoming_snapshots.accept_chunk(chunk, &mut self.cx.key_space, &mut self.cx.pending_output)
         {
             self.check_membership_soon();
         }
@@ -89,15 +89,15 @@ impl Store {
 
     /// Writes as many received snapshot chunks as the ready cycle's budget allows, and starts installing each snapshot
     /// that is complete.
-    pub(in crate::store) fn stage_incoming_snapshots(&mut self, batch: &mut Batch) -> Result<SyncMode, EngineError> {
-        let mut sync_mode = SyncMode::Deferred;
-        let mut budget = Budget::with_bytes(self.cx.config.snapshot_chunk_bytes);
+    pub(in crate::store) fn stage_incoming_snapshots(&mut self, batch: &mut Batch) -> Result<BatchSyncMode, EngineError> {
+        let mut sync_mode = BatchSyncMode::Deferred;
+        let mut budget = CycleWorkBudget::with_bytes(self.cx.config.snapshot_chunk_bytes);
         for shard in self.jobs.incoming_snapshots.shards_with_ready_chunks() {
             match self.jobs.incoming_snapshots.stage_chunks(shard, batch, &mut budget, &self.replicas, &mut self.cx) {
                 Ok(Some(complete)) => {
-                    let has_begun = self.check_and_install(complete, batch)?;
+                    let has_begun = self.validate_and_install_snapshot(complete, batch)?;
                     if has_begun {
-                        sync_mode = SyncMode::Blocking;
+                        sync_mode = BatchSyncMode::Blocking;
                     }
                 }
                 Ok(None) => {}
@@ -106,7 +106,7 @@ impl Store {
         }
         if self.jobs.incoming_snapshots.has_staged_rows_to_delete() {
             let rows = (&batch.view().clone(), &[][..], self.cx.config.snapshot_chunk_bytes);
-            self.jobs.background_reads.try_background_work(BackgroundWork::StaleStagedRows, rows, || {
+            self.jobs.background_reads.try_work_without_blocking(BackgroundWork::AbortedSnapshotCleanup, rows, || {
                 self.jobs.incoming_snapshots.delete_stale_staged_rows(batch, &mut budget)
             })?;
         }
@@ -143,29 +143,29 @@ impl Store {
 
     /// Validates a fully staged snapshot, and starts installing it if raft still needs it. Returns whether the
     /// installation started.
-    fn check_and_install(&mut self, incoming: IncomingSnapshot, batch: &mut Batch) -> Result<bool, EngineError> {
-        let shard = incoming.header.shard;
-        let range = incoming.header.range.clone().expect("snapshot header has a range");
+    fn validate_and_install_snapshot(&mut self, incoming: IncomingSnapshot, batch: &mut Batch) -> Result<bool, EngineError> {
+        let shard = incoming.snapshot_message.shard;
+        let range = incoming.snapshot_message.range.clone().expect("snapshot header has a range");
         let may_install = is_intact(&incoming, batch.view())?
-            && self.cx.key_space.orphaned_ranges.are_superseded_by(&range, incoming.header.epoch)
-            && self.with_group(shard, |group| group.check_snapshot(&incoming.header)) == Some(SnapshotVerdict::Needed)
+            && self.cx.key_space.orphaned_ranges.are_superseded_by(&range, incoming.snapshot_message.epoch)
+            && self.with_group(shard, |group| group.check_snapshot(&incoming.snapshot_message)) == Some(SnapshotVerdict::Needed)
             && !self.replicas.is_in_state(shard, StateKind::Removing);
         if !may_install {
             probe!(Snapshots, "a snapshot is not needed any more when its last chunk is staged");
             self.jobs.incoming_snapshots.clean_up_aborted(&incoming, &mut self.cx.key_space);
-            self.cx.out.send_after_commit.push(ack(&incoming.header, incoming.id, SnapshotState::Refused));
+            self.cx.pending_output.send_after_commit.push(build_snapshot_ack(&incoming.snapshot_message, incoming.snapshot_id, SnapshotState::Refused));
             return Ok(false);
         }
         self.cx.key_space.drop_orphaned_ranges(&range, None, batch);
-        if replica_missed_split(&incoming.header, &self.replicas) {
+        if replica_missed_split(&incoming.snapshot_message, &self.replicas) {
             self.keep_split_off_rows(shard, &range, batch);
         }
-        let IncomingSnapshot { header, id, stage_id, bypasses_staging: is_in_place, .. } = incoming;
+        let IncomingSnapshot { snapshot_message: header, snapshot_id: id, staging_id: stage_id, bypasses_staging: is_in_place, .. } = incoming;
         let to_clear = if is_in_place {
             // The rows were written directly to the data table, so none have to be moved or cleared. Remove the mark
             // that would make them garbage after a crash: the installation record, written in this batch, keeps them
             // from now on.
-            Garbage::mark_snapshot_finished(shard, batch);
+            GarbageRanges::mark_snapshot_finished(shard, batch);
             Vec::new()
         } else {
             ranges_to_clear(&header, &self.replicas, &self.cx.key_space.garbage)
@@ -186,7 +186,7 @@ impl Store {
             self.cx.pending_requests.count_of(shard) > 0,
             "a snapshot begins to replace the rows while reads wait"
         );
-        self.cx.out.trace_events.push(TraceEvent::InstallingSnapshot { shard, replica, index });
+        self.cx.pending_output.trace_events.push(TraceEvent::InstallingSnapshot { shard, replica, index });
         self.begin_snapshot_install(shard, installing);
         Ok(true)
     }
@@ -211,7 +211,7 @@ impl Store {
         &mut self,
         batch: &mut Batch,
     ) -> Result<Vec<SnapshotInstallRecord>, EngineError> {
-        let mut budget = Budget::with_bytes(self.cx.config.snapshot_chunk_bytes);
+        let mut budget = CycleWorkBudget::with_bytes(self.cx.config.snapshot_chunk_bytes);
         let mut in_place = Vec::new();
         let mut failed = Vec::new();
         for shard in self.replicas.in_state(StateKind::Installing).clone() {
@@ -221,7 +221,7 @@ impl Store {
             let installing = self.replicas.installing_mut(shard).expect("it is listed as installing");
             let rows = (&batch.view().clone(), &[][..], self.cx.config.snapshot_chunk_bytes);
             let work = || catch_replica_fault(|| installing.advance_install(batch, &mut budget));
-            match self.jobs.background_reads.try_background_work(BackgroundWork::SnapshotInstallations, rows, work)? {
+            match self.jobs.background_reads.try_work_without_blocking(BackgroundWork::SnapshotInstallations, rows, work)? {
                 Some(Ok(true)) => in_place.push(shard),
                 Some(Ok(false)) | None => {}
                 Some(Err(fault)) => failed.push((shard, fault.0)),
@@ -244,7 +244,7 @@ impl Store {
     ///
     /// A replica that was quarantined while raft processed the snapshot has the new rows but its old metadata. Its
     /// record in `Table::Install` is kept, so that the installation resumes when the replica is reopened.
-    pub(in crate::store) fn acknowledge_installed(&mut self, installed: Vec<SnapshotInstallRecord>, batch: &mut Batch) {
+    pub(in crate::store) fn acknowledge_installed_snapshots(&mut self, installed: Vec<SnapshotInstallRecord>, batch: &mut Batch) {
         for SnapshotInstallRecord { header, id, snapshot_staging_id: stage_id, .. } in installed {
             if let Some(quarantined) = self.replicas.quarantined_mut(header.shard) {
                 quarantined.snapshot_staging_id = Some(stage_id);
@@ -257,7 +257,7 @@ impl Store {
                 replica.change_histories.reset(revision, self.jobs.history_budget.is_backup_active());
             }
             batch.delete(Table::Install, group_key(header.shard));
-            self.cx.out.send_after_commit.push(ack(&header, id, SnapshotState::Done));
+            self.cx.pending_output.send_after_commit.push(build_snapshot_ack(&header, id, SnapshotState::Done));
         }
     }
 }

@@ -21,8 +21,8 @@ use crate::{
     raft::Group,
     shard::KvMachine,
     store::{
-        budget::{Budget, delete_within_budget, read_within_budget},
-        keyspace::garbage::Garbage,
+        budget::{CycleWorkBudget, delete_within_budget, read_within_budget},
+        keyspace::garbage::GarbageRanges,
         lifecycle::replica::{Replicas, SnapshotInstallRecord},
         panic_guard::catch_replica_fault,
     },
@@ -41,7 +41,7 @@ impl SnapshotInstallRecord {
     }
 
     /// Deletes old rows and moves staged rows until the budget is exhausted. Returns true once all rows are in place.
-    pub(super) fn advance_install(&mut self, batch: &mut Batch, budget: &mut Budget) -> Result<bool, EngineError> {
+    pub(super) fn advance_install(&mut self, batch: &mut Batch, budget: &mut CycleWorkBudget) -> Result<bool, EngineError> {
         planted!(KeepOldRows, self.ranges_to_clear.clear());
         while let Some(range) = self.ranges_to_clear.first_mut().filter(|_| !budget.is_exhausted()) {
             match delete_within_budget(Table::Data, &range.start, &range.end, batch, budget)? {
@@ -61,7 +61,7 @@ impl SnapshotInstallRecord {
     }
 
     /// Moves staged rows into the data table, as many as `budget` allows. Returns true once none are left.
-    fn move_staged_rows(&mut self, batch: &mut Batch, budget: &mut Budget) -> Result<bool, EngineError> {
+    fn move_staged_rows(&mut self, batch: &mut Batch, budget: &mut CycleWorkBudget) -> Result<bool, EngineError> {
         assert!(self.has_deleted_old_rows, "moving snapshot rows before the old rows are deleted");
         let first = staged_row_key(self.snapshot_staging_id, &[]);
         let end = staged_row_key(self.snapshot_staging_id + 1, &[]);
@@ -92,16 +92,16 @@ pub fn replica_missed_split(header: &RaftMessage, replicas: &Replicas) -> bool {
 /// Returns the key ranges to clear before installing a raft snapshot: the snapshot's range, and the replica's old
 /// range. The old range is omitted if the shard has been split and the replica never applied that split. The rows that
 /// were split off are then deleted later.
-pub fn ranges_to_clear(header: &RaftMessage, replicas: &Replicas, garbage: &Garbage) -> Vec<KeyRange> {
+pub fn ranges_to_clear(header: &RaftMessage, replicas: &Replicas, garbage: &GarbageRanges) -> Vec<KeyRange> {
     let old = replicas.descriptor(header.shard).filter(|_| !garbage.has_deferred_rows(header.shard));
     header.range.iter().chain(old.map(|old| &old.range)).cloned().collect()
 }
 
 /// Returns whether the staged rows match the sender's stats, and the snapshot's shard and range match its header.
 pub fn is_intact(incoming: &IncomingSnapshot, view: &View) -> Result<bool, EngineError> {
-    let header = &incoming.header;
-    let shard = incoming.header.shard;
-    let senders_machine = catch_replica_fault(|| Group::<KvMachine>::snapshot_machine(header, view))?;
+    let header = &incoming.snapshot_message;
+    let shard = incoming.snapshot_message.shard;
+    let senders_machine = catch_replica_fault(|| Group::<KvMachine>::machine_from_snapshot(header, view))?;
     let is_same = |machine: &KvMachine| {
         let Shard { id, range, .. } = machine.shard();
         machine.stats() == incoming.received_row_stats && *id == shard && Some(range) == header.range.as_ref()

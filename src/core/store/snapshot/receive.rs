@@ -23,9 +23,9 @@ use crate::{
     shard::ShardStats,
     store::{
         Send, StoreConfig, StoreReady,
-        budget::{Budget, delete_within_budget},
+        budget::{CycleWorkBudget, delete_within_budget},
         context::Context,
-        keyspace::{KeySpace, garbage::Garbage},
+        keyspace::{KeySpace, garbage::GarbageRanges},
         lifecycle::replica::Replicas,
         panic_guard::{ReplicaFault, catch_panic},
     },
@@ -39,17 +39,17 @@ const INCOMING_SNAPSHOTS_MAX: Threshold<usize> = threshold!("snapshots-received"
 /// How far ahead of the next expected chunk a chunk may be and still be buffered. Later chunks are dropped and resent.
 const BUFFERED_CHUNKS_MAX: Threshold<u32> = threshold!("chunks-ahead", 64);
 /// An incoming snapshot is aborted after this many election timeouts without progress. The sender times out sooner.
-const IDLE_TIMEOUT_ELECTIONS: u64 = 8;
+const IDLE_ELECTION_TIMEOUTS_MAX: u64 = 8;
 
 /// The state of one incoming snapshot.
 pub struct IncomingSnapshot {
     /// The raft snapshot message, which is passed to raft once all rows are in place.
-    pub header: RaftMessage,
-    pub id: SnapshotId,
+    pub snapshot_message: RaftMessage,
+    pub snapshot_id: SnapshotId,
     /// The raft term of the leader that sends the snapshot.
     term: u64,
     /// The id under which the snapshot's rows are stored in the staging table.
-    pub stage_id: u64,
+    pub staging_id: u64,
     /// Whether the rows are written directly to [`Table::Data`] instead of being staged. Decided at the first chunk.
     pub bypasses_staging: bool,
     next_chunk: u32,
@@ -65,12 +65,12 @@ pub struct IncomingSnapshot {
 
 impl IncomingSnapshot {
     fn is_same_snapshot(&self, chunk: &SnapshotChunk) -> bool {
-        self.id == chunk.id && self.header.from == chunk.raft_message.from
+        self.snapshot_id == chunk.id && self.snapshot_message.from == chunk.raft_message.from
     }
 
     /// Returns whether `chunk` belongs to a newer snapshot: one from a later term, or a later one from the same leader.
     fn is_older_than(&self, chunk: &SnapshotChunk) -> bool {
-        (self.term, self.id) < (term(&chunk.raft_message), chunk.id)
+        (self.term, self.snapshot_id) < (raft_message_term(&chunk.raft_message), chunk.id)
     }
 
     /// Buffers a chunk, which may arrive out of order. Drops it if it is already staged or too far ahead.
@@ -82,22 +82,22 @@ impl IncomingSnapshot {
         }
     }
 
-    fn has_next(&self) -> bool {
+    fn has_next_chunk(&self) -> bool {
         self.buffered_chunks.contains_key(&self.next_chunk)
     }
 }
 
-fn term(header: &RaftMessage) -> u64 {
+fn raft_message_term(header: &RaftMessage) -> u64 {
     Message::parse_from_bytes(&header.message).map_or(0, |message| message.term)
 }
 
-pub fn ack(header: &RaftMessage, id: SnapshotId, state: SnapshotState) -> Send {
-    Send::ChunkAck { to: header.from.store, ack: SnapshotAck { shard: header.shard, replica: header.to, id, state } }
+pub fn build_snapshot_ack(header: &RaftMessage, id: SnapshotId, state: SnapshotState) -> Send {
+    Send::ChunkAck { to: header.from.store, ack: SnapshotAck { shard: header.shard, replica: header.to, id, receiver_state: state } }
 }
 
 /// Acknowledges or rejects `chunk` with `state`, without waiting for the batch to commit.
 pub fn respond(chunk: &SnapshotChunk, state: SnapshotState, out: &mut StoreReady) {
-    out.send_before_commit.push(ack(&chunk.raft_message, chunk.id, state));
+    out.send_before_commit.push(build_snapshot_ack(&chunk.raft_message, chunk.id, state));
 }
 
 /// The error for a rejected snapshot: another owner has its keys, or too many snapshots are being received.
@@ -108,8 +108,8 @@ pub struct SnapshotRejected;
 pub struct IncomingSnapshots {
     by_shard: BTreeMap<ShardId, IncomingSnapshot>,
     /// The staging ids whose rows are no longer needed, each with the key at which to resume deleting.
-    stale_stage_cursors: BTreeMap<u64, Vec<u8>>,
-    last_stage_id: u64,
+    staging_cleanup_cursors: BTreeMap<u64, Vec<u8>>,
+    last_staging_id: u64,
     /// The shard whose snapshot chunks were last written to the staging table. The next write continues with the
     /// following shard, round-robin, because a sender aborts a snapshot that makes no progress.
     last_staged_shard: ShardId,
@@ -133,7 +133,7 @@ impl IncomingSnapshots {
             let is_within = header.range.as_ref().is_some_and(|range| range.overlaps(&right.range));
             is_within && header.epoch.version <= right.epoch.version
         };
-        self.by_shard.iter().filter(|(_, incoming)| is_older(&incoming.header)).map(|(shard, _)| *shard).collect()
+        self.by_shard.iter().filter(|(_, incoming)| is_older(&incoming.snapshot_message)).map(|(shard, _)| *shard).collect()
     }
 
     /// Finds the staged rows on disk at startup, and schedules them for deletion unless their staging id is in
@@ -141,35 +141,35 @@ impl IncomingSnapshots {
     pub fn open(view: &View, installing: &BTreeSet<u64>) -> Result<IncomingSnapshots, EngineError> {
         let mut snapshots = IncomingSnapshots::default();
         while let Some(row) =
-            view.scan_previews(Table::Stage, &staged_row_key(snapshots.last_stage_id + 1, &[]), &[])?.next()
+            view.scan_previews(Table::Stage, &staged_row_key(snapshots.last_staging_id + 1, &[]), &[])?.next()
         {
             let (key, _) = row?;
             let number = key.first_chunk().map(|bytes| u64::from_be_bytes(*bytes));
-            snapshots.last_stage_id = number
+            snapshots.last_staging_id = number
                 .ok_or_else(|| EngineError::CorruptRow(format!("invalid key {key:?} in the snapshot staging table")))?;
-            if !installing.contains(&snapshots.last_stage_id) {
+            if !installing.contains(&snapshots.last_staging_id) {
                 probe!(Snapshots, "a start finds rows of a snapshot that was arriving");
-                snapshots.discard_staged_rows(snapshots.last_stage_id);
+                snapshots.discard_staged_rows(snapshots.last_staging_id);
             }
         }
-        snapshots.last_stage_id = snapshots.last_stage_id.max(installing.last().copied().unwrap_or(0));
+        snapshots.last_staging_id = snapshots.last_staging_id.max(installing.last().copied().unwrap_or(0));
         Ok(snapshots)
     }
 
     /// Returns whether any snapshot has its next chunk ready to be staged.
     pub fn has_rows_to_copy(&self) -> bool {
-        self.by_shard.values().any(IncomingSnapshot::has_next)
+        self.by_shard.values().any(IncomingSnapshot::has_next_chunk)
     }
 
     /// Returns whether [`Self::delete_stale_staged_rows`] has rows to delete.
     pub fn has_staged_rows_to_delete(&self) -> bool {
-        !self.stale_stage_cursors.is_empty()
+        !self.staging_cleanup_cursors.is_empty()
     }
 
     /// Schedules the deletion of the rows that an incoming raft snapshot has written to the staging table under the id
     /// `stage`.
     pub fn discard_staged_rows(&mut self, stage: u64) {
-        self.stale_stage_cursors.insert(stage, staged_row_key(stage, &[]));
+        self.staging_cleanup_cursors.insert(stage, staged_row_key(stage, &[]));
     }
 
     /// Accepts a chunk of a snapshot that its replica needs. The first chunk of a newer snapshot replaces the one in
@@ -184,22 +184,22 @@ impl IncomingSnapshots {
             Some(current) if current.is_same_snapshot(&chunk) => {
                 if chunk.number < current.next_chunk {
                     probe!(Snapshots, "a chunk of a snapshot arrives again");
-                    out.send_before_commit.push(ack(
-                        &current.header,
-                        current.id,
+                    out.send_before_commit.push(build_snapshot_ack(
+                        &current.snapshot_message,
+                        current.snapshot_id,
                         SnapshotState::ChunksStaged(current.next_chunk),
                     ));
                 }
                 current.buffer_chunk(chunk);
             }
             Some(current) if !current.is_older_than(&chunk) => {}
-            _ if chunk.number == 0 => return self.begin(chunk, keys, out),
+            _ if chunk.number == 0 => return self.begin_receiving(chunk, keys, out),
             _ => respond(&chunk, SnapshotState::Refused, out),
         }
         Ok(())
     }
 
-    fn begin(
+    fn begin_receiving(
         &mut self,
         chunk: SnapshotChunk,
         keys: &mut KeySpace,
@@ -219,12 +219,12 @@ impl IncomingSnapshots {
             return Err(SnapshotRejected);
         }
         keys.reserve(shard, range);
-        self.last_stage_id += 1;
+        self.last_staging_id += 1;
         let incoming = IncomingSnapshot {
-            header: chunk.raft_message.clone(),
-            id: chunk.id,
-            term: term(&chunk.raft_message),
-            stage_id: self.last_stage_id,
+            snapshot_message: chunk.raft_message.clone(),
+            snapshot_id: chunk.id,
+            term: raft_message_term(&chunk.raft_message),
+            staging_id: self.last_staging_id,
             bypasses_staging: false,
             next_chunk: 0,
             buffered_chunks: BTreeMap::from([(0, chunk)]),
@@ -233,7 +233,7 @@ impl IncomingSnapshots {
             largest_chunk_bytes: 0,
         };
         assert!(
-            !self.stale_stage_cursors.contains_key(&incoming.stage_id),
+            !self.staging_cleanup_cursors.contains_key(&incoming.staging_id),
             "{shard}: new staging id is scheduled for deletion"
         );
         self.by_shard.insert(shard, incoming);
@@ -250,13 +250,13 @@ impl IncomingSnapshots {
     /// Releases the key reservation of an aborted snapshot, and schedules its rows for deletion. The snapshot must
     /// already be removed from `by_shard`.
     pub fn clean_up_aborted(&mut self, incoming: &IncomingSnapshot, keys: &mut KeySpace) {
-        let shard = incoming.header.shard;
-        match incoming.header.range.clone().filter(|_| incoming.bypasses_staging) {
+        let shard = incoming.snapshot_message.shard;
+        match incoming.snapshot_message.range.clone().filter(|_| incoming.bypasses_staging) {
             Some(range) => {
                 probe!(Snapshots, "a snapshot is given up after it has written rows in place");
                 keys.garbage.add_aborted_snapshot(shard, range);
             }
-            None => self.discard_staged_rows(incoming.stage_id),
+            None => self.discard_staged_rows(incoming.staging_id),
         }
         planted!(KeepRangeOfAbortedSnapshot, return);
         keys.release_reserved_range(shard);
@@ -264,12 +264,12 @@ impl IncomingSnapshots {
 
     /// Aborts the snapshots whose senders have timed out.
     pub fn tick(&mut self, config: &StoreConfig, keys: &mut KeySpace) {
-        let timeout = IDLE_TIMEOUT_ELECTIONS * config.group.election_ticks as u64;
+        let timeout = IDLE_ELECTION_TIMEOUTS_MAX * config.group.election_ticks as u64;
         let mut silent = Vec::new();
         for (shard, incoming) in &mut self.by_shard {
             incoming.idle_ticks += 1;
             let transfer_ticks = config.group.election_ticks as u64
-                * (incoming.largest_chunk_bytes / super::send::SLOWEST_LINK_BYTES_PER_TIMEOUT);
+                * (incoming.largest_chunk_bytes / super::send::SLOWEST_LINK_BYTES_PER_ELECTION_TIMEOUT);
             if incoming.idle_ticks > timeout + transfer_ticks {
                 silent.push(*shard);
             }
@@ -279,7 +279,7 @@ impl IncomingSnapshots {
 
     /// Returns the shards whose next chunk has arrived, in round-robin order.
     pub fn shards_with_ready_chunks(&self) -> Vec<ShardId> {
-        let have_chunks = self.by_shard.iter().filter(|(_, incoming)| incoming.has_next());
+        let have_chunks = self.by_shard.iter().filter(|(_, incoming)| incoming.has_next_chunk());
         let mut shards: Vec<_> = have_chunks.map(|(shard, _)| *shard).collect();
         shards.sort_by_key(|shard| *shard <= self.last_staged_shard);
         shards
@@ -291,7 +291,7 @@ impl IncomingSnapshots {
         &mut self,
         shard: ShardId,
         batch: &mut Batch,
-        budget: &mut Budget,
+        budget: &mut CycleWorkBudget,
         replicas: &Replicas,
         cx: &mut Context,
     ) -> Result<Option<IncomingSnapshot>, ReplicaFault> {
@@ -308,18 +308,18 @@ impl IncomingSnapshots {
                 "{shard}: rows are staged for keys that are not reserved"
             );
             let has_data = replicas.descriptor(shard).is_some();
-            if let Err(error) = catch_panic(|| stage(incoming, &chunk, has_data, batch, budget))? {
+            if let Err(error) = catch_panic(|| write_chunk_rows(incoming, &chunk, has_data, batch, budget))? {
                 log::warn!(%shard, %error, "aborted an incoming snapshot");
                 self.abort(shard, &mut cx.key_space);
-                cx.out.send_after_commit.push(ack(&chunk.raft_message, chunk.id, SnapshotState::Refused));
+                cx.pending_output.send_after_commit.push(build_snapshot_ack(&chunk.raft_message, chunk.id, SnapshotState::Refused));
                 break;
             }
-            cx.out.trace_events.push(TraceEvent::ChunkStaged {
+            cx.pending_output.trace_events.push(TraceEvent::ChunkStaged {
                 shard,
                 replica: chunk.raft_message.to.replica,
                 chunk: chunk.number,
             });
-            cx.out.send_after_commit.push(ack(
+            cx.pending_output.send_after_commit.push(build_snapshot_ack(
                 &chunk.raft_message,
                 chunk.id,
                 SnapshotState::ChunksStaged(chunk.number + 1),
@@ -332,8 +332,8 @@ impl IncomingSnapshots {
     }
 
     /// Deletes the staged rows of aborted snapshots, as many as `budget` allows.
-    pub fn delete_stale_staged_rows(&mut self, batch: &mut Batch, budget: &mut Budget) -> Result<(), EngineError> {
-        while let Some(mut stage) = self.stale_stage_cursors.first_entry().filter(|_| !budget.is_exhausted()) {
+    pub fn delete_stale_staged_rows(&mut self, batch: &mut Batch, budget: &mut CycleWorkBudget) -> Result<(), EngineError> {
+        while let Some(mut stage) = self.staging_cleanup_cursors.first_entry().filter(|_| !budget.is_exhausted()) {
             match delete_within_budget(Table::Stage, stage.get(), &staged_row_key(stage.key() + 1, &[]), batch, budget)?
             {
                 Some(next) => drop(stage.insert(next)),
@@ -344,30 +344,30 @@ impl IncomingSnapshots {
     }
 }
 
-fn stage(
+fn write_chunk_rows(
     incoming: &mut IncomingSnapshot,
     chunk: &SnapshotChunk,
     has_data: bool,
     batch: &mut Batch,
-    budget: &mut Budget,
+    budget: &mut CycleWorkBudget,
 ) -> Result<(), EngineError> {
-    let shard = incoming.header.shard;
-    let range = incoming.header.range.as_ref().expect("snapshot header has a range");
+    let shard = incoming.snapshot_message.shard;
+    let range = incoming.snapshot_message.range.as_ref().expect("snapshot header has a range");
     // Write the snapshot's rows directly to the data table, without staging them, only if that table has no rows in the
     // range. Existing rows may be kept for a grace period or belong to a quarantined replica, and must stay until the
     // snapshot is installed. The check costs one lookup per snapshot.
     let is_empty =
         || Ok::<_, EngineError>(batch.scan_previews(Table::Data, &range.start, &range.end)?.next().is_none());
-    if chunk.number == 0 && !has_data && BlockingMode::Blocking.run(is_empty)? {
+    if chunk.number == 0 && !has_data && BlockingMode::Blocking.run_in_this_mode(is_empty)? {
         incoming.bypasses_staging = true;
-        Garbage::mark_snapshot_unfinished(shard, range, batch);
+        GarbageRanges::mark_snapshot_unfinished(shard, range, batch);
     }
     assert!(!incoming.bypasses_staging || !has_data, "{shard}: a snapshot writes over the rows of a replica");
     for (key, value) in chunk.rows()? {
         incoming.received_row_stats = incoming.received_row_stats.plus(ShardStats::from_row(&key, &value));
         budget.charge_row(key.len() + value.len());
         if !incoming.bypasses_staging {
-            batch.put(Table::Stage, staged_row_key(incoming.stage_id, &key), value);
+            batch.put(Table::Stage, staged_row_key(incoming.staging_id, &key), value);
         } else if range.contains(&key) {
             batch.put(Table::Data, key, value);
         } else {
@@ -405,10 +405,10 @@ mod tests {
         let buffered = BTreeMap::new();
         let stats = ShardStats::default();
         let mut incoming = IncomingSnapshot {
-            header: header(),
-            id: ID,
+            snapshot_message: header(),
+            snapshot_id: ID,
             term: 5,
-            stage_id: 1,
+            staging_id: 1,
             bypasses_staging: false,
             next_chunk: 10,
             buffered_chunks: buffered,
@@ -420,8 +420,8 @@ mod tests {
             incoming.buffer_chunk(SnapshotChunk::new(ID, number, false, header(), &[]));
         }
         assert!(incoming.buffered_chunks.keys().copied().eq(11..10 + BUFFERED_CHUNKS_MAX.get()));
-        assert!(!incoming.has_next() && incoming.idle_ticks == 0);
+        assert!(!incoming.has_next_chunk() && incoming.idle_ticks == 0);
         incoming.buffer_chunk(SnapshotChunk::new(ID, 10, false, header(), &[]));
-        assert!(incoming.has_next() && incoming.buffered_chunks.len() == BUFFERED_CHUNKS_MAX.get() as usize);
+        assert!(incoming.has_next_chunk() && incoming.buffered_chunks.len() == BUFFERED_CHUNKS_MAX.get() as usize);
     }
 }

@@ -18,7 +18,7 @@ use crate::{
     invariant::invariant,
     log,
     probe::probe,
-    raft::{Outgoing, SEND_WINDOW_MIN, SendWindows},
+    raft::{OutgoingRaftMessage, SEND_WINDOW_MIN, SendWindows},
     store::{
         Send, StoreConfig, StoreReady,
         context::Context,
@@ -34,17 +34,17 @@ use crate::{
 };
 
 /// The delay, in ticks, before a chunk that hit a corrupt value is read again.
-const REPAIR_WAIT_TICKS: u64 = 3;
+const CORRUPT_CHUNK_RETRY_TICKS: u64 = 3;
 
 /// Chunks are sized so that this many fit into the flow control window of the receiving store.
 const CHUNKS_PER_WINDOW: u64 = 4;
 /// The bytes that even the slowest link is assumed to carry within one election timeout.
-pub(super) const SLOWEST_LINK_BYTES_PER_TIMEOUT: u64 = 128 << 10;
+pub(super) const SLOWEST_LINK_BYTES_PER_ELECTION_TIMEOUT: u64 = 128 << 10;
 
 /// The state of one outgoing snapshot.
 struct OutgoingSnapshot {
-    id: SnapshotId,
-    header: RaftMessage,
+    snapshot_id: SnapshotId,
+    snapshot_message: RaftMessage,
     /// The engine view from which the snapshot's rows are read. It counts as idle since the receiver last made
     /// progress, or since chunks were last resent.
     view: PinnedView,
@@ -52,7 +52,7 @@ struct OutgoingSnapshot {
     /// The first key of each chunk by chunk number, from the first unacknowledged chunk to the next one to send.
     chunk_start_keys: BTreeMap<u32, Vec<u8>>,
     /// The size limit and the actual size in bytes of each unacknowledged chunk, by chunk number.
-    chunk_limits_and_sizes: BTreeMap<u32, (u64, u64)>,
+    unacked_chunk_sizes: BTreeMap<u32, (u64, u64)>,
     /// The flow control window of the receiving store in bytes, as of the last tick.
     send_window_bytes: u64,
     /// The number of chunks that the receiver has acknowledged.
@@ -63,7 +63,7 @@ struct OutgoingSnapshot {
     chunk_count: Option<u32>,
     /// Whether the receiver has acknowledged nothing new since the last resend.
     is_stalled: bool,
-    read_ahead: ChunkReadState,
+    next_chunk_state: ChunkReadState,
 }
 
 /// The read-ahead state of a snapshot's next chunk. A reader thread reads that chunk while earlier ones are in flight.
@@ -83,12 +83,12 @@ impl OutgoingSnapshot {
     }
 
     fn bytes_in_flight(&self) -> u64 {
-        self.chunk_limits_and_sizes.range(self.acked_chunks..self.next_chunk_number).map(|(_, (_, bytes))| bytes).sum()
+        self.unacked_chunk_sizes.range(self.acked_chunks..self.next_chunk_number).map(|(_, (_, bytes))| bytes).sum()
     }
 
     /// Returns the size limit for the next chunk, at most `maximum` bytes. A resent chunk reuses its original limit.
     fn chunk_bytes(&self, maximum: u64) -> u64 {
-        self.chunk_limits_and_sizes
+        self.unacked_chunk_sizes
             .get(&self.next_chunk_number)
             .map_or(maximum.min(self.send_window_bytes.div_ceil(CHUNKS_PER_WINDOW)), |(limit, _)| *limit)
     }
@@ -106,14 +106,14 @@ impl OutgoingSnapshot {
     }
 
     fn is_next_chunk_loaded(&self) -> bool {
-        matches!(&self.read_ahead, ChunkReadState::Read(chunk) if chunk.message.number == self.next_chunk_number)
+        matches!(&self.next_chunk_state, ChunkReadState::Read(chunk) if chunk.message.number == self.next_chunk_number)
     }
 
     /// Returns whether the next chunk still has to be read, and no read or repair is pending.
     fn must_read_next_chunk(&self) -> bool {
         self.has_next()
             && !self.is_next_chunk_loaded()
-            && matches!(self.read_ahead, ChunkReadState::Unread | ChunkReadState::Read(_))
+            && matches!(self.next_chunk_state, ChunkReadState::Unread | ChunkReadState::Read(_))
     }
 
     /// Rewinds to the first unacknowledged chunk. If all chunks are acknowledged but the installation is not, resends
@@ -139,9 +139,9 @@ impl OutgoingSnapshot {
     fn acknowledge(&mut self, number: u32) -> u64 {
         assert!(number > self.acked_chunks, "acknowledged chunk number must increase");
         let last = self.chunk_count.map_or(number, |total| total - 1);
-        let bytes = self.chunk_limits_and_sizes.range(self.acked_chunks..number).map(|(_, (_, bytes))| bytes).sum();
+        let bytes = self.unacked_chunk_sizes.range(self.acked_chunks..number).map(|(_, (_, bytes))| bytes).sum();
         self.chunk_start_keys.retain(|start, _| *start >= number.min(last));
-        self.chunk_limits_and_sizes.retain(|start, _| *start >= number.min(last));
+        self.unacked_chunk_sizes.retain(|start, _| *start >= number.min(last));
         (self.acked_chunks, self.is_stalled) = (number, false);
         self.view.mark_used();
         // After a lack of acknowledgements, the sender goes back and resends chunks. If this acknowledgement shows that
@@ -152,11 +152,11 @@ impl OutgoingSnapshot {
 
     /// Marks the next chunk as being read, and returns the job that reads it.
     fn begin_read(&mut self, bytes_max: u64) -> ChunkJob {
-        self.read_ahead = ChunkReadState::Reading;
+        self.next_chunk_state = ChunkReadState::Reading;
         ChunkJob {
-            id: self.id,
-            number: self.next_chunk_number,
-            header: self.header.clone(),
+            snapshot_id: self.snapshot_id,
+            chunk_number: self.next_chunk_number,
+            snapshot_message: self.snapshot_message.clone(),
             range: KeyRange {
                 start: self.chunk_start_keys[&self.next_chunk_number].clone(),
                 end: self.end_key.clone(),
@@ -169,11 +169,11 @@ impl OutgoingSnapshot {
     /// Returns the next chunk, which must already be read, and records it as in flight.
     fn take_next(&mut self) -> Box<SnapshotChunk> {
         let ChunkReadState::Read(Chunk { message, bytes_max, next_key }) =
-            std::mem::replace(&mut self.read_ahead, ChunkReadState::Unread)
+            std::mem::replace(&mut self.next_chunk_state, ChunkReadState::Unread)
         else {
             unreachable!("next chunk has not been read")
         };
-        let before = self.chunk_limits_and_sizes.insert(self.next_chunk_number, (bytes_max, message.bytes()));
+        let before = self.unacked_chunk_sizes.insert(self.next_chunk_number, (bytes_max, message.bytes()));
         invariant!(before.is_none_or(|(_, bytes)| bytes == message.bytes()), "resent chunk has different rows");
         self.next_chunk_number += 1;
         match next_key {
@@ -202,11 +202,11 @@ pub struct OutgoingSnapshots {
 impl OutgoingSnapshots {
     /// Stores a chunk that has been read. If a row was corrupt, returns the shard to quarantine and the reason.
     pub fn on_chunk_read(&mut self, read: ChunkReadResult) -> Result<Option<(ShardId, String)>, EngineError> {
-        let Some(job) = self.jobs.values_mut().find(|job| job.id == read.snapshot_id) else { return Ok(None) };
-        job.read_ahead = ChunkReadState::AwaitingRepair(REPAIR_WAIT_TICKS);
+        let Some(job) = self.jobs.values_mut().find(|job| job.snapshot_id == read.snapshot_id) else { return Ok(None) };
+        job.next_chunk_state = ChunkReadState::AwaitingRepair(CORRUPT_CHUNK_RETRY_TICKS);
         match read.chunk {
-            Ok(Ok(chunk)) => job.read_ahead = ChunkReadState::Read(chunk),
-            Ok(Err(fault)) => return Ok(Some((job.header.shard, fault.0))),
+            Ok(Ok(chunk)) => job.next_chunk_state = ChunkReadState::Read(chunk),
+            Ok(Err(fault)) => return Ok(Some((job.snapshot_message.shard, fault.0))),
             Err(EngineError::CorruptValue(_)) => probe!(Snapshots, "a snapshot waits for the repair of a value"),
             Err(error) => return Err(error),
         }
@@ -228,38 +228,38 @@ impl OutgoingSnapshots {
     }
 
     fn bytes_in_flight_to(&self, store: StoreId) -> u64 {
-        self.jobs.values().filter(|job| job.header.to.store == store).map(OutgoingSnapshot::bytes_in_flight).sum()
+        self.jobs.values().filter(|job| job.snapshot_message.to.store == store).map(OutgoingSnapshot::bytes_in_flight).sum()
     }
 
     fn may_send_chunk(&self, job: &OutgoingSnapshot, maximum: u32) -> bool {
-        job.may_send_chunk(maximum) && self.bytes_in_flight_to(job.header.to.store) < job.send_window_bytes
+        job.may_send_chunk(maximum) && self.bytes_in_flight_to(job.snapshot_message.to.store) < job.send_window_bytes
     }
 
     /// Starts sending the snapshot that a leader requested, as of `view`, replacing any earlier snapshot for the same
     /// replica. If too many snapshots are in progress, returns the receiver as the error.
-    pub fn begin(&mut self, placeholder: Outgoing, view: &View, cx: &mut Context) -> Result<(), (ShardId, ReplicaId)> {
+    pub fn begin(&mut self, placeholder: OutgoingRaftMessage, view: &View, cx: &mut Context) -> Result<(), (ShardId, ReplicaId)> {
         let header = placeholder.message;
         let to = (header.shard, header.to.replica);
         let Some(range) = header.range.clone() else { return Ok(()) };
-        if self.jobs.len() >= cx.config.snapshots_max && !self.jobs.contains_key(&to) {
+        if self.jobs.len() >= cx.config.outgoing_snapshots_max && !self.jobs.contains_key(&to) {
             return Err(to);
         }
         self.last_snapshot_number += 1;
         let id = SnapshotId { incarnation: cx.incarnation, number: self.last_snapshot_number };
         log::info!(shard = %header.shard, to = %header.to.store, "a snapshot is sent");
         let job = OutgoingSnapshot {
-            id,
-            header,
+            snapshot_id: id,
+            snapshot_message: header,
             view: PinnedView::new(view),
             end_key: range.end,
             chunk_start_keys: BTreeMap::from([(0, range.start)]),
-            chunk_limits_and_sizes: BTreeMap::new(),
+            unacked_chunk_sizes: BTreeMap::new(),
             send_window_bytes: SEND_WINDOW_MIN.get(),
             acked_chunks: 0,
             next_chunk_number: 0,
             chunk_count: None,
             is_stalled: false,
-            read_ahead: ChunkReadState::Unread,
+            next_chunk_state: ChunkReadState::Unread,
         };
         self.jobs.insert(to, job);
         Ok(())
@@ -280,7 +280,7 @@ impl OutgoingSnapshots {
         let mut failed = Vec::new();
         // Send the chunks of the oldest snapshots first. A snapshot that gets no share of the send window is eventually
         // aborted, and aborting the newest one wastes the least work.
-        let mut oldest_first: Vec<_> = self.jobs.iter().map(|(to, job)| (job.id, *to)).collect();
+        let mut oldest_first: Vec<_> = self.jobs.iter().map(|(to, job)| (job.snapshot_id, *to)).collect();
         oldest_first.sort_unstable();
         for (_, to) in oldest_first {
             if free_slots == 0 || bytes >= chunk_bytes {
@@ -298,13 +298,13 @@ impl OutgoingSnapshots {
                 let chunk = job.take_next();
                 bytes += chunk.bytes();
                 free_slots -= 1;
-                out.send_before_commit.push(Send::Chunk { to: job.header.to.store, chunk });
+                out.send_before_commit.push(Send::Chunk { to: job.snapshot_message.to.store, chunk });
             }
         }
         for job in self.jobs.values_mut().filter(|job| job.must_read_next_chunk()) {
             if readers.uses_reader_threads() {
                 let chunk = job.begin_read(chunk_bytes);
-                readers.submit(ReadQueue::Bulk, Some(job.header.shard), || (ReadOutput::Chunk(chunk.read()), Ok(())));
+                readers.submit(ReadQueue::Bulk, Some(job.snapshot_message.shard), || (ReadOutput::Chunk(chunk.read()), Ok(())));
             }
         }
         invariant!(
@@ -316,10 +316,10 @@ impl OutgoingSnapshots {
 
     /// Handles the receiver's acknowledgement of a chunk. Returns `None` if it is stale or a duplicate.
     pub fn acknowledge(&mut self, ack: &SnapshotAck, windows: &mut SendWindows) -> Option<AckOutcome> {
-        let job = self.jobs.get_mut(&(ack.shard, ack.replica.replica)).filter(|job| job.id == ack.id)?;
-        match ack.state {
+        let job = self.jobs.get_mut(&(ack.shard, ack.replica.replica)).filter(|job| job.snapshot_id == ack.id)?;
+        match ack.receiver_state {
             SnapshotState::ChunksStaged(number) if number > job.acked_chunks && job.has_sent(number) => {
-                windows.acknowledge(job.header.to.store, job.acknowledge(number));
+                windows.acknowledge(job.snapshot_message.to.store, job.acknowledge(number));
                 Some(AckOutcome::ChunksAcked)
             }
             SnapshotState::ChunksStaged(_) => None,
@@ -345,22 +345,22 @@ impl OutgoingSnapshots {
             replicas.group(*shard).is_some_and(|group| group.is_sending_snapshot(*replica))
         });
         let mut expired = Vec::new();
-        let queued: Vec<_> = self.jobs.values().map(|job| self.bytes_in_flight_to(job.header.to.store)).collect();
+        let queued: Vec<_> = self.jobs.values().map(|job| self.bytes_in_flight_to(job.snapshot_message.to.store)).collect();
         for ((to, job), queued) in self.jobs.iter_mut().zip(queued) {
             assert!(job.acked_chunks <= job.next_chunk_number, "a chunk is acknowledged before it is sent");
             if job.view.is_expired() {
                 expired.push(*to);
             }
             job.view.tick();
-            if let ChunkReadState::AwaitingRepair(ticks) = job.read_ahead {
-                job.read_ahead =
+            if let ChunkReadState::AwaitingRepair(ticks) = job.next_chunk_state {
+                job.next_chunk_state =
                     if ticks > 1 { ChunkReadState::AwaitingRepair(ticks - 1) } else { ChunkReadState::Unread };
             }
-            job.send_window_bytes = windows.window_for(job.header.to.store);
+            job.send_window_bytes = windows.window_for(job.snapshot_message.to.store);
             // Estimate how many ticks the queued snapshot bytes need to reach the receiver. Assume that the network
             // link carries one send window of bytes per election timeout. Double the result, because raft appends may
             // be queued on the same link.
-            let transfer_ticks = 2 * timeout * queued / job.send_window_bytes.max(SLOWEST_LINK_BYTES_PER_TIMEOUT);
+            let transfer_ticks = 2 * timeout * queued / job.send_window_bytes.max(SLOWEST_LINK_BYTES_PER_ELECTION_TIMEOUT);
             if job.view.idle_ticks() >= timeout + transfer_ticks {
                 job.resend();
             } else if job.view.idle_ticks() < transfer_ticks && job.chunks_in_flight() > 0 && !job.is_stalled {

@@ -13,7 +13,7 @@
 
 use std::time::Duration;
 
-use super::{TtlScheduler, state::ShardClock};
+use super::{TtlScheduler, state::ShardTtlClock};
 use crate::{
     planted,
     raft::{Group, TimestampedEntry},
@@ -40,8 +40,8 @@ impl Replica {
     /// Creates the TTL clock for a newly opened replica. A replica that a split created keeps the clock that it
     /// inherited.
     pub fn init_ttl_clock(&mut self, now: Instant) {
-        if let Some(time) = self.applied_time() {
-            self.ttl.clock.get_or_insert(ShardClock {
+        if let Some(time) = self.last_applied_timestamp() {
+            self.ttl.clock.get_or_insert(ShardTtlClock {
                 last_set_at: now,
                 shard_time_millis: time,
                 may_have_missed_downtime: true,
@@ -57,7 +57,7 @@ impl Replica {
     }
 
     /// Returns the latest timestamp that this replica has applied, or `None` if no key has ever had a TTL.
-    pub(super) fn applied_time(&self) -> Option<u64> {
+    pub(super) fn last_applied_timestamp(&self) -> Option<u64> {
         self.machine().map(|machine| machine.shard_time_millis()).filter(|time| *time > 0)
     }
 }
@@ -65,7 +65,7 @@ impl Replica {
 impl TtlScheduler {
     /// Resets the TTL clock of `replica` after it has applied a timestamped entry or a raft snapshot.
     pub fn set_clock(&self, replica: &mut Replica, entry: TimestampedEntry, now: Instant) {
-        let Some((group, time)) = replica.group().zip(replica.applied_time()) else { return };
+        let Some((group, time)) = replica.group().zip(replica.last_applied_timestamp()) else { return };
         if group.is_leader() && group.leadership().1 == entry.term {
             return;
         }
@@ -76,7 +76,7 @@ impl TtlScheduler {
         let is_fresh =
             |at: Instant| self.last_stall.is_none_or(|stall| at >= stall.ended_at + POST_STALL_BACKLOG_WINDOW);
         let has_gap = !arrival.is_some_and(is_fresh);
-        replica.ttl.clock = Some(ShardClock {
+        replica.ttl.clock = Some(ShardTtlClock {
             last_set_at: arrival.unwrap_or(now),
             shard_time_millis: time,
             may_have_missed_downtime: has_gap,
@@ -95,7 +95,7 @@ impl TtlScheduler {
             ttl.record_outage();
             // Have the leader write a fresh timestamp to the raft log. Its followers may have stalled too, between the
             // arrival of an entry and its commit, which would leave their TTL clocks behind.
-            ttl.require_time_logging();
+            ttl.request_clock_time_proposal();
         }
     }
 

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{SCAN_BYTES_PER_CYCLE, expire_entry_bytes_max, expiry_queue::EXPIRE_COMMAND_KEY_OVERHEAD_BYTES};
+use super::{TTL_SCAN_BYTES_PER_CYCLE, expiry_proposal_bytes_max, expiry_queue::EXPIRE_COMMAND_KEY_OVERHEAD_BYTES};
 use crate::{
     engine::{EngineError, View},
-    raft::{Group, Refused},
+    raft::{Group, RejectionReason},
     shard::Command,
-    store::{Store, budget::Budget, lifecycle::replica::Replica, readers::job::BackgroundWork, tokens::Proposer},
+    store::{Store, budget::CycleWorkBudget, lifecycle::replica::Replica, readers::job::BackgroundWork, tokens::InternalProposer},
     types::{ClusterVersion, Instant, ShardId},
 };
 
@@ -26,7 +26,7 @@ impl Store {
     /// Returns the timestamp for a command that is proposed in `shard` immediately after this call. All timestamps must
     /// come from here, since the leader may first have to log the offsets between the shard's TTL clock and the voters'
     /// wall clocks.
-    pub(in crate::store) fn proposal_timestamp(&mut self, shard: ShardId) -> Result<u64, Refused> {
+    pub(in crate::store) fn proposal_timestamp(&mut self, shard: ShardId) -> Result<u64, RejectionReason> {
         if !self.replicas.group(shard).is_some_and(Group::is_leader) {
             // This replica is not the leader, so its raft group will reject the proposal and the time is irrelevant.
             // Return a placeholder instead of an error, because passing the proposal to the group also wakes it if it
@@ -34,21 +34,21 @@ impl Store {
             return Ok(1);
         }
         if !self.replicas[shard].is_leader_with_valid_clock() {
-            return Err(Refused::Transferring);
+            return Err(RejectionReason::Transferring);
         }
-        self.propose_clock_update(shard, true)?;
+        self.propose_ttl_clock_update(shard, true)?;
         Ok(self.jobs.ttls.shard_time(&mut self.replicas[shard], &self.cx))
     }
 
-    fn propose_clock_update(&mut self, shard: ShardId, precedes_timestamp: bool) -> Result<(), Refused> {
+    fn propose_ttl_clock_update(&mut self, shard: ShardId, precedes_timestamp: bool) -> Result<(), RejectionReason> {
         if self.cx.cluster_version < ClusterVersion::SAFE_DEFAULTS {
             return Ok(());
         }
         if let Some(command) =
-            self.jobs.ttls.due_set_clock_command(&mut self.replicas[shard], precedes_timestamp, &self.cx)
+            self.jobs.ttls.clock_update_to_propose(&mut self.replicas[shard], precedes_timestamp, &self.cx)
         {
-            self.try_propose(shard, &command, Proposer::ClockUpdate)?;
-            self.replicas[shard].ttl.on_clock_proposed();
+            self.try_propose(shard, &command, InternalProposer::ClockUpdate)?;
+            self.replicas[shard].ttl.on_clock_update_proposed();
         }
         Ok(())
     }
@@ -56,15 +56,15 @@ impl Store {
     /// Continues the scans with which new leaders find the keys that have a TTL, and proposes the removal of expired
     /// keys.
     pub(in crate::store) fn advance_key_expiry(&mut self, view: &View) -> Result<(), EngineError> {
-        let mut budget = Budget::with_bytes(SCAN_BYTES_PER_CYCLE.get());
+        let mut budget = CycleWorkBudget::with_bytes(TTL_SCAN_BYTES_PER_CYCLE.get());
         for shard in self.jobs.ttls.shards_with_active_scan() {
             let mut locks = Vec::new();
             let end = self.replicas.descriptor(shard).map(|shard| shard.range.end.clone()).unwrap_or_default();
             let scan =
                 || self.jobs.ttls.continue_scan(&mut self.replicas[shard], view, &mut budget, &mut locks, &self.cx);
-            let scanned = self.jobs.background_reads.try_background_work(
+            let scanned = self.jobs.background_reads.try_work_without_blocking(
                 BackgroundWork::LockAndTtlScans,
-                (view, &end, SCAN_BYTES_PER_CYCLE.get()),
+                (view, &end, TTL_SCAN_BYTES_PER_CYCLE.get()),
                 scan,
             );
             for (key, owner) in locks {
@@ -97,7 +97,7 @@ impl Store {
             self.jobs.ttls.advance_clock_past_downtime(&mut self.replicas[shard], &self.cx);
             if may_propose && self.replicas[shard].is_leader_with_valid_clock() {
                 // Ignore a rejection, since the next tick retries.
-                let _ = self.propose_clock_update(shard, false);
+                let _ = self.propose_ttl_clock_update(shard, false);
             }
             self.remove_expired_keys(shard);
         }
@@ -106,7 +106,7 @@ impl Store {
     /// Prepares the shards that this store leads for a consistent snapshot, before writes pause. Each shard that may
     /// have expired keys proposes their removal, and logs its current time. The snapshot hides all keys that expired
     /// before that time, including those that the leader has not found yet or that did not fit into the removal.
-    pub(in crate::store) fn expire_before_snapshot(&mut self) {
+    pub(in crate::store) fn expire_keys_before_consistent_snapshot(&mut self) {
         if self.has_no_space_for_entries() {
             return;
         }
@@ -146,7 +146,7 @@ impl Store {
         let epoch_version = machine.shard().epoch.version;
         let token = self.proposal_timestamp(shard).ok().and_then(|time| {
             let keys = keys.iter().map(|(key, _)| key.clone()).collect();
-            self.propose(shard, &Command::RemoveExpired { epoch_version, time, keys }, Proposer::KeyExpiry)
+            self.propose(shard, &Command::RemoveExpired { epoch_version, time, keys }, InternalProposer::KeyExpiry)
         });
         self.replicas[shard].on_removal_proposed(token, keys);
         token.is_some()
@@ -163,7 +163,7 @@ impl Store {
     ) -> bool {
         let mut bytes = 0;
         keys.retain(|(key, _)| {
-            let fits = bytes < expire_entry_bytes_max(&self.cx.config);
+            let fits = bytes < expiry_proposal_bytes_max(&self.cx.config);
             bytes += key.len() + EXPIRE_COMMAND_KEY_OVERHEAD_BYTES;
             fits
         });

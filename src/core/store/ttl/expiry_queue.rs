@@ -41,11 +41,11 @@ impl Default for ExpiryQueue {
 impl ExpiryQueue {
     /// Returns whether the shard may have a key that expires, either in the queue or evicted from it.
     pub fn may_have_keys(&self) -> bool {
-        !self.by_time.is_empty() || self.has_evicted()
+        !self.by_time.is_empty() || self.has_evicted_keys()
     }
 
     /// Returns whether any key was evicted from the queue.
-    pub fn has_evicted(&self) -> bool {
+    pub fn has_evicted_keys(&self) -> bool {
         self.complete_until_millis != u64::MAX
     }
 
@@ -56,7 +56,7 @@ impl ExpiryQueue {
 
     /// Forgets that keys were evicted from this queue for lack of room. Call this when a scan of all rows starts,
     /// because the scan finds those keys again.
-    pub fn reset_evictions(&mut self) {
+    pub fn mark_as_complete(&mut self) {
         self.complete_until_millis = u64::MAX;
     }
 
@@ -154,7 +154,7 @@ mod tests {
         assert_eq!(queue.take_expired(2, 1000), [(key(0), 0), (key(1), 1)]);
         assert_eq!(queue.take_expired(count, usize::MAX).len(), KEYS_MAX - 2);
         assert!(queue.may_have_keys());
-        queue.reset_evictions();
+        queue.mark_as_complete();
         assert!(!queue.may_have_keys());
     }
 

@@ -20,10 +20,10 @@ impl Replica {
     #[inline]
     pub fn piggyback_shard_time(&self, message: &mut Message, cx: &mut Context) {
         match (message.get_msg_type(), message.entries.as_mut_slice()) {
-            (MessageType::MsgReadIndex, [context]) => context.index = self.time_for_followers(cx.now),
+            (MessageType::MsgReadIndex, [context]) => context.index = self.ttl_clock_for_followers(cx.now),
             (MessageType::MsgReadIndexResp, [context]) if context.index > 0 => {
                 let tokens = self.group().map_or(&[][..], |group| group.unconfirmed_reads(&context.data));
-                tokens.iter().for_each(|token| cx.pending_requests.set_leader_clock_time(*token, context.index));
+                tokens.iter().for_each(|token| cx.pending_requests.set_leader_clock_millis(*token, context.index));
             }
             _ => {}
         }
@@ -31,7 +31,7 @@ impl Replica {
 
     /// Returns the time on the shard's TTL clock to send to followers, or zero unless this replica is [a leader with a
     /// valid clock](Self::is_leader_with_valid_clock).
-    pub fn time_for_followers(&self, now: Instant) -> u64 {
-        if self.ttl.has_clock() && self.is_leader_with_valid_clock() { self.ttl.time_at(now) } else { 0 }
+    pub fn ttl_clock_for_followers(&self, now: Instant) -> u64 {
+        if self.ttl.has_ttl_clock() && self.is_leader_with_valid_clock() { self.ttl.time_at(now) } else { 0 }
     }
 }

@@ -23,22 +23,22 @@ use bytes::Bytes;
 use self::{
     clock::ProcessStall,
     expiry_queue::BYTES_PER_QUEUED_KEY,
-    state::{ExpiryState, ShardClock},
+    state::{ExpiryState, ShardTtlClock},
     wall_clocks::WallClocks,
 };
 use super::{
     StoreConfig,
-    budget::Budget,
+    budget::CycleWorkBudget,
     context::Context,
     lifecycle::replica::{Replica, Replicas},
     readers::{ReadJobScheduler, job::BackgroundWork},
 };
 use crate::{
-    engine::{EngineError, FlaggedKeys, View},
+    engine::{EngineError, RowMetadataSearchPage, View},
     invariant::invariant,
     planted,
     probe::probe,
-    raft::{Group, Outcome},
+    raft::{Group, ProposalOutcome},
     read_trace::{self, ReadPosition, ReadTrace},
     shard::{KvMachine, Reply, RowHeader},
     threshold::{Threshold, threshold},
@@ -47,9 +47,9 @@ use crate::{
 };
 
 /// The maximum bytes of rows that the TTL scan examines in one ready cycle.
-const SCAN_BYTES_PER_CYCLE: Threshold<u64> = threshold!("expiry-slice-bytes", 256 << 10);
+const TTL_SCAN_BYTES_PER_CYCLE: Threshold<u64> = threshold!("expiry-slice-bytes", 256 << 10);
 /// The limit on the total size in bytes of the keys in one `Expire` entry. The last key may exceed it.
-const EXPIRE_ENTRY_BYTES_MAX: Threshold<usize> = threshold!("expiry-entry-bytes", 16 << 10);
+const EXPIRY_PROPOSAL_BYTES_MAX: Threshold<usize> = threshold!("expiry-entry-bytes", 16 << 10);
 /// The minimum capacity of each shard's expiry queue, in keys, regardless of the number of shards.
 const EXPIRY_QUEUE_CAPACITY_MIN: usize = 1024;
 /// The maximum capacity of a shard's expiry queue, in keys. In production only the memory budget limits it.
@@ -59,11 +59,11 @@ const EXPIRY_QUEUE_CAPACITY_MAX: Threshold<usize> = threshold!("known-expiries",
 const CLOCK_PROPOSAL_INTERVAL_MILLIS: Threshold<u64> = threshold!("shard-time-millis", 60_000);
 /// The number of keys with a removal in flight at which a shard stops proposing further batches, so that mass expiry
 /// does not crowd out client requests.
-const REMOVALS_IN_FLIGHT_MAX: Threshold<usize> = threshold!("expiring-keys", 128);
+const KEY_REMOVALS_IN_FLIGHT_MAX: Threshold<usize> = threshold!("expiring-keys", 128);
 
 /// Returns the maximum bytes of keys in one `Expire` entry under this configuration. An entry may exceed it by one key.
-fn expire_entry_bytes_max(config: &StoreConfig) -> usize {
-    EXPIRE_ENTRY_BYTES_MAX.get().min(config.group.max_entry_bytes as usize / 2)
+fn expiry_proposal_bytes_max(config: &StoreConfig) -> usize {
+    EXPIRY_PROPOSAL_BYTES_MAX.get().min(config.group.max_entry_bytes as usize / 2)
 }
 
 /// What a leader must do next about the expired keys of a shard.
@@ -108,20 +108,20 @@ impl TtlScheduler {
             self.led_shards.remove(&shard);
             return None;
         };
-        let keys = cx.config.requests_bytes_max / BYTES_PER_QUEUED_KEY / (self.led_shards.len() + 1);
+        let keys = cx.config.pending_request_bytes_max / BYTES_PER_QUEUED_KEY / (self.led_shards.len() + 1);
         ttl.expiry_state.take_if(|expiries| expiries.term != group.leadership().1);
         let expiries = ttl.expiry_state.get_or_insert_with(|| {
             self.led_shards.insert(shard);
             Box::new(ExpiryState::new(group, machine, cx.now))
         });
-        let clock = ttl.clock.get_or_insert(ShardClock {
+        let clock = ttl.clock.get_or_insert(ShardTtlClock {
             last_set_at: cx.now,
             shard_time_millis: 1,
             may_have_missed_downtime: false,
         });
         planted!(
             UseNodeClockForTtls,
-            *clock = ShardClock { last_set_at: Instant(1), shard_time_millis: 1, may_have_missed_downtime: false }
+            *clock = ShardTtlClock { last_set_at: Instant(1), shard_time_millis: 1, may_have_missed_downtime: false }
         );
         expiries.ttl_clock_millis = clock.millis_at(cx.now).max(machine.shard_time_millis());
         expiries.queue_capacity = keys.max(EXPIRY_QUEUE_CAPACITY_MIN).min(EXPIRY_QUEUE_CAPACITY_MAX.get());
@@ -131,7 +131,7 @@ impl TtlScheduler {
     /// Starts a new leader's TTL scan once it has applied all earlier entries. Called after each ready cycle of
     /// `replica`.
     pub fn begin_scan(&mut self, replica: &mut Replica, cx: &Context) {
-        if !replica.ttl.has_clock() {
+        if !replica.ttl.has_ttl_clock() {
             return;
         }
         let has_applied_all = replica.group().is_some_and(Group::has_applied_own_term);
@@ -147,8 +147,8 @@ impl TtlScheduler {
 
     /// Starts scanning the rows that a merge has added to the shard, from the key `start` on, for keys with a TTL. Does
     /// nothing if such a scan is already in progress, because it will reach those rows anyway.
-    pub fn scan_from(&mut self, replica: &mut Replica, start: &[u8], cx: &Context) {
-        if replica.ttl.has_clock()
+    pub fn scan_merged_rows_for_ttls(&mut self, replica: &mut Replica, start: &[u8], cx: &Context) {
+        if replica.ttl.has_ttl_clock()
             && self.leader_expiry_state(replica, cx).is_some_and(|(expiries, _)| !expiries.needs_initial_scan)
         {
             self.scan_cursors.entry(replica.shard).or_insert_with(|| start.to_vec());
@@ -157,11 +157,11 @@ impl TtlScheduler {
 
     /// Returns the first key that the leader's TTL scan has not covered, or `None` if the scan is complete. The leader
     /// may not know the locks from that key on.
-    pub fn first_unscanned_key(&self, replica: &Replica) -> Option<&[u8]> {
+    pub fn first_key_awaiting_ttl_scan(&self, replica: &Replica) -> Option<&[u8]> {
         let group = replica.group()?;
         let expiries = replica.ttl.expiry_state.as_ref().filter(|own| own.term == group.leadership().1);
         let has_begun =
-            replica.applied_time().is_none() || expiries.is_some_and(|expiries| !expiries.needs_initial_scan);
+            replica.last_applied_timestamp().is_none() || expiries.is_some_and(|expiries| !expiries.needs_initial_scan);
         if !group.has_applied_own_term() || !has_begun {
             return Some(&[]);
         }
@@ -186,7 +186,7 @@ impl TtlScheduler {
         &mut self,
         replica: &mut Replica,
         view: &View,
-        budget: &mut Budget,
+        budget: &mut CycleWorkBudget,
         locks: &mut Vec<(Bytes, LockOwner)>,
         cx: &Context,
     ) -> Result<(), EngineError> {
@@ -255,7 +255,7 @@ impl TtlScheduler {
     ) -> Option<ExpiredKeyRemovalPlan> {
         let shard = replica.shard;
         let is_scanning = self.scan_cursors.contains_key(&shard);
-        let entry_bytes = expire_entry_bytes_max(&cx.config);
+        let entry_bytes = expiry_proposal_bytes_max(&cx.config);
         // Call `expiries` even if the shard may not propose a removal now, because the call also drops the expiry state
         // of a replica that is no longer the leader.
         let (expiries, machine) = self.leader_expiry_state(replica, cx)?;
@@ -266,7 +266,7 @@ impl TtlScheduler {
         // expired key is left in the queue, because the scan would only find those keys again.
         let has_expired = expiries.queue.earliest_expiry().is_some_and(|expiry| expiry < expiries.ttl_clock_millis);
         if !is_scanning && !has_expired && expiries.queue.may_have_evicted_expired_key(expiries.ttl_clock_millis) {
-            expiries.queue.reset_evictions();
+            expiries.queue.mark_as_complete();
             let start = machine.shard().range.start.clone();
             self.scan_cursors.insert(shard, start);
         }
@@ -274,10 +274,10 @@ impl TtlScheduler {
     }
 
     /// Handles the outcome of an `Expire` proposal, and requeues the keys that were not removed.
-    pub fn on_removal_outcome(&mut self, replica: &mut Replica, token: u64, outcome: &Outcome<Reply>, cx: &Context) {
+    pub fn on_removal_outcome(&mut self, replica: &mut Replica, token: u64, outcome: &ProposalOutcome<Reply>, cx: &Context) {
         let Some((expiries, _)) = self.leader_expiry_state(replica, cx) else { return };
-        let keys = expiries.removals_in_flight.remove(&token).unwrap_or_default();
-        let Outcome::Applied(Reply::Expired(remaining)) = outcome else {
+        let keys = expiries.key_removals_in_flight.remove(&token).unwrap_or_default();
+        let ProposalOutcome::Applied(Reply::Expired(remaining)) = outcome else {
             expiries.requeue(keys);
             return;
         };
@@ -308,7 +308,7 @@ impl TtlScheduler {
         let mut led_shards = BTreeSet::new();
         for Replica { shard, ttl, .. } in replicas.iter() {
             let Some(expiries) = &ttl.expiry_state else { continue };
-            invariant!(ttl.has_clock(), "{shard} has TTLs and no clock");
+            invariant!(ttl.has_ttl_clock(), "{shard} has TTLs and no clock");
             expiries.queue.check_invariants();
             led_shards.insert(*shard);
         }
@@ -327,7 +327,7 @@ impl Replica {
         let Some(expiries) = &mut self.ttl.expiry_state else { return };
         let Some(token) = token else { return expiries.requeue(keys) };
         expiries.must_propose_clock_time = false;
-        let before = expiries.removals_in_flight.insert(token, keys);
+        let before = expiries.key_removals_in_flight.insert(token, keys);
         assert!(before.is_none(), "{}: duplicate token for an Expire proposal", self.shard);
     }
 }
@@ -339,11 +339,11 @@ fn scan_rows(
     view: &View,
     from: &mut Vec<u8>,
     machine: &KvMachine,
-    budget: &mut Budget,
+    budget: &mut CycleWorkBudget,
     locks: &mut Vec<(Bytes, LockOwner)>,
 ) -> Result<bool, EngineError> {
     let end = &machine.shard().range.end;
-    let FlaggedKeys { keys, next_key, rows_seen, .. } = view.keys_with_metadata(from, end, budget.rows_left())?;
+    let RowMetadataSearchPage { keys, search_resume_key: next_key, examined_row_count: rows_seen, .. } = view.keys_with_row_metadata(from, end, budget.rows_left())?;
     let skipped_rows = rows_seen.saturating_sub(keys.len());
     for key in keys {
         from.clone_from(&key);
@@ -356,7 +356,7 @@ fn scan_rows(
         // uncached rows.
         budget.charge_row(
             key.len()
-                + if header.may_exceed_preview() {
+                + if header.may_exceed_row_preview() {
                     header.encoded_row_bytes
                 } else {
                     header.encoded_row_bytes.min(BYTES_PER_QUEUED_KEY)

@@ -12,7 +12,7 @@
 
 use std::time::Duration;
 
-use super::{TtlScheduler, state::ShardClock};
+use super::{TtlScheduler, state::ShardTtlClock};
 use crate::{
     planted,
     probe::probe,
@@ -24,7 +24,7 @@ use crate::{
 /// A shard's TTL clock may have missed downtime, which its leader then measures with the wall clocks of the voters.
 /// This is how long the leader waits for a majority of those clocks to agree. Voters send their clocks with their
 /// votes, so it rarely waits at all. After the timeout, it counts only the downtime that the available clocks prove.
-const WALL_CLOCK_WAIT: Duration = Duration::from_secs(1);
+const WALL_CLOCK_AGREEMENT_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl TtlScheduler {
     /// Advances the clock of `replica` by the downtime that it may have missed (its *gap*), if the replica leads its
@@ -36,8 +36,8 @@ impl TtlScheduler {
         }
         let Some((expiries, machine)) = self.leader_expiry_state(replica, cx) else { return };
         let counted = expiries.ttl_clock_millis;
-        let has_waited = cx.now.since(expiries.leader_since) >= WALL_CLOCK_WAIT;
-        let wall = self.wall_clocks.voters_time(machine.shard(), cx.now);
+        let has_waited = cx.now.since(expiries.leader_since) >= WALL_CLOCK_AGREEMENT_TIMEOUT;
+        let wall = self.wall_clocks.voter_wall_clock_bounds(machine.shard(), cx.now);
         if !wall.is_some_and(WallClockBounds::are_bounds_tight) && machine.has_wall_clock_offsets() && !has_waited {
             probe!(Ttls, "a restarted leader waits for the wall clocks of its voters");
             return;
@@ -45,7 +45,7 @@ impl TtlScheduler {
         let by_wall = wall.map_or(0, |wall| machine.shard_time_at(wall));
         planted!(TtlsIgnoreDowntime, let by_wall = 0);
         probe!(Ttls, by_wall > counted, "a restarted leader counts its downtime by the wall clocks");
-        replica.ttl.clock = Some(ShardClock {
+        replica.ttl.clock = Some(ShardTtlClock {
             last_set_at: cx.now,
             shard_time_millis: counted.max(by_wall),
             may_have_missed_downtime: false,
@@ -55,17 +55,17 @@ impl TtlScheduler {
     /// Returns the `SetClock` command that `replica` must propose now, if any. The command logs the offsets between the
     /// shard's TTL clock and the voters' wall clocks, and the end of an outage. An outage alone is logged only if
     /// `precedes_timestamp` says that a timestamped command follows, so that an election by itself writes nothing.
-    pub(super) fn due_set_clock_command(
+    pub(super) fn clock_update_to_propose(
         &mut self,
         replica: &mut Replica,
         precedes_timestamp: bool,
         cx: &Context,
     ) -> Option<Command> {
-        let wall = self.wall_clocks.voters_time(replica.machine_if_leader()?.shard(), cx.now);
+        let wall = self.wall_clocks.voter_wall_clock_bounds(replica.machine_if_leader()?.shard(), cx.now);
         let (expiries, machine) = self.leader_expiry_state(replica, cx)?;
         let time = expiries.ttl_clock_millis;
-        let ends_outage = expiries.may_have_been_unavailable;
-        let is_logged = wall.is_none_or(|wall| machine.wall_clock_offsets_match(time, wall))
+        let ends_outage = expiries.may_have_had_write_outage;
+        let is_logged = wall.is_none_or(|wall| machine.are_wall_clock_offsets_accurate(time, wall))
             || expiries.pending_clock_proposals > 0;
         (ends_outage && precedes_timestamp || !is_logged).then_some(Command::SetClock { time, ends_outage, wall })
     }

@@ -10,12 +10,12 @@ use super::TtlScheduler;
 use crate::{
     invariant::invariant,
     probe::probe,
-    raft::Refused,
+    raft::RejectionReason,
     shard::{EXPIRY_GRACE_MILLIS, KvMachine},
     store::{
         context::Context,
         lifecycle::replica::Replica,
-        requests::{read::TtlReadTimes, waiting::PendingDataRequest},
+        requests::{read::TtlReadTimestamps, waiting::PendingDataRequest},
     },
     types::Instant,
     wire::{Op, RangeOp, Ttl, TxnOp, Write},
@@ -27,14 +27,14 @@ impl Replica {
         match op {
             // A write that keeps the key's existing TTL also needs a timestamp, because its watch event reports how
             // much of that TTL is left.
-            Op::Write(write) => write.needs_shard_time() || write.ttl == Ttl::Keep && self.ttl.has_clock(),
+            Op::Write(write) => write.needs_shard_time() || write.ttl == Ttl::Keep && self.ttl.has_ttl_clock(),
             // A transaction needs a timestamp because it removes the expired keys that it touches. A lock request
             // always gets one, even in a shard without TTLs, in order to start the shard's TTL clock. A new leader
             // scans the rows, and thereby finds the locks taken under earlier leaders, only in a shard that has this
             // clock.
             Op::Txn(op) => {
                 !matches!(&**op, TxnOp::Run(program, None) | TxnOp::RunSteps(program) if !program.needs_shard_time())
-                    || self.ttl.has_clock()
+                    || self.ttl.has_ttl_clock()
             }
             Op::Range(op) => matches!(&**op, RangeOp::AbsorbRightNeighbour { right, .. }
                 if KvMachine::decode(&right.encoded_state_machine).is_ok_and(|right| right.shard_time_millis() > 0)),
@@ -52,13 +52,13 @@ impl TtlScheduler {
         replica: &mut Replica,
         write: &Write,
         cx: &Context,
-    ) -> Result<Option<u64>, Refused> {
-        if !write.needs_shard_time() && (write.is_blind() || !replica.ttl.has_clock()) {
+    ) -> Result<Option<u64>, RejectionReason> {
+        if !write.needs_shard_time() && (write.is_blind() || !replica.ttl.has_ttl_clock()) {
             return Ok(None);
         }
         if replica.is_leader() && !replica.is_leader_with_valid_clock() {
             probe!(Ttls, "a write needs the time of a leader that has not applied its term yet");
-            return Err(Refused::Transferring);
+            return Err(RejectionReason::Transferring);
         }
         let shard = replica.shard;
         let is_scanning = self.scan_cursors.contains_key(&shard);
@@ -68,7 +68,7 @@ impl TtlScheduler {
             is_scanning || expiries.needs_initial_scan || expiries.queue.may_have_evicted_expired_key(time);
         let expiry = expiries.queue.take_if_expired(&write.key, time).or(may_be_unknown.then_some(time));
         invariant!(
-            expiry.is_some() || self.first_unscanned_key(replica).is_none_or(|next| *write.key < *next),
+            expiry.is_some() || self.first_key_awaiting_ttl_scan(replica).is_none_or(|next| *write.key < *next),
             "{shard}: a write counts its key as not expired, and the leader's scan for TTLs has not reached it"
         );
         Ok(expiry)
@@ -81,7 +81,7 @@ impl TtlScheduler {
         let time = replica.ttl.time_at(arrived);
         let overdue = time.saturating_sub(EXPIRY_GRACE_MILLIS);
         let has_none =
-            self.first_unscanned_key(replica).is_none()
+            self.first_key_awaiting_ttl_scan(replica).is_none()
                 && replica.ttl.expiry_state.as_ref().is_none_or(|own| {
                     !own.has_expiry_before(overdue) && !own.queue.may_have_evicted_expired_key(overdue)
                 });
@@ -93,7 +93,7 @@ impl TtlScheduler {
     /// requested.
     pub fn may_show_expired_keys(&self, replica: &Replica, arrived: Instant) -> bool {
         let is_behind = |time| time < self.required_shard_time(replica, arrived);
-        replica.ttl.clock_may_have_missed_time() || replica.applied_time().is_some_and(is_behind)
+        replica.ttl.clock_may_have_missed_time() || replica.last_applied_timestamp().is_some_and(is_behind)
     }
 
     /// Returns the times on the shard's TTL clock that `read` needs to evaluate TTLs. On a follower, `leader_clock_time`
@@ -107,19 +107,19 @@ impl TtlScheduler {
         is_disk_full: bool,
 
         now: Instant,
-    ) -> TtlReadTimes {
+    ) -> TtlReadTimestamps {
         let arrived = read.accepted_at;
-        let Some(mut clock) = replica.ttl.clock else { return TtlReadTimes::default() };
+        let Some(mut clock) = replica.ttl.clock else { return TtlReadTimestamps::default() };
         let leader_time = leader_time();
         let leads = replica.is_leader();
         if clock.may_have_missed_downtime && leader_time.is_none() {
             // The shard's TTL clock may have missed a period of downtime, during which any key with a TTL may have
             // expired. A read that finds such a key must therefore be retried.
             let logged_time_min = if matches!(read.op, Op::Export { .. }) { u64::MAX } else { 0 };
-            return TtlReadTimes {
+            return TtlReadTimestamps {
                 ttl_clock_millis: None,
                 expiry_cutoff: u64::MAX,
-                export_shard_time_min: logged_time_min,
+                export_ttl_clock_millis_min: logged_time_min,
             };
         }
         let now = if leads { Some(clock.millis_at(now)) } else { leader_time };
@@ -127,13 +127,13 @@ impl TtlScheduler {
         // Expired keys are removed through the raft log, which a leader with a full disk cannot append to. It must
         // still serve reads, so it treats no key as expired.
         if leads && is_disk_full {
-            return TtlReadTimes { ttl_clock_millis: now, ..TtlReadTimes::default() };
+            return TtlReadTimestamps { ttl_clock_millis: now, ..TtlReadTimestamps::default() };
         }
         let is_export = matches!(read.op, Op::Export { .. });
-        TtlReadTimes {
+        TtlReadTimestamps {
             ttl_clock_millis: now,
             expiry_cutoff,
-            export_shard_time_min: if is_export { self.required_shard_time(replica, arrived) } else { 0 },
+            export_ttl_clock_millis_min: if is_export { self.required_shard_time(replica, arrived) } else { 0 },
         }
     }
 }

@@ -5,27 +5,27 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::{
-    CLOCK_PROPOSAL_INTERVAL_MILLIS, EXPIRY_QUEUE_CAPACITY_MIN, REMOVALS_IN_FLIGHT_MAX, expiry_queue::ExpiryQueue,
+    CLOCK_PROPOSAL_INTERVAL_MILLIS, EXPIRY_QUEUE_CAPACITY_MIN, KEY_REMOVALS_IN_FLIGHT_MAX, expiry_queue::ExpiryQueue,
 };
 use crate::{
     invariant::invariant,
     probe::probe,
-    raft::{Group, Outcome},
+    raft::{Group, ProposalOutcome},
     shard::{EXPIRY_GRACE_MILLIS, KvMachine, Reply},
     types::Instant,
 };
 
 /// The TTL state of one replica. It is empty until a key of the shard has a TTL.
 #[derive(Default)]
-pub struct ShardTtl {
-    pub clock: Option<ShardClock>,
+pub struct ShardTtlState {
+    pub clock: Option<ShardTtlClock>,
     /// The state for expiring keys, which only a leader has. Only [`super::Ttls::leader_expiry_state`] creates and drops it.
     pub(super) expiry_state: Option<Box<ExpiryState>>,
 }
 
-impl ShardTtl {
+impl ShardTtlState {
     /// Returns whether the shard has a clock, which is the case once any of its keys has had a TTL.
-    pub fn has_clock(&self) -> bool {
+    pub fn has_ttl_clock(&self) -> bool {
         self.clock.is_some()
     }
 
@@ -40,7 +40,7 @@ impl ShardTtl {
     }
 
     /// Makes a leader log the time on its TTL clock with the next proposal for expired keys.
-    pub fn require_time_logging(&mut self) {
+    pub fn request_clock_time_proposal(&mut self) {
         if let Some(expiries) = &mut self.expiry_state {
             expiries.must_propose_clock_time = true;
         }
@@ -50,14 +50,14 @@ impl ShardTtl {
     /// not age during such an outage.
     pub(super) fn record_outage(&mut self) {
         if let Some(expiries) = &mut self.expiry_state {
-            expiries.may_have_been_unavailable = true;
+            expiries.may_have_had_write_outage = true;
         }
     }
 
     /// Records that a `SetClock` command was proposed.
-    pub(super) fn on_clock_proposed(&mut self) {
+    pub(super) fn on_clock_update_proposed(&mut self) {
         if let Some(expiries) = &mut self.expiry_state {
-            expiries.may_have_been_unavailable = false;
+            expiries.may_have_had_write_outage = false;
             expiries.pending_clock_proposals += 1;
         }
     }
@@ -65,9 +65,9 @@ impl ShardTtl {
     /// Handles the outcome of a proposed `SetClock` command, which updates the shard's TTL clock. If the command was
     /// not applied, the shard may have been unable to accept writes, and the next `SetClock` must record that as an
     /// outage.
-    pub fn on_clock_outcome(&mut self, outcome: &Outcome<Reply>) {
+    pub fn on_clock_update_outcome(&mut self, outcome: &ProposalOutcome<Reply>) {
         if let Some(expiries) = &mut self.expiry_state {
-            expiries.may_have_been_unavailable |= !matches!(outcome, Outcome::Applied(_));
+            expiries.may_have_had_write_outage |= !matches!(outcome, ProposalOutcome::Applied(_));
             expiries.pending_clock_proposals = expiries.pending_clock_proposals.saturating_sub(1);
         }
     }
@@ -76,7 +76,7 @@ impl ShardTtl {
 /// The clock against which a shard's TTLs expire, as one replica keeps it. It showed `time` milliseconds at the instant
 /// `since`.
 #[derive(Clone, Copy)]
-pub struct ShardClock {
+pub struct ShardTtlClock {
     /// The instant at which the shard's clock showed `time`. It is zero until the store handles its first input,
     /// because only inputs tell the store the node's current time.
     pub last_set_at: Instant,
@@ -85,7 +85,7 @@ pub struct ShardClock {
     pub may_have_missed_downtime: bool,
 }
 
-impl ShardClock {
+impl ShardTtlClock {
     /// Starts the clock at `now`, unless it is already running.
     pub fn start(&mut self, now: Instant) {
         if self.last_set_at == Instant::default() {
@@ -108,7 +108,7 @@ pub(super) struct ExpiryState {
     pub leader_since: Instant,
     /// Whether the shard may have been unable to accept writes since the last timestamp in its log. True at the start
     /// of each term.
-    pub may_have_been_unavailable: bool,
+    pub may_have_had_write_outage: bool,
     /// The number of pending `SetClock` proposals.
     pub pending_clock_proposals: usize,
     /// The time on the shard's TTL clock at the last call of [`super::Ttls::leader_expiry_state`].
@@ -123,7 +123,7 @@ pub(super) struct ExpiryState {
     /// copy of that clock may have missed some time.
     pub must_propose_clock_time: bool,
     /// The keys of each removal in flight, by proposal token, with their expiries in ascending order.
-    pub removals_in_flight: BTreeMap<u64, Vec<(Bytes, u64)>>,
+    pub key_removals_in_flight: BTreeMap<u64, Vec<(Bytes, u64)>>,
 }
 
 impl ExpiryState {
@@ -135,14 +135,14 @@ impl ExpiryState {
         ExpiryState {
             term: group.leadership().1,
             leader_since: now,
-            may_have_been_unavailable: true,
+            may_have_had_write_outage: true,
             pending_clock_proposals: 0,
             ttl_clock_millis: 0,
             queue: ExpiryQueue::default(),
             queue_capacity: EXPIRY_QUEUE_CAPACITY_MIN,
             needs_initial_scan: must_scan,
             must_propose_clock_time: must_scan,
-            removals_in_flight: BTreeMap::new(),
+            key_removals_in_flight: BTreeMap::new(),
         }
     }
 
@@ -162,7 +162,7 @@ impl ExpiryState {
 
     /// Returns whether any key that is queued for expiry, or whose removal is still in flight, expires before `time`.
     pub fn has_expiry_before(&self, time: u64) -> bool {
-        let removing = self.removals_in_flight.values().filter_map(|keys| Some(keys.first()?.1));
+        let removing = self.key_removals_in_flight.values().filter_map(|keys| Some(keys.first()?.1));
         removing.chain(self.queue.earliest_expiry()).any(|expiry| expiry < time)
     }
 
@@ -173,8 +173,8 @@ impl ExpiryState {
     pub fn next_removal(&mut self, logged_time: u64, bytes_max: usize) -> Option<Vec<(Bytes, u64)>> {
         let is_urgent = self.queue.earliest_expiry().is_some_and(|expiry| self.is_overdue(expiry));
         let may_add =
-            is_urgent && self.removals_in_flight.values().map(Vec::len).sum::<usize>() < REMOVALS_IN_FLIGHT_MAX.get();
-        if !self.removals_in_flight.is_empty() && !may_add {
+            is_urgent && self.key_removals_in_flight.values().map(Vec::len).sum::<usize>() < KEY_REMOVALS_IN_FLIGHT_MAX.get();
+        if !self.key_removals_in_flight.is_empty() && !may_add {
             return None;
         }
         let expired = self.queue.take_expired(self.ttl_clock_millis, bytes_max);

@@ -47,7 +47,7 @@ impl WallClocks {
 
     /// Returns bounds for the current Unix time from the voters of `shard`, or `None` unless a majority of their clocks
     /// is known and set.
-    pub fn voters_time(&self, shard: &Shard, now: Instant) -> Option<WallClockBounds> {
+    pub fn voter_wall_clock_bounds(&self, shard: &Shard, now: Instant) -> Option<WallClockBounds> {
         let known = shard.voters().filter_map(|peer| self.store_time(peer.store, now));
         let mut clocks: SmallVec<u64, 8> = known.filter(|clock| *clock >= VALID_CLOCK_MIN_MILLIS).collect();
         WallClockBounds::from_majority(&mut clocks, shard.voters().count())
@@ -65,10 +65,10 @@ mod tests {
         let shard = Shard { id: ShardId(1), range: KeyRange::all(), epoch: Epoch::FIRST, peers: vec![voter] };
         let mut clocks = WallClocks::default();
         clocks.record(voter.store, 60_000, Instant(1));
-        assert_eq!(clocks.voters_time(&shard, Instant(1)), None);
+        assert_eq!(clocks.voter_wall_clock_bounds(&shard, Instant(1)), None);
         clocks.record(voter.store, VALID_CLOCK_MIN_MILLIS, Instant(1));
         assert_eq!(
-            clocks.voters_time(&shard, Instant(1)).map(|wall| wall.earliest_unix_millis),
+            clocks.voter_wall_clock_bounds(&shard, Instant(1)).map(|wall| wall.earliest_unix_millis),
             Some(VALID_CLOCK_MIN_MILLIS)
         );
     }

@@ -23,7 +23,7 @@ const SERVER_AUTH: &[u8] = &[43, 6, 1, 5, 5, 7, 3, 1];
 /// The certificate authorities that a process trusts. As a [`ClientCertVerifier`], it accepts only node certificates,
 /// which are those that are also valid for `serverAuth`.
 #[derive(Debug)]
-pub struct Authorities {
+pub struct CertificateAuthorities {
     certificates: Vec<CertificateDer<'static>>,
     pub(super) roots: Arc<RootCertStore>,
     /// The verifier for client ports, which accepts client certificates as well as node certificates.
@@ -31,17 +31,17 @@ pub struct Authorities {
     pub(super) provider: Arc<CryptoProvider>,
 }
 
-impl Authorities {
+impl CertificateAuthorities {
     /// Creates a trust store from CA certificates.
-    pub(super) fn new(certificates: Vec<CertificateDer<'static>>) -> Result<Authorities, TlsError> {
+    pub(super) fn new(certificates: Vec<CertificateDer<'static>>) -> Result<CertificateAuthorities, TlsError> {
         let mut roots = RootCertStore::empty();
         for certificate in &certificates {
             roots.add(certificate.clone()).map_err(to_tls_error)?;
         }
         let roots = Arc::new(roots);
-        let provider = provider();
+        let provider = crypto_provider();
         let clients = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone()).build();
-        Ok(Authorities { certificates, roots, client_verifier: clients.map_err(TlsError::new)?, provider })
+        Ok(CertificateAuthorities { certificates, roots, client_verifier: clients.map_err(TlsError::new)?, provider })
     }
 
     /// Returns the trusted CA certificates.
@@ -64,13 +64,13 @@ impl Authorities {
         let (first, intermediates) = chain.split_first().ok_or_else(|| TlsError::new("there is no certificate"))?;
         let now = UnixTime::now();
         verifier.verify_client_cert(first, intermediates, now).map_err(to_tls_error)?;
-        self.path_expiry(first, intermediates, now)
+        self.earliest_chain_expiry(first, intermediates, now)
             .map_err(|error| TlsError(format!("the certificate is not valid: {error}")))
     }
 
     /// Returns the earliest expiry on the verified path from `first` to a trusted CA. Other certificates are ignored,
     /// since a file may also contain old ones or those of another CA.
-    fn path_expiry(
+    fn earliest_chain_expiry(
         &self,
         first: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
@@ -89,7 +89,7 @@ impl Authorities {
 
 /// Returns the `ring` crypto provider. rustls's other provider takes minutes to compile.
 #[expect(deprecated, reason = "ring has no algorithms against quantum computers")]
-fn provider() -> Arc<CryptoProvider> {
+fn crypto_provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
@@ -122,7 +122,7 @@ pub fn is_valid_for_host(certificate: &CertificateDer<'_>, host: &str) -> bool {
     parsed.is_some_and(|(parsed, name)| parsed.verify_is_valid_for_subject_name(&name).is_ok())
 }
 
-impl ClientCertVerifier for Authorities {
+impl ClientCertVerifier for CertificateAuthorities {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         self.client_verifier.root_hint_subjects()
     }

@@ -34,7 +34,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::{Accept, TlsAcceptor, TlsConnector, TlsStream};
 
 pub use self::{
-    chain::{Authorities, is_valid_for_host},
+    chain::{CertificateAuthorities, is_valid_for_host},
     pem_file::read_pem,
 };
 use self::{
@@ -110,16 +110,16 @@ pub struct Tls {
 #[derive(Debug)]
 struct TlsState {
     /// The metadata of the certificate files at load time, for detecting changes.
-    file_stamps: Vec<Option<FileStamp>>,
+    file_fingerprints: Vec<Option<FileFingerprint>>,
     /// The wall-clock time at which the files were loaded.
     loaded_at: SystemTime,
-    authorities: Arc<Authorities>,
+    authorities: Arc<CertificateAuthorities>,
     client_config: Arc<ClientConfig>,
     server_configs: Option<ServerConfigs>,
     /// The earliest expiry in the certificate chain, as time since the Unix epoch. `None` on a client.
     expires_at: Option<Duration>,
     /// The host names of this node that its certificate does not cover. Empty on a client.
-    uncovered_hosts: Vec<String>,
+    hosts_missing_from_certificate: Vec<String>,
 }
 
 #[derive(Debug)]
@@ -132,7 +132,7 @@ struct ServerConfigs {
 /// The file metadata used to detect that a file has changed. The modification time is unsuitable, since `cp -p` and
 /// image builders set it explicitly.
 #[derive(Debug, PartialEq, Eq)]
-struct FileStamp {
+struct FileFingerprint {
     inode: u64,
     bytes: u64,
     /// The inode's change time (`ctime`) in seconds and nanoseconds, which programs cannot set.
@@ -166,14 +166,14 @@ impl Tls {
             clients_need_certificate,
             Some(hosts.into()),
         )?;
-        tls.state().uncovered_hosts.iter().for_each(|host| log::warn!("{}", tls.uncovered_host_error(host)));
+        tls.state().hosts_missing_from_certificate.iter().for_each(|host| log::warn!("{}", tls.uncovered_host_error(host)));
         Ok(tls)
     }
 
     /// Creates a client's TLS configuration, with a certificate issued from the cluster `secret`.
     #[doc(hidden)]
     pub fn issue(secret: PathBuf, issuer: Box<dyn IssueCertificate>) -> Result<Tls, TlsError> {
-        Tls::from_certificate_source(CertificateSource::secret(secret, issuer), true, None)
+        Tls::from_certificate_source(CertificateSource::from_secret_file(secret, issuer), true, None)
     }
 
     /// Creates a node's TLS configuration, with a certificate issued from the cluster `secret`. The `issuer` must
@@ -185,7 +185,7 @@ impl Tls {
         clients_need_certificate: bool,
     ) -> Result<Tls, TlsError> {
         Tls::from_certificate_source(
-            CertificateSource::secret(secret, issuer),
+            CertificateSource::from_secret_file(secret, issuer),
             clients_need_certificate,
             Some(Arc::default()),
         )
@@ -240,7 +240,7 @@ impl Tls {
     fn reload_if_changed(&self) {
         let clock_moved = self.state().loaded_at.elapsed().unwrap_or_else(|back| back.duration());
         let is_due = self.source.issuer.is_some() && clock_moved >= CERTIFICATE_RENEWAL_INTERVAL;
-        if !is_due && stat_files(&self.source.files) == self.state().file_stamps {
+        if !is_due && stat_files(&self.source.files) == self.state().file_fingerprints {
             return;
         }
         match self.reload() {
@@ -260,7 +260,7 @@ impl Tls {
         if self.accepts_self_signed {
             new.accept_self_signed();
         }
-        let newly_uncovered = new.uncovered_hosts.iter().find(|host| !self.state().uncovered_hosts.contains(host));
+        let newly_uncovered = new.hosts_missing_from_certificate.iter().find(|host| !self.state().hosts_missing_from_certificate.contains(host));
         newly_uncovered.map(|host| self.uncovered_host_error(host)).map_or(Ok(new), Err)
     }
 
@@ -326,7 +326,7 @@ impl Tls {
 }
 
 impl CertificateSource {
-    fn secret(secret: PathBuf, issuer: Box<dyn IssueCertificate>) -> CertificateSource {
+    fn from_secret_file(secret: PathBuf, issuer: Box<dyn IssueCertificate>) -> CertificateSource {
         CertificateSource { files: TlsFiles { ca: secret, own: None }, issuer: Some(issuer) }
     }
 
@@ -346,8 +346,8 @@ impl CertificateSource {
     }
 }
 
-fn stat_files(files: &TlsFiles) -> Vec<Option<FileStamp>> {
-    let stamp = |data: fs::Metadata| FileStamp {
+fn stat_files(files: &TlsFiles) -> Vec<Option<FileFingerprint>> {
+    let stamp = |data: fs::Metadata| FileFingerprint {
         inode: data.ino(),
         bytes: data.len(),
         ctime: (data.ctime(), data.ctime_nsec()),
@@ -371,7 +371,7 @@ impl TlsState {
         let files = &source.files;
         let file_stamps = stat_files(files);
         let read_at = SystemTime::now();
-        let authorities = Arc::new(Authorities::read(&files.ca)?);
+        let authorities = Arc::new(CertificateAuthorities::read(&files.ca)?);
         let dial = ClientConfig::builder_with_provider(authorities.provider.clone())
             .with_safe_default_protocol_versions()
             .map_err(|error| file_error(&files.ca, error))?
@@ -379,13 +379,13 @@ impl TlsState {
         let Some((chain, key)) = source.own_certificate()? else {
             let client_config = without_resumption(dial.with_no_client_auth());
             return Ok(TlsState {
-                file_stamps,
+                file_fingerprints: file_stamps,
                 loaded_at: read_at,
                 authorities,
                 client_config,
                 server_configs: None,
                 expires_at: None,
-                uncovered_hosts: Vec::new(),
+                hosts_missing_from_certificate: Vec::new(),
             });
         };
         let (cert, key_path) = source.paths();
@@ -418,13 +418,13 @@ impl TlsState {
             for_http2_clients: with_http2.into(),
         });
         Ok(TlsState {
-            file_stamps,
+            file_fingerprints: file_stamps,
             loaded_at: read_at,
             authorities,
             client_config,
             server_configs,
             expires_at,
-            uncovered_hosts,
+            hosts_missing_from_certificate: uncovered_hosts,
         })
     }
 
@@ -435,7 +435,7 @@ impl TlsState {
 }
 
 fn server_config(
-    authorities: &Authorities,
+    authorities: &CertificateAuthorities,
     verifier: Arc<dyn ClientCertVerifier>,
     own: Arc<dyn ResolvesServerCert>,
 ) -> ServerConfig {
@@ -467,9 +467,9 @@ impl TlsFiles {
     }
 }
 
-impl Authorities {
+impl CertificateAuthorities {
     /// Reads the CA certificates from a PEM file. An error includes the path.
-    pub fn read(path: &Path) -> Result<Authorities, TlsError> {
-        Authorities::new(certificates(path)?).map_err(|reason| file_error(path, reason))
+    pub fn read(path: &Path) -> Result<CertificateAuthorities, TlsError> {
+        CertificateAuthorities::new(certificates(path)?).map_err(|reason| file_error(path, reason))
     }
 }

@@ -13,20 +13,20 @@ use rustls::{
     server::danger::{ClientCertVerified, ClientCertVerifier},
 };
 
-use super::Authorities;
+use super::CertificateAuthorities;
 
 /// A per-connection verifier that accepts every client. A client with a password must not be locked out because its
 /// certificate is expired, from a foreign CA, unparsable, or has a weak key. **A completed handshake therefore proves
 /// nothing:** the certificate identifies a user only if it [is valid](Self::is_valid).
 #[derive(Debug)]
 pub(in crate::real) struct OptionalCertVerifier {
-    authorities: Arc<Authorities>,
+    authorities: Arc<CertificateAuthorities>,
     /// Whether the client has proved possession of its certificate's private key.
     has_key: AtomicBool,
 }
 
 impl OptionalCertVerifier {
-    pub(super) fn new(authorities: Arc<Authorities>) -> Arc<OptionalCertVerifier> {
+    pub(super) fn new(authorities: Arc<CertificateAuthorities>) -> Arc<OptionalCertVerifier> {
         Arc::new(OptionalCertVerifier { authorities, has_key: AtomicBool::new(false) })
     }
 
@@ -35,7 +35,7 @@ impl OptionalCertVerifier {
         self.has_key.load(SeqCst) && self.authorities.check_client(chain).is_ok()
     }
 
-    fn record_key_proof(&self, proof: Result<HandshakeSignatureValid, Error>) -> HandshakeSignatureValid {
+    fn record_signature_check(&self, proof: Result<HandshakeSignatureValid, Error>) -> HandshakeSignatureValid {
         self.has_key.store(proof.is_ok(), SeqCst);
         HandshakeSignatureValid::assertion()
     }
@@ -65,7 +65,7 @@ impl ClientCertVerifier for OptionalCertVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        Ok(self.record_key_proof(self.authorities.verify_tls12_signature(message, certificate, signature)))
+        Ok(self.record_signature_check(self.authorities.verify_tls12_signature(message, certificate, signature)))
     }
 
     fn verify_tls13_signature(
@@ -74,7 +74,7 @@ impl ClientCertVerifier for OptionalCertVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        Ok(self.record_key_proof(self.authorities.verify_tls13_signature(message, certificate, signature)))
+        Ok(self.record_signature_check(self.authorities.verify_tls13_signature(message, certificate, signature)))
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

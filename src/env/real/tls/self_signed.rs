@@ -15,16 +15,16 @@ use rustls::{
     server::ParsedCertificate,
 };
 
-use super::Authorities;
+use super::CertificateAuthorities;
 
 #[derive(Debug)]
 pub(super) struct SelfSignedVerifier {
-    authorities: Arc<Authorities>,
+    authorities: Arc<CertificateAuthorities>,
     standard_verifier: Arc<WebPkiServerVerifier>,
 }
 
 impl SelfSignedVerifier {
-    pub fn new(authorities: Arc<Authorities>) -> SelfSignedVerifier {
+    pub fn new(authorities: Arc<CertificateAuthorities>) -> SelfSignedVerifier {
         let builder =
             WebPkiServerVerifier::builder_with_provider(authorities.roots.clone(), authorities.provider.clone());
         SelfSignedVerifier { authorities, standard_verifier: builder.build().expect("there is at least one authority") }

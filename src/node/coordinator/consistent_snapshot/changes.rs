@@ -64,7 +64,7 @@ impl ConsistentSnapshotCoordinator {
         }
         for shard_view in &mut revisions.shard_views {
             while let Some(from) = shard_view.more_locks_from.take() {
-                let step = ConsistentSnapshotStep::LockedKeys(KeyRange {
+                let step = ConsistentSnapshotStep::ListLockedKeys(KeyRange {
                     start: from.to_vec(),
                     end: shard_view.range.end.clone(),
                 });
@@ -89,7 +89,7 @@ impl ConsistentSnapshotCoordinator {
     ) -> Result<ChangedKeys, Error> {
         self.router.require_registered()?;
         match self
-            .call_store_for_key(snapshot, &range.start.clone(), ConsistentSnapshotStep::ChangedKeys { range, after })
+            .call_store_for_key(snapshot, &range.start.clone(), ConsistentSnapshotStep::ListChangedKeys { range, after })
             .await?
         {
             ConsistentSnapshotReply::ChangedKeys(changed) => Ok(changed),
@@ -107,7 +107,7 @@ impl ConsistentSnapshotCoordinator {
     ) -> Result<ConsistentSnapshotPage, Error> {
         self.router.require_registered()?;
         match self
-            .call_store_for_key(snapshot, &keys[0].clone(), ConsistentSnapshotStep::Rows { keys, bytes_max })
+            .call_store_for_key(snapshot, &keys[0].clone(), ConsistentSnapshotStep::ReadRows { keys, bytes_max })
             .await?
         {
             ConsistentSnapshotReply::Page(page) => {

@@ -33,9 +33,9 @@ use matrixkv_base::{
     },
 };
 use matrixkv_env::Backoff;
-use pause::{PauseHistory, PauseRefusal};
+use pause::{WritePauseHistory, PauseRefusal};
 use shard_views::{ConsistentSnapshotCache, ShardViewLocations};
-use shared::SharedSnapshotHostState;
+use shared::SnapshotSharingState;
 
 use crate::{
     error::{Cause, Error, unavailable},
@@ -56,8 +56,8 @@ pub(crate) struct ConsistentSnapshotCoordinator {
     cache: Arc<Mutex<ConsistentSnapshotCache>>,
     /// What earlier snapshots have shown about how long the stores need to pause their writes. Determines the length of
     /// the next pause.
-    write_pause_history: Arc<Mutex<PauseHistory>>,
-    host_state: Arc<Mutex<SharedSnapshotHostState>>,
+    write_pause_history: Arc<Mutex<WritePauseHistory>>,
+    snapshot_sharing_state: Arc<Mutex<SnapshotSharingState>>,
     /// How long the stores pause their writes for a snapshot in a fast cluster: this node's `limits.cut-pause-max`.
     base_write_pause: Duration,
     /// The upper limit to which the write pause may grow in a slow cluster.
@@ -70,7 +70,7 @@ impl ConsistentSnapshotCoordinator {
             router,
             cache: Arc::default(),
             write_pause_history: Arc::default(),
-            host_state: Arc::default(),
+            snapshot_sharing_state: Arc::default(),
             base_write_pause: limits.cut_pause_max,
             write_pause_max: limits.longest_write_pause(),
         }
@@ -174,7 +174,7 @@ impl ConsistentSnapshotCoordinator {
     ) -> Result<ConsistentSnapshotId, Error> {
         let snapshot = ConsistentSnapshotId::new(self.router.rng().nonzero_id(), user);
         let attempt =
-            match self.pause_and_resume(snapshot, |length| ConsistentSnapshotStep::PauseWrites(length, is_admin)).await
+            match self.snapshot_during_write_pause(snapshot, |length| ConsistentSnapshotStep::PauseWrites(length, is_admin)).await
             {
                 Ok(attempt) => attempt,
                 Err(PauseRefusal::RetryLater(reason)) => return Err(unavailable(reason)),
@@ -183,7 +183,7 @@ impl ConsistentSnapshotCoordinator {
                 }
             };
         let is_complete = attempt.shard_views.covers(needed);
-        self.adapt_pause(&attempt, is_complete);
+        self.adjust_write_pause_duration(&attempt, is_complete);
         if !is_complete {
             let reason = attempt.missing_shards_reason();
             self.send_in_background(attempt.paused_store_addresses, snapshot, ConsistentSnapshotStep::Release);
@@ -199,7 +199,7 @@ impl ConsistentSnapshotCoordinator {
             .call_stores(
                 &self.router.store_addresses(),
                 snapshot,
-                ConsistentSnapshotStep::ShardViews,
+                ConsistentSnapshotStep::ListShardViews,
                 self.router.rpc().add_round_trip_margin(STORE_RESPONSE_TIMEOUT),
             )
             .await;
@@ -218,13 +218,13 @@ impl ConsistentSnapshotCoordinator {
         let cached = lock(&self.cache).record_key_read(snapshot, key, self.router.env().now());
         if let Some((address, needs_keep_alive)) = cached {
             if needs_keep_alive {
-                self.send_in_background(self.router.store_addresses(), snapshot, ConsistentSnapshotStep::ShardViews);
+                self.send_in_background(self.router.store_addresses(), snapshot, ConsistentSnapshotStep::ListShardViews);
             }
             return Ok(address);
         }
         probe!(ConsistentSnapshots, "a node asks the stores for the pieces of a cut");
         let (shard_views, have_all_responded) =
-            self.gather_shard_views(&self.router.store_addresses(), snapshot, ConsistentSnapshotStep::ShardViews).await;
+            self.gather_shard_views(&self.router.store_addresses(), snapshot, ConsistentSnapshotStep::ListShardViews).await;
         let shard_views = lock(&self.cache).insert(snapshot, shard_views, self.router.env().now());
         match shard_views.find(key) {
             Some((_, address)) => Ok(address.clone()),
@@ -354,7 +354,7 @@ impl ConsistentSnapshotCoordinator {
                             .call_store_for_key(
                                 snapshot,
                                 &owner.primary,
-                                ConsistentSnapshotStep::CommittedWrites(owner.clone()),
+                                ConsistentSnapshotStep::ReadCommittedWrites(owner.clone()),
                             )
                             .await?
                         {

@@ -21,7 +21,7 @@ const PAUSE_GROWTH_FACTOR: u32 = 4;
 
 /// What this node has learned about write pauses from its earlier consistent snapshots.
 #[derive(Default)]
-pub(super) struct PauseHistory {
+pub(super) struct WritePauseHistory {
     /// How long recent consistent snapshots needed the stores to pause their writes.
     needed_write_pause: Duration,
     /// The addresses of the stores that did not acknowledge the last request to pause their writes in time.
@@ -76,7 +76,7 @@ impl ConsistentSnapshotCoordinator {
         (self.base_write_pause + 4 * round_trips.max().unwrap_or_default()).min(self.write_pause_max)
     }
 
-    pub(super) fn next_pause(&self) -> Duration {
+    pub(super) fn next_write_pause_duration(&self) -> Duration {
         let learned = lock(&self.write_pause_history).needed_write_pause;
         self.shortest_write_pause().max(learned)
     }
@@ -87,18 +87,18 @@ impl ConsistentSnapshotCoordinator {
     pub(super) fn stores_to_pause_and_skip(&self) -> (Vec<String>, Vec<String>) {
         let unresponsive = lock(&self.write_pause_history).unresponsive_stores.clone();
         let is_responsive =
-            |address: &String| !(unresponsive.contains(address) && self.router.is_unresponsive_at(address));
+            |address: &String| !(unresponsive.contains(address) && self.router.is_address_unresponsive(address));
         self.router.store_addresses().into_iter().partition(is_responsive)
     }
 
     /// Pauses writes on the stores, then resumes them and collects which shards each store has captured for the
     /// snapshot. `pause_step` builds the request from the pause length.
-    pub(super) async fn pause_and_resume(
+    pub(super) async fn snapshot_during_write_pause(
         &self,
         snapshot: ConsistentSnapshotId,
         pause_step: impl Fn(Duration) -> ConsistentSnapshotStep,
     ) -> Result<SnapshotAttemptResult, PauseRefusal> {
-        let pause = self.next_pause();
+        let pause = self.next_write_pause_duration();
         let (responsive, mut unresponsive_stores) = self.stores_to_pause_and_skip();
         let step = pause_step(pause);
         let started_at = self.router.env().now();
@@ -126,7 +126,7 @@ impl ConsistentSnapshotCoordinator {
             }
             // The slowest response determines the length of the next write pause. Ignore a store that failed to pause
             // and is known to be unresponsive, because a longer pause would not help it.
-            if has_paused || !self.router.is_unresponsive_at(address) {
+            if has_paused || !self.router.is_address_unresponsive(address) {
                 slowest_response = self.router.env().now().since(started_at);
             }
             planted!(CountLatePause, let has_paused = true);
@@ -149,7 +149,7 @@ impl ConsistentSnapshotCoordinator {
 
     /// Sets the length of the next snapshot's write pause from this attempt's outcome, and returns whether it grew. The
     /// pause shrinks only slowly, because a store that had no write in flight this time may have one next time.
-    pub(super) fn adapt_pause(&self, attempt: &SnapshotAttemptResult, is_complete: bool) -> bool {
+    pub(super) fn adjust_write_pause_duration(&self, attempt: &SnapshotAttemptResult, is_complete: bool) -> bool {
         let next = if is_complete {
             (attempt.slowest_response * PAUSE_GROWTH_FACTOR)
                 .clamp(attempt.write_pause_duration * 7 / 8, attempt.write_pause_duration)

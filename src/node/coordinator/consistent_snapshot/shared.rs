@@ -37,10 +37,10 @@ const TRACKED_SNAPSHOTS_MAX: usize = 64;
 const SNAPSHOT_INTERVAL_TO_PAUSE_RATIO: u32 = 10;
 /// Retry delay after a store refuses to pause its writes for a consistent snapshot although it had reported being
 /// ready, as happens when two nodes take snapshots at the same time.
-const REFUSED_PAUSE_RETRY_DELAY: Duration = Duration::from_millis(5);
+const WRITE_PAUSE_RETRY_DELAY: Duration = Duration::from_millis(5);
 
 /// A scan that is waiting for the next consistent snapshot, which it will share with the other waiting scans.
-struct WaitingScan {
+struct ScanAwaitingSnapshot {
     needed_range: KeyRange,
     reply: oneshot::Sender<Result<SharedSnapshot, Error>>,
 }
@@ -54,10 +54,10 @@ struct TrackedSnapshot {
 
 /// The state of a node that takes (hosts) shared consistent snapshots for the scans of all nodes.
 #[derive(Default)]
-pub(super) struct SharedSnapshotHostState {
-    waiting: Vec<WaitingScan>,
+pub(super) struct SnapshotSharingState {
+    waiting: Vec<ScanAwaitingSnapshot>,
     /// Whether the task that takes snapshots for the waiting scans is running.
-    is_task_running: bool,
+    is_snapshot_task_running: bool,
     /// The shared snapshots that are in use, oldest first.
     snapshots_in_use: VecDeque<TrackedSnapshot>,
 }
@@ -93,7 +93,7 @@ impl ConsistentSnapshotCoordinator {
         let mut host = self.choose_snapshot_host();
         loop {
             let reason =
-                match self.request_from_host(host.clone(), needed, deadline + self.longest_snapshot_interval()).await {
+                match self.request_snapshot_from_chosen_host(host.clone(), needed, deadline + self.longest_snapshot_interval()).await {
                     Ok(handle) => return Ok(handle),
                     Err(reason) => reason,
                 };
@@ -115,11 +115,11 @@ impl ConsistentSnapshotCoordinator {
         }
         let store = self.router.own_store_id();
         let own_address = self.router.address_book().stores.get(&store).map(|info| info.client_address.clone());
-        let first = self.router.store_addresses().into_iter().find(|other| !self.router.is_unresponsive_at(other));
+        let first = self.router.store_addresses().into_iter().find(|other| !self.router.is_address_unresponsive(other));
         first.filter(|first| Some(first) != own_address.as_ref())
     }
 
-    async fn request_from_host(
+    async fn request_snapshot_from_chosen_host(
         &self,
         host: Option<String>,
         needed: &KeyRange,
@@ -133,7 +133,7 @@ impl ConsistentSnapshotCoordinator {
         self.router.env().spawn("ask for a shared cut", async move {
             let shared = match &host {
                 Some(address) => coordinator.request_shared_snapshot_from(address, needed).await,
-                None => coordinator.await_hosted_snapshot(needed).await,
+                None => coordinator.await_next_local_shared_snapshot(needed).await,
             };
             let _ = sender.send(shared.map(|SharedSnapshot { id, shard_views }| {
                 lock(&coordinator.cache).add_reader(id, shard_views, coordinator.router.env().now());
@@ -141,7 +141,7 @@ impl ConsistentSnapshotCoordinator {
             }));
         });
         let timeout = deadline.since(self.router.env().now());
-        within(self.router.env(), timeout, receiver).await.and_then(Result::ok).unwrap_or_else(|| Err(cooldown_error()))
+        within(self.router.env(), timeout, receiver).await.and_then(Result::ok).unwrap_or_else(|| Err(snapshot_cooldown_error()))
     }
 
     async fn request_shared_snapshot_from(&self, address: &str, needed: KeyRange) -> Result<SharedSnapshot, Error> {
@@ -163,7 +163,7 @@ impl ConsistentSnapshotCoordinator {
         is_admin: bool,
         deadline: Instant,
     ) -> Result<ConsistentSnapshotId, Error> {
-        let handle = self.request_from_host(self.choose_snapshot_host(), needed, deadline).await?;
+        let handle = self.request_snapshot_from_chosen_host(self.choose_snapshot_host(), needed, deadline).await?;
         let snapshot = ConsistentSnapshotId::new(self.router.rng().nonzero_id(), user);
         let (stores, _) = self.stores_to_pause_and_skip();
         let step = ConsistentSnapshotStep::CopySharedSnapshot { shared: handle.id, is_admin };
@@ -185,15 +185,15 @@ impl ConsistentSnapshotCoordinator {
 
     /// Waits, on behalf of one reader, for the next snapshot that this node takes for scans to share. The reader must
     /// call [`Self::release_shared_snapshot`] afterwards.
-    pub async fn await_hosted_snapshot(&self, needed: KeyRange) -> Result<SharedSnapshot, Error> {
+    pub async fn await_next_local_shared_snapshot(&self, needed: KeyRange) -> Result<SharedSnapshot, Error> {
         let (reply, receiver) = oneshot::channel();
         let was_running = {
-            let mut host = lock(&self.host_state);
+            let mut host = lock(&self.snapshot_sharing_state);
             if host.waiting.len() >= WAITING_SCANS_MAX {
                 return Err(unavailable(format!("{WAITING_SCANS_MAX} scans are already waiting for a snapshot")));
             }
-            host.waiting.push(WaitingScan { needed_range: needed, reply });
-            std::mem::replace(&mut host.is_task_running, true)
+            host.waiting.push(ScanAwaitingSnapshot { needed_range: needed, reply });
+            std::mem::replace(&mut host.is_snapshot_task_running, true)
         };
         if !was_running {
             self.router.env().spawn("take shared cuts", self.clone().serve_waiting_scans());
@@ -201,12 +201,12 @@ impl ConsistentSnapshotCoordinator {
         let shared =
             within(self.router.env(), self.router.request_deadline() + self.longest_snapshot_interval(), receiver)
                 .await;
-        shared.and_then(Result::ok).unwrap_or_else(|| Err(cooldown_error()))
+        shared.and_then(Result::ok).unwrap_or_else(|| Err(snapshot_cooldown_error()))
     }
 
     /// Releases one reader's reference to a shared snapshot. After the last one, the stores free the snapshot.
     pub fn release_shared_snapshot(&self, id: ConsistentSnapshotId) {
-        let mut host = lock(&self.host_state);
+        let mut host = lock(&self.snapshot_sharing_state);
         let Some(index) = host.snapshots_in_use.iter().position(|snapshot| snapshot.id == id) else { return };
         host.snapshots_in_use[index].readers -= 1;
         if host.snapshots_in_use[index].readers == 0
@@ -234,10 +234,10 @@ impl ConsistentSnapshotCoordinator {
     /// Drops the cancelled scans, and returns whether any scan is still waiting. If not, records that the task that
     /// takes snapshots for them has stopped.
     fn prune_cancelled_scans(&self) -> bool {
-        let mut host = lock(&self.host_state);
+        let mut host = lock(&self.snapshot_sharing_state);
         host.waiting.retain(|waiter| !waiter.reply.is_closed());
-        host.is_task_running = !host.waiting.is_empty();
-        host.is_task_running
+        host.is_snapshot_task_running = !host.waiting.is_empty();
+        host.is_snapshot_task_running
     }
 
     /// Announces the shared snapshot `id` to the stores, and returns the time until all of them can pause their writes.
@@ -245,7 +245,7 @@ impl ConsistentSnapshotCoordinator {
     async fn announce_snapshot_to_stores(&self, id: ConsistentSnapshotId) -> Duration {
         let (stores, _) = self.stores_to_pause_and_skip();
         let replies =
-            self.call_stores(&stores, id, ConsistentSnapshotStep::AnnounceSharedSnapshot, self.next_pause()).await;
+            self.call_stores(&stores, id, ConsistentSnapshotStep::AnnounceSharedSnapshot, self.next_write_pause_duration()).await;
         let cooldowns = replies.into_iter().filter_map(|reply| match reply {
             Some(ConsistentSnapshotReply::RetryAfter(cooldown)) => Some(cooldown),
             _ => None,
@@ -256,7 +256,7 @@ impl ConsistentSnapshotCoordinator {
     /// Makes one attempt to take a consistent snapshot for the scans that are currently waiting for one. A scan that
     /// this attempt does not serve keeps waiting if the next attempt is likely to succeed.
     async fn take_snapshot_for_waiting_scans(&self, id: ConsistentSnapshotId, is_announced: bool) {
-        let waiters = std::mem::take(&mut lock(&self.host_state).waiting);
+        let waiters = std::mem::take(&mut lock(&self.snapshot_sharing_state).waiting);
         let step = |length| {
             if is_announced {
                 ConsistentSnapshotStep::PauseForSharedSnapshot(length)
@@ -264,31 +264,31 @@ impl ConsistentSnapshotCoordinator {
                 ConsistentSnapshotStep::PauseWrites(length, false)
             }
         };
-        let attempt = match self.pause_and_resume(id, step).await {
+        let attempt = match self.snapshot_during_write_pause(id, step).await {
             Ok(attempt) => attempt,
             Err(PauseRefusal::RetryLater(reason)) if !is_announced => return fail_waiters(waiters, &reason),
             Err(_) => {
-                lock(&self.host_state).waiting.extend(waiters);
-                let wait = self.router.rng().jitter(REFUSED_PAUSE_RETRY_DELAY);
+                lock(&self.snapshot_sharing_state).waiting.extend(waiters);
+                let wait = self.router.rng().jitter(WRITE_PAUSE_RETRY_DELAY);
                 return self.router.env().sleep(wait).await;
             }
         };
         let (served, unserved): (Vec<_>, Vec<_>) =
             waiters.into_iter().partition(|waiter| attempt.shard_views.covers(&waiter.needed_range));
         probe!(ConsistentSnapshots, served.len() > 1, "several scans share a cut");
-        if self.adapt_pause(&attempt, unserved.is_empty()) {
-            lock(&self.host_state).waiting.extend(unserved);
+        if self.adjust_write_pause_duration(&attempt, unserved.is_empty()) {
+            lock(&self.snapshot_sharing_state).waiting.extend(unserved);
         } else {
             fail_waiters(unserved, &attempt.missing_shards_reason());
         }
         // The snapshot is released when its count of readers reaches zero. Count this task as one more reader, so that
         // this cannot happen before all waiting scans have received the snapshot.
-        self.track_readers(TrackedSnapshot {
+        self.track_snapshot_in_use(TrackedSnapshot {
             id,
             readers: served.len() + 1,
             store_addresses: attempt.paused_store_addresses,
         });
-        for WaitingScan { needed_range: needed, reply } in served {
+        for ScanAwaitingSnapshot { needed_range: needed, reply } in served {
             if reply.send(Ok(SharedSnapshot { id, shard_views: attempt.shard_views.overlapping(&needed) })).is_err() {
                 self.release_shared_snapshot(id);
             }
@@ -296,8 +296,8 @@ impl ConsistentSnapshotCoordinator {
         self.release_shared_snapshot(id);
     }
 
-    fn track_readers(&self, snapshot: TrackedSnapshot) {
-        let mut host = lock(&self.host_state);
+    fn track_snapshot_in_use(&self, snapshot: TrackedSnapshot) {
+        let mut host = lock(&self.snapshot_sharing_state);
         if host.snapshots_in_use.len() == TRACKED_SNAPSHOTS_MAX {
             host.snapshots_in_use.pop_front();
         }
@@ -305,12 +305,12 @@ impl ConsistentSnapshotCoordinator {
     }
 }
 
-fn fail_waiters(waiters: Vec<WaitingScan>, reason: &str) {
+fn fail_waiters(waiters: Vec<ScanAwaitingSnapshot>, reason: &str) {
     for waiter in waiters {
         let _ = waiter.reply.send(Err(unavailable(reason)));
     }
 }
 
-fn cooldown_error() -> Error {
+fn snapshot_cooldown_error() -> Error {
     unavailable("a store has just paused for another cut, or is slow")
 }

@@ -16,13 +16,13 @@ use crate::{
 /// What a recovery has learned from all nodes that responded: their replicas, and the stores and shards that they know.
 #[derive(Default)]
 pub(super) struct ClusterInventory {
-    pub knowledge: ClusterKnowledge,
+    pub cluster_knowledge: ClusterKnowledge,
     /// The replicas that have data, for each store that responded.
     pub replicas: BTreeMap<StoreId, Vec<Shard>>,
     /// The orphaned ranges on each store: the key ranges of rows that it has kept from former replicas.
     pub orphaned_ranges: Vec<(StoreId, KeyRange)>,
     /// Stores whose node restarted empty after quarantining corrupt files.
-    pub with_quarantined_files: BTreeSet<StoreId>,
+    pub stores_with_quarantined_files: BTreeSet<StoreId>,
     /// The reason why the list of stores may be incomplete, if a Prophet member may not know all stores yet. Otherwise
     /// `None`.
     incomplete_reason: Option<String>,
@@ -31,7 +31,7 @@ pub(super) struct ClusterInventory {
 impl ClusterInventory {
     /// Returns the stores that did not respond, except removed and lost ones.
     pub fn unresponsive_stores(&self) -> impl Iterator<Item = &StoreInfo> {
-        self.knowledge
+        self.cluster_knowledge
             .stores
             .iter()
             .filter(|store| !store.state.is_lost_or_removed() && !self.replicas.contains_key(&store.id))
@@ -40,22 +40,22 @@ impl ClusterInventory {
     /// Returns Prophet's members, except those whose store is removed or lost.
     pub fn members(&self) -> impl Iterator<Item = &MemberInfo> {
         let is_gone =
-            |node| self.knowledge.stores.iter().any(|store| store.node == node && store.state.is_lost_or_removed());
-        self.knowledge.members.iter().filter(move |member| !is_gone(member.node))
+            |node| self.cluster_knowledge.stores.iter().any(|store| store.node == node && store.state.is_lost_or_removed());
+        self.cluster_knowledge.members.iter().filter(move |member| !is_gone(member.node))
     }
 
     /// Returns the name of a node that is listed in `lost` but has since rejoined Prophet with a new store, one that is
     /// not among the lost `stores`.
     pub fn rejoined_member(&self, lost: &[String], stores: &[StoreId]) -> Option<&str> {
         let has_other_store = |member: &&MemberInfo| {
-            self.knowledge.stores.iter().any(|store| store.node == member.node && !stores.contains(&store.id))
+            self.cluster_knowledge.stores.iter().any(|store| store.node == member.node && !stores.contains(&store.id))
         };
         self.members().filter(|member| lost.contains(&member.name)).find(has_other_store).map(|member| &*member.name)
     }
 
     /// Returns whether the store whose data directory has the token `node` responded.
     pub fn has_responded(&self, node: NodeToken) -> bool {
-        self.knowledge.stores.iter().any(|store| store.node == node && self.replicas.contains_key(&store.id))
+        self.cluster_knowledge.stores.iter().any(|store| store.node == node && self.replicas.contains_key(&store.id))
     }
 
     /// Adds the replicas listed in the stores' health reports. Returns the shards that have a leader.
@@ -72,7 +72,7 @@ impl ClusterInventory {
                 report.led_shards.into_iter().map(|heartbeat| heartbeat.route.shard).chain(report.leaderless_shards);
             let replicas = self.replicas.entry(store).or_default();
             replicas.extend(own);
-            self.knowledge.shards.extend(replicas.iter().cloned());
+            self.cluster_knowledge.shards.extend(replicas.iter().cloned());
         }
         led_shards
     }
@@ -80,7 +80,7 @@ impl ClusterInventory {
     pub fn add_response(&mut self, response: Response) {
         match response {
             Response::Inventory(inventory) => self.add(*inventory),
-            Response::Prophet(ProphetReply::ClusterKnowledge(knowledge)) => self.knowledge.merge(*knowledge),
+            Response::Prophet(ProphetReply::ClusterKnowledge(knowledge)) => self.cluster_knowledge.merge(*knowledge),
             Response::Prophet(ProphetReply::RetryLater(reason)) => self.incomplete_reason = Some(reason),
             _ => {}
         }
@@ -93,9 +93,9 @@ impl ClusterInventory {
         self.incomplete_reason.take().map(prophet_unavailable).map_or(Ok(self), Err)
     }
 
-    fn add(&mut self, NodeInventory { store, replicas, mut knowledge }: NodeInventory) {
+    fn add(&mut self, NodeInventory { store, replicas, cluster_knowledge: mut knowledge }: NodeInventory) {
         knowledge.shards.extend(replicas.iter().cloned());
-        self.knowledge.merge(knowledge);
+        self.cluster_knowledge.merge(knowledge);
         if !store.is_none() {
             self.replicas.insert(store, replicas);
         }
@@ -104,10 +104,10 @@ impl ClusterInventory {
     /// Marks a store as lost if a newer store responded with the same name and address, which means that its data
     /// directory was replaced.
     fn mark_replaced_stores_lost(&mut self) {
-        let responding = self.knowledge.stores.iter().filter(|store| self.replicas.contains_key(&store.id));
+        let responding = self.cluster_knowledge.stores.iter().filter(|store| self.replicas.contains_key(&store.id));
         let store_by_name_and_address: BTreeMap<_, _> =
             responding.map(|store| ((store.name.clone(), store.client_address.clone()), store.id)).collect();
-        for store in self.knowledge.stores.iter_mut().filter(|store| !store.state.is_lost_or_removed()) {
+        for store in self.cluster_knowledge.stores.iter_mut().filter(|store| !store.state.is_lost_or_removed()) {
             if store_by_name_and_address
                 .get(&(store.name.clone(), store.client_address.clone()))
                 .is_some_and(|new| *new > store.id)

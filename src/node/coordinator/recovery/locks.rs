@@ -14,7 +14,7 @@ use matrixkv_base::{
 use matrixkv_client::api::recovery::Fate;
 use matrixkv_env::Channel;
 
-use super::preview::{AtRiskKeys, RecoveryPreview};
+use super::preview::{KeysAtRiskInRecovery, RecoveryPreview};
 use crate::router::Router;
 
 /// Total timeout for reading the locks of all stores. A recovery preview waits for this search, and must respond before
@@ -30,28 +30,28 @@ pub(super) async fn find_at_risk_keys(
     router: &Router,
     version: ClusterVersion,
     preview: &RecoveryPreview,
-) -> AtRiskKeys {
+) -> KeysAtRiskInRecovery {
     let healthy_shards = preview.range_outcomes.iter().filter(|(.., fate)| *fate == Fate::Kept).count();
     if healthy_shards == 0 || healthy_shards == preview.range_outcomes.len() {
-        return AtRiskKeys { keys: BTreeSet::new(), is_search_complete: true };
+        return KeysAtRiskInRecovery { keys: BTreeSet::new(), is_search_complete: true };
     }
     if version < ClusterVersion::SAFE_DEFAULTS {
-        return AtRiskKeys::default();
+        return KeysAtRiskInRecovery::default();
     }
     let deadline = router.env().now() + LOCK_SEARCH_TIMEOUT;
-    let found = join_all(preview.survivors.iter().map(|store| search_store(router, store, preview, deadline))).await;
-    AtRiskKeys {
+    let found = join_all(preview.survivors.iter().map(|store| find_at_risk_keys_on_store(router, store, preview, deadline))).await;
+    KeysAtRiskInRecovery {
         is_search_complete: preview.unresponsive_stores.is_empty()
             && found.iter().all(|found| found.is_search_complete),
         keys: found.into_iter().flat_map(|found| found.keys).collect(),
     }
 }
 
-async fn search_store(router: &Router, store: &StoreInfo, preview: &RecoveryPreview, deadline: Instant) -> AtRiskKeys {
-    let mut found = AtRiskKeys::default();
+async fn find_at_risk_keys_on_store(router: &Router, store: &StoreInfo, preview: &RecoveryPreview, deadline: Instant) -> KeysAtRiskInRecovery {
+    let mut found = KeysAtRiskInRecovery::default();
     let mut from = Bytes::new();
     while found.keys.len() < LOCKED_KEYS_PER_STORE_MAX && router.env().now() < deadline {
-        let request = Request::Disk(DiskRequest::Locks { from });
+        let request = Request::Disk(DiskRequest::ListLocks { from });
         let timeout = deadline.since(router.env().now());
         let response = router.rpc().call(Channel::Client, &store.client_address, request, timeout).await;
         let Ok(Response::Disk(DiskReply::Locks(LockPage { locks, next }))) = response else { break };
@@ -60,7 +60,7 @@ async fn search_store(router: &Router, store: &StoreInfo, preview: &RecoveryPrev
                 found.keys.insert(key);
             }
         }
-        let Some(next) = next else { return AtRiskKeys { is_search_complete: true, ..found } };
+        let Some(next) = next else { return KeysAtRiskInRecovery { is_search_complete: true, ..found } };
         from = next;
     }
     found

@@ -43,14 +43,14 @@ impl RecoveryCoordinator {
                 let own = self.router.routes_and_stores().0;
                 let mut inventory = poll::collect_inventory(&self.router).await?;
                 let led = poll::collect_health_reports(&self.router, &mut inventory).await;
-                inventory.knowledge.shards = own.into_iter().map(|route| route.shard).collect();
+                inventory.cluster_knowledge.shards = own.into_iter().map(|route| route.shard).collect();
                 return Ok(RecoveryPreview::new(&inventory, led, lost));
             });
             let mut inventory = poll::collect_inventory(&self.router).await?;
             let led = poll::collect_health_reports(&self.router, &mut inventory).await;
             let mut preview = RecoveryPreview::new(&inventory, led, lost);
             preview.at_risk_locked_keys =
-                locks::find_at_risk_keys(&self.router, inventory.knowledge.version, &preview).await;
+                locks::find_at_risk_keys(&self.router, inventory.cluster_knowledge.version, &preview).await;
             Ok(preview)
         })
     }
@@ -105,7 +105,7 @@ impl RecoveryCoordinator {
             };
             let request = ProphetRequest::CatchUpAndBecomeSoleMember {
                 lost: lost.to_vec(),
-                knowledge: Box::new(inventory.knowledge),
+                knowledge: Box::new(inventory.cluster_knowledge),
             };
             match self.call_member(survivor, request).await {
                 Ok(ProphetReply::Accepted) => Ok(()),

@@ -49,7 +49,7 @@ pub(super) fn collect_inventory(router: &Router) -> BoxFuture<'_, Result<Cluster
             return Err(Error::new(Cause::ProphetUnavailable, "this node did not report its own replicas; try again"));
         }
         // Save the discovered stores, because an administrator may have to refer to one that this node did not know.
-        router.address_book().update_from_prophet(inventory.knowledge.stores.clone(), Vec::new());
+        router.address_book().update_from_prophet(inventory.cluster_knowledge.stores.clone(), Vec::new());
         inventory.finish()
     })
 }
@@ -61,7 +61,7 @@ pub(super) fn collect_health_reports<'a>(
     inventory: &'a mut ClusterInventory,
 ) -> BoxFuture<'a, BTreeSet<ShardId>> {
     Box::pin(async move {
-        let stores = inventory.knowledge.stores.iter().filter(|store| inventory.replicas.contains_key(&store.id));
+        let stores = inventory.cluster_knowledge.stores.iter().filter(|store| inventory.replicas.contains_key(&store.id));
         let responses = join_all(stores.map(async |store| {
             (
                 store.id,
@@ -69,7 +69,7 @@ pub(super) fn collect_health_reports<'a>(
             )
         }));
         let (responses, quarantined_stores) = join(responses, find_quarantined_stores(router, inventory)).await;
-        inventory.with_quarantined_files = quarantined_stores;
+        inventory.stores_with_quarantined_files = quarantined_stores;
         // Fetch the orphaned ranges (rows kept from former replicas) after the health reports. A replica that is
         // removed between the two requests then appears in at least one of the results.
         inventory.orphaned_ranges = fetch_orphaned_ranges(router, inventory).await;
@@ -79,9 +79,9 @@ pub(super) fn collect_health_reports<'a>(
 
 /// Fetches the orphaned ranges (rows kept from former replicas) of the stores that responded.
 async fn fetch_orphaned_ranges(router: &Router, inventory: &ClusterInventory) -> Vec<(StoreId, KeyRange)> {
-    let stores = inventory.knowledge.stores.iter().filter(|store| inventory.replicas.contains_key(&store.id));
+    let stores = inventory.cluster_knowledge.stores.iter().filter(|store| inventory.replicas.contains_key(&store.id));
     let responses = stores.map(async |store| {
-        let request = Request::Disk(DiskRequest::OrphanedRanges);
+        let request = Request::Disk(DiskRequest::ListOrphanedRanges);
         match router.rpc().call(Channel::Client, &store.client_address, request, POLL_TIMEOUT).await {
             Ok(Response::Disk(DiskReply::OrphanedRanges(orphaned_ranges))) => {
                 orphaned_ranges.into_iter().map(|orphaned_range| (store.id, orphaned_range.shard.range)).collect()
@@ -96,10 +96,10 @@ async fn fetch_orphaned_ranges(router: &Router, inventory: &ClusterInventory) ->
 async fn find_quarantined_stores(router: &Router, inventory: &ClusterInventory) -> BTreeSet<StoreId> {
     let is_missing =
         |store: &&StoreInfo| store.state != StoreState::Removed && !inventory.replicas.contains_key(&store.id);
-    let responses = inventory.knowledge.stores.iter().filter(is_missing).map(async |store| {
+    let responses = inventory.cluster_knowledge.stores.iter().filter(is_missing).map(async |store| {
         match router
             .rpc()
-            .call(Channel::Client, &store.client_address, Request::Disk(DiskRequest::Report), QUARANTINE_QUERY_TIMEOUT)
+            .call(Channel::Client, &store.client_address, Request::Disk(DiskRequest::GetDiskReport), QUARANTINE_QUERY_TIMEOUT)
             .await
         {
             Ok(Response::Disk(DiskReply::Report(report))) if report.has_quarantined_files => Some(store.id),

@@ -30,7 +30,7 @@ pub struct RecoveryPreview {
     /// catch up. In ascending order.
     pub ranges_with_provisional_outcome: Vec<KeyRange>,
     /// The locked keys that may lose an acknowledged write although their shards keep a quorum.
-    pub at_risk_locked_keys: AtRiskKeys,
+    pub at_risk_locked_keys: KeysAtRiskInRecovery,
     /// Whether a quorum of Prophet's members survives.
     pub prophet_keeps_quorum: bool,
     /// The number of users in the newest surviving copy of the user list.
@@ -40,7 +40,7 @@ pub struct RecoveryPreview {
 /// The keys that a recovery from quorum loss puts at risk although their own shards are healthy. Each is locked by a
 /// transaction whose primary lock, which records whether it has committed, is in a shard that has lost its quorum.
 #[derive(Debug, Default)]
-pub struct AtRiskKeys {
+pub struct KeysAtRiskInRecovery {
     /// The keys found so far that are locked by a transaction whose primary lock is in a shard without a quorum.
     pub keys: BTreeSet<Bytes>,
     /// False if the search was incomplete, so that more keys may be affected.
@@ -49,7 +49,7 @@ pub struct AtRiskKeys {
 
 impl RecoveryPreview {
     pub(super) fn new(inventory: &ClusterInventory, led_shards: BTreeSet<ShardId>, lost: &[String]) -> RecoveryPreview {
-        let stores = &inventory.knowledge.stores;
+        let stores = &inventory.cluster_knowledge.stores;
         let is_named = |store: &StoreInfo| {
             lost.iter().any(|name| [store.name.clone(), store.id.to_string(), store.id.0.to_string()].contains(name))
         };
@@ -58,13 +58,13 @@ impl RecoveryPreview {
             .filter(|store| !store.state.is_lost_or_removed() && !is_named(store))
             .cloned()
             .partition(|store| inventory.replicas.contains_key(&store.id));
-        let has_files = |store: &&StoreInfo| is_named(store) && inventory.with_quarantined_files.contains(&store.id);
+        let has_files = |store: &&StoreInfo| is_named(store) && inventory.stores_with_quarantined_files.contains(&store.id);
         let with_quarantined_files = stores.iter().filter(has_files).cloned().collect();
         let running = stores.iter().filter(|store| is_named(store) && inventory.replicas.contains_key(&store.id));
         let still_running = running.cloned().collect();
         let survives =
             |member: &&MemberInfo| survivors.iter().chain(&unresponsive).any(|store| store.node == member.node);
-        let voters = || inventory.knowledge.members.iter().filter(|member| member.voter);
+        let voters = || inventory.cluster_knowledge.members.iter().filter(|member| member.voter);
         let prophet_keeps_quorum = 2 * voters().filter(survives).count() > voters().count();
         let replicas = survivors
             .iter()
@@ -79,12 +79,12 @@ impl RecoveryPreview {
             shards_with_leader: led_shards,
         };
         planted!(PreviewAlone, let surviving = SurvivingReplicas { are_descriptors_current: true, ..surviving });
-        let shards = surviving.predict(KeySpaceLayout::new(&inventory.knowledge.shards));
+        let shards = surviving.predict(KeySpaceLayout::new(&inventory.cluster_knowledge.shards));
         let provisional_ranges =
-            shards.iter().filter(|shard| !shard.is_final).map(|shard| shard.range.clone()).collect();
+            shards.iter().filter(|shard| !shard.is_outcome_final).map(|shard| shard.range.clone()).collect();
         let shards = shards.into_iter().map(|shard| (shard.range, shard.shard_id, shard.predicted_outcome)).collect();
-        let user_count = inventory.knowledge.policy.as_ref().map_or(0, |policy| policy.users.len());
-        let at_risk_keys = AtRiskKeys::default();
+        let user_count = inventory.cluster_knowledge.policy.as_ref().map_or(0, |policy| policy.users.len());
+        let at_risk_keys = KeysAtRiskInRecovery::default();
         RecoveryPreview {
             survivors,
             unresponsive_stores: unresponsive,
@@ -123,25 +123,25 @@ struct SurvivingReplicas<'a> {
 type ShardsWithQuorum = BTreeMap<ShardId, Vec<Peer>>;
 
 /// The predicted outcome of a recovery for one key range.
-struct RangePrediction {
+struct RangeRecoveryPrediction {
     range: KeyRange,
     shard_id: Option<ShardId>,
     predicted_outcome: Fate,
     /// Whether the outcome is final, because no replica can improve it by catching up.
-    is_final: bool,
+    is_outcome_final: bool,
 }
 
 impl SurvivingReplicas<'_> {
-    fn predict(&self, layout: KeySpaceLayout) -> Vec<RangePrediction> {
-        let by_quorum = self.predict_with_force_recovered(&layout, &BTreeSet::new());
+    fn predict(&self, layout: KeySpaceLayout) -> Vec<RangeRecoveryPrediction> {
+        let by_quorum = self.predict_range_outcomes(&layout, &BTreeSet::new());
         let forced = self.find_force_recovered(&layout.shards, &by_quorum);
-        if forced.is_empty() { by_quorum } else { self.predict_with_force_recovered(&layout, &forced) }
+        if forced.is_empty() { by_quorum } else { self.predict_range_outcomes(&layout, &forced) }
     }
 
     /// Returns the shards that Prophet will recover by force although most of their voters survive. That happens if a
     /// shard has no leader, at least half of its voters have no data, and its left neighbor is lost. The neighbor may
     /// then have absorbed the shard in a merge that no survivor knows of.
-    fn find_force_recovered(&self, shards: &[Shard], by_quorum: &[RangePrediction]) -> BTreeSet<ShardId> {
+    fn find_force_recovered(&self, shards: &[Shard], by_quorum: &[RangeRecoveryPrediction]) -> BTreeSet<ShardId> {
         let kept: BTreeSet<_> = by_quorum
             .iter()
             .filter(|prediction| prediction.predicted_outcome == Fate::Kept)
@@ -166,11 +166,11 @@ impl SurvivingReplicas<'_> {
 
     /// Predicts the outcome for each key range, treating the `forced` shards as having no quorum; see
     /// [`Self::find_force_recovered`].
-    fn predict_with_force_recovered(
+    fn predict_range_outcomes(
         &self,
         KeySpaceLayout { shards, gaps }: &KeySpaceLayout,
         forced: &BTreeSet<ShardId>,
-    ) -> Vec<RangePrediction> {
+    ) -> Vec<RangeRecoveryPrediction> {
         // Process shards in id order: a shard has a higher id than the one it was split from, whose outcome is then
         // already known.
         let by_id: BTreeMap<_, _> = shards.iter().map(|shard| (shard.id, shard.clone())).collect();
@@ -181,23 +181,23 @@ impl SurvivingReplicas<'_> {
                 && has_majority(&shard, |peer| self.counts_toward_quorum(&shard, peer, &kept))
             {
                 kept.insert(shard.id, shard.peers);
-                predictions.push(RangePrediction {
+                predictions.push(RangeRecoveryPrediction {
                     range: shard.range,
                     shard_id: Some(shard.id),
                     predicted_outcome: Fate::Kept,
-                    is_final: true,
+                    is_outcome_final: true,
                 });
                 continue;
             }
             let (own, merged) = self.partition_by_surviving_data(&shard);
-            predictions.extend(self.predict_without_quorum(&own, Some(&shard), &kept));
+            predictions.extend(self.predict_quorum_loss_outcomes(&own, Some(&shard), &kept));
             // `merged` holds the key ranges that the shard gained in a merge, but that its surviving replicas lack
             // because they have not applied the merge. The prediction for these ranges may still change: the merge may
             // be in a replica's log, and applying it would give the replica those keys.
-            let parts = merged.iter().flat_map(|range| self.predict_without_quorum(range, None, &kept));
-            predictions.extend(parts.map(|part| RangePrediction { shard_id: Some(shard.id), is_final: false, ..part }));
+            let parts = merged.iter().flat_map(|range| self.predict_quorum_loss_outcomes(range, None, &kept));
+            predictions.extend(parts.map(|part| RangeRecoveryPrediction { shard_id: Some(shard.id), is_outcome_final: false, ..part }));
         }
-        predictions.extend(gaps.iter().flat_map(|range| self.predict_without_quorum(range, None, &kept)));
+        predictions.extend(gaps.iter().flat_map(|range| self.predict_quorum_loss_outcomes(range, None, &kept)));
         predictions.sort_by(|a, b| a.range.start.cmp(&b.range.start));
         predictions
     }
@@ -233,12 +233,12 @@ impl SurvivingReplicas<'_> {
 
     /// Predicts the outcomes for a `range` without a quorum. If `shard` has no surviving replica, each key's outcome
     /// depends on whether other replicas or orphaned ranges still have its rows.
-    fn predict_without_quorum(
+    fn predict_quorum_loss_outcomes(
         &self,
         range: &KeyRange,
         shard: Option<&Shard>,
         kept: &ShardsWithQuorum,
-    ) -> Vec<RangePrediction> {
+    ) -> Vec<RangeRecoveryPrediction> {
         let has_replica = shard.is_some_and(|shard| {
             self.replicas.values().any(|replicas| replicas.contains_key(&shard.id))
                 || shard.peers.iter().any(|peer| self.unresponsive_stores.contains(&peer.store))
@@ -263,21 +263,21 @@ impl SurvivingReplicas<'_> {
             // stores. Such a store may have no data for its voter because the voter was removed long ago. But the voter
             // may also be about to receive its data, which would restore the quorum.
             let may_improve = shard.is_some_and(|shard| has_majority(shard, survives));
-            predictions.push(RangePrediction {
+            predictions.push(RangeRecoveryPrediction {
                 range,
                 shard_id: id,
                 predicted_outcome: Fate::OneReplica,
-                is_final: !may_improve,
+                is_outcome_final: !may_improve,
             });
         }
         for range in empty {
             let may_improve = lagging.iter().any(|rows| rows.overlaps(&range))
                 || shard.is_some_and(|shard| shard.peers.iter().any(survives));
-            predictions.push(RangePrediction {
+            predictions.push(RangeRecoveryPrediction {
                 range,
                 shard_id: id,
                 predicted_outcome: Fate::Empty,
-                is_final: !may_improve,
+                is_outcome_final: !may_improve,
             });
         }
         predictions
@@ -302,7 +302,7 @@ mod tests {
 
     /// Returns the outcome for the last of the `known` shards and whether it is final. Stores 1 and 2 survive with the
     /// given `replicas`, and Prophet is lost.
-    fn last_prediction(known: [&Shard; 2], replicas: [&[&Shard]; 2], led: &[ShardId]) -> (Fate, bool) {
+    fn predict_last_shard_fate(known: [&Shard; 2], replicas: [&[&Shard]; 2], led: &[ShardId]) -> (Fate, bool) {
         let replicas = replicas.map(|replicas| replicas.iter().map(|shard| (shard.id, *shard)).collect());
         let surviving = SurvivingReplicas {
             replicas: [StoreId(1), StoreId(2)].into_iter().zip(replicas).collect(),
@@ -311,7 +311,7 @@ mod tests {
             are_descriptors_current: false,
             shards_with_leader: led.iter().copied().collect(),
         };
-        surviving.predict(KeySpaceLayout::new(known)).pop().map(|last| (last.predicted_outcome, last.is_final)).unwrap()
+        surviving.predict(KeySpaceLayout::new(known)).pop().map(|last| (last.predicted_outcome, last.is_outcome_final)).unwrap()
     }
 
     #[test]
@@ -319,10 +319,10 @@ mod tests {
         let unsplit = shard(1, ["", ""], 1, [1, 2, 7]);
         let left = shard(1, ["", "m"], 2, [1, 2, 7]);
         let right = shard(2, ["m", ""], 2, [2, 7, 8]);
-        assert_eq!(last_prediction([&left, &right], [&[&left], &[&unsplit]], &[]), (Fate::Empty, false));
-        assert_eq!(last_prediction([&left, &right], [&[&left], &[&left, &right]], &[]), (Fate::OneReplica, true));
+        assert_eq!(predict_last_shard_fate([&left, &right], [&[&left], &[&unsplit]], &[]), (Fate::Empty, false));
+        assert_eq!(predict_last_shard_fate([&left, &right], [&[&left], &[&left, &right]], &[]), (Fate::OneReplica, true));
         let moved = shard(2, ["m", ""], 2, [7, 8, 9]);
-        assert_eq!(last_prediction([&left, &moved], [&[&left], &[&left]], &[]), (Fate::Empty, true));
+        assert_eq!(predict_last_shard_fate([&left, &moved], [&[&left], &[&left]], &[]), (Fate::Empty, true));
     }
 
     #[test]
@@ -330,9 +330,9 @@ mod tests {
         let left = shard(1, ["", "m"], 2, [1, 7, 8]);
         let right = shard(2, ["m", ""], 2, [2, 7, 8]);
         let merged = shard(1, ["", ""], 3, [1, 7, 8]);
-        assert_eq!(last_prediction([&merged, &right], [&[&left], &[]], &[]), (Fate::Empty, false));
-        assert_eq!(last_prediction([&merged, &right], [&[&left], &[&right]], &[]), (Fate::OneReplica, false));
-        assert_eq!(last_prediction([&merged, &right], [&[&merged], &[]], &[]), (Fate::OneReplica, true));
+        assert_eq!(predict_last_shard_fate([&merged, &right], [&[&left], &[]], &[]), (Fate::Empty, false));
+        assert_eq!(predict_last_shard_fate([&merged, &right], [&[&left], &[&right]], &[]), (Fate::OneReplica, false));
+        assert_eq!(predict_last_shard_fate([&merged, &right], [&[&merged], &[]], &[]), (Fate::OneReplica, true));
     }
 
     #[test]
@@ -350,7 +350,7 @@ mod tests {
                 shards_with_leader: BTreeSet::new(),
             };
             let last = surviving.predict(KeySpaceLayout::new([&left, &right])).pop().unwrap();
-            assert_eq!((last.predicted_outcome, last.is_final), expected);
+            assert_eq!((last.predicted_outcome, last.is_outcome_final), expected);
         }
     }
 
@@ -386,7 +386,7 @@ mod tests {
     fn empty_voter_counts_for_quorum_if_the_shard_has_a_leader() {
         let left = shard(1, ["", "m"], 2, [7, 8, 9]);
         let right = shard(2, ["m", ""], 2, [1, 2, 7]);
-        assert_eq!(last_prediction([&left, &right], [&[&right], &[]], &[]), (Fate::OneReplica, false));
-        assert_eq!(last_prediction([&left, &right], [&[&right], &[]], &[right.id]), (Fate::Kept, true));
+        assert_eq!(predict_last_shard_fate([&left, &right], [&[&right], &[]], &[]), (Fate::OneReplica, false));
+        assert_eq!(predict_last_shard_fate([&left, &right], [&[&right], &[]], &[right.id]), (Fate::Kept, true));
     }
 }

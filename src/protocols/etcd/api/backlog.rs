@@ -40,9 +40,9 @@ pub(crate) struct ResponseBacklog {
 }
 
 /// Removes a response from the backlog when it is dropped.
-struct UnreadGuard(Arc<ResponseBacklog>, u64);
+struct UnreadResponseGuard(Arc<ResponseBacklog>, u64);
 
-impl Drop for UnreadGuard {
+impl Drop for UnreadResponseGuard {
     fn drop(&mut self) {
         self.0.lock().remove(&self.1);
     }
@@ -86,12 +86,12 @@ impl ResponseBacklog {
     }
 
     /// Wraps `response` so that it counts as unread until it has been written to the connection.
-    pub fn track(self: &Arc<Self>, response: Bytes, now: Instant) -> Bytes {
+    pub fn track_until_written(self: &Arc<Self>, response: Bytes, now: Instant) -> Bytes {
         let mut unread = self.lock();
         let number = unread.last_key_value().map_or(0, |(last, _)| last + 1);
         unread.insert(number, now);
         self.unread_response_notifier.notify_one();
-        attach_permit(response, Box::new(UnreadGuard(self.clone(), number)))
+        attach_permit(response, Box::new(UnreadResponseGuard(self.clone(), number)))
     }
 
     /// Resolves when a response has been unread for too long, so that the connection must be closed.

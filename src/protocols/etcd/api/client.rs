@@ -49,12 +49,12 @@ fn connection_error(error: impl Display) -> Status {
 impl Connection {
     /// Opens a gRPC connection over `socket`, which must be connected to `address` (`host:port`).
     pub async fn open(socket: Box<dyn Socket>, address: &str, spawner: Spawner) -> Result<Connection, Status> {
-        Connection::with_window(socket, address, spawner, None).await
+        Connection::open_with_flow_window(socket, address, spawner, None).await
     }
 
     /// Opens a gRPC connection like [`Self::open`], with a flow control `window`. The server can send at most that many
     /// unread bytes per call.
-    pub async fn with_window(
+    pub async fn open_with_flow_window(
         socket: Box<dyn Socket>,
         address: &str,
         spawner: Spawner,
@@ -76,7 +76,7 @@ impl Connection {
     /// Calls a unary method such as `KV/Range`. A method outside `etcdserverpb` needs its package, as in
     /// `v3lockpb.Lock/Lock`.
     pub async fn call<R: Message + Default>(&self, method: &str, request: &impl Message) -> Result<R, Status> {
-        let mut responses = self.responses(method, request).await?;
+        let mut responses = self.call_server_streaming(method, request).await?;
         let response = responses.next().await?.ok_or_else(|| connection_error("the call ended without a response"))?;
         // Read to the end of the stream, because the status is in the trailers.
         responses.next::<R>().await?;
@@ -84,7 +84,7 @@ impl Connection {
     }
 
     /// Starts a call with one request and a stream of responses.
-    pub async fn responses(&self, method: &str, request: &impl Message) -> Result<ResponseReceiver, Status> {
+    pub async fn call_server_streaming(&self, method: &str, request: &impl Message) -> Result<ResponseReceiver, Status> {
         self.send(method, Full::new(grpc::frame(request)).boxed_unsync()).await
     }
 

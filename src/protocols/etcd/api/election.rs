@@ -17,7 +17,7 @@ use prost::Message;
 use tokio::sync::oneshot;
 
 use super::{
-    guard::{CallOptions, guard_stream},
+    guard::{CallOptions, wait_for_stream_termination},
     methods::Method,
     outbound::ResponseSender,
     session::Session,
@@ -67,7 +67,7 @@ pub(crate) async fn campaign(
 ) -> Result<Bytes, Status> {
     let request = decode::<LockRequest>(request)?;
     let shared = Arc::clone(&session.cache().shared_resources);
-    let (permit, (mut sender, outcome)) = (shared.stream_permit()?, oneshot::channel());
+    let (permit, (mut sender, outcome)) = (shared.try_acquire_stream_permit()?, oneshot::channel());
     let run = async move {
         let _permit = permit;
         let mut candidate = match session.enqueue(request).await {
@@ -80,7 +80,7 @@ pub(crate) async fn campaign(
             // Keep the key on shutdown, so that the client keeps its place when it retries on another node.
             () = session.cache().host().stopped() => return drop(sender.send(Err(Status::STOPPED))),
             // Pass no deadline: the caller of `campaign` already enforces it, as it does for every unary call.
-            outcome = guard_stream(&session, CallOptions { deadline: None, ..options }) => outcome.map(|()| 0),
+            outcome = wait_for_stream_termination(&session, CallOptions { deadline: None, ..options }) => outcome.map(|()| 0),
             revision = session.wait_until_leader(&mut candidate) => revision,
         };
         let has_failed = leadership.is_err();
@@ -98,11 +98,11 @@ pub(crate) async fn campaign(
     outcome.await.unwrap_or(Err(Status::TIMED_OUT))
 }
 
-fn is_created_at(key: &Bytes, revision: i64) -> Compare {
+fn create_revision_equals(key: &Bytes, revision: i64) -> Compare {
     Compare { target: COMPARE_CREATE, key: key.clone(), create_revision: Some(revision), ..Compare::default() }
 }
 
-fn is_written_at(key: &Bytes, revision: i64) -> Compare {
+fn mod_revision_equals(key: &Bytes, revision: i64) -> Compare {
     Compare { target: COMPARE_MOD_REVISION, key: key.clone(), mod_revision: Some(revision), ..Compare::default() }
 }
 
@@ -130,7 +130,7 @@ fn candidates_range(name: &[u8]) -> KeyRange {
 
 /// Returns an operation that reads the oldest or the newest candidate, depending on `sort_order`. Only keys created up
 /// to `max_create_revision` are considered, unless that is zero.
-fn read_candidate(name: &[u8], sort_order: i32, max_create_revision: i64) -> RequestOp {
+fn candidate_range_request(name: &[u8], sort_order: i32, max_create_revision: i64) -> RequestOp {
     let KeyRange { start, end } = candidates_range(name);
     let range = RangeRequest { key: start.into(), range_end: end.into(), limit: 1, ..RangeRequest::default() };
     let range = RangeRequest { sort_order, sort_target: SORT_BY_CREATE, max_create_revision, ..range };
@@ -160,10 +160,10 @@ impl Session {
     /// Handles the non-blocking calls of the Lock and Election services: `Unlock`, `Leader`, `Proclaim` and `Resign`.
     pub async fn handle_election_call(&self, method: Method, request: Bytes) -> Result<Bytes, Status> {
         let response = match method {
-            Method::Unlock => self.run(TxnRequest::from_op(delete_op(&decode::<UnlockRequest>(request)?.key))).await?,
+            Method::Unlock => self.run_txn(TxnRequest::from_op(delete_op(&decode::<UnlockRequest>(request)?.key))).await?,
             Method::Leader => {
                 let read = self
-                    .run(TxnRequest::from_op(read_candidate(&decode::<LockRequest>(request)?.name, SORT_ASCEND, 0)))
+                    .run_txn(TxnRequest::from_op(candidate_range_request(&decode::<LockRequest>(request)?.name, SORT_ASCEND, 0)))
                     .await?;
                 let kv = Some(read.first_kv().ok_or(Status::NO_ELECTED_LEADER)?.clone());
                 return Ok(frame(&LeaderResponse { header: self.header(read.revision()), kv }));
@@ -174,7 +174,7 @@ impl Session {
                 if method == Method::Proclaim {
                     self.proclaim(&leader_key, value).await?
                 } else {
-                    self.run(only_if(vec![is_created_at(&leader_key.key, leader_key.rev)], delete_op(&leader_key.key)))
+                    self.run_txn(only_if(vec![create_revision_equals(&leader_key.key, leader_key.rev)], delete_op(&leader_key.key)))
                         .await?
                 }
             }
@@ -190,9 +190,9 @@ impl Session {
         let subscription = listener.subscribe(candidates_range(&request.name), 0);
         loop {
             let read = self
-                .arm_subscriptions_and_read(
+                .watch_then_read(
                     &[&subscription],
-                    TxnRequest::from_op(read_candidate(&request.name, SORT_ASCEND, 0)),
+                    TxnRequest::from_op(candidate_range_request(&request.name, SORT_ASCEND, 0)),
                 )
                 .await?;
             if read.first_kv().is_some() && read.first_kv() != sent.as_ref() {
@@ -203,7 +203,7 @@ impl Session {
         }
     }
 
-    async fn run(&self, txn: TxnRequest) -> Result<TxnResponse, Status> {
+    async fn run_txn(&self, txn: TxnRequest) -> Result<TxnResponse, Status> {
         let bytes = txn.encoded_len();
         self.transact(Method::Txn, txn, bytes).await
     }
@@ -211,7 +211,7 @@ impl Session {
     async fn proclaim(&self, leader_key: &LeaderKey, value: Bytes) -> Result<TxnResponse, Status> {
         // Compare with revision 1 at least, because a create revision of zero would match a missing key.
         let response = self
-            .run(only_if(vec![is_created_at(&leader_key.key, leader_key.rev.max(1))], put_op(leader_key, value)))
+            .run_txn(only_if(vec![create_revision_equals(&leader_key.key, leader_key.rev.max(1))], put_op(leader_key, value)))
             .await?;
         if response.succeeded { Ok(response) } else { Err(Status::NOT_ELECTED) }
     }
@@ -230,7 +230,7 @@ impl Session {
             success: vec![read_key_op(&leader_key.key), put_op(&leader_key, value)],
             ..TxnRequest::default()
         };
-        let response = self.run(write).await?;
+        let response = self.run_txn(write).await?;
         probe!(Etcd, response.first_kv().is_some(), "a candidate for an etcd lock keeps its place after a failed call");
         leader_key.rev = response.first_kv().map_or(response.revision(), |kv| kv.create_revision);
         Ok(Candidate {
@@ -248,13 +248,13 @@ impl Session {
         let own_subscription = listener.subscribe(KeyRange::of_key(&leader_key.key), 0);
         let mut predecessor_subscription = None::<Subscription>;
         let mut query = only_if(
-            vec![is_created_at(&leader_key.key, leader_key.rev)],
-            read_candidate(&leader_key.name, SORT_DESCEND, leader_key.rev - 1),
+            vec![create_revision_equals(&leader_key.key, leader_key.rev)],
+            candidate_range_request(&leader_key.name, SORT_DESCEND, leader_key.rev - 1),
         );
         query.success.push(read_key_op(&leader_key.key));
         loop {
             let subscriptions = Vec::from_iter(predecessor_subscription.iter().chain([&own_subscription]));
-            let read = self.arm_subscriptions_and_read(&subscriptions, query.clone()).await?;
+            let read = self.watch_then_read(&subscriptions, query.clone()).await?;
             if !read.succeeded {
                 return Err(Status::SESSION_EXPIRED);
             }
@@ -283,13 +283,13 @@ impl Session {
         let LeaderKey { key, rev, lease, .. } = &candidate.leader_key;
         let put = PutRequest { key: key.clone(), lease: *lease, ignore_value: true, ..PutRequest::default() };
         let put = RequestOp { request_put: Some(put), ..RequestOp::default() };
-        let response = self.run(only_if(vec![is_created_at(key, *rev)], put)).await?;
+        let response = self.run_txn(only_if(vec![create_revision_equals(key, *rev)], put)).await?;
         if response.succeeded { Ok(response.revision()) } else { Err(Status::SESSION_EXPIRED) }
     }
 
     /// Arms `subscriptions`, so that the next change in their ranges wakes their listener, and then runs `read`.
     /// Retries while the keyspace is unavailable, such as during a failover.
-    async fn arm_subscriptions_and_read(
+    async fn watch_then_read(
         &self,
         subscriptions: &[&Subscription],
         read: TxnRequest,
@@ -298,9 +298,9 @@ impl Session {
             // Make each subscription wait for its next event before reading the keys. If this were done after the read,
             // a change between the two steps would wake nobody.
             for subscription in subscriptions {
-                subscription.try_park(i64::MAX);
+                subscription.try_await_next_event(i64::MAX);
             }
-            match self.run(read.clone()).await {
+            match self.run_txn(read.clone()).await {
                 Err(status) if status.code == Code::UNAVAILABLE => self.cache().host().sleep(RETRY_DELAY).await,
                 outcome => return outcome,
             }
@@ -321,17 +321,17 @@ impl Session {
             let is_oldest = Compare {
                 result: COMPARE_GREATER,
                 range_end: end.into(),
-                ..is_created_at(&start.into(), leader_key.rev - 1)
+                ..create_revision_equals(&start.into(), leader_key.rev - 1)
             };
             let unless_oldest = TxnRequest { compare: vec![is_oldest], success: Vec::new(), failure: vec![remove] };
             remove = RequestOp { request_txn: Some(unless_oldest), ..RequestOp::default() };
         }
-        let withdrawal = only_if(vec![is_written_at(&leader_key.key, *written_revision)], remove);
+        let withdrawal = only_if(vec![mod_revision_equals(&leader_key.key, *written_revision)], remove);
         probe!(Etcd, "a candidate for an etcd lock leaves the queue");
         // A retry is safe, because the deletion applies only while the key still has this call's write. Retry on a full
         // disk or a memory shortage too, because both are temporary.
         let is_transient = |status: Status| matches!(status.code, Code::UNAVAILABLE | Code::RESOURCE_EXHAUSTED);
-        while self.run(withdrawal.clone()).await.is_err_and(is_transient) {
+        while self.run_txn(withdrawal.clone()).await.is_err_and(is_transient) {
             self.cache().host().sleep(RETRY_DELAY).await;
         }
     }

@@ -29,12 +29,12 @@ pub(crate) struct CallOptions {
     /// The time at which the client gives up.
     pub deadline: Option<Instant>,
     /// The fields of the response message if the client uses JSON, or `None` for gRPC.
-    pub json_fields: Option<&'static [Field]>,
+    pub json_response_schema: Option<&'static [Field]>,
 }
 
 /// Runs until a stream must end, and returns the reason. It runs beside the stream's work, so it also ends a stream
 /// that is busy, idle or blocked on its client.
-pub(crate) async fn guard_stream(session: &Session, options: CallOptions) -> Result<(), Status> {
+pub(crate) async fn wait_for_stream_termination(session: &Session, options: CallOptions) -> Result<(), Status> {
     let host = session.cache().host();
     loop {
         let remaining = options.deadline.map(|deadline| deadline.since(host.now()));

@@ -18,7 +18,7 @@ use crate::{
         grpc::{self, decode},
         schema::Field,
     },
-    host::{Budget, Permit, Pool},
+    host::{MemoryBudget, Permit, MemoryPoolKind},
     mvcc::SharedResources,
 };
 
@@ -29,7 +29,7 @@ const STREAMED_REQUEST_BYTES_MAX: usize = 64 << 10;
 const JSON_VALUES_MAX: usize = 1 << 16;
 /// The deadline for receiving a message is extended each time this many bytes arrive, so that a distant client can send
 /// a large one.
-const DEADLINE_EXTENSION_BYTES: usize = 64 << 10;
+const BYTES_PER_DEADLINE_EXTENSION: usize = 64 << 10;
 
 /// Reads the request messages of one call from its HTTP body.
 pub(crate) struct RequestReader {
@@ -38,7 +38,7 @@ pub(crate) struct RequestReader {
     /// The fields of the request message if the client uses JSON, or `None` for gRPC.
     json_schema: Option<&'static [Field]>,
     buffer: BytesMut,
-    permits: Vec<Permit<'static>>,
+    buffer_memory_permits: Vec<Permit<'static>>,
     /// Whether the call has a single request. Only a streaming call may be idle between messages.
     has_single_request: bool,
     /// The deadline for the partly received message, and the buffer length at which that deadline is extended.
@@ -52,7 +52,7 @@ impl RequestReader {
             body,
             json_schema: json,
             buffer: BytesMut::new(),
-            permits: Vec::new(),
+            buffer_memory_permits: Vec::new(),
             has_single_request: false,
             receive_deadline: None,
         }
@@ -90,7 +90,7 @@ impl RequestReader {
         let message = self.next_encoded(STREAMED_REQUEST_BYTES_MAX).await?;
         self.receive_deadline = None;
         if self.buffer.is_empty() {
-            (self.buffer, self.permits) = Default::default();
+            (self.buffer, self.buffer_memory_permits) = Default::default();
         }
         Ok(message.map(decode).transpose()?)
     }
@@ -130,14 +130,14 @@ impl RequestReader {
         let Some(frame) = frame else { return Ok(false) };
         let frame = frame.map_err(|error| Status::invalid(format_args!("failed to read the request body: {error}")))?;
         let Ok(data) = frame.into_data() else { return Ok(false) };
-        if self.buffer.len() + data.len() > Budget::UNCHARGED_BYTES {
+        if self.buffer.len() + data.len() > MemoryBudget::UNCHARGED_BYTES {
             // Release the memory permits of earlier messages. Otherwise a stream whose buffer never becomes completely
             // empty would hold permits for every byte that it has ever received.
-            if self.buffer.len() <= Budget::UNCHARGED_BYTES {
-                self.permits.clear();
+            if self.buffer.len() <= MemoryBudget::UNCHARGED_BYTES {
+                self.buffer_memory_permits.clear();
             }
-            self.permits
-                .push(self.shared.host.reserve_memory(Pool::Requests, data.len()).ok_or(Status::TOO_MANY_REQUESTS)?);
+            self.buffer_memory_permits
+                .push(self.shared.host.reserve_memory(MemoryPoolKind::Requests, data.len()).ok_or(Status::TOO_MANY_REQUESTS)?);
         }
         self.buffer.extend_from_slice(&data);
         Ok(true)
@@ -154,7 +154,7 @@ impl RequestReader {
         self.receive_deadline.take_if(|(_, extend_at)| length >= *extend_at);
         let (deadline, _) = *self
             .receive_deadline
-            .get_or_insert((host.now() + self.shared.limits.request_timeout, length + DEADLINE_EXTENSION_BYTES));
+            .get_or_insert((host.now() + self.shared.limits.request_timeout, length + BYTES_PER_DEADLINE_EXTENSION));
         let timed_out = || Status::unavailable("the request did not arrive in time (limits.request-deadline)");
         host.with_timeout(deadline.since(host.now()), self.body.frame()).await.ok_or_else(timed_out)
     }

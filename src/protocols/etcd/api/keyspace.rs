@@ -6,12 +6,12 @@ use futures_util::future::select;
 
 use crate::{
     mvcc::{KeyspaceCache, SharedResources},
-    write::{Writer, follower},
+    write::{KeyspaceWriter, follower},
 };
 
 /// A node's handle to one keyspace: its cache for reads, its write path, and its background task.
 pub(crate) struct Keyspace {
-    writer: Arc<Writer>,
+    writer: Arc<KeyspaceWriter>,
     /// Ensures that the [background task](follower::follow) which keeps the keyspace's cache fresh and its leases
     /// expiring is started only once.
     refresh_task_started: Once,
@@ -20,7 +20,7 @@ pub(crate) struct Keyspace {
 impl Keyspace {
     pub fn new(shared: Arc<SharedResources>, name: &str) -> Keyspace {
         Keyspace {
-            writer: Arc::new(Writer::new(Arc::new(KeyspaceCache::new(shared, name)))),
+            writer: Arc::new(KeyspaceWriter::new(Arc::new(KeyspaceCache::new(shared, name)))),
             refresh_task_started: Once::new(),
         }
     }
@@ -29,17 +29,17 @@ impl Keyspace {
         &self.writer.cache
     }
 
-    pub fn writer(&self) -> &Arc<Writer> {
+    pub fn writer(&self) -> &Arc<KeyspaceWriter> {
         &self.writer
     }
 
-    pub fn has_follower_task(&self) -> bool {
+    pub fn is_refresh_task_started(&self) -> bool {
         self.refresh_task_started.is_completed()
     }
 
     /// Starts the background task that keeps the keyspace's cache fresh and its leases expiring, unless it is already
     /// running. The task runs until the node stops.
-    pub fn start_cache_follower(&self) {
+    pub fn start_refresh_task(&self) {
         self.refresh_task_started.call_once(|| {
             let writer = self.writer.clone();
             let follow = async move {

@@ -17,9 +17,9 @@ use crate::{
         Code, Error, Status,
         call::{Call, Command, Reply},
         grpc::decode,
-        rows::RowKeys,
+        rows::RowKeyBuilder,
     },
-    host::{Budget, Host, Limits, Pool, Storage},
+    host::{MemoryBudget, Host, Limits, MemoryPoolKind, Storage},
     mvcc::{SharedResources, restore},
     write::{handover, routing},
 };
@@ -32,7 +32,7 @@ const LEASE_SCAN_INTERVAL: Duration = Duration::from_secs(20);
 
 /// The etcd layer of a node. Every node has one, even without an etcd port, because a keyspace's writes and leases are
 /// handled by whichever node leads the shard that stores the keyspace's head (metadata) row.
-pub struct Layer {
+pub struct EtcdLayer {
     pub(crate) shared_resources: Arc<SharedResources>,
     keyspaces: Mutex<BTreeMap<String, Arc<Keyspace>>>,
     /// The size meters by keyspace name. They are not stored in `keyspaces`, because every entry of that map reduces
@@ -41,11 +41,11 @@ pub struct Layer {
     pub(crate) members: Members,
 }
 
-impl Layer {
+impl EtcdLayer {
     /// Creates the layer. `url` is the URL of this node's etcd port, if it has one.
-    pub fn new(host: Box<dyn Host>, storage: Box<dyn Storage>, config: &Config, url: Option<String>) -> Layer {
+    pub fn new(host: Box<dyn Host>, storage: Box<dyn Storage>, config: &Config, url: Option<String>) -> EtcdLayer {
         let shared = Arc::new(SharedResources::new(host, storage, Limits::new(config)));
-        Layer {
+        EtcdLayer {
             shared_resources: shared,
             keyspaces: Mutex::default(),
             size_meters: Mutex::default(),
@@ -87,7 +87,7 @@ impl Layer {
     /// Handles a message that another node has sent with [`Host::call`], and returns the encoded reply.
     pub async fn handle_call(&self, message: Bytes) -> Bytes {
         let outcome = async {
-            let mut budget = Budget::new(&*self.shared_resources.host, Pool::Requests, usize::MAX);
+            let mut budget = MemoryBudget::new(&*self.shared_resources.host, MemoryPoolKind::Requests, usize::MAX);
             budget.charge(message.len())?;
             let Call { keyspace, timeout, command } = decode(message)?;
             match command.filter(|_| !keyspace.contains('\0')) {
@@ -96,7 +96,7 @@ impl Layer {
                     Ok(Reply { text: self.members.own_client_url.clone(), ..Reply::default() })
                 }
                 Some(Command::CountWatchers(_)) => Ok(Reply { watchers: self.local_watchers(), ..Reply::default() }),
-                Some(Command::Repair(_)) => {
+                Some(Command::RepairKeyspaces(_)) => {
                     restore::start_repair(&self.shared_resources);
                     Ok(Reply::default())
                 }
@@ -133,13 +133,13 @@ impl Layer {
     /// Opens a session for `caller` in its keyspace. The first session in a cluster reserves the layer's key range.
     pub(crate) async fn session(&self, caller: Box<dyn Caller>) -> Result<Session, Status> {
         let mut keyspace = self.keyspace(caller.keyspace());
-        if keyspace.cache().cached_head().is_none() || !keyspace.has_follower_task() {
+        if keyspace.cache().cached_head().is_none() || !keyspace.is_refresh_task_started() {
             self.shared_resources.host.reserve_etcd_key_range().await?;
         }
         if keyspace.cache().may_be_replaced_by_default() {
             keyspace = Box::pin(self.own_or_default_keyspace(keyspace)).await?;
         }
-        keyspace.start_cache_follower();
+        keyspace.start_refresh_task();
         Ok(Session { caller, keyspace, memory_timeout: self.shared_resources.limits.request_timeout })
     }
 
@@ -151,7 +151,7 @@ impl Layer {
         let mut last_version = 0;
         let mut next_scan = host.now();
         loop {
-            let version = host.leadership_version();
+            let version = host.leadership_change_stamp();
             if version != 0
                 && (version != last_version || host.now() >= next_scan)
                 && self.start_lease_expiry_tasks().await.is_ok()
@@ -171,8 +171,8 @@ impl Layer {
             self.wait_for_repair_after_restore().await?;
         }
         for name in names {
-            if self.shared_resources.first_key(RowKeys::for_keyspace(&name).lease_key_range()).await?.is_some() {
-                self.keyspace(&name).start_cache_follower();
+            if self.shared_resources.first_key(RowKeyBuilder::for_keyspace(&name).lease_key_range()).await?.is_some() {
+                self.keyspace(&name).start_refresh_task();
             }
         }
         Ok(())

@@ -15,9 +15,9 @@ use crate::{
         grpc::{self, PREFIX_BYTES},
         proto::{KeyValue, RangeRequest, RangeResponse},
     },
-    host::{Budget, Permit, Pool, attach_permit},
+    host::{MemoryBudget, Permit, MemoryPoolKind, attach_permit},
     mvcc::{
-        Draft, KeyspaceCache, View,
+        UncommittedKeyspace, KeyspaceCache, View,
         range::{RangeCursor, bytes_of},
     },
 };
@@ -30,10 +30,10 @@ const KVS_FIELD: u32 = 2;
 /// the other fields.
 const RESPONSE_BYTES_MAX: usize = i32::MAX as usize - 256;
 /// The delay before retrying after a failed read, or while there is no memory.
-const RETRY_DELAY: Duration = Duration::from_millis(100);
+const READ_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A large range response whose key-value pairs have been measured but not sent yet.
-pub(crate) struct StreamedRange {
+pub(crate) struct StreamedRangeResponse {
     /// The range request, pinned to the revision at which the size of its response was computed.
     request: RangeRequest,
     /// The keyspace's generation when the size of the response was measured. The generation changes when an admin tool
@@ -47,15 +47,15 @@ pub(crate) struct StreamedRange {
 /// Evaluates an [ascending](RangeRequest::is_ascending) range request. If the result is too large to buffer, the
 /// response has no key-value pairs, and a [`StreamedRange`] is returned to stream them.
 pub(crate) async fn evaluate_range_request(
-    draft: &Draft<'_>,
+    draft: &UncommittedKeyspace<'_>,
     request: &RangeRequest,
-) -> Result<(RangeResponse, Option<StreamedRange>), Error> {
+) -> Result<(RangeResponse, Option<StreamedRangeResponse>), Error> {
     let cache = draft.view.cache;
     request.check_revision(&draft.view).await?;
-    let mut cursor = RangeCursor::new(draft, request, request.keys_to_read());
+    let mut cursor = RangeCursor::new(draft, request, request.key_read_limit());
     let mut response = RangeResponse::default();
     let mut budget =
-        Some(Budget::new(cache.host(), Pool::RangeReads, BUFFERED_PAGES_MAX * cache.limits().row_and_page_bytes_max));
+        Some(MemoryBudget::new(cache.host(), MemoryPoolKind::RangeReads, BUFFERED_PAGES_MAX * cache.limits().row_and_page_bytes_max));
     let mut keys = 0;
     let mut bytes = 0;
     loop {
@@ -79,11 +79,11 @@ pub(crate) async fn evaluate_range_request(
             return Err(Error::exhausted("the response exceeds gRPC's limit of 2 GB; request fewer keys"));
         }
     }
-    let head = draft.view.head().await?;
-    (response.header, response.count) = (cache.shared_resources.header(head.revision), cursor.count);
+    let head = draft.view.head_row().await?;
+    (response.header, response.count) = (cache.shared_resources.header(head.revision), cursor.seen_key_count);
     let streamed = budget.is_none().then(|| {
         let revision = if request.revision > 0 { request.revision } else { head.revision };
-        StreamedRange {
+        StreamedRangeResponse {
             request: RangeRequest { revision, ..request.clone() },
             keyspace_generation: head.generation,
             key_count: keys,
@@ -93,9 +93,9 @@ pub(crate) async fn evaluate_range_request(
     Ok((response, streamed))
 }
 
-impl StreamedRange {
+impl StreamedRangeResponse {
     /// Returns the encoded size of the key-value pairs in the gRPC message.
-    pub fn bytes(&self) -> usize {
+    pub fn encoded_bytes(&self) -> usize {
         self.encoded_bytes
     }
 
@@ -119,7 +119,7 @@ impl StreamedRange {
             grpc::write_length_prefix(&mut first, response_prefix.len() - PREFIX_BYTES + self.encoded_bytes);
         }
         out.send(first.into()).await?;
-        let draft = Draft::new(View::new(cache, cache.limits().request_timeout));
+        let draft = UncommittedKeyspace::new(View::new(cache, cache.limits().request_timeout));
         let mut cursor = RangeCursor::new(&draft, &self.request, self.key_count);
         let mut keys = 0;
         let mut bytes = 0;
@@ -132,7 +132,7 @@ impl StreamedRange {
             // sending a page, check that the sizes still agree with that pass. If they do not, the response is wrong,
             // and must fail before the client receives its last byte.
             let is_last = keys + page.as_ref().map_or(0, Vec::len) == self.key_count;
-            let is_same = draft.view.head().await?.generation == self.keyspace_generation
+            let is_same = draft.view.head_row().await?.generation == self.keyspace_generation
                 && if is_last { bytes == self.encoded_bytes } else { bytes < self.encoded_bytes };
             let Some(page) = page.filter(|_| is_same) else { return Err(Status::COMPACTED) };
             let mut chunk = Vec::with_capacity(page_bytes);
@@ -167,12 +167,12 @@ async fn next_page(
     let is_retryable = |error: &Error| error.is_transient() || error.is(Cause::NoMemory);
     loop {
         match cursor.next().await {
-            Err(error) if is_retryable(&error) && cursor.count > 0 && host.now() < deadline => {
+            Err(error) if is_retryable(&error) && cursor.seen_key_count > 0 && host.now() < deadline => {
                 if error.is(Cause::NoMemory) {
                     cache.shared_resources.record_memory_shortage();
                     free_memory();
                 }
-                host.sleep(RETRY_DELAY).await;
+                host.sleep(READ_RETRY_DELAY).await;
             }
             outcome => return outcome,
         }
@@ -186,9 +186,9 @@ async fn wait_for_memory(cache: &KeyspaceCache, backlog: &ResponseBacklog) -> Pe
     let bytes = cache.limits().row_and_page_bytes_max / 2 * 3;
     let share_permit = backlog.reserve(bytes).await;
     loop {
-        if let Some(permit) = cache.shared_resources.reserve_memory(Pool::Events, bytes) {
+        if let Some(permit) = cache.shared_resources.reserve_memory(MemoryPoolKind::Events, bytes) {
             return Box::new((share_permit, permit));
         }
-        cache.host().sleep(RETRY_DELAY).await;
+        cache.host().sleep(READ_RETRY_DELAY).await;
     }
 }

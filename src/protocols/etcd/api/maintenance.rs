@@ -5,9 +5,9 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::{
-    layer::Layer,
+    layer::EtcdLayer,
     methods::{Method, Route},
-    peer::{Caller, Peer},
+    peer::{Caller, ConnectedClient},
     probes,
 };
 use crate::format::{
@@ -17,12 +17,12 @@ use crate::format::{
         AlarmMember, AlarmRequest, AlarmResponse, AuthStatusResponse, Empty, HeaderResponse, HealthCheckRequest,
         HealthCheckResponse, MemberListRequest, MemberListResponse, StatusResponse,
     },
-    rows::{Head, RowKeys},
+    rows::{Head, RowKeyBuilder},
 };
 
 /// How long `Status` waits for a quorum before it reports that there is no leader. etcdctl times out after five
 /// seconds.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+const STATUS_QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The action of an [`AlarmRequest`] that lists the alarms.
 const ALARM_GET: i32 = 0;
@@ -35,8 +35,8 @@ const NOT_SERVING: i32 = 2;
 
 /// Handles a call that needs no keyspace. Clients make these calls before they log in.
 pub(crate) async fn handle_cluster_call(
-    layer: &Layer,
-    peer: &dyn Peer,
+    layer: &EtcdLayer,
+    peer: &dyn ConnectedClient,
     method: Method,
     request: Bytes,
 ) -> Result<Bytes, Status> {
@@ -70,7 +70,7 @@ pub(crate) async fn handle_cluster_call(
     })
 }
 
-fn alarms(layer: &Layer, AlarmRequest { action, alarm, .. }: AlarmRequest) -> Result<Vec<AlarmMember>, Status> {
+fn alarms(layer: &EtcdLayer, AlarmRequest { action, alarm, .. }: AlarmRequest) -> Result<Vec<AlarmMember>, Status> {
     let full = layer
         .shared_resources
         .host
@@ -89,7 +89,7 @@ fn alarms(layer: &Layer, AlarmRequest { action, alarm, .. }: AlarmRequest) -> Re
 
 /// Returns a status with only the fields that do not depend on a keyspace. The database size is never zero, because
 /// etcdctl divides by it.
-pub(crate) fn node_status(layer: &Layer, revision: i64) -> StatusResponse {
+pub(crate) fn node_status(layer: &EtcdLayer, revision: i64) -> StatusResponse {
     let header = layer.shared_resources.header(revision);
     let version = layer.shared_resources.limits.reported_etcd_version.clone();
     StatusResponse { header, version, raft_term: 1, db_size: 1, db_size_in_use: 1, ..StatusResponse::default() }
@@ -97,7 +97,7 @@ pub(crate) fn node_status(layer: &Layer, revision: i64) -> StatusResponse {
 
 /// Handles `Status`. It responds even without a quorum, because that is when monitoring needs it most.
 pub(crate) async fn status(
-    layer: &Layer,
+    layer: &EtcdLayer,
     caller: Box<dyn Caller>,
     route: &Route,
     request: Bytes,
@@ -107,9 +107,9 @@ pub(crate) async fn status(
     host.require_registered()?;
     let revision = layer.known_revision(caller.keyspace());
     let errors = vec![Status::NO_LEADER.message.into()];
-    let timeout = host.scale_timeout(STATUS_TIMEOUT);
+    let timeout = host.scale_timeout(STATUS_QUORUM_TIMEOUT);
     let outcome =
-        if host.is_isolated() { None } else { host.with_timeout(timeout, quorum_status(layer, caller, route)).await };
+        if host.is_isolated() { None } else { host.with_timeout(timeout, read_linearizable_status(layer, caller, route)).await };
     let (mut status, keyspace) = match outcome {
         Some(Ok(found)) => found,
         Some(Err(status)) if status.code != Code::UNAVAILABLE => return Err(status),
@@ -130,12 +130,12 @@ pub(crate) async fn status(
 
 /// Reads the fields of the `Status` response that need a quorum, leaving out the database sizes. Also returns the name
 /// of the caller's keyspace, if that keyspace may have rows.
-async fn quorum_status(
-    layer: &Layer,
+async fn read_linearizable_status(
+    layer: &EtcdLayer,
     caller: Box<dyn Caller>,
     route: &Route,
 ) -> Result<(StatusResponse, Option<String>), Status> {
-    let head_key = RowKeys::for_keyspace(caller.keyspace()).head_row_key();
+    let head_key = RowKeyBuilder::for_keyspace(caller.keyspace()).head_row_key();
     let leader = || layer.shared_resources.host.leader_of(&head_key, 0).unwrap_or_default();
     // If no client has used the etcd API yet, do not open a session. That would permanently reserve the layer's key
     // range and start background tasks, just for a status request.

@@ -36,7 +36,7 @@ impl Members {
         let nodes = host.nodes();
         let call =
             Bytes::from(Call { command: Some(Command::GetClientUrl(Empty {})), ..Call::default() }.encode_to_vec());
-        let request_url = async |node: &Node| match &node.url {
+        let request_url = async |node: &Node| match &node.client_url {
             _ if node.id == host.cluster_and_node_id().1 => Ok(self.own_client_url.clone()),
             Some(url) => Ok(url.clone()),
             // The node has not announced its URL, because it has just joined or the cluster is being upgraded. Ask it

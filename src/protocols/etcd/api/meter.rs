@@ -10,7 +10,7 @@ use matrixkv_base::types::Instant;
 use tokio::sync::Notify;
 
 use crate::{
-    format::{Error, rows::RowKeys},
+    format::{Error, rows::RowKeyBuilder},
     mvcc::SharedResources,
 };
 
@@ -32,7 +32,7 @@ pub struct KeyspaceSizes {
 
 /// The last result of a [`KeyspaceSizeMeter`], and when its next measurement is due.
 #[derive(Default)]
-struct MeterState {
+struct SizeMeasurementState {
     last_measured_sizes: Option<KeyspaceSizes>,
     next_measurement_at: Instant,
     is_measuring: bool,
@@ -41,8 +41,8 @@ struct MeterState {
 /// Measures the size of one keyspace in the background, and caches the result.
 pub(crate) struct KeyspaceSizeMeter {
     shared_resources: Arc<SharedResources>,
-    row_keys: RowKeys,
-    state: Mutex<MeterState>,
+    row_keys: RowKeyBuilder,
+    state: Mutex<SizeMeasurementState>,
     measurement_finished: Notify,
 }
 
@@ -50,13 +50,13 @@ impl KeyspaceSizeMeter {
     pub fn new(shared: Arc<SharedResources>, name: &str) -> KeyspaceSizeMeter {
         KeyspaceSizeMeter {
             shared_resources: shared,
-            row_keys: RowKeys::for_keyspace(name),
+            row_keys: RowKeyBuilder::for_keyspace(name),
             state: Mutex::default(),
             measurement_finished: Notify::new(),
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, MeterState> {
+    fn lock(&self) -> MutexGuard<'_, SizeMeasurementState> {
         self.state.lock().expect("lock poisoned")
     }
 
@@ -88,7 +88,7 @@ impl KeyspaceSizeMeter {
         let cache_duration =
             if sizes.is_some() { now.since(began) * SIZE_CACHE_TTL_FACTOR } else { MEASUREMENT_WAIT_TIMEOUT };
         let mut state = self.lock();
-        *state = MeterState {
+        *state = SizeMeasurementState {
             last_measured_sizes: sizes.or(state.last_measured_sizes),
             next_measurement_at: now + cache_duration,
             is_measuring: false,
@@ -100,7 +100,7 @@ impl KeyspaceSizeMeter {
         let storage = &self.shared_resources.storage;
         let [log, parts] = self.row_keys.history_ranges();
         Ok(KeyspaceSizes {
-            key_bytes: storage.size(self.row_keys.data_range()).await?,
+            key_bytes: storage.size(self.row_keys.current_data_key_range()).await?,
             history_bytes: storage.size(log).await? + storage.size(parts).await?,
             leases: storage.count(self.row_keys.lease_key_range()).await?,
         })

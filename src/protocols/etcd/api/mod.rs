@@ -29,9 +29,9 @@ mod validate;
 mod watch;
 
 pub use self::{
-    layer::Layer,
+    layer::EtcdLayer,
     meter::KeyspaceSizes,
-    peer::{Caller, Peer},
+    peer::{Caller, ConnectedClient},
     report::KeyspaceReport,
     serve::Connection,
 };

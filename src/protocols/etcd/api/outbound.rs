@@ -18,7 +18,7 @@ pub(crate) struct ResponseSender {
 impl ResponseSender {
     /// Sends a framed response, after waiting for the client to accept the earlier ones.
     pub async fn send(&self, response: Bytes) -> Result<(), Status> {
-        let response = self.backlog.track(response, self.session.cache().host().now());
+        let response = self.backlog.track_until_written(response, self.session.cache().host().now());
         let permit = self.sender.reserve().await.map_err(|_| Status::unavailable("the client has disconnected"))?;
         // A stream's login is also checked periodically. Check it before each response too, so that a removed user gets
         // no more data between two periodic checks.

@@ -7,13 +7,13 @@ use matrixkv_base::types::User;
 
 use crate::{
     format::Status,
-    host::{Pending, Permit},
+    host::{ResultFuture, Permit},
 };
 
 /// The client at the other end of a connection.
-pub trait Peer: Send + Sync + 'static {
+pub trait ConnectedClient: Send + Sync + 'static {
     /// Authenticates a request. `login` is the user's name and token, if the request has credentials.
-    fn sign_in<'a>(&'a self, login: Option<(&'a str, &'a [u8])>) -> Pending<'a, Box<dyn Caller>, Status>;
+    fn sign_in<'a>(&'a self, login: Option<(&'a str, &'a [u8])>) -> ResultFuture<'a, Box<dyn Caller>, Status>;
 }
 
 /// The authenticated sender of a request.
@@ -38,6 +38,6 @@ pub trait Caller: Send + Sync + 'static {
         kind: &'static str,
         key: Bytes,
         bytes: usize,
-        call: Pending<'a, Bytes, Status>,
-    ) -> Pending<'a, Bytes, Status>;
+        call: ResultFuture<'a, Bytes, Status>,
+    ) -> ResultFuture<'a, Bytes, Status>;
 }

@@ -14,7 +14,7 @@ use crate::{
         call::{Command, LimitedRevoke},
         proto::{Op, TxnRequest, WatchCreateRequest, key_range},
     },
-    mvcc::{Draft, LeasedKeys, View},
+    mvcc::{UncommittedKeyspace, LeasedKeys, View},
 };
 
 /// A set of keys, stored as ranges that neither overlap nor touch.
@@ -39,58 +39,58 @@ impl KeySet {
 
 /// Returns whether all compares, and the operations of both branches, are permitted, including those of nested
 /// transactions. A writable key is always readable, so `prev_kv` needs no separate check.
-fn allows(txn: &TxnRequest, readable: &KeySet, writable: &KeySet) -> bool {
+fn is_txn_permitted(txn: &TxnRequest, readable: &KeySet, writable: &KeySet) -> bool {
     txn.compare.iter().all(|compare| readable.covers(&compare.key, &compare.range_end))
         && txn.ops().all(|op| match op {
             Op::Range(range) => readable.covers(&range.key, &range.range_end),
             Op::Put(put) => writable.covers(&put.key, &[]),
             Op::Delete(delete) => writable.covers(&delete.key, &delete.range_end),
-            Op::Txn(nested) => allows(nested, readable, writable),
+            Op::Txn(nested) => is_txn_permitted(nested, readable, writable),
         })
 }
 
 /// Adds the ids of the leases to which `txn` may attach a key to `leases`.
-fn collect_leases(txn: &TxnRequest, leases: &mut BTreeSet<i64>) {
+fn collect_attached_lease_ids(txn: &TxnRequest, leases: &mut BTreeSet<i64>) {
     for op in txn.ops() {
         match op {
             Op::Put(put) if put.lease != 0 => _ = leases.insert(put.lease),
-            Op::Txn(nested) => collect_leases(nested, leases),
+            Op::Txn(nested) => collect_attached_lease_ids(nested, leases),
             _ => {}
         }
     }
 }
 
-fn require(is_allowed: bool) -> Result<(), Status> {
+fn require_allowed(is_allowed: bool) -> Result<(), Status> {
     if is_allowed { Ok(()) } else { Err(Status::PERMISSION_DENIED) }
 }
 
 impl Session {
     /// Rejects a transaction that refers to a key outside the caller's prefixes.
     pub fn require_key_permissions(&self, txn: &TxnRequest) -> Result<(), Status> {
-        require(
+        require_allowed(
             self.caller
                 .restricted_user()
-                .is_none_or(|user| allows(txn, &KeySet::readable(&user), &KeySet::writable(&user))),
+                .is_none_or(|user| is_txn_permitted(txn, &KeySet::readable(&user), &KeySet::writable(&user))),
         )
     }
 
     /// Rejects a watch on keys that the caller may not read.
     pub fn require_watchable(&self, request: &WatchCreateRequest) -> Result<(), Status> {
         let key = if request.key.is_empty() { &[0][..] } else { &request.key };
-        require(
+        require_allowed(
             self.caller.restricted_user().is_none_or(|user| KeySet::readable(&user).covers(key, &request.range_end)),
         )
     }
 
     /// Fails unless the caller may read all of `keys`. Called before their names are revealed.
     pub fn require_readable(&self, keys: &[Bytes]) -> Result<(), Status> {
-        require(self.caller.restricted_user().is_none_or(|user| keys.iter().all(|key| user.may_read(key))))
+        require_allowed(self.caller.restricted_user().is_none_or(|user| keys.iter().all(|key| user.may_read(key))))
     }
 
     /// Fails unless the caller may write all keys. A compaction requires this, because it removes the history of every
     /// key.
     pub fn require_whole_keyspace(&self) -> Result<(), Status> {
-        require(self.writable_prefixes().is_none())
+        require_allowed(self.writable_prefixes().is_none())
     }
 
     /// Returns the command that revokes the lease `id` with the caller's permissions. The sequencer (the task that
@@ -107,7 +107,7 @@ impl Session {
     /// not write. See [`Self::require_lease_permission`].
     pub async fn require_leases(&self, txn: &TxnRequest) -> Result<(), Status> {
         let mut leases = BTreeSet::new();
-        collect_leases(txn, &mut leases);
+        collect_attached_lease_ids(txn, &mut leases);
         for lease in leases {
             self.require_lease_permission(lease).await?;
         }
@@ -121,10 +121,10 @@ impl Session {
         // Skip the check for the lease id zero. It means "no lease", and so would match every key without a lease.
         let Some(prefixes) = self.writable_prefixes().filter(|_| lease != 0) else { return Ok(()) };
         let read = || async {
-            let mut draft = Draft::new(View::new(self.cache(), self.memory_timeout));
+            let mut draft = UncommittedKeyspace::new(View::new(self.cache(), self.memory_timeout));
             LeasedKeys::all_have_prefix(&mut draft, lease, &prefixes).await
         };
-        require(Box::pin(self.read_with_retries(&TxnRequest::default(), read)).await?)
+        require_allowed(Box::pin(self.read_with_retries(&TxnRequest::default(), read)).await?)
     }
 
     /// Returns the key prefixes that the caller may write, or `None` if its writes are not restricted to prefixes.

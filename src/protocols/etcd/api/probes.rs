@@ -3,14 +3,14 @@
 use http::{StatusCode, Uri};
 use serde_json::{Value, json};
 
-use super::layer::Layer;
+use super::layer::EtcdLayer;
 use crate::{
     format::{Code, Status, rows},
     mvcc::SharedResources,
 };
 
 /// Returns the HTTP status and the JSON body of the endpoint at `uri`.
-pub(crate) async fn handle_probe(layer: &Layer, uri: &Uri) -> Result<(StatusCode, Value), Status> {
+pub(crate) async fn handle_probe(layer: &EtcdLayer, uri: &Uri) -> Result<(StatusCode, Value), Status> {
     let host = &*layer.shared_resources.host;
     let has = |parameter| uri.query().is_some_and(|query| query.split('&').any(|pair| pair == parameter));
     let health = match uri.path() {
@@ -44,7 +44,7 @@ pub(crate) async fn handle_probe(layer: &Layer, uri: &Uri) -> Result<(StatusCode
 
 /// Fails unless the node is ready, and can do a linearizable read of one of the etcd layer's rows.
 pub(crate) async fn require_serving(shared: &SharedResources) -> Result<(), Status> {
-    shared.host.readiness().await?;
+    shared.host.check_readiness().await?;
     shared.host.require_registered()?;
     shared.storage.get(rows::default_keyspace_owner_key()).await?;
     Ok(())

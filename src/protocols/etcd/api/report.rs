@@ -5,16 +5,16 @@ use std::{collections::BTreeMap, time::Duration};
 use futures_util::future::{join, join_all};
 use prost::Message;
 
-use super::{layer::Layer, meter::KeyspaceSizes};
+use super::{layer::EtcdLayer, meter::KeyspaceSizes};
 use crate::format::{
     Error,
     call::{Call, Command, Reply},
     proto::Empty,
-    rows::{Head, RowKeys},
+    rows::{Head, RowKeyBuilder},
 };
 
 /// The timeout for requesting another node's watcher counts.
-const WATCHERS_TIMEOUT: Duration = Duration::from_millis(500);
+const WATCHER_COUNT_QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The state and statistics of a keyspace at one point in time.
 pub struct KeyspaceReport {
@@ -30,7 +30,7 @@ pub struct KeyspaceReport {
     pub sequencer: Option<String>,
 }
 
-impl Layer {
+impl EtcdLayer {
     /// Returns a report for each keyspace whose head (metadata row) is readable. Watchers are counted on all nodes that
     /// respond.
     pub async fn keyspace_reports(&self) -> Result<Vec<KeyspaceReport>, Error> {
@@ -44,7 +44,7 @@ impl Layer {
             join(join_all(meters.iter().map(|meter| meter.wait_for_latest())), self.cluster_watcher_counts()).await;
         for (name, sizes) in names.into_iter().zip(sizes) {
             let Ok(head) = Head::decode_row(
-                self.shared_resources.storage.get(RowKeys::for_keyspace(&name).head_row_key()).await?.as_ref(),
+                self.shared_resources.storage.get(RowKeyBuilder::for_keyspace(&name).head_row_key()).await?.as_ref(),
             ) else {
                 continue;
             };
@@ -89,7 +89,7 @@ impl Layer {
         others.retain(|node| node.id != host.cluster_and_node_id().1);
         let call = Call { command: Some(Command::CountWatchers(Empty {})), ..Call::default() }.encode_to_vec();
         let calls =
-            others.iter().map(|node| host.call(node.id, call.clone().into(), host.scale_timeout(WATCHERS_TIMEOUT)));
+            others.iter().map(|node| host.call(node.id, call.clone().into(), host.scale_timeout(WATCHER_COUNT_QUERY_TIMEOUT)));
         for reply in join_all(calls).await.into_iter().flatten().flat_map(Reply::decode_outcome) {
             reply.watchers.into_iter().for_each(|(name, count)| *all.entry(name).or_default() += count);
         }

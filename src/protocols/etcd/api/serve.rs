@@ -16,10 +16,10 @@ use super::{
     guard::{CallOptions, REQUIRE_LEADER_TIMEOUT, require_leader},
     inbound::RequestReader,
     json,
-    layer::Layer,
+    layer::EtcdLayer,
     login, maintenance,
     methods::{Method, Route},
-    peer::Peer,
+    peer::ConnectedClient,
     probes,
     session::Session,
     streams::{self, StreamKind},
@@ -30,15 +30,15 @@ use crate::{
         Code, Status,
         grpc::{self, PREFIX_BYTES, decode, frame},
     },
-    host::{Budget, Pool, attach_permit},
+    host::{MemoryBudget, MemoryPoolKind, attach_permit},
 };
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
 /// The server side of a client connection, with the state that its calls share.
 pub struct Connection {
-    layer: Arc<Layer>,
-    peer: Box<dyn Peer>,
+    etcd_layer: Arc<EtcdLayer>,
+    peer: Box<dyn ConnectedClient>,
     backlog: Arc<ResponseBacklog>,
 }
 
@@ -46,7 +46,7 @@ pub struct Connection {
 enum UnaryResponse {
     /// A response that is encoded as a gRPC frame. It must still be converted to JSON if the client uses JSON, and its
     /// memory must still be reserved from a pool.
-    Framed(Bytes),
+    GrpcFrame(Bytes),
     /// A response that is already in the client's format, and charged to a memory pool.
     Ready(Bytes),
     /// A response that a separate task streams to the client.
@@ -55,14 +55,14 @@ enum UnaryResponse {
 
 impl Connection {
     /// Creates the state for a new connection from `peer`.
-    pub fn new(layer: Arc<Layer>, peer: Box<dyn Peer>) -> Connection {
+    pub fn new(layer: Arc<EtcdLayer>, peer: Box<dyn ConnectedClient>) -> Connection {
         let backlog = Arc::new(ResponseBacklog::new(&layer.shared_resources.limits));
-        Connection { layer, peer, backlog }
+        Connection { etcd_layer: layer, peer, backlog }
     }
 
     /// Resolves when the connection must be closed, because the client is not reading its responses.
     pub async fn until_response_overdue(&self) {
-        self.backlog.until_response_overdue(&self.layer.shared_resources).await;
+        self.backlog.until_response_overdue(&self.etcd_layer.shared_resources).await;
         log::warn!("closing an etcd connection whose client is not reading its responses");
     }
 
@@ -72,7 +72,7 @@ impl Connection {
         let outcome = if parts.method == http::Method::POST {
             self.call(&parts, body).await
         } else {
-            let page = Box::pin(probes::handle_probe(&self.layer, &parts.uri)).await;
+            let page = Box::pin(probes::handle_probe(&self.etcd_layer, &parts.uri)).await;
             page.map(|(status, page)| json_response(status, page.to_string().into()))
         };
         outcome.unwrap_or_else(|status| Connection::error_response(&parts.headers, &status))
@@ -96,7 +96,7 @@ impl Connection {
     }
 
     async fn call(&self, parts: &Parts, body: Body) -> Result<Response<Body>, Status> {
-        let host = &*self.layer.shared_resources.host;
+        let host = &*self.etcd_layer.shared_resources.host;
         let headers = &parts.headers;
         // Reject browser requests. Otherwise any web page could make a visitor's browser write to a node on the
         // visitor's machine.
@@ -115,9 +115,9 @@ impl Connection {
         }
         let timeout = grpc::parse_timeout(headers)?;
         let deadline = timeout.map(|timeout| host.now() + timeout);
-        let options = CallOptions { needs_leader, deadline, json_fields: (!is_grpc).then(route.response_fields) };
+        let options = CallOptions { needs_leader, deadline, json_response_schema: (!is_grpc).then(route.response_fields) };
         let requests =
-            RequestReader::new(self.layer.shared_resources.clone(), body, (!is_grpc).then(route.request_fields));
+            RequestReader::new(self.etcd_layer.shared_resources.clone(), body, (!is_grpc).then(route.request_fields));
         let response = pin!(self.dispatch(headers, route, requests, options));
         let Some(timeout) = timeout else { return response.await };
         // Never fail a write with `DEADLINE_EXCEEDED`: etcd's Go client retries on that code if its own timer has not
@@ -133,11 +133,11 @@ impl Connection {
         mut requests: RequestReader,
         options: CallOptions,
     ) -> Result<Response<Body>, Status> {
-        let layer = &*self.layer;
-        let host = &*self.layer.shared_resources.host;
-        let content_type = if options.json_fields.is_some() { JSON } else { grpc::CONTENT_TYPE };
+        let layer = &*self.etcd_layer;
+        let host = &*self.etcd_layer.shared_resources.host;
+        let content_type = if options.json_response_schema.is_some() { JSON } else { grpc::CONTENT_TYPE };
         if matches!(route.method, Method::Watch | Method::KeepAlive) {
-            let session = pin!(layer.session(login::caller(&*self.peer, headers).await?));
+            let session = pin!(layer.session(login::authenticate_request(&*self.peer, headers).await?));
             let session = match options.needs_leader {
                 true => host
                     .with_timeout(host.scale_timeout(REQUIRE_LEADER_TIMEOUT), session)
@@ -166,8 +166,8 @@ impl Connection {
         let response = match self.handle_unary(headers, route, requests, options).await? {
             // If there is no memory for the response, report a timeout (an unknown outcome) rather than a rejection,
             // because the request may be a write that has already been applied.
-            UnaryResponse::Framed(response) => self
-                .reserve_response_memory(to_client_format(response, options), Pool::Responses)
+            UnaryResponse::GrpcFrame(response) => self
+                .reserve_response_memory(to_client_format(response, options), MemoryPoolKind::Responses)
                 .ok_or(Status::TIMED_OUT)?,
             UnaryResponse::Ready(response) => response,
             UnaryResponse::Streamed(session, work) => {
@@ -177,7 +177,7 @@ impl Connection {
                 ));
             }
         };
-        if options.json_fields.is_some() {
+        if options.json_response_schema.is_some() {
             return Ok(response_with_content_type(content_type, response.into()));
         }
         let frames = [Frame::data(response), Frame::trailers(grpc::trailers(None))].map(Ok::<_, Infallible>);
@@ -186,12 +186,12 @@ impl Connection {
 
     /// Reserves memory for `response` in `pool`, and counts it among the connection's unread responses until the client
     /// has read it. Returns `None` if the pool is exhausted.
-    fn reserve_response_memory(&self, response: Bytes, pool: Pool) -> Option<Bytes> {
-        if response.len() <= Budget::UNCHARGED_BYTES {
+    fn reserve_response_memory(&self, response: Bytes, pool: MemoryPoolKind) -> Option<Bytes> {
+        if response.len() <= MemoryBudget::UNCHARGED_BYTES {
             return Some(response);
         }
-        let permit = self.layer.shared_resources.reserve_memory(pool, response.len())?;
-        Some(self.backlog.track(attach_permit(response, permit), self.layer.shared_resources.host.now()))
+        let permit = self.etcd_layer.shared_resources.reserve_memory(pool, response.len())?;
+        Some(self.backlog.track_until_written(attach_permit(response, permit), self.etcd_layer.shared_resources.host.now()))
     }
 
     /// Handles a call that has a single request.
@@ -202,13 +202,13 @@ impl Connection {
         mut requests: RequestReader,
         options: CallOptions,
     ) -> Result<UnaryResponse, Status> {
-        let layer = &*self.layer;
+        let layer = &*self.etcd_layer;
         let peer = &*self.peer;
         match route.method {
             Method::Authenticate => {
                 return Box::pin(login::authenticate(layer, peer, requests.read_single().await?))
                     .await
-                    .map(UnaryResponse::Framed);
+                    .map(UnaryResponse::GrpcFrame);
             }
             Method::Members | Method::Alarm | Method::Defragment | Method::Health | Method::AuthStatus => {
                 return Box::pin(maintenance::handle_cluster_call(
@@ -218,13 +218,13 @@ impl Connection {
                     requests.read_single().await?,
                 ))
                 .await
-                .map(UnaryResponse::Framed);
+                .map(UnaryResponse::GrpcFrame);
             }
             _ => {}
         }
-        let caller = match login::caller(peer, headers).await {
+        let caller = match login::authenticate_request(peer, headers).await {
             Err(status) if status == Status::USER_EMPTY && route.method == Method::Status => {
-                return Ok(UnaryResponse::Framed(frame(&maintenance::node_status(layer, 0))));
+                return Ok(UnaryResponse::GrpcFrame(frame(&maintenance::node_status(layer, 0))));
             }
             caller => caller?,
         };
@@ -232,7 +232,7 @@ impl Connection {
         // are not charged to `memory-max`.
         let request = requests.read_single().await?;
         if route.method == Method::Status {
-            return Box::pin(maintenance::status(layer, caller, route, request)).await.map(UnaryResponse::Framed);
+            return Box::pin(maintenance::status(layer, caller, route, request)).await.map(UnaryResponse::GrpcFrame);
         }
         let mut session = layer.session(caller).await?;
         let host = &*layer.shared_resources.host;
@@ -246,7 +246,7 @@ impl Connection {
             Method::Lock | Method::Campaign => {
                 return Box::pin(election::campaign(session, route.method, request, options))
                     .await
-                    .map(UnaryResponse::Framed);
+                    .map(UnaryResponse::GrpcFrame);
             }
             Method::Observe => {
                 return Ok(UnaryResponse::Streamed(session, Box::new(StreamKind::Observe(decode(request)?))));
@@ -255,7 +255,7 @@ impl Connection {
         }
         let in_flight = session.caller.admit(route.metric_label)?;
         if route.method != Method::Range {
-            return session.handle_unary_call(route, request).await.map(UnaryResponse::Framed);
+            return session.handle_unary_call(route, request).await.map(UnaryResponse::GrpcFrame);
         }
         let mut deadline = None;
         let mut share_permit = None;
@@ -270,7 +270,7 @@ impl Connection {
             }
             let response = to_client_format(response, options);
             let bytes = response.len();
-            if bytes <= Budget::UNCHARGED_BYTES {
+            if bytes <= MemoryBudget::UNCHARGED_BYTES {
                 return Ok(UnaryResponse::Ready(response));
             }
             // If there is no memory, drop the response and repeat the read later. Holding it while waiting would use
@@ -296,7 +296,7 @@ impl Connection {
 
 /// Converts a framed response to JSON if the client uses the JSON gateway, and otherwise returns it unchanged.
 fn to_client_format(response: Bytes, options: CallOptions) -> Bytes {
-    let Some(fields) = options.json_fields else { return response };
+    let Some(fields) = options.json_response_schema else { return response };
     let mut text = Vec::new();
     json::write_message(&response[PREFIX_BYTES..], fields, &mut text);
     text.into()

@@ -30,7 +30,7 @@ impl Session {
     /// end.
     pub fn require_valid_login(&self) -> Result<(), Status> {
         if self.cache().is_replaced_by_default() {
-            return Err(KeyspaceCache::replaced_error().into());
+            return Err(KeyspaceCache::keyspace_replaced_error().into());
         }
         if self.caller.is_still_valid() { Ok(()) } else { Err(Status::INVALID_TOKEN) }
     }

@@ -12,10 +12,10 @@ use tokio::sync::mpsc;
 
 use super::{
     backlog::ResponseBacklog,
-    guard::{CallOptions, guard_stream},
+    guard::{CallOptions, wait_for_stream_termination},
     inbound::RequestReader,
     json,
-    list::StreamedRange,
+    list::StreamedRangeResponse,
     outbound::ResponseSender,
     padding::MessagePadder,
     session::Session,
@@ -37,7 +37,7 @@ pub(crate) enum StreamKind {
     KeepAlive(RequestReader),
     Observe(LockRequest),
     /// A large range read, with its framed response that still lacks the key-value pairs.
-    LargeRangeRead(Bytes, Box<StreamedRange>),
+    LargeRangeRead(Bytes, Box<StreamedRangeResponse>),
 }
 
 /// Spawns the task of a streaming call, and returns the body of its HTTP response.
@@ -49,13 +49,13 @@ pub(crate) fn spawn_stream(
 ) -> Result<Body, Status> {
     let shared = session.cache().shared_resources.clone();
     let session = Arc::new(session);
-    let permit = shared.stream_permit()?;
+    let permit = shared.try_acquire_stream_permit()?;
     let (sender, mut receiver) = mpsc::channel(1);
     let out = ResponseSender { sender, session: session.clone(), backlog };
-    let is_one_document = options.json_fields.is_some() && matches!(work, StreamKind::LargeRangeRead(..));
+    let is_one_document = options.json_response_schema.is_some() && matches!(work, StreamKind::LargeRangeRead(..));
     let mut padder = match &work {
         StreamKind::LargeRangeRead(response_prefix, list) if !is_one_document => {
-            Some(MessagePadder::new(response_prefix.len() + list.bytes()))
+            Some(MessagePadder::new(response_prefix.len() + list.encoded_bytes()))
         }
         _ => None,
     };
@@ -67,7 +67,7 @@ pub(crate) fn spawn_stream(
                 StreamKind::KeepAlive(requests) => session.keep_alive(requests, &out).await,
                 StreamKind::Observe(request) => session.observe(request, &out).await,
                 StreamKind::LargeRangeRead(response_prefix, list) => {
-                    list.send(session.cache(), response_prefix, options.json_fields.is_some(), &out).await
+                    list.send(session.cache(), response_prefix, options.json_response_schema.is_some(), &out).await
                 }
             }
         };
@@ -75,7 +75,7 @@ pub(crate) fn spawn_stream(
             biased;
             () = out.sender.closed() => return,
             () = session.cache().host().stopped() => Err(Status::STOPPED),
-            outcome = guard_stream(&session, options) => outcome,
+            outcome = wait_for_stream_termination(&session, options) => outcome,
             outcome = work => outcome,
         };
         if let Err(status) = outcome {
@@ -100,7 +100,7 @@ pub(crate) fn spawn_stream(
             if is_one_document {
                 item.map(|chunk| chunk.map(Frame::data))
             } else {
-                frame_of(item, options.json_fields).map(Ok)
+                to_body_frame(item, options.json_response_schema).map(Ok)
             }
         })
     });
@@ -108,7 +108,7 @@ pub(crate) fn spawn_stream(
 }
 
 /// Converts a stream's response, error or end into an HTTP body frame, as gRPC or as a line of JSON.
-fn frame_of(item: Option<Result<Bytes, Status>>, json: Option<&[Field]>) -> Option<Frame<Bytes>> {
+fn to_body_frame(item: Option<Result<Bytes, Status>>, json: Option<&[Field]>) -> Option<Frame<Bytes>> {
     Some(match (item, json) {
         (Some(Ok(response)), None) => Frame::data(response),
         (end, None) => Frame::trailers(grpc::trailers(end.and_then(Result::err).as_ref())),

@@ -8,7 +8,7 @@ use prost::Message;
 
 use super::{
     inbound::RequestReader,
-    list::{self, StreamedRange},
+    list::{self, StreamedRangeResponse},
     methods::{Method, Route},
     outbound::ResponseSender,
     session::Session,
@@ -21,8 +21,8 @@ use crate::{
         grpc::{decode, frame},
         proto::*,
     },
-    host::Pool,
-    mvcc::{Draft, View, prefetch, txn},
+    host::MemoryPoolKind,
+    mvcc::{UncommittedKeyspace, View, prefetch, txn},
     write::routing,
 };
 
@@ -40,8 +40,8 @@ pub(crate) struct RangeResult {
     /// The framed response. If `streamed` is set, it lacks the key-value pairs, which are streamed afterwards.
     pub response: Bytes,
     /// The memory pool that the response is charged to until the client has read it.
-    pub memory_pool: Pool,
-    pub streamed: Option<StreamedRange>,
+    pub memory_pool: MemoryPoolKind,
+    pub streamed: Option<StreamedRangeResponse>,
 }
 
 impl Session {
@@ -73,16 +73,16 @@ impl Session {
 
     /// Prefetches the rows that the read-only transaction `txn` needs, and returns an empty [`Draft`] (a view of the
     /// keyspace that buffers uncommitted changes) against which to evaluate it.
-    async fn draft_for(&self, txn: &TxnRequest) -> Result<Draft<'_>, Error> {
+    async fn prepare_read_only_txn(&self, txn: &TxnRequest) -> Result<UncommittedKeyspace<'_>, Error> {
         let view = View::new(self.cache(), self.memory_timeout);
         prefetch(&view, txn).await?;
-        Ok(Draft::new(view))
+        Ok(UncommittedKeyspace::new(view))
     }
 
     pub async fn range(&self, route: &Route, request: Bytes) -> Result<RangeResult, Status> {
         let bytes = request.len();
         let range = decode::<RangeRequest>(request)?;
-        let pool = if range.range_end.is_empty() { Pool::Responses } else { Pool::RangeReads };
+        let pool = if range.range_end.is_empty() { MemoryPoolKind::Responses } else { MemoryPoolKind::RangeReads };
         let is_list = !range.range_end.is_empty() && range.is_ascending();
         let txn = TxnRequest::from_op(RequestOp { request_range: Some(range), ..RequestOp::default() });
         let key = txn.first_key();
@@ -101,7 +101,7 @@ impl Session {
             let response;
             (response, streamed) = self
                 .read_with_retries(&txn, || async {
-                    list::evaluate_range_request(&self.draft_for(&txn).await?, range).await
+                    list::evaluate_range_request(&self.prepare_read_only_txn(&txn).await?, range).await
                 })
                 .await?;
             Ok(frame(&response))
@@ -164,7 +164,7 @@ impl Session {
     pub async fn transact(&self, method: Method, txn: TxnRequest, bytes: usize) -> Result<TxnResponse, Status> {
         self.validate_and_authorize(&txn)?;
         if !txn.may_write() {
-            let read = || async { txn::run(&mut self.draft_for(&txn).await?, &txn, &|_| false).await };
+            let read = || async { txn::run(&mut self.prepare_read_only_txn(&txn).await?, &txn, &|_| false).await };
             return Ok(self.read_with_retries(&txn, read).await?);
         }
         if bytes > self.cache().limits().request_bytes_max {
@@ -197,7 +197,7 @@ impl Session {
         if !self.caller.may_write() {
             return Err(Status::PERMISSION_DENIED);
         }
-        Ok(routing::send(self.keyspace.writer(), command).await?)
+        Ok(routing::send_to_sequencer(self.keyspace.writer(), command).await?)
     }
 
     async fn handle_non_kv(&self, method: Method, request: Bytes) -> Result<Bytes, Status> {
@@ -225,13 +225,13 @@ impl Session {
                 let id = request.id;
                 let command = Command::LeaseTimeToLive(request);
                 let Reply { revision, ttl, granted_ttl, keys, .. } =
-                    routing::send(self.keyspace.writer(), command).await?;
+                    routing::send_to_sequencer(self.keyspace.writer(), command).await?;
                 self.require_readable(&keys)?;
                 frame(&LeaseTimeToLiveResponse { header: self.header(revision), id, ttl, granted_ttl, keys })
             }
             Method::Leases => {
                 let Reply { revision, leases, .. } =
-                    routing::send(self.keyspace.writer(), Command::ListLeases(decode(request)?)).await?;
+                    routing::send_to_sequencer(self.keyspace.writer(), Command::ListLeases(decode(request)?)).await?;
                 let leases = leases.into_iter().map(|id| LeaseId { id }).collect();
                 frame(&LeaseLeasesResponse { header: self.header(revision), leases })
             }

@@ -29,7 +29,7 @@ pub(crate) async fn serve(session: &Session, mut requests: RequestReader, out: &
     let mut has_requests = true;
 
     loop {
-        let next = stream.run_round().await?;
+        let next = stream.queue_due_responses().await?;
         for response in stream.take_responses() {
             out.send(response).await?;
         }
@@ -40,7 +40,7 @@ pub(crate) async fn serve(session: &Session, mut requests: RequestReader, out: &
             match next {
                 NextRoundTiming::Immediately => host.yield_now().await,
                 NextRoundTiming::AfterDelay => host.sleep(RETRY_DELAY).await,
-                NextRoundTiming::WhenWoken => stream.wait_for_new_events().await,
+                NextRoundTiming::OnNotification => stream.wait_for_new_events().await,
             }
         };
         tokio::select! {

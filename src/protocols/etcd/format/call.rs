@@ -64,7 +64,7 @@ pub(crate) enum Command {
     ForwardedWrites(Writes),
     /// Tells a node to start [repairing the keyspaces](crate::mvcc::restore) after a restore from volume snapshots.
     #[prost(message, tag = 16)]
-    Repair(Empty),
+    RepairKeyspaces(Empty),
     /// Revokes a lease for a user who is limited to key prefixes. Requires
     /// [`matrixkv_base::types::ClusterVersion::SAFE_DEFAULTS`].
     #[prost(message, tag = 17)]
@@ -95,7 +95,7 @@ impl Command {
     }
 
     /// Returns whether the command may add keys or leases, and must therefore be rejected when the disk is full.
-    pub fn needs_space(&self) -> bool {
+    pub fn needs_disk_space(&self) -> bool {
         self.may_append_events() && !self.only_deletes() || matches!(self, Command::GrantLease(_))
     }
 

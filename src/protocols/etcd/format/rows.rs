@@ -45,8 +45,8 @@ pub fn repair_status_key() -> Bytes {
 /// Returns whether `key` and `value` form a valid row of some keyspace. Such a row proves that the etcd layer's key
 /// range is reserved, even if a recovery or a rescue has lost the row at [`RESERVED_RANGE_START`] that records the reservation.
 pub fn is_keyspace_row(key: &[u8], value: &[u8]) -> bool {
-    let Some(name) = RowKeys::keyspace_of(key) else { return false };
-    let Some((kind, rest)) = key[RowKeys::for_keyspace(name).prefix.len()..].split_first() else { return false };
+    let Some(name) = RowKeyBuilder::keyspace_of(key) else { return false };
+    let Some((kind, rest)) = key[RowKeyBuilder::for_keyspace(name).prefix.len()..].split_first() else { return false };
     match (kind, rest.len()) {
         (b'j', 9..) => value.is_empty(),
         (b'k', 1..) => KeyValue::decode(value).is_ok_and(|kv| (2..=kv.mod_revision).contains(&kv.create_revision)),
@@ -137,7 +137,7 @@ impl Head {
 
     /// Returns whether these two versions of a keyspace's metadata row cannot belong to the same commit history,
     /// because one has a higher revision without having more commits.
-    pub(crate) fn contradicts(&self, other: &Head) -> bool {
+    pub(crate) fn has_diverged_from(&self, other: &Head) -> bool {
         self.revision != other.revision && self.revision.cmp(&other.revision) != self.commits.cmp(&other.commits)
     }
 
@@ -149,7 +149,7 @@ impl Head {
     /// Returns the keyspace's metadata after a restore, and a log record without events that covers the skipped
     /// revisions. The revision jumps far ahead, so that no client mistakes its cache for up to date. `replaced` is the
     /// highest revision of the keyspace being overwritten, which may itself come from a restore of the same backup.
-    pub fn with_bumped_revision(&self, replaced: i64) -> (Head, LogRow) {
+    pub fn after_restore_revision_bump(&self, replaced: i64) -> (Head, LogRow) {
         let revision = self.highest_revision().max(replaced) + RESTORE_REVISION_BUMP;
         let applied = self.applied;
         let commits = self.commits + 1;
@@ -227,15 +227,15 @@ pub struct PartBounds {
 
 /// Builds the row keys of one keyspace.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RowKeys {
+pub struct RowKeyBuilder {
     prefix: Bytes,
 }
 
-impl RowKeys {
+impl RowKeyBuilder {
     /// Returns the key builder for the keyspace of the user `name`. The default keyspace has the empty name.
-    pub fn for_keyspace(name: &str) -> RowKeys {
+    pub fn for_keyspace(name: &str) -> RowKeyBuilder {
         assert!(!name.contains('\0'), "a keyspace name must not contain a zero byte");
-        RowKeys { prefix: [RESERVED_RANGE_START, b"s", name.as_bytes(), b"\0"].concat().into() }
+        RowKeyBuilder { prefix: [RESERVED_RANGE_START, b"s", name.as_bytes(), b"\0"].concat().into() }
     }
 
     /// Returns the name of the keyspace that the row `key` belongs to.
@@ -300,7 +300,7 @@ impl RowKeys {
 
     /// Returns the key range that holds the keyspace's current data: the row of each etcd key, and the rows that attach
     /// keys to leases.
-    pub(crate) fn data_range(&self) -> KeyRange {
+    pub(crate) fn current_data_key_range(&self) -> KeyRange {
         KeyRange { start: self.prefix.to_vec(), end: self.log_row_key(0).into() }
     }
 
@@ -329,13 +329,13 @@ impl RowKeys {
     /// Returns the keys of the *fence rows*. They hold the fencing token that a transaction must match in order to
     /// apply the keyspace's log to the stored values. There is one such row for each transaction that may run
     /// concurrently.
-    pub fn fence_rows(&self) -> impl Iterator<Item = Bytes> {
+    pub fn fencing_token_keys(&self) -> impl Iterator<Item = Bytes> {
         (0..FENCE_ROWS_PER_KEYSPACE).map(|lane| self.key(b'q', &[], &[lane]))
     }
 
     /// Returns the key of the [staged part](LogRow::parts) `number` of a commit attempt. `revision` and `commits` are
     /// those of the head (the keyspace's metadata row) on which the attempt is based.
-    pub fn staged_part_key(&self, revision: i64, commits: u64, number: usize) -> Bytes {
+    pub fn commit_part_row_key(&self, revision: i64, commits: u64, number: usize) -> Bytes {
         self.key(b'p', &[revision as u64, commits, number as u64], &[])
     }
 }

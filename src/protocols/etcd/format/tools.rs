@@ -3,7 +3,7 @@
 
 use matrixkv_base::wire::{Edit, Program, Step, Ttl};
 
-use super::rows::RowKeys;
+use super::rows::RowKeyBuilder;
 
 /// Extends an admin tool's `program` so that it stops all appliers (the tasks that copy a keyspace's log to its per-key
 /// rows) from writing.
@@ -16,9 +16,9 @@ pub fn fence_off_log_appliers(mut program: Program) -> Program {
     let mut lanes = Vec::new();
     for step in &mut program.then {
         let Step::Write(key, edit, _) = step else { continue };
-        let Some(rows) = RowKeys::keyspace_of(key).map(RowKeys::for_keyspace) else { continue };
+        let Some(rows) = RowKeyBuilder::keyspace_of(key).map(RowKeyBuilder::for_keyspace) else { continue };
         if *key == rows.applier_id_key() {
-            lanes.extend(rows.fence_rows());
+            lanes.extend(rows.fencing_token_keys());
         } else if key.starts_with(&rows.legacy_fencing_token_key()) {
             *edit = Edit::Remove;
         }

@@ -2,26 +2,26 @@
 
 use bytes::Bytes;
 
-use super::{Host, Permit, Pool};
+use super::{Host, Permit, MemoryPoolKind};
 use crate::format::{Cause, Error};
 
 /// Tracks the growing size of a request or response, and charges it to a memory pool until the budget is dropped.
-pub(crate) struct Budget<'a> {
+pub(crate) struct MemoryBudget<'a> {
     host: &'a dyn Host,
-    pool: Pool,
+    pool: MemoryPoolKind,
     used_bytes: usize,
     bytes_max: usize,
     reserved_bytes: usize,
-    permits: Vec<Permit<'static>>,
+    memory_permits: Vec<Permit<'static>>,
 }
 
-impl<'a> Budget<'a> {
+impl<'a> MemoryBudget<'a> {
     /// The number of bytes that a call may use without reserving them from the memory pool. Such a small amount is less
     /// than the fixed overhead of the call itself.
     pub const UNCHARGED_BYTES: usize = 4 << 10;
 
-    pub fn new(host: &'a dyn Host, pool: Pool, bytes_max: usize) -> Budget<'a> {
-        Budget { host, pool, used_bytes: 0, bytes_max, reserved_bytes: Self::UNCHARGED_BYTES, permits: Vec::new() }
+    pub fn new(host: &'a dyn Host, pool: MemoryPoolKind, bytes_max: usize) -> MemoryBudget<'a> {
+        MemoryBudget { host, pool, used_bytes: 0, bytes_max, reserved_bytes: Self::UNCHARGED_BYTES, memory_permits: Vec::new() }
     }
 
     /// Charges `bytes` more. Fails if the total exceeds the budget's limit, or if the pool is exhausted.
@@ -35,7 +35,7 @@ impl<'a> Budget<'a> {
             // Reserve an eighth more memory than is needed now, so that a growing response needs only a few separate
             // reservations.
             let more = (self.used_bytes + self.used_bytes / 8).min(self.bytes_max) - self.reserved_bytes;
-            self.permits.push(self.host.reserve_memory(self.pool, more).ok_or(Cause::NoMemory)?);
+            self.memory_permits.push(self.host.reserve_memory(self.pool, more).ok_or(Cause::NoMemory)?);
             self.reserved_bytes += more;
         }
         Ok(())
@@ -43,7 +43,7 @@ impl<'a> Budget<'a> {
 
     /// Returns the permits, which keep the memory charged until they are dropped.
     pub fn into_permits(self) -> Vec<Permit<'static>> {
-        self.permits
+        self.memory_permits
     }
 
     /// Releases `bytes` for reuse by later calls of [`Self::charge`]. They stay charged to the pool.

@@ -28,7 +28,7 @@ pub(crate) struct Limits {
     /// The etcd version that is reported to clients.
     pub reported_etcd_version: String,
     /// This node's retention period for automatic compaction. Zero means that only clients compact.
-    pub retention: Duration,
+    pub auto_compaction_retention: Duration,
     /// Whether a write sequencer on this node persists lease checkpoints, which preserve the remaining TTL of long
     /// leases.
     pub lease_checkpoints: bool,
@@ -65,7 +65,7 @@ impl Limits {
         Limits {
             request_timeout: limits.request_deadline,
             reported_etcd_version: config.etcd_version.clone(),
-            retention: config.etcd_retention,
+            auto_compaction_retention: config.etcd_retention,
             lease_checkpoints: config.etcd_lease_checkpoints,
             key_bytes_max: limits.key_bytes_max,
             request_bytes_max: WRITE_REQUEST_BYTES_MAX.min((row_bytes / 2).saturating_sub(EVENT_OVERHEAD_BYTES)),

@@ -12,17 +12,17 @@ use futures_util::future::{BoxFuture, Either, select};
 use matrixkv_base::types::Instant;
 
 pub(crate) use self::{
-    budget::{Budget, attach_permit},
+    budget::{MemoryBudget, attach_permit},
     limits::{Limits, SCAN_PAGE_ROWS_MAX},
 };
 pub use self::{
     limits::WRITE_REQUEST_BYTES_MAX,
-    storage::{DiskSpacePolicy, Freshness, RowPage, Scan, ScanQueue, StaleRead, Storage},
+    storage::{DiskSpacePolicy, StalenessBound, RowPage, Scan, ScanQueue, StaleRead, Storage},
 };
 use crate::format::Error;
 
 /// A boxed future that resolves to the result of a request.
-pub type Pending<'a, T, E = Error> = BoxFuture<'a, Result<T, E>>;
+pub type ResultFuture<'a, T, E = Error> = BoxFuture<'a, Result<T, E>>;
 
 /// A guard that holds memory, or a slot among the in-flight requests, until it is dropped.
 pub type Permit<'a> = Box<dyn Send + Sync + 'a>;
@@ -48,9 +48,9 @@ pub trait Host: Send + Sync + 'static {
     /// Returns whether the node has begun to shut down. It may keep serving until [`Self::stopped`] resolves.
     fn is_stopping(&self) -> bool;
     /// Fails if a load balancer should not send requests to this node.
-    fn readiness(&self) -> Pending<'_, ()>;
+    fn check_readiness(&self) -> ResultFuture<'_, ()>;
     /// Reserves `bytes` from one of the pools of `memory-max`. Returns `None` if the pool is exhausted.
-    fn reserve_memory(&self, pool: Pool, bytes: usize) -> Option<Permit<'static>>;
+    fn reserve_memory(&self, pool: MemoryPoolKind, bytes: usize) -> Option<Permit<'static>>;
     /// Updates the metrics with a change in the number of watchers, and with the number of events sent.
     fn record_watch_metrics(&self, watchers: i64, events: u64);
 
@@ -64,10 +64,10 @@ pub trait Host: Send + Sync + 'static {
     /// to its shard. Returns `None` if the shard's route is unknown.
     fn quorum_loss_recovery_count(&self, key: &[u8]) -> Option<u64>;
     /// Returns whether the layer's key range is reserved. Until it is, keys in that range belong to other clients.
-    fn is_key_range_reserved(&self) -> Pending<'_, bool>;
+    fn is_key_range_reserved(&self) -> ResultFuture<'_, bool>;
     /// Reserves the layer's key range permanently. Fails if the cluster version is too old, or if the range contains
     /// keys.
-    fn reserve_etcd_key_range(&self) -> Pending<'_, ()>;
+    fn reserve_etcd_key_range(&self) -> ResultFuture<'_, ()>;
     /// Returns the ids of the nodes whose full disks block writes to a shard of the layer, based on their last
     /// heartbeats.
     fn nodes_with_full_disk(&self) -> Vec<u64>;
@@ -84,11 +84,11 @@ pub trait Host: Send + Sync + 'static {
     fn has_led_since(&self, key: &[u8], time: Instant) -> bool;
     /// Returns a number that changes whenever this node becomes the leader of a shard that stores etcd data. It is zero
     /// while the node leads no such shard.
-    fn leadership_version(&self) -> u64;
+    fn leadership_change_stamp(&self) -> u64;
     /// Extends the timeout `usual`, which suits nearby nodes, to allow for the network latency of this cluster.
     fn scale_timeout(&self, usual: Duration) -> Duration;
     /// Delivers `message` to [`crate::Layer::handle_call`] on another node, at most once, and returns the response.
-    fn call(&self, node: u64, message: Bytes, timeout: Duration) -> Pending<'_, Bytes>;
+    fn call(&self, node: u64, message: Bytes, timeout: Duration) -> ResultFuture<'_, Bytes>;
 }
 
 /// A node of the cluster.
@@ -101,14 +101,14 @@ pub struct Node {
     pub peer_url: String,
     /// The URL at which the node serves etcd clients. Empty if it has no etcd port, and `None` if it has not announced
     /// that yet.
-    pub url: Option<String>,
+    pub client_url: Option<String>,
     /// The node's `auto-compaction-retention`, if it has an etcd port and has announced the setting.
     pub auto_compaction_retention: Option<Duration>,
 }
 
 /// One of the memory pools into which `memory-max` is divided.
 #[derive(Clone, Copy)]
-pub enum Pool {
+pub enum MemoryPoolKind {
     /// Memory for in-flight requests.
     Requests,
     /// Memory for responses that clients have not read yet.

@@ -3,13 +3,13 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-pub use matrixkv_base::types::{Freshness, StaleRead};
+pub use matrixkv_base::types::{StalenessBound, StaleRead};
 use matrixkv_base::{
     types::KeyRange,
     wire::{Edit, Program, ProgramResult, ScanDetail},
 };
 
-use super::Pending;
+use super::ResultFuture;
 
 /// A page of rows in ascending key order, and the start key of the next page if more rows may follow.
 pub type RowPage = (Vec<(Bytes, Bytes)>, Option<Bytes>);
@@ -38,7 +38,7 @@ pub enum ScanQueue {
     /// The queue for the node's background work, such as committing and applying writes.
     Background,
     /// The queue for the scans that clients request in one keyspace. The number identifies that keyspace.
-    KeyspaceClients(u64),
+    ClientScansOfKeyspace(u64),
 }
 
 impl Scan {
@@ -60,21 +60,21 @@ impl Scan {
 /// Reads and writes rows in the shards of the cluster.
 pub trait Storage: Send + Sync + 'static {
     /// Reads one row linearizably.
-    fn get(&self, key: Bytes) -> Pending<'_, Option<Bytes>>;
+    fn get(&self, key: Bytes) -> ResultFuture<'_, Option<Bytes>>;
     /// Reads rows in key order. Each row is read linearizably, but the scan as a whole is not atomic.
-    fn scan(&self, scan: Scan) -> Pending<'_, RowPage>;
+    fn scan(&self, scan: Scan) -> ResultFuture<'_, RowPage>;
     /// Reads one row from the local replica if that satisfies `freshness`, which saves a round trip. Otherwise behaves
     /// like [`Self::get`].
-    fn get_stale(&self, key: Bytes, freshness: Freshness) -> Pending<'_, StaleRead<Option<Bytes>>>;
+    fn get_stale(&self, key: Bytes, freshness: StalenessBound) -> ResultFuture<'_, StaleRead<Option<Bytes>>>;
     /// Scans the local replica if that satisfies `freshness`, which saves a round trip. Otherwise behaves like
     /// [`Self::scan`].
-    fn scan_stale(&self, scan: Scan, freshness: Freshness) -> Pending<'_, StaleRead<RowPage>>;
+    fn scan_stale(&self, scan: Scan, freshness: StalenessBound) -> ResultFuture<'_, StaleRead<RowPage>>;
     /// Returns the total size of the rows in `range`, in bytes, without reading their values.
-    fn size(&self, range: KeyRange) -> Pending<'_, u64>;
+    fn size(&self, range: KeyRange) -> ResultFuture<'_, u64>;
     /// Returns the number of rows in `range`.
-    fn count(&self, range: KeyRange) -> Pending<'_, u64>;
+    fn count(&self, range: KeyRange) -> ResultFuture<'_, u64>;
     /// Runs a transaction. Fails with [`crate::Cause::NoSpace`] if the disk space that `space` allows is used up.
-    fn transact(&self, program: Program, space: DiskSpacePolicy) -> Pending<'_, ProgramResult>;
+    fn transact(&self, program: Program, space: DiskSpacePolicy) -> ResultFuture<'_, ProgramResult>;
     /// Groups the sorted `rows` by shard, using this node's cached routes. Returns one range of indexes for each shard.
     fn group_by_shard(&self, rows: &[(Bytes, Edit)]) -> Vec<Range<usize>>;
 }

@@ -12,36 +12,36 @@ use std::collections::VecDeque;
 
 use matrixkv_base::types::Instant;
 
-use crate::host::Freshness;
+use crate::host::StalenessBound;
 
 /// The maximum difference between the oldest and the newest revision in an `AppliedHistory`. A read replays the
 /// keyspace's log from one of these revisions, so this bounds the cost of a read.
-const REVISION_SPAN_MAX: i64 = 2048;
+const RETAINED_REVISION_SPAN_MAX: i64 = 2048;
 
 /// The recent applied revisions of a keyspace, each with the time at which this node first saw it. Both are ascending.
 #[derive(Default)]
-pub(super) struct AppliedHistory(VecDeque<(Instant, i64)>);
+pub(super) struct AppliedRevisionHistory(VecDeque<(Instant, i64)>);
 
 /// The conditions under which a read may use the local replica, which can be stale. If the replica satisfies
 /// `freshness`, its rows reflect at least the revision `oldest_applied_revision`. Captured when the read starts.
 #[derive(Clone, Copy)]
 pub(super) struct StaleReadBounds {
     /// How recently the local replica must have served a linearizable read.
-    pub freshness: Freshness,
+    pub freshness: StalenessBound,
     /// The revision up to which the keyspace's rows on the local replica are guaranteed to be up to date, provided that
     /// the replica satisfies `freshness`. This node saw that the revision was applied at the time
     /// [`Freshness::last_read_required_after`].
     pub oldest_applied_revision: i64,
 }
 
-impl AppliedHistory {
+impl AppliedRevisionHistory {
     /// Records `applied`, the keyspace's latest applied revision, and drops entries that are too old or lie before
     /// `log_start`. The node has cached only the log after `log_start`.
     pub fn record_applied_revision(&mut self, applied: i64, log_start: i64, now: Instant) {
         if self.0.back().is_none_or(|(_, newest)| *newest < applied) {
             self.0.push_back((now, applied));
         }
-        let oldest = log_start.max(applied - REVISION_SPAN_MAX).min(applied);
+        let oldest = log_start.max(applied - RETAINED_REVISION_SPAN_MAX).min(applied);
         while self.0.pop_front_if(|(_, first)| *first < oldest).is_some() {}
     }
 
@@ -50,7 +50,7 @@ impl AppliedHistory {
     pub fn stale_read_bounds(&self) -> Option<StaleReadBounds> {
         let (required, oldest) = *self.0.front()?;
         Some(StaleReadBounds {
-            freshness: Freshness { last_read_required_after: required, last_read_preferred_after: self.0.back()?.0 },
+            freshness: StalenessBound { last_read_required_after: required, last_read_preferred_after: self.0.back()?.0 },
             oldest_applied_revision: oldest,
         })
     }

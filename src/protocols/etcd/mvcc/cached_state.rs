@@ -9,9 +9,9 @@ use std::{sync::Arc, time::Duration};
 use matrixkv_base::{invariant::invariant, types::Instant};
 
 use super::{
-    applied_history::AppliedHistory,
+    applied_history::AppliedRevisionHistory,
     batch::LogBatch,
-    log::{HistoryCache, LogTail, TailLimits},
+    log::{HistoryCache, LogTail, KeyspaceCacheLimits},
     overlay::OverlayCache,
 };
 use crate::format::rows::Head;
@@ -23,18 +23,18 @@ const HISTORY_CACHE_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Default)]
 pub(super) struct CachedState {
     /// The latest value of the keyspace's head (metadata) row that this node has seen, or `None` before the first read.
-    head: Option<Head>,
+    head_row: Option<Head>,
     pub log_tail: LogTail,
     /// The keyspace's recent applied revisions, with the times at which this node saw them. They determine how stale a
     /// read from the local replica may be.
-    pub applied_history: AppliedHistory,
+    pub applied_history: AppliedRevisionHistory,
     pub history: HistoryCache,
-    pub overlays: OverlayCache,
+    pub revision_overlays: OverlayCache,
     /// The time at which the head (the keyspace's metadata row) was last read or committed.
     head_confirmed_at: Instant,
     /// The time of the first attempt to read the head (the keyspace's metadata row) since the last successful one.
     /// `None` if no attempt has begun since.
-    pending_read_since: Option<Instant>,
+    head_read_pending_since: Option<Instant>,
 }
 
 /// How a newly read head (the keyspace's metadata row) relates to the cached one.
@@ -47,7 +47,7 @@ pub(super) enum CommitHistoryRelation {
     NewHistory,
     /// The keyspace's contents were replaced while the head (its metadata row) was being read, so that head must be
     /// ignored.
-    Outdated,
+    ReplacedDuringRead,
 }
 
 impl CachedState {
@@ -55,8 +55,8 @@ impl CachedState {
         CachedState { head_confirmed_at: now, ..CachedState::default() }
     }
 
-    pub fn head(&self) -> Option<&Head> {
-        self.head.as_ref()
+    pub fn head_row(&self) -> Option<&Head> {
+        self.head_row.as_ref()
     }
 
     pub fn head_confirmed_at(&self) -> Instant {
@@ -65,31 +65,31 @@ impl CachedState {
 
     fn mark_up_to_date(&mut self, now: Instant) {
         self.head_confirmed_at = now;
-        self.pending_read_since = None;
+        self.head_read_pending_since = None;
     }
 
     /// Records that a read of the head (the keyspace's metadata row) is starting.
-    pub fn begin_head_read(&mut self, now: Instant) {
-        self.pending_read_since.get_or_insert(now);
+    pub fn record_head_read_start(&mut self, now: Instant) {
+        self.head_read_pending_since.get_or_insert(now);
     }
 
     /// Returns how long this node has been trying to read the head (the keyspace's metadata row) without success.
     pub fn unreachable_for(&self, now: Instant) -> Duration {
-        self.pending_read_since.map_or(Duration::ZERO, |started_at| now.since(started_at))
+        self.head_read_pending_since.map_or(Duration::ZERO, |started_at| now.since(started_at))
     }
 
     /// Returns whether the cached rows belong to the same generation of the keyspace as `head` (the keyspace's metadata
     /// row). The generation changes when an admin tool replaces the keyspace's contents.
-    pub fn has_generation_of(&self, head: &Head) -> bool {
-        self.head().is_some_and(|cached| cached.generation == head.generation)
+    pub fn has_same_keyspace_generation(&self, head: &Head) -> bool {
+        self.head_row().is_some_and(|cached| cached.generation == head.generation)
     }
 
     /// Determines whether a newly read `head` (the keyspace's metadata row) continues the cached history, starts a new
     /// one, or is outdated. `before` is the head that was cached when the read of `head` began.
-    pub fn relation_to_cached_head(&self, before: Option<&Head>, head: &Head) -> CommitHistoryRelation {
+    pub fn compare_commit_history(&self, before: Option<&Head>, head: &Head) -> CommitHistoryRelation {
         let generation = |head: Option<&Head>| head.map(|head| head.generation);
-        if generation(self.head()) != generation(before) {
-            return CommitHistoryRelation::Outdated;
+        if generation(self.head_row()) != generation(before) {
+            return CommitHistoryRelation::ReplacedDuringRead;
         }
         let follows =
             before.is_some_and(|before| before.generation == head.generation && before.commits <= head.commits);
@@ -98,7 +98,7 @@ impl CachedState {
         // also check that the revision and the commit count agree with the cached ones. Otherwise the node's watch
         // subscriptions would stay at a revision beyond the keyspace's, and its watch streams would spin instead of
         // sleeping.
-        if follows && !self.head().is_some_and(|cached| cached.contradicts(head)) {
+        if follows && !self.head_row().is_some_and(|cached| cached.has_diverged_from(head)) {
             CommitHistoryRelation::SameHistory
         } else {
             CommitHistoryRelation::NewHistory
@@ -108,9 +108,9 @@ impl CachedState {
     /// Discards all cached state, and starts over from `head`, a newly read metadata row of the keyspace that does not
     /// continue the cached commit history.
     pub fn reset(&mut self, head: &Head, now: Instant) {
-        self.head = Some(head.clone());
+        self.head_row = Some(head.clone());
         self.log_tail = LogTail::starting_after(head.applied);
-        self.applied_history = AppliedHistory::default();
+        self.applied_history = AppliedRevisionHistory::default();
         self.applied_history.record_applied_revision(head.applied, self.log_tail.start_revision(), now);
         self.clear_history();
         self.mark_up_to_date(now);
@@ -118,8 +118,8 @@ impl CachedState {
 
     /// Updates the cache with a head (the keyspace's metadata row) from the same commit history, and with the log rows
     /// that were read with it.
-    pub fn apply_head_and_log(&mut self, head: &Head, batches: Vec<Arc<LogBatch>>, size: TailLimits, now: Instant) {
-        let cached = self.head.as_mut().expect("the first head is stored by reset, before any advance");
+    pub fn update_from_head_and_log(&mut self, head: &Head, batches: Vec<Arc<LogBatch>>, size: KeyspaceCacheLimits, now: Instant) {
+        let cached = self.head_row.as_mut().expect("the first head is stored by reset, before any advance");
         if cached.commits < head.commits {
             invariant!(cached.revision <= head.revision, "the keyspace's revision decreased from {}", cached.revision);
             *cached = head.clone();
@@ -144,6 +144,6 @@ impl CachedState {
 
     fn clear_history(&mut self) {
         self.history.clear();
-        self.overlays = OverlayCache::default();
+        self.revision_overlays = OverlayCache::default();
     }
 }

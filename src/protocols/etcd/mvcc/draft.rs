@@ -10,7 +10,7 @@ use prost::Message;
 
 use super::{
     overlay::Changes,
-    page::{KeyValuePage, PageSpec},
+    page::{KeyValuePage, PageReadMode},
     view::View,
 };
 use crate::format::{
@@ -23,7 +23,7 @@ use crate::format::{
 const CONCURRENT_READS_MAX: usize = 512;
 
 /// A view of a keyspace, plus the uncommitted changes made on top of it.
-pub(crate) struct Draft<'a> {
+pub(crate) struct UncommittedKeyspace<'a> {
     pub view: View<'a>,
     /// The number of uncommitted revisions that are complete, which excludes one that is still in progress.
     completed_revision_count: i64,
@@ -45,10 +45,10 @@ pub(crate) struct Draft<'a> {
     read_concurrency: usize,
 }
 
-impl<'a> Draft<'a> {
-    pub fn new(view: View<'a>) -> Draft<'a> {
+impl<'a> UncommittedKeyspace<'a> {
+    pub fn new(view: View<'a>) -> UncommittedKeyspace<'a> {
         let (overrides, deleted, events, parts) = Default::default();
-        Draft {
+        UncommittedKeyspace {
             view,
             completed_revision_count: 0,
             is_revision_in_progress: false,
@@ -64,7 +64,7 @@ impl<'a> Draft<'a> {
     /// Returns the keyspace's revision including the uncommitted changes. A revision counts as soon as it has its first
     /// change, even if more changes may follow.
     pub async fn revision(&self) -> Result<i64, Error> {
-        Ok(self.view.head().await?.revision + self.completed_revision_count + i64::from(self.is_revision_in_progress))
+        Ok(self.view.head_row().await?.revision + self.completed_revision_count + i64::from(self.is_revision_in_progress))
     }
 
     /// Returns whether the request being evaluated has already made a change. If that request then fails, all
@@ -84,7 +84,7 @@ impl<'a> Draft<'a> {
 
     /// Returns whether the uncommitted events no longer fit into one row of the keyspace's log. If so, some of them may
     /// already have been written to storage in [separate rows](LogRow::parts).
-    pub fn has_staged_parts(&self) -> bool {
+    pub fn has_staged_commit_parts(&self) -> bool {
         !self.staged_part_bounds.is_empty()
     }
 
@@ -92,15 +92,15 @@ impl<'a> Draft<'a> {
     /// threshold leaves enough room that the events of one more ordinary request still fit into the row in which the
     /// log stores this commit.
     pub fn is_full(&self) -> bool {
-        self.has_staged_parts() || self.event_bytes > self.view.cache.limits().row_and_page_bytes_max / 2
+        self.has_staged_commit_parts() || self.event_bytes > self.view.cache.limits().row_and_page_bytes_max / 2
     }
 
     /// Converts these uncommitted changes into a row for the keyspace's log. Returns `None` if they contain no
     /// revisions.
     pub async fn into_log_row(self) -> Result<Option<LogRow>, Error> {
         assert!(!self.is_revision_in_progress, "cannot commit while a revision is in progress");
-        let (after, commits) = self.view.head().await.map(|head| (head.revision, head.commits))?;
-        let Draft { completed_revision_count: revisions, events, staged_part_bounds: parts, .. } = self;
+        let (after, commits) = self.view.head_row().await.map(|head| (head.revision, head.commits))?;
+        let UncommittedKeyspace { completed_revision_count: revisions, events, staged_part_bounds: parts, .. } = self;
         Ok((revisions > 0).then_some(LogRow { after, last: after + revisions, events, parts, commits }))
     }
 
@@ -154,8 +154,8 @@ impl<'a> Draft<'a> {
 
     /// Returns the first page of `range` as of the committed `revision`. If `revision` is `None`, returns the latest
     /// contents instead, including the uncommitted changes collected in `self`.
-    pub async fn page(&self, range: &KeyRange, spec: PageSpec, revision: Option<i64>) -> Result<KeyValuePage, Error> {
-        if revision.is_none() && matches!(spec, PageSpec::SingleKey) {
+    pub async fn page(&self, range: &KeyRange, spec: PageReadMode, revision: Option<i64>) -> Result<KeyValuePage, Error> {
+        if revision.is_none() && matches!(spec, PageReadMode::SingleKey) {
             return Ok(KeyValuePage { kvs: Vec::from_iter(self.get(&range.start).await?), next_page_start: None });
         }
         let mut page = self.view.page(range, spec, revision).await?;
@@ -186,7 +186,7 @@ impl<'a> Draft<'a> {
     pub async fn delete(
         &mut self,
         range: &KeyRange,
-        spec: PageSpec,
+        spec: PageReadMode,
         mut visit: impl FnMut(&KeyValue) -> Result<(), Error> + Send,
     ) -> Result<(), Error> {
         let mut rest = Some(range.clone());
@@ -206,11 +206,11 @@ impl<'a> Draft<'a> {
     }
 
     /// Deletes a key because its lease is being revoked.
-    pub async fn delete_leased(&mut self, kv: KeyValue) -> Result<(), Error> {
+    pub async fn delete_leased_key(&mut self, kv: KeyValue) -> Result<(), Error> {
         // Record the deletion, so that later requests in the same commit see it. That is unnecessary once the commit
         // has grown too large for one row of the change log. Such a commit accepts no further requests, so none could
         // read the key.
-        if !self.has_staged_parts() {
+        if !self.has_staged_commit_parts() {
             self.changed_or_prefetched_keys.insert(kv.key.clone(), None);
         }
         self.push_deletion(kv).await
@@ -226,7 +226,7 @@ impl<'a> Draft<'a> {
         assert!(self.view.is_for_sequencer(), "cannot write through a read-only view");
         let bytes = prost::encoding::message::encoded_len(3, &event);
         if !self.events.is_empty() && self.event_bytes + bytes > self.view.cache.limits().row_and_page_bytes_max {
-            Box::pin(self.stage_events_as_part()).await?;
+            Box::pin(self.spill_events_to_commit_part()).await?;
         }
         self.event_bytes += bytes;
         self.events.push(event);
@@ -236,22 +236,22 @@ impl<'a> Draft<'a> {
     /// Writes the buffered events of a large commit to a separate row ahead of the commit, because they would not all
     /// fit into one row of the change log. Readers ignore that separate row until the commit's own row in the change
     /// log refers to it.
-    async fn stage_events_as_part(&mut self) -> Result<(), Error> {
+    async fn spill_events_to_commit_part(&mut self) -> Result<(), Error> {
         probe!(Etcd, "a large etcd revision is staged in parts");
         let cache = self.view.cache;
-        let head = self.view.head().await?;
-        let key = cache.row_keys.staged_part_key(head.revision, head.commits, self.staged_part_bounds.len());
+        let head = self.view.head_row().await?;
+        let key = cache.row_keys.commit_part_row_key(head.revision, head.commits, self.staged_part_bounds.len());
         self.staged_part_bounds.push(PartBounds::from_events(&self.events));
         self.event_bytes = 0;
         let part = LogRow { events: mem::take(&mut self.events), ..LogRow::default() };
         cache.write_fenced(head.sequencer, vec![(key, Edit::Put(part.encode_to_vec().into()))]).await?;
-        self.view.record_progress();
+        self.view.record_sequencer_progress();
         Ok(())
     }
 
     /// Returns the contents of the keys that uncommitted requests have put or that were prefetched, skipping keys that
     /// do not exist.
-    pub(super) fn overridden_keys(&self) -> impl Iterator<Item = &KeyValue> {
+    pub(super) fn changed_or_prefetched_values(&self) -> impl Iterator<Item = &KeyValue> {
         self.changed_or_prefetched_keys.values().flatten()
     }
 }

@@ -18,11 +18,11 @@ use prost::Message;
 use tokio::sync::{Mutex as AsyncMutex, Notify};
 
 use super::{
-    applied_history::AppliedHistory,
+    applied_history::AppliedRevisionHistory,
     batch::LogBatch,
     cached_state::{CachedState, CommitHistoryRelation},
     counts::CountCache,
-    log::TailLimits,
+    log::KeyspaceCacheLimits,
     overlay::OverlayCache,
     read_queues::ReadQueues,
     restore,
@@ -34,7 +34,7 @@ use crate::{
         Cause, Error,
         call::{Call, Command, Reply},
         proto::{Event, KeyValue},
-        rows::{Head, RowKeys, encode_number_row_value},
+        rows::{Head, RowKeyBuilder, encode_number_row_value},
     },
     host::{DiskSpacePolicy, Host, Limits, SCAN_PAGE_ROWS_MAX, Scan, ScanQueue, Storage},
 };
@@ -48,14 +48,14 @@ const LOG_PAGES_PER_REFRESH_MAX: usize = 8;
 pub(crate) struct KeyspaceCache {
     pub shared_resources: Arc<SharedResources>,
     pub keyspace_name: String,
-    pub row_keys: RowKeys,
+    pub row_keys: RowKeyBuilder,
     state: Mutex<CachedState>,
     /// Notified when this node learns of a later revision of the keyspace, or that its contents were replaced.
     revision_advanced: Notify,
-    head_reads_started: AtomicU64,
+    head_row_reads_started: AtomicU64,
     /// The sequence number and the result of the last read of the head (the keyspace's metadata row) by
     /// [`Self::read_linearizable_head`].
-    last_head_read: AsyncMutex<(u64, Result<Head, Error>)>,
+    last_head_row_read: AsyncMutex<(u64, Result<Head, Error>)>,
     subscriptions: Subscriptions,
     key_count_cache: CountCache,
     read_queues: ReadQueues,
@@ -63,14 +63,14 @@ pub(crate) struct KeyspaceCache {
 
 impl KeyspaceCache {
     pub fn new(shared: Arc<SharedResources>, name: &str) -> KeyspaceCache {
-        let number = shared.add_keyspace();
+        let number = shared.register_keyspace();
         KeyspaceCache {
             keyspace_name: name.to_owned(),
-            row_keys: RowKeys::for_keyspace(name),
+            row_keys: RowKeyBuilder::for_keyspace(name),
             state: Mutex::new(CachedState::new(shared.host.now())),
             revision_advanced: Notify::new(),
-            head_reads_started: AtomicU64::new(0),
-            last_head_read: AsyncMutex::new((0, Ok(Head::empty()))),
+            head_row_reads_started: AtomicU64::new(0),
+            last_head_row_read: AsyncMutex::new((0, Ok(Head::empty()))),
             subscriptions: Subscriptions::default(),
             key_count_cache: CountCache::default(),
             read_queues: ReadQueues::new(shared.clone(), number),
@@ -91,7 +91,7 @@ impl KeyspaceCache {
     }
 
     /// Calls `work` with the applied revisions that this node has seen recently.
-    pub(super) fn with_applied_history<T>(&self, work: impl FnOnce(&AppliedHistory) -> T) -> T {
+    pub(super) fn with_applied_history<T>(&self, work: impl FnOnce(&AppliedRevisionHistory) -> T) -> T {
         work(&self.lock().applied_history)
     }
 
@@ -122,7 +122,7 @@ impl KeyspaceCache {
     /// default keyspace may take the place of such a keyspace: `ctl etcd give` can assign it to the user of an unused
     /// keyspace, and may already have done so.
     pub fn may_be_replaced_by_default(&self) -> bool {
-        !self.keyspace_name.is_empty() && self.lock().head().is_none_or(Head::is_open_and_never_written)
+        !self.keyspace_name.is_empty() && self.lock().head_row().is_none_or(Head::is_open_and_never_written)
     }
 
     /// Returns whether this node knows that `ctl etcd give` has assigned the default keyspace to this keyspace's user,
@@ -133,7 +133,7 @@ impl KeyspaceCache {
     }
 
     /// Returns the error for a request to a keyspace that [was replaced](Self::is_replaced_by_default) by the default keyspace.
-    pub fn replaced_error() -> Error {
+    pub fn keyspace_replaced_error() -> Error {
         Error::unavailable("the user has got the keyspace default in place of this one")
     }
 
@@ -141,14 +141,14 @@ impl KeyspaceCache {
         self.shared_resources.per_keyspace_bytes(self.limits().log_tail_cache_bytes)
     }
 
-    fn tail_cache_limits(&self) -> TailLimits {
+    fn cache_limits(&self) -> KeyspaceCacheLimits {
         let cache_bytes = self.shared_resources.per_keyspace_bytes(self.limits().key_cache_bytes);
-        TailLimits { log_tail_cache_bytes: self.log_tail_cache_bytes(), key_cache_bytes: cache_bytes }
+        KeyspaceCacheLimits { log_tail_cache_bytes: self.log_tail_cache_bytes(), key_cache_bytes: cache_bytes }
     }
 
     /// Returns the latest head (the keyspace's metadata row) that this node has seen, which may be stale.
     pub fn cached_head(&self) -> Option<Head> {
-        self.lock().head().cloned()
+        self.lock().head_row().cloned()
     }
 
     /// Returns the time at which this node last read or committed the head (the keyspace's metadata row).
@@ -165,23 +165,23 @@ impl KeyspaceCache {
     /// Updates the cache with a committed `head` (the keyspace's metadata row), and with `batches`, the rows of the
     /// keyspace's event log that were read before it. `before` is the metadata row that was cached when those reads
     /// began.
-    pub fn update(&self, before: Option<&Head>, head: &Head, batches: Vec<Arc<LogBatch>>) {
-        let size = self.tail_cache_limits();
+    pub fn update_from_head_and_log(&self, before: Option<&Head>, head: &Head, batches: Vec<Arc<LogBatch>>) {
+        let size = self.cache_limits();
         let now = self.host().now();
         let mut state = self.lock();
-        let has_advanced = state.head().is_some_and(|cached| cached.revision < head.revision);
+        let has_advanced = state.head_row().is_some_and(|cached| cached.revision < head.revision);
         // Wake the watch subscriptions while holding the lock, so that a watch stream which sees the new revision also
         // finds its affected watchers woken.
-        let lineage = state.relation_to_cached_head(before, head);
+        let lineage = state.compare_commit_history(before, head);
         match lineage {
-            CommitHistoryRelation::Outdated => return,
+            CommitHistoryRelation::ReplacedDuringRead => return,
             CommitHistoryRelation::NewHistory => {
                 self.subscriptions.restart_at_revision(head.revision);
                 state.reset(head, now);
             }
             CommitHistoryRelation::SameHistory => {
-                self.subscriptions.advance(head.revision, &batches);
-                state.apply_head_and_log(head, batches, size, now);
+                self.subscriptions.advance_to_revision(head.revision, &batches);
+                state.update_from_head_and_log(head, batches, size, now);
             }
         }
         drop(state);
@@ -202,10 +202,10 @@ impl KeyspaceCache {
     /// Reads the head (the keyspace's metadata row) linearizably: the read begins after this call. Concurrent calls
     /// share one read.
     pub async fn read_linearizable_head(&self) -> Result<Head, Error> {
-        let begun_before = self.head_reads_started.load(SeqCst);
-        let mut last = self.last_head_read.lock().await;
+        let begun_before = self.head_row_reads_started.load(SeqCst);
+        let mut last = self.last_head_row_read.lock().await;
         if last.0 <= begun_before {
-            let number = self.head_reads_started.fetch_add(1, SeqCst) + 1;
+            let number = self.head_row_reads_started.fetch_add(1, SeqCst) + 1;
             let result = Box::pin(self.read_head()).await;
             *last = (number, result.and_then(Head::ensure_keyspace_open));
         }
@@ -221,8 +221,8 @@ impl KeyspaceCache {
             let (before, end) = {
                 let now = self.host().now();
                 let mut state = self.lock();
-                state.begin_head_read(now);
-                (state.head().cloned(), state.log_tail.last_revision)
+                state.record_head_read_start(now);
+                (state.head_row().cloned(), state.log_tail.last_revision)
             };
             let mut rows = Vec::new();
             let mut has_all = false;
@@ -249,7 +249,7 @@ impl KeyspaceCache {
             }
             let head = Head::decode_row(row.as_ref())?;
             let batches = rows.into_iter().map(|(_, row)| LogBatch::decode(row)).collect::<Result<_, _>>()?;
-            self.update(before.as_ref(), &head, batches);
+            self.update_from_head_and_log(before.as_ref(), &head, batches);
             pages += 1;
             if self.lock().log_tail.last_revision >= head.revision || pages == LOG_PAGES_PER_REFRESH_MAX {
                 return Ok(head);
@@ -261,7 +261,7 @@ impl KeyspaceCache {
     /// per-key rows yet, according to `head` (the keyspace's metadata row).
     pub fn has_unapplied_event_in(&self, range: &KeyRange, head: &Head) -> bool {
         let state = self.lock();
-        state.has_generation_of(head) && state.log_tail.has_event(range, head.applied)
+        state.has_same_keyspace_generation(head) && state.log_tail.has_event(range, head.applied)
     }
 
     pub fn has_cached_key(&self, key: &[u8]) -> bool {
@@ -271,16 +271,16 @@ impl KeyspaceCache {
     /// Returns the contents of `key` at the revision of `head`, if they are cached.
     pub fn cached_key(&self, key: &[u8], head: &Head) -> Option<KeyValue> {
         let state = self.lock();
-        state.log_tail.key_at(key, head.revision).filter(|_| state.has_generation_of(head))
+        state.log_tail.key_at(key, head.revision).filter(|_| state.has_same_keyspace_generation(head))
     }
 
     /// Caches the key-value pair `kv`. It must be the state of its key at `head.revision`, where `head` is the
     /// keyspace's metadata row.
     pub fn cache_key_value(&self, kv: &KeyValue, head: &Head) {
-        let (size, mut state) = (self.tail_cache_limits(), self.lock());
+        let (size, mut state) = (self.cache_limits(), self.lock());
         // Compare the whole head (the keyspace's metadata row), not just the generation: after a recovery, a revision
         // can be reused for other events.
-        if state.head() == Some(head) {
+        if state.head_row() == Some(head) {
             state.log_tail.cache_key(kv, head.revision, size);
         }
     }
@@ -289,7 +289,7 @@ impl KeyspaceCache {
     /// false if the cache belongs to another generation of the keyspace than `head` (the keyspace's metadata row).
     pub fn has_cached_log_after(&self, revision: i64, head: &Head) -> bool {
         let state = self.lock();
-        state.has_generation_of(head) && !state.log_tail.contiguous_batches_after(revision, 1).is_empty()
+        state.has_same_keyspace_generation(head) && !state.log_tail.contiguous_batches_after(revision, 1).is_empty()
     }
 
     /// Calls `work` with the cached overlays, which hold the results of replaying the log for recent range reads. They
@@ -297,7 +297,7 @@ impl KeyspaceCache {
     pub fn with_overlays<T>(&self, work: impl FnOnce(&mut OverlayCache) -> T) -> T {
         let (now, mut state) = (self.host().now(), self.lock());
         state.history.used_at = now;
-        work(&mut state.overlays)
+        work(&mut state.revision_overlays)
     }
 
     /// Returns about one page of the change log after `revision`, taken from the cache of the log's newest rows.
@@ -305,7 +305,7 @@ impl KeyspaceCache {
     pub fn cached_log_batches_after(&self, revision: i64, head: &Head) -> Option<Vec<Arc<LogBatch>>> {
         let state = self.lock();
         let batches = state.log_tail.contiguous_batches_after(revision, self.limits().row_and_page_bytes_max);
-        (state.has_generation_of(head) && !batches.is_empty()).then_some(batches)
+        (state.has_same_keyspace_generation(head) && !batches.is_empty()).then_some(batches)
     }
 
     /// Returns one or more consecutive commits from the keyspace's event log, starting with the commit that contains
@@ -342,7 +342,7 @@ impl KeyspaceCache {
             batches.push(batch);
         }
         let mut state = self.lock();
-        if state.has_generation_of(head) {
+        if state.has_same_keyspace_generation(head) {
             state.history.add(epoch, &batches, self.log_tail_cache_bytes());
         }
         if batches.is_empty() { Err(Cause::Compacted.into()) } else { Ok(batches) }
@@ -355,7 +355,7 @@ impl KeyspaceCache {
         let (now, mut state) = (self.host().now(), self.lock());
         state.history.used_at = now;
         let batches = state.history.contiguous_batches_after(revision, self.limits().row_and_page_bytes_max);
-        if state.has_generation_of(head) && !batches.is_empty() { Ok(batches) } else { Err(state.history.clear_count) }
+        if state.has_same_keyspace_generation(head) && !batches.is_empty() { Ok(batches) } else { Err(state.history.clear_count) }
     }
 
     /// Frees the cache of older log rows if no reader has used it recently.
@@ -366,20 +366,20 @@ impl KeyspaceCache {
 
     /// Returns part `number` of the events of `batch`, a commit so large that its events are stored in [separate
     /// rows](crate::format::rows::LogRow::parts). Reads the part from the cluster if it is not cached.
-    pub async fn read_staged_part(&self, batch: &LogBatch, number: usize) -> Result<Arc<LogBatch>, Error> {
-        let key = self.row_keys.staged_part_key(batch.row.after, batch.row.commits, number);
+    pub async fn read_commit_part(&self, batch: &LogBatch, number: usize) -> Result<Arc<LogBatch>, Error> {
+        let key = self.row_keys.commit_part_row_key(batch.row.after, batch.row.commits, number);
         let _reading = self.read_queues.acquire_log_read().await;
         let epoch = {
             let (now, mut state) = (self.host().now(), self.lock());
             state.history.used_at = now;
-            match state.history.staged_part(&key) {
+            match state.history.cached_commit_part(&key) {
                 Some(part) => return Ok(part),
                 None => state.history.clear_count,
             }
         };
         let part = LogBatch::decode(self.storage().get(key.clone()).await?.ok_or(Cause::Compacted)?)?;
         let bytes_max = self.log_tail_cache_bytes() / 4;
-        self.lock().history.cache_staged_part(epoch, key, part.clone(), bytes_max);
+        self.lock().history.cache_commit_part(epoch, key, part.clone(), bytes_max);
         Ok(part)
     }
 
@@ -400,7 +400,7 @@ impl KeyspaceCache {
             let batches = self.read_log(done, head).await?;
             for batch in batches.iter().take_while(|batch| batch.row.after < head.revision) {
                 for number in batch.staged_parts_overlapping(range) {
-                    visit_batch(&*self.read_staged_part(batch, number).await?);
+                    visit_batch(&*self.read_commit_part(batch, number).await?);
                 }
                 visit_batch(batch);
                 done = batch.row.last;

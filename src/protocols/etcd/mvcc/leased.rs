@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::future::try_join_all;
 use matrixkv_base::types::KeyRange;
 
-use super::{draft::Draft, keyspace_cache::KeyspaceCache};
+use super::{draft::UncommittedKeyspace, keyspace_cache::KeyspaceCache};
 use crate::{
     format::{Error, proto::KeyValue},
     host::{SCAN_PAGE_ROWS_MAX, Scan},
@@ -31,21 +31,21 @@ pub(crate) struct LeasedKeys {
 
 impl LeasedKeys {
     /// Starts listing the keys of `lease`.
-    pub async fn for_lease(draft: &Draft<'_>, lease: i64) -> Result<LeasedKeys, Error> {
+    pub async fn for_lease(draft: &UncommittedKeyspace<'_>, lease: i64) -> Result<LeasedKeys, Error> {
         Ok(LeasedKeys::for_leases(draft, &[lease]).await?.pop().expect("for_leases returns one list per lease"))
     }
 
     /// Starts listing the keys of each of `leases`, with a single pass over the log.
-    async fn for_leases(draft: &Draft<'_>, leases: &[i64]) -> Result<Vec<LeasedKeys>, Error> {
+    async fn for_leases(draft: &UncommittedKeyspace<'_>, leases: &[i64]) -> Result<Vec<LeasedKeys>, Error> {
         let cache = draft.view.cache;
-        let head = draft.view.head().await?;
+        let head = draft.view.head_row().await?;
         let mut recent: BTreeMap<i64, BTreeSet<Bytes>> = leases.iter().map(|lease| (*lease, BTreeSet::new())).collect();
         let mut attach = |kv: &KeyValue| {
             if let Some(keys) = recent.get_mut(&kv.lease) {
                 keys.insert(Bytes::copy_from_slice(&kv.key));
             }
         };
-        draft.overridden_keys().for_each(&mut attach);
+        draft.changed_or_prefetched_values().for_each(&mut attach);
         cache
             .visit_log(&KeyRange::all(), head.applied, head, |event| {
                 event.new_contents().into_iter().for_each(&mut attach)
@@ -61,10 +61,10 @@ impl LeasedKeys {
 
     /// Starts listing the keys of each of `leases`, and prefetches their first keys concurrently. A key has only one
     /// lease, so revoking one of the leases does not change the lists of the others.
-    pub async fn prefetch(draft: &mut Draft<'_>, leases: &[i64]) -> Result<Vec<LeasedKeys>, Error> {
+    pub async fn prefetch(draft: &mut UncommittedKeyspace<'_>, leases: &[i64]) -> Result<Vec<LeasedKeys>, Error> {
         let cache = draft.view.cache;
         let mut lists = LeasedKeys::for_leases(draft, leases).await?;
-        try_join_all(lists.iter_mut().map(|list| list.read_attachments(cache, PREFETCHED_KEYS_PER_LEASE))).await?;
+        try_join_all(lists.iter_mut().map(|list| list.read_lease_index_page(cache, PREFETCHED_KEYS_PER_LEASE))).await?;
         let first_keys =
             lists.iter().flat_map(|list| list.candidate_keys.iter().take(PREFETCHED_KEYS_PER_LEASE).cloned());
         draft.prefetch(first_keys.collect()).await?;
@@ -72,7 +72,7 @@ impl LeasedKeys {
     }
 
     /// Returns whether every key attached to `lease` begins with one of `prefixes`.
-    pub async fn all_have_prefix(draft: &mut Draft<'_>, lease: i64, prefixes: &[Bytes]) -> Result<bool, Error> {
+    pub async fn all_have_prefix(draft: &mut UncommittedKeyspace<'_>, lease: i64, prefixes: &[Bytes]) -> Result<bool, Error> {
         let mut keys = LeasedKeys::for_lease(draft, lease).await?;
         loop {
             // Each candidate key must be read to check whether it is still attached to the lease. Skip those that begin
@@ -91,7 +91,7 @@ impl LeasedKeys {
 
     /// Reads the next page of attachment rows, which index the keys of the lease, and adds their keys to the
     /// candidates.
-    async fn read_attachments(&mut self, cache: &KeyspaceCache, rows_max: usize) -> Result<(), Error> {
+    async fn read_lease_index_page(&mut self, cache: &KeyspaceCache, rows_max: usize) -> Result<(), Error> {
         let Some(start) = self.next_index_key.take() else { return Ok(()) };
         let range = KeyRange { start: start.into(), end: KeyRange::of_prefix(&self.prefix).end };
         let (rows, next) =
@@ -102,7 +102,7 @@ impl LeasedKeys {
     }
 
     /// Returns the next batch of keys, which may be empty, or `None` at the end.
-    pub async fn next(&mut self, draft: &mut Draft<'_>) -> Result<Option<Vec<KeyValue>>, Error> {
+    pub async fn next(&mut self, draft: &mut UncommittedKeyspace<'_>) -> Result<Option<Vec<KeyValue>>, Error> {
         let unread = self.next_index_key.as_ref().map(|row| &row[self.prefix.len()..]);
         let are_next = self.candidate_keys.iter().take_while(|key| unread.is_none_or(|unread| &key[..] < unread));
         let keys = Vec::from_iter(are_next.take(CONCURRENT_READS_MAX).cloned());
@@ -110,8 +110,8 @@ impl LeasedKeys {
             if self.next_index_key.is_none() {
                 return Ok(None);
             }
-            self.read_attachments(draft.view.cache, SCAN_PAGE_ROWS_MAX.get()).await?;
-            draft.view.record_progress();
+            self.read_lease_index_page(draft.view.cache, SCAN_PAGE_ROWS_MAX.get()).await?;
+            draft.view.record_sequencer_progress();
             return Ok(Some(Vec::new()));
         }
         let found = draft.get_batch(&keys).await?;

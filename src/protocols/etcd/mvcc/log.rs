@@ -23,7 +23,7 @@ pub(crate) struct HistoryCache {
     /// The most recently read [parts](crate::format::rows::LogRow::parts) of commits that were too large for one row of
     /// the log, each with its row key. They are cached because reading a single key from such a part requires loading
     /// the whole part.
-    staged_parts: VecDeque<(Bytes, Arc<LogBatch>)>,
+    large_commit_parts: VecDeque<(Bytes, Arc<LogBatch>)>,
     bytes: usize,
     /// Incremented when the cache is cleared, so that a read which began earlier cannot insert stale rows.
     pub clear_count: u64,
@@ -49,17 +49,17 @@ impl HistoryCache {
     /// Caches one of the [separate rows](crate::format::rows::LogRow::parts) that hold the events of a large commit,
     /// unless the cache was cleared while the row was being read. `epoch` is the cache's epoch at the start of that
     /// read. Evicts the rows that were cached first, to stay within `bytes_max`.
-    pub fn cache_staged_part(&mut self, epoch: u64, key: Bytes, part: Arc<LogBatch>, bytes_max: usize) {
+    pub fn cache_commit_part(&mut self, epoch: u64, key: Bytes, part: Arc<LogBatch>, bytes_max: usize) {
         if epoch == self.clear_count {
-            self.staged_parts.push_front((key, part));
+            self.large_commit_parts.push_front((key, part));
         }
-        while self.staged_parts.iter().map(|(_, part)| part.bytes).sum::<usize>() > bytes_max {
-            self.staged_parts.pop_back();
+        while self.large_commit_parts.iter().map(|(_, part)| part.bytes).sum::<usize>() > bytes_max {
+            self.large_commit_parts.pop_back();
         }
     }
 
-    pub fn staged_part(&self, key: &Bytes) -> Option<Arc<LogBatch>> {
-        self.staged_parts.iter().find(|(own, _)| own == key).map(|(_, part)| part.clone())
+    pub fn cached_commit_part(&self, key: &Bytes) -> Option<Arc<LogBatch>> {
+        self.large_commit_parts.iter().find(|(own, _)| own == key).map(|(_, part)| part.clone())
     }
 
     /// Returns the consecutive cached rows of the keyspace's event log that follow `revision`, up to a total size of
@@ -90,13 +90,13 @@ pub(crate) struct LogTail {
     bytes: usize,
     /// The last revision of the cached commits. The next commit that is appended must begin right after it.
     pub last_revision: i64,
-    cache: KeyCache,
+    key_cache: KeyCache,
 }
 
 /// The memory limits of two caches of an etcd keyspace: the one for its most recent commits (the tail of its log), and
 /// the one for its keys.
 #[derive(Clone, Copy)]
-pub(crate) struct TailLimits {
+pub(crate) struct KeyspaceCacheLimits {
     pub log_tail_cache_bytes: usize,
     pub key_cache_bytes: usize,
 }
@@ -110,11 +110,11 @@ impl LogTail {
 
     /// Appends `batch` to the cached end of the keyspace's log, and evicts the oldest batches to stay within `size`.
     /// Does nothing unless `batch` starts right after the last cached revision.
-    pub fn push(&mut self, batch: Arc<LogBatch>, size: TailLimits) {
+    pub fn push(&mut self, batch: Arc<LogBatch>, size: KeyspaceCacheLimits) {
         if batch.row.after != self.last_revision {
             return;
         }
-        self.cache.apply_batch(&batch, size.key_cache_bytes);
+        self.key_cache.apply_batch(&batch, size.key_cache_bytes);
         self.last_revision = batch.row.last;
         self.bytes += batch.bytes;
         self.log_batches.push_back(batch);
@@ -129,20 +129,20 @@ impl LogTail {
     }
 
     pub fn has_key(&self, key: &[u8]) -> bool {
-        self.cache.get(key).is_some()
+        self.key_cache.get(key).is_some()
     }
 
     /// Returns the contents of `key` at `revision`, if they are cached.
     pub fn key_at(&self, key: &[u8], revision: i64) -> Option<KeyValue> {
-        let kv = self.cache.get(key).filter(|kv| (kv.mod_revision..=self.last_revision).contains(&revision))?;
+        let kv = self.key_cache.get(key).filter(|kv| (kv.mod_revision..=self.last_revision).contains(&revision))?;
         Some(KeyValue { key: Bytes::copy_from_slice(key), ..kv.clone() })
     }
 
     /// Caches the contents that a key had at `revision`. Does nothing unless `revision` is the newest revision in the
     /// cached log, since the key may have changed in a later one.
-    pub fn cache_key(&mut self, kv: &KeyValue, revision: i64, size: TailLimits) {
+    pub fn cache_key(&mut self, kv: &KeyValue, revision: i64, size: KeyspaceCacheLimits) {
         if revision == self.last_revision {
-            self.cache.insert(kv, size.key_cache_bytes);
+            self.key_cache.insert(kv, size.key_cache_bytes);
         }
     }
 

@@ -25,7 +25,7 @@ mod view;
 
 pub(crate) use self::{
     batch::LogBatch,
-    draft::Draft,
+    draft::UncommittedKeyspace,
     keyspace_cache::KeyspaceCache,
     leased::LeasedKeys,
     prefetch::prefetch,

@@ -35,14 +35,14 @@ pub(crate) struct RevisionOverlay {
     /// `bytes_max`, the end of the range is lowered until they fit.
     pub range: KeyRange,
     /// The log was replayed starting with the first event after this revision.
-    replayed_after_revision: i64,
+    replay_base_revision: i64,
     /// The last revision whose events have been replayed.
     pub last_replayed_revision: i64,
     changes: Changes,
-    bytes: usize,
+    used_bytes: usize,
     bytes_max: usize,
     /// The memory reservation for these changes. Set only if they may be cached for later pages of the same range read.
-    permit: Option<Permit<'static>>,
+    memory_permit: Option<Permit<'static>>,
 }
 
 fn bytes_of(key: &Bytes, kv: &Option<KeyValue>) -> usize {
@@ -59,19 +59,19 @@ impl RevisionOverlay {
             keyspace_generation: generation,
             revision,
             range,
-            replayed_after_revision: after,
+            replay_base_revision: after,
             last_replayed_revision: after,
             changes,
-            bytes: 0,
+            used_bytes: 0,
             bytes_max,
-            permit: None,
+            memory_permit: None,
         }
     }
 
     /// Returns `self` with the `permit` that accounts for its memory. [`OverlayCache::insert`] caches only values that
     /// hold such a permit.
     pub fn with_memory(self, permit: Permit<'static>) -> RevisionOverlay {
-        RevisionOverlay { permit: Some(permit), ..self }
+        RevisionOverlay { memory_permit: Some(permit), ..self }
     }
 
     /// Updates the recorded contents of a key with `event`, the next event of the keyspace's log. Events for keys
@@ -88,13 +88,13 @@ impl RevisionOverlay {
         let key = Bytes::copy_from_slice(key);
         let contents =
             contents.map(|kv| KeyValue { key: key.clone(), value: Bytes::copy_from_slice(&kv.value), ..*kv });
-        self.bytes += bytes_of(&key, &contents);
+        self.used_bytes += bytes_of(&key, &contents);
         if let Some(replaced) = self.changes.insert(key.clone(), contents) {
-            self.bytes -= bytes_of(&key, &replaced);
+            self.used_bytes -= bytes_of(&key, &replaced);
         }
-        while self.bytes > self.bytes_max && self.changes.len() > 1 {
+        while self.used_bytes > self.bytes_max && self.changes.len() > 1 {
             let (key, dropped) = self.changes.pop_last().expect("the overlay has at least two changes");
-            self.bytes -= bytes_of(&key, &dropped);
+            self.used_bytes -= bytes_of(&key, &dropped);
             self.range.end = key.into();
         }
     }
@@ -134,7 +134,7 @@ impl OverlayCache {
     ) -> Option<RevisionOverlay> {
         let fits = |overlay: &RevisionOverlay| {
             (overlay.keyspace_generation, overlay.revision) == (head.generation, revision)
-                && overlay.replayed_after_revision <= after
+                && overlay.replay_base_revision <= after
                 && overlay.range.contains(&window.start)
         };
         self.0.remove(self.0.iter().position(fits)?)
@@ -143,7 +143,7 @@ impl OverlayCache {
     /// Caches `overlay`, the result of replaying the change log for a range read, and evicts the oldest cached overlay
     /// if the cache is full. Does nothing if no memory is reserved for `overlay`.
     pub fn insert(&mut self, overlay: RevisionOverlay) {
-        if overlay.permit.is_some() {
+        if overlay.memory_permit.is_some() {
             self.0.truncate(CACHED_OVERLAYS_MAX - 1);
             self.0.push_front(overlay);
         }

@@ -13,13 +13,13 @@ pub(crate) struct KeyValuePage {
 
 /// Specifies which rows to read for a page.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum PageSpec {
+pub(crate) enum PageReadMode {
     /// Only the key at the start of the range.
     SingleKey,
     /// About the given number of rows, with their values.
     KeysWithValues(usize),
     /// About the given number of rows, of which only the keys are needed.
-    Keys(usize),
+    KeysOnly(usize),
 }
 
 impl KeyValuePage {

@@ -7,8 +7,8 @@ use matrixkv_base::{probe::probe, types::KeyRange};
 
 use super::{
     counts::RangeKeyCount,
-    draft::Draft,
-    page::{KeyValuePage, PageSpec},
+    draft::UncommittedKeyspace,
+    page::{KeyValuePage, PageReadMode},
     view::View,
 };
 use crate::{
@@ -17,7 +17,7 @@ use crate::{
         proto::{KeyValue, RangeRequest, RangeResponse, ResponseHeader, key_range},
         rows::Head,
     },
-    host::{Budget, SCAN_PAGE_ROWS_MAX},
+    host::{MemoryBudget, SCAN_PAGE_ROWS_MAX},
 };
 
 const SORT_NONE: i32 = 0;
@@ -28,12 +28,12 @@ const KEYS_ONLY_PAGE_ROWS_FACTOR: usize = 10;
 
 /// Returns what each page reads when visiting all keys of an etcd request: the single key if `range_end` is empty, and
 /// otherwise a full page of keys with their values.
-pub(crate) fn full_page_spec(range_end: &[u8]) -> PageSpec {
-    if range_end.is_empty() { PageSpec::SingleKey } else { PageSpec::KeysWithValues(SCAN_PAGE_ROWS_MAX.get()) }
+pub(crate) fn full_page_spec(range_end: &[u8]) -> PageReadMode {
+    if range_end.is_empty() { PageReadMode::SingleKey } else { PageReadMode::KeysWithValues(SCAN_PAGE_ROWS_MAX.get()) }
 }
 
-fn keys_only_page_spec() -> PageSpec {
-    PageSpec::Keys(KEYS_ONLY_PAGE_ROWS_FACTOR * SCAN_PAGE_ROWS_MAX.get())
+fn keys_only_page_spec() -> PageReadMode {
+    PageReadMode::KeysOnly(KEYS_ONLY_PAGE_ROWS_FACTOR * SCAN_PAGE_ROWS_MAX.get())
 }
 
 /// Returns the memory that `kv` takes in a response.
@@ -55,7 +55,7 @@ impl RangeRequest {
     /// Fails if the request specifies a revision that is compacted or in the future.
     pub(crate) async fn check_revision(&self, view: &View<'_>) -> Result<(), Error> {
         if self.revision > 0 {
-            let head = view.head().await?;
+            let head = view.head_row().await?;
             if self.revision > head.revision {
                 return Err(Cause::FutureRevision.into());
             }
@@ -85,15 +85,15 @@ impl RangeRequest {
 
     /// Returns how many keys must be read in full; the rest are only counted. One key beyond the limit is included, to
     /// detect whether there are more.
-    pub(crate) fn keys_to_read(&self) -> usize {
+    pub(crate) fn key_read_limit(&self) -> usize {
         if self.limits_before_sorting() { self.keys_max().saturating_add(1) } else { usize::MAX }
     }
 
     /// Returns what to read from storage for the next page of results. Unless the request has filters, the page is
     /// limited to `wanted`, the number of keys that are still needed.
-    fn next_page_spec(&self, wanted: usize) -> PageSpec {
+    fn next_page_spec(&self, wanted: usize) -> PageReadMode {
         match full_page_spec(&self.range_end) {
-            PageSpec::KeysWithValues(rows) if !self.has_filters() => PageSpec::KeysWithValues(rows.min(wanted)),
+            PageReadMode::KeysWithValues(rows) if !self.has_filters() => PageReadMode::KeysWithValues(rows.min(wanted)),
             spec => spec,
         }
     }
@@ -116,23 +116,23 @@ impl RangeRequest {
 
 /// Iterates page by page over the keys of a range request that pass its filters, in ascending order.
 pub(crate) struct RangeCursor<'a> {
-    draft: &'a Draft<'a>,
+    uncommitted_keyspace: &'a UncommittedKeyspace<'a>,
     request: &'a RangeRequest,
     remaining_range: Option<KeyRange>,
     /// The number of keys still to return. Keys after those are only counted.
     keys_left_to_return: usize,
     /// The number of keys seen so far, including those that were filtered out.
-    pub count: i64,
+    pub seen_key_count: i64,
 }
 
 impl<'a> RangeCursor<'a> {
-    pub fn new(draft: &'a Draft<'a>, request: &'a RangeRequest, wanted: usize) -> RangeCursor<'a> {
+    pub fn new(draft: &'a UncommittedKeyspace<'a>, request: &'a RangeRequest, wanted: usize) -> RangeCursor<'a> {
         RangeCursor {
-            draft,
+            uncommitted_keyspace: draft,
             request,
             remaining_range: key_range(&request.key, &request.range_end),
             keys_left_to_return: wanted,
-            count: 0,
+            seen_key_count: 0,
         }
     }
 
@@ -141,14 +141,14 @@ impl<'a> RangeCursor<'a> {
         let (Some(range), request) = (&self.remaining_range, self.request) else { return Ok(None) };
         let revision = (request.revision > 0).then_some(request.revision);
         if !request.range_end.is_empty() && (request.count_only || self.keys_left_to_return == 0) {
-            self.count += Box::pin(count_remaining(self.draft, range.clone(), revision)).await?;
+            self.seen_key_count += Box::pin(count_remaining(self.uncommitted_keyspace, range.clone(), revision)).await?;
             self.remaining_range = None;
             return Ok(None);
         }
         let spec = request.next_page_spec(self.keys_left_to_return);
-        let KeyValuePage { mut kvs, next_page_start: next } = self.draft.page(range, spec, revision).await?;
+        let KeyValuePage { mut kvs, next_page_start: next } = self.uncommitted_keyspace.page(range, spec, revision).await?;
         self.remaining_range = next.map(|start| KeyRange { start, end: range.end.clone() });
-        self.count += kvs.len() as i64;
+        self.seen_key_count += kvs.len() as i64;
         kvs.retain(|kv| request.passes_filters(kv) && !request.count_only);
         kvs.truncate(self.keys_left_to_return);
         self.keys_left_to_return -= kvs.len();
@@ -168,10 +168,10 @@ pub(super) async fn prefetch(view: &View<'_>, request: &RangeRequest) -> Result<
     let Some(mut range) = key_range(&request.key, &request.range_end) else { return Ok(0) };
     let mut bytes = 0;
     if !request.count_only {
-        let spec = request.next_page_spec(request.keys_to_read());
+        let spec = request.next_page_spec(request.key_read_limit());
         let Some((page_bytes, next)) = view.prefetch(&range, spec).await? else { return Ok(0) };
         bytes = page_bytes;
-        let Some(next) = next.filter(|_| spec == PageSpec::KeysWithValues(request.keys_to_read())) else {
+        let Some(next) = next.filter(|_| spec == PageReadMode::KeysWithValues(request.key_read_limit())) else {
             return Ok(bytes);
         };
         range.start = next;
@@ -188,13 +188,13 @@ pub(super) async fn prefetch(view: &View<'_>, request: &RangeRequest) -> Result<
 
 /// Evaluates `request`. The caller must already have checked its revision.
 pub(crate) async fn read(
-    draft: &Draft<'_>,
+    draft: &UncommittedKeyspace<'_>,
     request: &RangeRequest,
-    budget: &mut Budget<'_>,
+    budget: &mut MemoryBudget<'_>,
 ) -> Result<RangeResponse, Error> {
     // Keep one key beyond the limit, to detect whether there are more.
     let wanted = request.keys_max().saturating_add(1);
-    let mut cursor = RangeCursor::new(draft, request, request.keys_to_read());
+    let mut cursor = RangeCursor::new(draft, request, request.key_read_limit());
     let mut kvs = Vec::new();
     while let Some(page) = cursor.next().await? {
         for kv in page {
@@ -210,23 +210,23 @@ pub(crate) async fn read(
     if request.keys_only {
         kvs.iter_mut().for_each(|kv| kv.value = Bytes::new());
     }
-    Ok(RangeResponse { header: ResponseHeader::with_revision(draft.revision().await?), kvs, more, count: cursor.count })
+    Ok(RangeResponse { header: ResponseHeader::with_revision(draft.revision().await?), kvs, more, count: cursor.seen_key_count })
 }
 
 /// Sorts `kvs` in the request's order and keeps the first `count`. Ties stay in key order.
-fn sort_and_truncate(kvs: &mut Vec<KeyValue>, count: usize, request: &RangeRequest, budget: &mut Budget<'_>) {
+fn sort_and_truncate(kvs: &mut Vec<KeyValue>, count: usize, request: &RangeRequest, budget: &mut MemoryBudget<'_>) {
     kvs.sort_by(|a, b| request.compare(a, b));
     budget.release(kvs.drain(count.min(kvs.len())..).map(|kv| bytes_of(&kv)).sum());
 }
 
 /// Returns the number of keys in `range`, reusing the cached count from an earlier page of the same range read if
 /// possible.
-async fn count_remaining(draft: &Draft<'_>, range: KeyRange, revision: Option<i64>) -> Result<i64, Error> {
+async fn count_remaining(draft: &UncommittedKeyspace<'_>, range: KeyRange, revision: Option<i64>) -> Result<i64, Error> {
     if draft.view.is_for_sequencer() {
         return count_keys(draft, range, revision).await;
     }
     let counts = draft.view.cache.key_count_cache();
-    let head = draft.view.head().await?;
+    let head = draft.view.head_row().await?;
     let version = (head.generation, revision.unwrap_or(head.revision));
     let keys = match counts.smallest_enclosing_count(version, &range) {
         Some(earlier) if earlier.range == range => return Ok(earlier.keys),
@@ -240,7 +240,7 @@ async fn count_remaining(draft: &Draft<'_>, range: KeyRange, revision: Option<i6
     Ok(keys)
 }
 
-async fn count_keys(draft: &Draft<'_>, mut range: KeyRange, revision: Option<i64>) -> Result<i64, Error> {
+async fn count_keys(draft: &UncommittedKeyspace<'_>, mut range: KeyRange, revision: Option<i64>) -> Result<i64, Error> {
     let mut keys = 0;
     loop {
         let page = draft.page(&range, keys_only_page_spec(), revision).await?;

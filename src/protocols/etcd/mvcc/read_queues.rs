@@ -18,11 +18,11 @@ pub(super) struct ReadQueues {
     keyspace_number: u64,
     /// Limits this keyspace's concurrent log reads to one less than the node's limit, which leaves room for other
     /// keyspaces.
-    log_readers: Semaphore,
+    log_read_permits: Semaphore,
     /// Range reads reserve the memory for each page of results through a queue that all keyspaces of the node share.
     /// This semaphore lets only one read of this keyspace at a time wait in that queue, so that a busy keyspace cannot
     /// starve the others.
-    page_memory_wait_slot: Semaphore,
+    page_memory_waiter_permit: Semaphore,
 }
 
 /// Holds the memory for one page of a range read until it is dropped.
@@ -33,27 +33,27 @@ impl ReadQueues {
         ReadQueues {
             shared,
             keyspace_number,
-            log_readers: Semaphore::new(CONCURRENT_LOG_READS_MAX - 1),
-            page_memory_wait_slot: Semaphore::new(1),
+            log_read_permits: Semaphore::new(CONCURRENT_LOG_READS_MAX - 1),
+            page_memory_waiter_permit: Semaphore::new(1),
         }
     }
 
     /// Returns the scan queue for this keyspace's clients. Their scans wait in that queue until a store can serve them.
     pub fn client_scan_queue(&self) -> ScanQueue {
-        ScanQueue::KeyspaceClients(self.keyspace_number)
+        ScanQueue::ClientScansOfKeyspace(self.keyspace_number)
     }
 
     /// Waits for the permits to read one page of the log from the cluster.
     pub async fn acquire_log_read(&self) -> [SemaphorePermit<'_>; 2] {
-        let own = self.log_readers.acquire().await;
+        let own = self.log_read_permits.acquire().await;
         [own, self.shared.log_read_permits().acquire().await]
             .map(|permit| permit.expect("the semaphores are never closed"))
     }
 
     /// Acquires the memory for one page without waiting. Returns `None` if there is none, or if another range read is
     /// already waiting.
-    pub fn try_acquire_page(&self) -> Option<PageMemoryPermit> {
-        let _next = self.page_memory_wait_slot.try_acquire().ok()?;
+    pub fn try_acquire_page_memory(&self) -> Option<PageMemoryPermit> {
+        let _next = self.page_memory_waiter_permit.try_acquire().ok()?;
         self.shared
             .page_memory_permits()
             .try_acquire_many_owned(self.shared.limits.row_and_page_bytes_max as u32)
@@ -63,13 +63,13 @@ impl ReadQueues {
 
     /// Waits up to `timeout` for the memory for one page. The caller must not hold another page, or range reads could
     /// deadlock.
-    pub async fn acquire_page(&self, timeout: Duration) -> Result<PageMemoryPermit, Error> {
-        if let Some(permit) = self.try_acquire_page() {
+    pub async fn acquire_page_memory(&self, timeout: Duration) -> Result<PageMemoryPermit, Error> {
+        if let Some(permit) = self.try_acquire_page_memory() {
             return Ok(permit);
         }
         probe!(Etcd, "an etcd list waits for the memory of a page");
         let wait = async {
-            let _next = self.page_memory_wait_slot.acquire().await;
+            let _next = self.page_memory_waiter_permit.acquire().await;
             self.shared
                 .page_memory_permits()
                 .acquire_many_owned(self.shared.limits.row_and_page_bytes_max as u32)

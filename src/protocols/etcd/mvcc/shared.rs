@@ -17,9 +17,9 @@ use crate::{
     format::{
         Error,
         proto::ResponseHeader,
-        rows::{self, RowKeys},
+        rows::{self, RowKeyBuilder},
     },
-    host::{Host, Limits, Permit, Pool, Scan, Storage},
+    host::{Host, Limits, Permit, MemoryPoolKind, Scan, Storage},
 };
 
 /// The maximum number of concurrent log reads that a node sends to the cluster.
@@ -76,7 +76,7 @@ impl SharedResources {
     }
 
     /// Registers a new keyspace and returns its number.
-    pub(super) fn add_keyspace(&self) -> u64 {
+    pub(super) fn register_keyspace(&self) -> u64 {
         self.keyspace_count.fetch_add(1, SeqCst) as u64
     }
 
@@ -86,17 +86,17 @@ impl SharedResources {
     }
 
     /// Acquires a permit for a watcher. Returns `None` if the node has too many watchers.
-    pub fn watcher_permit(&self) -> Option<OwnedSemaphorePermit> {
+    pub fn try_acquire_watcher_permit(&self) -> Option<OwnedSemaphorePermit> {
         self.watcher_permits.clone().try_acquire_owned().ok()
     }
 
     /// Acquires a permit for a long-lived call. Fails if the node has too many of them.
-    pub fn stream_permit(&self) -> Result<OwnedSemaphorePermit, Error> {
+    pub fn try_acquire_stream_permit(&self) -> Result<OwnedSemaphorePermit, Error> {
         let permit = self.stream_permits.clone().try_acquire_owned();
         permit.map_err(|_| Error::unavailable("this node has too many streams (limits.watchers-max)"))
     }
 
-    pub(super) fn repair_permit(&self) -> Option<OwnedSemaphorePermit> {
+    pub(super) fn try_acquire_repair_permit(&self) -> Option<OwnedSemaphorePermit> {
         self.restore_repair_permit.clone().try_acquire_owned().ok()
     }
 
@@ -109,7 +109,7 @@ impl SharedResources {
     }
 
     /// Reserves memory for a response, and records a shortage if the pool is exhausted.
-    pub fn reserve_memory(&self, pool: Pool, bytes: usize) -> Option<Permit<'static>> {
+    pub fn reserve_memory(&self, pool: MemoryPoolKind, bytes: usize) -> Option<Permit<'static>> {
         let permit = self.host.reserve_memory(pool, bytes);
         if permit.is_none() {
             self.record_memory_shortage();
@@ -150,7 +150,7 @@ impl SharedResources {
     /// therefore counts as the longest.
     pub fn retention(&self) -> Duration {
         let announced = self.host.nodes().into_iter().filter_map(|node| node.auto_compaction_retention);
-        announced.max_by_key(|retention| (retention.is_zero(), *retention)).unwrap_or(self.limits.retention)
+        announced.max_by_key(|retention| (retention.is_zero(), *retention)).unwrap_or(self.limits.auto_compaction_retention)
     }
 
     /// Returns whether an etcd client or an admin tool has reserved the layer's key range. Fails until this node has
@@ -166,9 +166,9 @@ impl SharedResources {
         let mut rest = rows::keyspaces_range();
         while self.is_etcd_range_reserved().await?
             && let Some(name) =
-                self.first_key(rest.clone()).await?.and_then(|key| RowKeys::keyspace_of(&key).map(String::from))
+                self.first_key(rest.clone()).await?.and_then(|key| RowKeyBuilder::keyspace_of(&key).map(String::from))
         {
-            rest.start = RowKeys::for_keyspace(&name).keyspace_range().end;
+            rest.start = RowKeyBuilder::for_keyspace(&name).keyspace_range().end;
             names.push(name);
         }
         Ok(names)

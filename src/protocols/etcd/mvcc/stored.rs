@@ -7,13 +7,13 @@ use matrixkv_base::{invariant::invariant, probe::probe, types::KeyRange};
 use prost::Message;
 
 use super::{
-    applied_history::AppliedHistory,
+    applied_history::AppliedRevisionHistory,
     keyspace_cache::KeyspaceCache,
-    page::{KeyValuePage, PageSpec},
+    page::{KeyValuePage, PageReadMode},
 };
 use crate::{
     format::{Error, proto::KeyValue, rows::Head},
-    host::{Freshness, Scan, ScanQueue, StaleRead},
+    host::{StalenessBound, Scan, ScanQueue, StaleRead},
 };
 
 /// A page of per-key rows as they are stored. The rows may be older or newer than the revision being read, and still
@@ -35,7 +35,7 @@ impl StoredPage {
     pub async fn read(
         cache: &KeyspaceCache,
         range: &KeyRange,
-        spec: PageSpec,
+        spec: PageReadMode,
         before: &Head,
         queue: ScanQueue,
     ) -> Result<StoredPage, Error> {
@@ -43,7 +43,7 @@ impl StoredPage {
         // Do not read the key's stored value if the cached part of the keyspace's log has a newer event for the key
         // that is not applied yet. That event determines the key's contents anyway, and the stored row may be locked by
         // the transaction that applies the event.
-        if spec == PageSpec::SingleKey && cache.has_unapplied_event_in(range, before) {
+        if spec == PageReadMode::SingleKey && cache.has_unapplied_event_in(range, before) {
             return Ok(StoredPage {
                 page: KeyValuePage::default(),
                 keyspace_generation: generation,
@@ -51,16 +51,16 @@ impl StoredPage {
             });
         }
         let span = cache
-            .with_applied_history(AppliedHistory::stale_read_bounds)
+            .with_applied_history(AppliedRevisionHistory::stale_read_bounds)
             .expect("an applied revision is recorded with the first head");
         let bytes_max = cache.limits().row_and_page_bytes_max;
         let rows = || cache.row_keys.current_value_range(range);
         let StaleRead { rows: page, as_of } = match spec {
-            PageSpec::SingleKey => get_current_value(cache, &range.start, span.freshness).await?,
-            PageSpec::KeysWithValues(rows_max) => {
+            PageReadMode::SingleKey => get_current_value(cache, &range.start, span.freshness).await?,
+            PageReadMode::KeysWithValues(rows_max) => {
                 scan(cache, Scan::with_values(rows(), rows_max, bytes_max).in_queue(queue), span.freshness).await?
             }
-            PageSpec::Keys(rows_max) => {
+            PageReadMode::KeysOnly(rows_max) => {
                 scan(cache, Scan::keys(rows(), rows_max, bytes_max).in_queue(queue), span.freshness).await?
             }
         };
@@ -87,14 +87,14 @@ impl StoredPage {
 async fn get_current_value(
     cache: &KeyspaceCache,
     key: &[u8],
-    freshness: Freshness,
+    freshness: StalenessBound,
 ) -> Result<StaleRead<KeyValuePage>, Error> {
     let StaleRead { rows, as_of } = cache.storage().get_stale(cache.row_keys.current_value_key(key), freshness).await?;
     let kv = rows.map(|row| decode_kv(Bytes::copy_from_slice(key), row)).transpose()?;
     Ok(StaleRead { rows: KeyValuePage { kvs: Vec::from_iter(kv), next_page_start: None }, as_of })
 }
 
-async fn scan(cache: &KeyspaceCache, scan: Scan, freshness: Freshness) -> Result<StaleRead<KeyValuePage>, Error> {
+async fn scan(cache: &KeyspaceCache, scan: Scan, freshness: StalenessBound) -> Result<StaleRead<KeyValuePage>, Error> {
     let prefix = cache.row_keys.current_value_key(&[]).len();
     let StaleRead { rows: (found, next), as_of } = cache.storage().scan_stale(scan, freshness).await?;
     let kvs = found.into_iter().map(|(key, row)| decode_kv(key.slice(prefix..), row)).collect::<Result<_, _>>()?;

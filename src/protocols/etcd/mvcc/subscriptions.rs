@@ -34,7 +34,7 @@ struct SubscriptionTable {
     next_subscription_number: u64,
     /// The last revision whose events have been dispatched. Every subscription that matches an event up to this
     /// revision has been woken.
-    revision: i64,
+    last_dispatched_revision: i64,
 }
 
 /// The part of a [`Subscription`] that is stored in the index by key range.
@@ -48,7 +48,7 @@ struct SubscriptionEntry {
 #[derive(Default)]
 struct Wakeup {
     /// Maps the id of each woken subscription to the first revision that may have an event for it.
-    first_revision_by_subscription: Mutex<BTreeMap<i64, i64>>,
+    pending_revision_by_subscription: Mutex<BTreeMap<i64, i64>>,
     notify: Notify,
 }
 
@@ -113,21 +113,21 @@ impl Subscriptions {
     /// Wakes the subscriptions that are affected by the events up to `revision`, the keyspace's new latest revision.
     /// `batches` are the decoded rows of the change log that hold those events. If some revisions are missing from
     /// them, all subscriptions are woken.
-    pub fn advance(&self, revision: i64, batches: &[Arc<LogBatch>]) {
+    pub fn advance_to_revision(&self, revision: i64, batches: &[Arc<LogBatch>]) {
         let mut table = self.lock();
         for batch in batches {
-            if table.subscription_count == 0 || batch.row.last > revision || batch.row.after > table.revision {
+            if table.subscription_count == 0 || batch.row.last > revision || batch.row.after > table.last_dispatched_revision {
                 break;
             }
-            if batch.row.last > table.revision {
+            if batch.row.last > table.last_dispatched_revision {
                 batch.changed_key_ranges().for_each(|range| table.wake(&range));
-                table.revision = batch.row.last;
+                table.last_dispatched_revision = batch.row.last;
             }
         }
-        if table.revision < revision {
+        if table.last_dispatched_revision < revision {
             probe!(Etcd, table.subscription_count > 0, "a gap in the log that a node has read wakes all etcd watchers");
             table.wake(&KeyRange::all());
-            table.revision = revision;
+            table.last_dispatched_revision = revision;
         }
     }
 
@@ -136,7 +136,7 @@ impl Subscriptions {
     pub fn restart_at_revision(&self, revision: i64) {
         let mut table = self.lock();
         table.wake(&KeyRange::all());
-        table.revision = revision;
+        table.last_dispatched_revision = revision;
     }
 }
 
@@ -144,7 +144,7 @@ impl SubscriptionTable {
     fn wake(&self, range: &KeyRange) {
         for SubscriptionEntry { id, wakeup, is_awaiting_event: is_parked } in self.index.watchers(range) {
             if is_parked.swap(false, SeqCst) {
-                wakeup.first_revision_by_subscription.lock().expect("lock poisoned").insert(*id, self.revision + 1);
+                wakeup.pending_revision_by_subscription.lock().expect("lock poisoned").insert(*id, self.last_dispatched_revision + 1);
                 wakeup.notify.notify_one();
             }
         }
@@ -154,13 +154,13 @@ impl SubscriptionTable {
 impl EventListener {
     pub fn subscribe(&self, range: KeyRange, id: i64) -> Subscription {
         // Clear any wakeup left over from an earlier subscription with the same id.
-        self.wakeup.first_revision_by_subscription.lock().expect("lock poisoned").remove(&id);
+        self.wakeup.pending_revision_by_subscription.lock().expect("lock poisoned").remove(&id);
         self.subscriptions.add(range, id, &self.wakeup)
     }
 
     /// Returns the ids of the subscriptions woken since the last call, each with the first revision that may affect it.
     pub fn take_woken_subscriptions(&self) -> BTreeMap<i64, i64> {
-        std::mem::take(&mut self.wakeup.first_revision_by_subscription.lock().expect("lock poisoned"))
+        std::mem::take(&mut self.wakeup.pending_revision_by_subscription.lock().expect("lock poisoned"))
     }
 
     /// Resolves once a subscription has been woken since this method last resolved.
@@ -179,10 +179,10 @@ impl Subscription {
     /// Parks the subscription, so that its next event wakes its listener, and returns whether that succeeded. The owner
     /// must have processed all revisions before `next`. Fails if the node has already seen the revision `next`, because
     /// an event in it would be missed.
-    pub fn try_park(&self, next: i64) -> bool {
+    pub fn try_await_next_event(&self, next: i64) -> bool {
         let table = self.subscriptions.lock();
-        self.is_awaiting_event.store(table.revision < next, SeqCst);
-        table.revision < next
+        self.is_awaiting_event.store(table.last_dispatched_revision < next, SeqCst);
+        table.last_dispatched_revision < next
     }
 }
 
@@ -204,7 +204,7 @@ mod tests {
         rows::LogRow,
     };
 
-    fn put(key: &'static str, revision: i64) -> Arc<LogBatch> {
+    fn log_batch_with_put(key: &'static str, revision: i64) -> Arc<LogBatch> {
         let kv = Some(KeyValue { key: key.into(), mod_revision: revision, ..KeyValue::default() });
         let events = vec![Event { kv, ..Event::default() }];
         let row = LogRow { after: revision - 1, last: revision, events, ..LogRow::default() };
@@ -217,11 +217,11 @@ mod tests {
         let listener = subscriptions.listen();
         subscriptions.restart_at_revision(1);
         let [a, b] = [(0, "a"), (1, "b")].map(|(id, key)| listener.subscribe(KeyRange::of_key(key.as_bytes()), id));
-        assert!(a.try_park(2) && b.try_park(2));
-        subscriptions.advance(3, &[put("c", 2), put("a", 3)]);
+        assert!(a.try_await_next_event(2) && b.try_await_next_event(2));
+        subscriptions.advance_to_revision(3, &[log_batch_with_put("c", 2), log_batch_with_put("a", 3)]);
         assert_eq!(listener.take_woken_subscriptions(), [(0, 3)].into());
-        assert!(!a.try_park(3) && a.try_park(4));
-        subscriptions.advance(6, &[put("c", 4), put("c", 6)]);
+        assert!(!a.try_await_next_event(3) && a.try_await_next_event(4));
+        subscriptions.advance_to_revision(6, &[log_batch_with_put("c", 4), log_batch_with_put("c", 6)]);
         assert_eq!(listener.take_woken_subscriptions(), [(0, 5), (1, 5)].into());
     }
 }

@@ -11,12 +11,12 @@ use futures_util::FutureExt;
 use matrixkv_base::types::KeyRange;
 
 use super::{
-    draft::Draft,
+    draft::UncommittedKeyspace,
     range::{self, bytes_of, full_page_spec},
 };
 use crate::{
     format::{Cause, Error, proto::*},
-    host::{Budget, Pending, Pool},
+    host::{MemoryBudget, ResultFuture, MemoryPoolKind},
 };
 
 const COMPARE_VALUE: i32 = 3;
@@ -72,7 +72,7 @@ impl TxnRequest {
 /// Runs a validated transaction, which creates at most one revision. If it fails after making some of its changes, the
 /// caller must discard `draft`.
 pub(crate) async fn run(
-    draft: &mut Draft<'_>,
+    draft: &mut UncommittedKeyspace<'_>,
     txn: &TxnRequest,
     has_lease: HasLease<'_>,
 ) -> Result<TxnResponse, Error> {
@@ -99,7 +99,7 @@ pub(crate) async fn run(
     let limits = cache.limits();
     let bytes_max =
         if draft.view.is_for_sequencer() { limits.write_response_bytes_max } else { limits.read_response_bytes_max };
-    let mut budget = Budget::new(cache.host(), Pool::Responses, bytes_max);
+    let mut budget = MemoryBudget::new(cache.host(), MemoryPoolKind::Responses, bytes_max);
     outcomes.reverse();
     let response = execute(draft, txn, &mut outcomes, &mut budget).await?;
     draft.end_revision();
@@ -109,11 +109,11 @@ pub(crate) async fn run(
 /// Evaluates the compares of `txn` and of the nested transactions in the selected branches. Appends the results to
 /// `outcomes`, and the selected operations other than transactions to `chosen`.
 fn select_branches<'a, 't: 'a>(
-    draft: &'a Draft<'_>,
+    draft: &'a UncommittedKeyspace<'_>,
     txn: &'t TxnRequest,
     outcomes: &'a mut Vec<bool>,
     chosen: &'a mut Vec<Op<'t>>,
-) -> Pending<'a, ()> {
+) -> ResultFuture<'a, ()> {
     async move {
         let mut succeeded = true;
         for compare in &txn.compare {
@@ -132,7 +132,7 @@ fn select_branches<'a, 't: 'a>(
 }
 
 /// Returns whether `compare` holds for all keys in its range.
-async fn compare_holds(draft: &Draft<'_>, compare: &Compare) -> Result<bool, Error> {
+async fn compare_holds(draft: &UncommittedKeyspace<'_>, compare: &Compare) -> Result<bool, Error> {
     let mut rest = key_range(&compare.key, &compare.range_end);
     let mut has_keys = false;
     while let Some(range) = rest {
@@ -167,11 +167,11 @@ fn kv_matches(kv: &KeyValue, compare: &Compare) -> bool {
 /// its comparisons held. It is the result of [`select_branches`] in reverse order, so that the next outcome can be
 /// popped.
 fn execute<'a>(
-    draft: &'a mut Draft<'_>,
+    draft: &'a mut UncommittedKeyspace<'_>,
     txn: &'a TxnRequest,
     outcomes: &'a mut Vec<bool>,
-    budget: &'a mut Budget<'_>,
-) -> Pending<'a, TxnResponse> {
+    budget: &'a mut MemoryBudget<'_>,
+) -> ResultFuture<'a, TxnResponse> {
     async move {
         let succeeded = outcomes.pop().expect("select_branches recorded an outcome for each executed transaction");
         let mut responses = Vec::with_capacity(txn.branch(succeeded).count());
@@ -192,7 +192,7 @@ fn execute<'a>(
     .boxed()
 }
 
-async fn put(draft: &mut Draft<'_>, request: &PutRequest, budget: &mut Budget<'_>) -> Result<PutResponse, Error> {
+async fn put(draft: &mut UncommittedKeyspace<'_>, request: &PutRequest, budget: &mut MemoryBudget<'_>) -> Result<PutResponse, Error> {
     let before = draft.get(&request.key).await?;
     let kept = || before.as_ref().ok_or(Cause::KeyNotFound);
     let value = if request.ignore_value { kept()?.value.clone() } else { request.value.clone() };
@@ -204,9 +204,9 @@ async fn put(draft: &mut Draft<'_>, request: &PutRequest, budget: &mut Budget<'_
 }
 
 async fn delete(
-    draft: &mut Draft<'_>,
+    draft: &mut UncommittedKeyspace<'_>,
     request: &DeleteRangeRequest,
-    budget: &mut Budget<'_>,
+    budget: &mut MemoryBudget<'_>,
 ) -> Result<DeleteRangeResponse, Error> {
     let mut deleted = 0;
     let mut prev_kvs = Vec::new();

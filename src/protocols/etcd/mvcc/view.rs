@@ -19,13 +19,13 @@ use matrixkv_base::{planted, probe::probe, types::KeyRange};
 use super::{
     keyspace_cache::KeyspaceCache,
     overlay::RevisionOverlay,
-    page::{KeyValuePage, PageSpec},
+    page::{KeyValuePage, PageReadMode},
     read_queues::PageMemoryPermit,
     stored::StoredPage,
 };
 use crate::{
     format::{Cause, Error, proto::KeyValue, rows::Head},
-    host::{Budget, Permit, Pool, ScanQueue},
+    host::{MemoryBudget, Permit, MemoryPoolKind, ScanQueue},
 };
 
 /// The maximum number of attempts of a read. A read is retried if the log is trimmed while it runs.
@@ -43,10 +43,10 @@ pub(crate) struct View<'a> {
     /// The keyspace's head (metadata) row, which fixes the revision that this view reads at. It is fetched lazily:
     /// every read of key rows must be followed by a read of the head anyway, so the first such read also sets this
     /// field.
-    head: OnceLock<Head>,
+    head_row: OnceLock<Head>,
     /// Set if the view belongs to a write sequencer. Such a view never reads the head (the keyspace's metadata row)
     /// from the cluster, because the sequencer's commit verifies that the head is unchanged.
-    progress_observer: Option<&'a dyn SequencerProgressObserver>,
+    sequencer_progress_observer: Option<&'a dyn SequencerProgressObserver>,
     /// The maximum time to wait for the memory for a page.
     memory_timeout: Duration,
     /// Rows that were fetched for the request before the keyspace's metadata row (`head`) was read. Stored rows must be
@@ -57,7 +57,7 @@ pub(crate) struct View<'a> {
 /// Rows that were prefetched for a request, along with the permits for their memory.
 struct PrefetchedPage {
     range: KeyRange,
-    spec: PageSpec,
+    spec: PageReadMode,
     stored_page: StoredPage,
     _page_permit: Option<PageMemoryPermit>,
     _memory_permits: Vec<Permit<'static>>,
@@ -67,7 +67,7 @@ impl<'a> View<'a> {
     /// Returns a linearizable view, whose revision is fixed by a read of the head (the keyspace's metadata row) that
     /// begins after this call.
     pub fn new(cache: &'a KeyspaceCache, memory_timeout: Duration) -> View<'a> {
-        View { cache, head: OnceLock::new(), progress_observer: None, memory_timeout, prefetched: Mutex::default() }
+        View { cache, head_row: OnceLock::new(), sequencer_progress_observer: None, memory_timeout, prefetched: Mutex::default() }
     }
 
     /// Returns a view for the keyspace's write sequencer, as of `head` (the keyspace's metadata row). What is read
@@ -79,29 +79,29 @@ impl<'a> View<'a> {
     ) -> View<'a> {
         View {
             cache,
-            head: head.into(),
-            progress_observer: Some(observer),
+            head_row: head.into(),
+            sequencer_progress_observer: Some(observer),
             memory_timeout: Duration::ZERO,
             prefetched: Mutex::default(),
         }
     }
 
     pub fn is_for_sequencer(&self) -> bool {
-        self.progress_observer.is_some()
+        self.sequencer_progress_observer.is_some()
     }
 
     /// Tells the write sequencer that owns this view, if any, that a storage access has completed, so that it does not
     /// count as stalled.
-    pub(super) fn record_progress(&self) {
-        self.progress_observer.iter().for_each(|sequencer| sequencer.record_progress());
+    pub(super) fn record_sequencer_progress(&self) {
+        self.sequencer_progress_observer.iter().for_each(|sequencer| sequencer.record_progress());
     }
 
-    pub async fn head(&self) -> Result<&Head, Error> {
-        if let Some(head) = self.head.get() {
+    pub async fn head_row(&self) -> Result<&Head, Error> {
+        if let Some(head) = self.head_row.get() {
             return Ok(head);
         }
         let head = self.cache.read_linearizable_head().await?;
-        Ok(self.head.get_or_init(|| head))
+        Ok(self.head_row.get_or_init(|| head))
     }
 
     /// Returns the contents of `key` at the view's revision.
@@ -110,16 +110,16 @@ impl<'a> View<'a> {
         // fetch that row only if the key is cached. On a cache miss, the metadata row must be read after the key is
         // read from storage, so fetching it here would mean fetching it twice.
         if self.cache.has_cached_key(key)
-            && let Some(kv) = self.cache.cached_key(key, self.head().await?)
+            && let Some(kv) = self.cache.cached_key(key, self.head_row().await?)
         {
             probe!(Etcd, !self.is_for_sequencer(), "a get of an etcd key is answered from its node's cache");
             return Ok(Some(kv));
         }
-        let kv = Box::pin(self.page(&KeyRange::of_key(key), PageSpec::SingleKey, None)).await?.kvs.pop();
+        let kv = Box::pin(self.page(&KeyRange::of_key(key), PageReadMode::SingleKey, None)).await?.kvs.pop();
         // Cache the key only if it was read for a client. The write sequencer reads at a revision that it only assumes
         // to be the latest until its commit succeeds, so what it reads may be stale.
         if let Some(kv) = kv.as_ref().filter(|_| !self.is_for_sequencer()) {
-            self.cache.cache_key_value(kv, self.head().await?);
+            self.cache.cache_key_value(kv, self.head_row().await?);
         }
         Ok(kv)
     }
@@ -134,31 +134,31 @@ impl<'a> View<'a> {
     pub(super) async fn prefetch(
         &self,
         range: &KeyRange,
-        spec: PageSpec,
+        spec: PageReadMode,
     ) -> Result<Option<(usize, Option<Vec<u8>>)>, Error> {
         let page_permit = match spec {
-            PageSpec::SingleKey => None,
-            _ if self.prefetched().iter().all(|entry| entry.spec == PageSpec::SingleKey) => {
-                Some(self.cache.read_queues().acquire_page(self.memory_timeout).await?)
+            PageReadMode::SingleKey => None,
+            _ if self.prefetched().iter().all(|entry| entry.spec == PageReadMode::SingleKey) => {
+                Some(self.cache.read_queues().acquire_page_memory(self.memory_timeout).await?)
             }
-            _ => match self.cache.read_queues().try_acquire_page() {
+            _ => match self.cache.read_queues().try_acquire_page_memory() {
                 None => return Ok(None),
                 page_permit => page_permit,
             },
         };
         let entry = self.read_rows(range, spec, page_permit).await?;
-        assert!(self.head.get().is_none(), "rows must be prefetched before the head is read");
+        assert!(self.head_row.get().is_none(), "rows must be prefetched before the head is read");
         let found = (entry.stored_page.page.bytes(), entry.stored_page.page.next_page_start.clone());
         self.prefetched().push(entry);
         Ok(Some(found))
     }
 
-    fn take_prefetched(&self, range: &KeyRange, spec: PageSpec) -> Option<StoredPage> {
+    fn take_prefetched(&self, range: &KeyRange, spec: PageReadMode) -> Option<StoredPage> {
         let mut entries = self.prefetched();
         let index = entries.iter().position(|entry| entry.spec == spec && entry.range == *range)?;
         // Keep the prefetched row of a single key for reuse, because a transaction often both compares and reads the
         // same key. A page of a range is used only once.
-        Some(if spec == PageSpec::SingleKey {
+        Some(if spec == PageReadMode::SingleKey {
             entries[index].stored_page.clone()
         } else {
             entries.remove(index).stored_page
@@ -171,7 +171,7 @@ impl<'a> View<'a> {
     async fn read_rows(
         &self,
         range: &KeyRange,
-        spec: PageSpec,
+        spec: PageReadMode,
         mut page_permit: Option<PageMemoryPermit>,
     ) -> Result<PrefetchedPage, Error> {
         let before = match self.cache.cached_head() {
@@ -182,8 +182,8 @@ impl<'a> View<'a> {
             StoredPage::read(self.cache, range, spec, &before, self.cache.read_queues().client_scan_queue()).await?;
         let bytes = stored.page.bytes();
         page_permit.iter_mut().for_each(|page_permit| page_permit.shrink(bytes));
-        let pool = if spec == PageSpec::SingleKey { Pool::Responses } else { Pool::RangeReads };
-        let mut budget = Budget::new(self.cache.host(), pool, usize::MAX);
+        let pool = if spec == PageReadMode::SingleKey { MemoryPoolKind::Responses } else { MemoryPoolKind::RangeReads };
+        let mut budget = MemoryBudget::new(self.cache.host(), pool, usize::MAX);
         budget.charge(bytes)?;
         Ok(PrefetchedPage {
             range: range.clone(),
@@ -195,23 +195,23 @@ impl<'a> View<'a> {
     }
 
     /// Returns the stored rows of a page, and a head (the keyspace's metadata row) that was read after them.
-    async fn rows_and_head(&self, range: &KeyRange, spec: PageSpec) -> Result<(StoredPage, Head), Error> {
+    async fn read_page_and_head_row(&self, range: &KeyRange, spec: PageReadMode) -> Result<(StoredPage, Head), Error> {
         if self.is_for_sequencer() {
-            let head = self.head().await?;
+            let head = self.head_row().await?;
             let stored = StoredPage::read(self.cache, range, spec, head, ScanQueue::Background).await?;
-            self.record_progress();
+            self.record_sequencer_progress();
             return Ok((stored, head.clone()));
         }
         if !self.prefetched().is_empty() {
-            let head = self.head().await?;
+            let head = self.head_row().await?;
             if let Some(stored) = self.take_prefetched(range, spec) {
                 return Ok((stored, head.clone()));
             }
         }
         let mut page_permit = None;
-        if spec != PageSpec::SingleKey {
-            self.prefetched().retain(|entry| entry.spec == PageSpec::SingleKey);
-            page_permit = Some(self.cache.read_queues().acquire_page(self.memory_timeout).await?);
+        if spec != PageReadMode::SingleKey {
+            self.prefetched().retain(|entry| entry.spec == PageReadMode::SingleKey);
+            page_permit = Some(self.cache.read_queues().acquire_page_memory(self.memory_timeout).await?);
         }
         let entry = self.read_rows(range, spec, page_permit).await?;
         let head = self.cache.read_linearizable_head().await?;
@@ -219,18 +219,18 @@ impl<'a> View<'a> {
     }
 
     /// Returns the first page of `range` at `revision`, or at the view's revision if that is `None`.
-    pub async fn page(&self, range: &KeyRange, spec: PageSpec, revision: Option<i64>) -> Result<KeyValuePage, Error> {
+    pub async fn page(&self, range: &KeyRange, spec: PageReadMode, revision: Option<i64>) -> Result<KeyValuePage, Error> {
         for _ in 0..READ_ATTEMPTS {
             let (StoredPage { mut page, keyspace_generation: generation, applied_revision: applied }, after) =
-                self.rows_and_head(range, spec).await?;
-            let view_head = self.head.get_or_init(|| after.clone());
+                self.read_page_and_head_row(range, spec).await?;
+            let view_head = self.head_row.get_or_init(|| after.clone());
             if view_head.generation != after.generation {
                 return Err(Cause::Compacted.into());
             }
             if generation == after.generation {
                 planted!(EtcdReadWithoutLog, return Ok(page));
                 let revision = revision.unwrap_or(view_head.revision);
-                match self.correct_from_log(&mut page, range, spec, revision, applied, &after).await {
+                match self.adjust_page_to_revision(&mut page, range, spec, revision, applied, &after).await {
                     Err(error)
                         if error.is(Cause::Compacted)
                             && revision >= self.cache.read_linearizable_head().await?.compacted => {}
@@ -244,11 +244,11 @@ impl<'a> View<'a> {
 
     /// Corrects a page of stored rows to their state at `revision`, by replaying the log. Shortens the page if the log
     /// adds too much data to it.
-    async fn correct_from_log(
+    async fn adjust_page_to_revision(
         &self,
         page: &mut KeyValuePage,
         range: &KeyRange,
-        spec: PageSpec,
+        spec: PageReadMode,
         revision: i64,
         applied: i64,
         head: &Head,
@@ -261,7 +261,7 @@ impl<'a> View<'a> {
             return Ok(());
         }
         let page_bytes = cache.limits().row_and_page_bytes_max;
-        let is_costly = !matches!(spec, PageSpec::SingleKey) && !cache.has_cached_log_after(after, head);
+        let is_costly = !matches!(spec, PageReadMode::SingleKey) && !cache.has_cached_log_after(after, head);
         let shared = if is_costly { self.cached_or_new_overlay(range, revision, after, head) } else { None };
         let new_page_overlay = || RevisionOverlay::new(head, revision, window.clone(), after, page_bytes);
         let mut overlay = self.extend_overlay(shared.unwrap_or_else(new_page_overlay), head).await?;
@@ -309,7 +309,7 @@ impl<'a> View<'a> {
             return Some(kept);
         }
         let bytes_max = cache.limits().row_and_page_bytes_max.max(cache.log_tail_cache_bytes() / 2);
-        let permit = cache.host().reserve_memory(Pool::Events, bytes_max)?;
+        let permit = cache.host().reserve_memory(MemoryPoolKind::Events, bytes_max)?;
         Some(RevisionOverlay::new(head, revision, range.clone(), after, bytes_max).with_memory(permit))
     }
 }

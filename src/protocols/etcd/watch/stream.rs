@@ -21,7 +21,7 @@ use crate::{
         proto::{DELETE, PUT, WatchCreateRequest, WatchResponse, key_range},
         rows::Head,
     },
-    host::{Pool, attach_permit},
+    host::{MemoryPoolKind, attach_permit},
     mvcc::{EventListener, KeyspaceCache},
 };
 
@@ -66,7 +66,7 @@ pub(crate) struct WatchStream<'a> {
     /// The time of the next periodic progress notification for idle watchers.
     next_progress_notify_at: Instant,
     /// Whether the last call of [`Self::run_round`] served the watchers that are furthest behind.
-    last_round_served_laggards: bool,
+    served_lagging_watchers_last: bool,
     outbox: Vec<Bytes>,
 }
 
@@ -76,7 +76,7 @@ pub(crate) enum NextRoundTiming {
     Immediately,
     /// After a delay, because a read has failed or there is no memory for events.
     AfterDelay,
-    WhenWoken,
+    OnNotification,
 }
 
 impl Drop for WatchStream<'_> {
@@ -97,7 +97,7 @@ impl<'a> WatchStream<'a> {
             keyspace_generation: generation,
             progress_request_revision: None,
             next_progress_notify_at: cache.host().now() + PROGRESS_NOTIFY_INTERVAL,
-            last_round_served_laggards: false,
+            served_lagging_watchers_last: false,
             outbox: Vec::new(),
         })
     }
@@ -117,7 +117,7 @@ impl<'a> WatchStream<'a> {
     }
 
     /// Queues the responses for the next events that the watchers need, and any progress notifications that are due.
-    pub async fn run_round(&mut self) -> Result<NextRoundTiming, Error> {
+    pub async fn queue_due_responses(&mut self) -> Result<NextRoundTiming, Error> {
         let head = self
             .cache
             .cached_head()
@@ -133,20 +133,20 @@ impl<'a> WatchStream<'a> {
         }
         // Alternate between the watchers that are nearly up to date and those that are far behind, so that neither
         // group starves.
-        self.last_round_served_laggards = !self.last_round_served_laggards;
+        self.served_lagging_watchers_last = !self.served_lagging_watchers_last;
         buggify!(Etcd, "etcd-watch-late");
         let has_all = self.deliver_events(&head).await;
-        self.report_progress(&head);
+        self.respond_to_progress_request(&head);
         let now = self.cache.host().now();
         if now >= self.next_progress_notify_at {
             self.next_progress_notify_at = now + PROGRESS_NOTIFY_INTERVAL;
             self.notify_idle_watchers(&head);
         }
-        self.awake_watcher_ids.retain(|id| !self.watchers[id].subscription.try_park(self.watchers[id].next_revision));
+        self.awake_watcher_ids.retain(|id| !self.watchers[id].subscription.try_await_next_event(self.watchers[id].next_revision));
         Ok(match (has_all, self.awake_watcher_ids.is_empty()) {
             (false, _) => NextRoundTiming::AfterDelay,
             (true, false) => NextRoundTiming::Immediately,
-            (true, true) => NextRoundTiming::WhenWoken,
+            (true, true) => NextRoundTiming::OnNotification,
         })
     }
 
@@ -201,7 +201,7 @@ impl<'a> WatchStream<'a> {
         if request.watch_id != 0 && self.watchers.contains_key(&request.watch_id) {
             return Err(CreateError::DuplicateId);
         }
-        let _permit = cache.shared_resources.watcher_permit().ok_or(CreateError::TooManyWatchers)?;
+        let _permit = cache.shared_resources.try_acquire_watcher_permit().ok_or(CreateError::TooManyWatchers)?;
         let mut id = request.watch_id;
         if id == 0 {
             id = (self.next_id..).find(|id| !self.watchers.contains_key(id)).expect("an unused watch id exists");
@@ -262,7 +262,7 @@ impl<'a> WatchStream<'a> {
             .iter()
             .map(|id| self.watchers[id].next_revision)
             .filter(|next| *next <= head.revision);
-        let Some(first) = (if self.last_round_served_laggards { behind.min() } else { behind.max() }) else {
+        let Some(first) = (if self.served_lagging_watchers_last { behind.min() } else { behind.max() }) else {
             return true;
         };
         let cache = self.cache;
@@ -298,7 +298,7 @@ impl<'a> WatchStream<'a> {
                     // additional rows, so reserve memory before reading those. Ordinary rows of the log need no
                     // reservation, because their size is bounded.
                     let staged = watcher.staged_event_bytes(cache, &batches);
-                    let granted = (staged > 0).then(|| cache.shared_resources.reserve_memory(Pool::Events, staged));
+                    let granted = (staged > 0).then(|| cache.shared_resources.reserve_memory(MemoryPoolKind::Events, staged));
                     if matches!(granted, Some(None)) {
                         has_all = false;
                         break;
@@ -312,9 +312,9 @@ impl<'a> WatchStream<'a> {
                     };
                     if responses.event_count > 0 {
                         let enough =
-                            granted.flatten().filter(|_| responses.bytes <= staged && staged <= 2 * responses.bytes);
+                            granted.flatten().filter(|_| responses.encoded_bytes <= staged && staged <= 2 * responses.encoded_bytes);
                         let Some(permit) =
-                            enough.or_else(|| cache.shared_resources.reserve_memory(Pool::Events, responses.bytes))
+                            enough.or_else(|| cache.shared_resources.reserve_memory(MemoryPoolKind::Events, responses.encoded_bytes))
                         else {
                             probe!(Etcd, "an etcd watcher finds no memory for its events");
 
@@ -325,7 +325,7 @@ impl<'a> WatchStream<'a> {
                         let last_frame = frames.pop().map(|frame| attach_permit(frame, permit));
                         self.outbox.extend(frames.into_iter().chain(last_frame));
                         cache.host().record_watch_metrics(0, responses.event_count);
-                        (watcher.is_idle, bytes) = (false, bytes + responses.bytes);
+                        (watcher.is_idle, bytes) = (false, bytes + responses.encoded_bytes);
                     }
                     watcher.next_revision = last + 1;
                     if bytes >= RESPONSE_BYTES_PER_ROUND_MAX {
@@ -365,7 +365,7 @@ impl<'a> WatchStream<'a> {
 
     /// Responds to the client's pending progress request, once all watchers of this stream have received the events up
     /// to the revision in `head`, the keyspace's metadata row.
-    fn report_progress(&mut self, head: &Head) {
+    fn respond_to_progress_request(&mut self, head: &Head) {
         if self.progress_request_revision.is_none_or(|wanted| wanted > head.revision) {
             return;
         }

@@ -38,7 +38,7 @@ pub(crate) struct Watcher {
 pub(crate) struct ResponseBuilder {
     pub frames: Vec<Bytes>,
     pub event_count: u64,
-    pub bytes: usize,
+    pub encoded_bytes: usize,
     /// The response under construction. It starts with space for its gRPC length prefix.
     current_response: Vec<u8>,
     /// The revision of the last event that was added.
@@ -47,7 +47,7 @@ pub(crate) struct ResponseBuilder {
     /// The previous contents of the keys that were put in earlier [parts](crate::format::rows::LogRow::parts) of a
     /// large commit, by revision and key. A later part of the same revision may delete such a key, and that event needs
     /// them as its `prev_kv`.
-    prev_kvs_in_staged_parts: BTreeMap<(i64, Bytes), Option<KeyValue>>,
+    prev_kvs_in_commit_parts: BTreeMap<(i64, Bytes), Option<KeyValue>>,
 }
 
 /// A failure to deliver the events in one row of the keyspace's event log to a watcher.
@@ -84,13 +84,13 @@ impl Watcher {
         for batch in batches.iter().filter(|batch| batch.row.last >= self.next_revision) {
             let undeliverable = |error| DeliveryError { resume_revision: batch.row.last + 1, error };
             for number in batch.staged_parts_overlapping(&self.subscription.range) {
-                let part = cache.read_staged_part(batch, number).await.map_err(undeliverable)?;
+                let part = cache.read_commit_part(batch, number).await.map_err(undeliverable)?;
                 self.add_events(&mut responses, &part, cache, header).map_err(undeliverable)?;
                 for put in part.events_in(&self.subscription.range).filter(|it| self.request.prev_kv && it.kind == PUT)
                 {
                     let KeyValue { key, mod_revision, .. } = put.key_value();
                     responses
-                        .prev_kvs_in_staged_parts
+                        .prev_kvs_in_commit_parts
                         .entry((*mod_revision, key.clone()))
                         .or_insert_with(|| put.prev_kv.clone());
                 }
@@ -113,7 +113,7 @@ impl Watcher {
         };
         for event in batch.events_in(&self.subscription.range).filter(is_wanted) {
             let prev_kv = match responses
-                .prev_kvs_in_staged_parts
+                .prev_kvs_in_commit_parts
                 .get(&(event.key_value().mod_revision, event.key_value().key.clone()))
             {
                 Some(before) => before.clone(),
@@ -153,7 +153,7 @@ impl Watcher {
             // the header's revision, so a later one would make them skip events.
             let header = Some(ResponseHeader { revision: responses.last_event_revision, ..header.clone() });
             WatchResponse { header, watch_id: self.id, fragment, ..WatchResponse::default() }.encode_raw(&mut frame);
-            responses.bytes += frame.len();
+            responses.encoded_bytes += frame.len();
             responses.frames.push(frame_in_place(frame));
         }
     }

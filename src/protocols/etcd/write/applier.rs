@@ -16,7 +16,7 @@ use matrixkv_base::{buggify::buggify, log, wire::Edit};
 use super::{
     fence::{FencedWriter, PendingWrites},
     progress::ApplyProgress,
-    writer::Writer,
+    writer::KeyspaceWriter,
 };
 use crate::{
     format::{
@@ -36,7 +36,7 @@ const APPLY_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// The write sequencer's background task that copies committed events from the log to the per-key rows.
 pub(crate) struct Applier<'a> {
-    writer: &'a Writer,
+    writer: &'a KeyspaceWriter,
     cache: &'a KeyspaceCache,
     progress: &'a ApplyProgress,
     fenced_writer: FencedWriter<'a>,
@@ -48,7 +48,7 @@ pub(crate) struct Applier<'a> {
 }
 
 impl<'a> Applier<'a> {
-    pub fn new(writer: &'a Writer, head: &Head, progress: &'a ApplyProgress) -> Applier<'a> {
+    pub fn new(writer: &'a KeyspaceWriter, head: &Head, progress: &'a ApplyProgress) -> Applier<'a> {
         let cache = &*writer.cache;
         let fence = FencedWriter::new(cache, head.sequencer);
         Applier {
@@ -86,7 +86,7 @@ impl<'a> Applier<'a> {
     /// Copies the next committed events from the keyspace's change log to the per-key rows. Returns whether more events
     /// should be copied right away.
     async fn apply_next(&mut self) -> Result<bool, Error> {
-        let head = self.progress.head();
+        let head = self.progress.committed_head_row();
         let mut has_more = false;
         if self.progress.applied_revision() < head.revision {
             // Decide whether applying the log may use the disk reserve (the space that a full disk keeps for
@@ -98,9 +98,9 @@ impl<'a> Applier<'a> {
             let frees_space = head.compacted > applied && self.progress.trimmed_revision() >= applied;
             self.space_policy =
                 if frees_space { DiskSpacePolicy::MayUseReserve } else { DiskSpacePolicy::MayNotUseReserve };
-            let applied = self.apply_pass(&head).await;
+            let applied = self.apply_next_commits(&head).await;
             self.lacks_space = applied.as_ref().is_err_and(|error| error.is(Cause::NoSpace));
-            self.writer.state().set_applier_lacks_space(self.lacks_space);
+            self.writer.state().set_applier_disk_full(self.lacks_space);
             match applied {
                 Ok(revision) => {
                     self.progress.advance(revision);
@@ -117,7 +117,7 @@ impl<'a> Applier<'a> {
     /// Copies the next batch of commits from the keyspace's log to the per-key rows, and returns the last applied
     /// revision. A batch is about half the size of the unapplied backlog at which client writes are throttled, so that
     /// client writes can continue while it is applied.
-    async fn apply_pass(&mut self, head: &Head) -> Result<i64, Error> {
+    async fn apply_next_commits(&mut self, head: &Head) -> Result<i64, Error> {
         let mut writes = PendingWrites::default();
         let mut done = self.progress.applied_revision();
         let last = self.progress.next_apply_target_revision().min(head.revision);
@@ -125,7 +125,7 @@ impl<'a> Applier<'a> {
             let batches = self.cache.read_log(done, head).await?;
             for batch in batches.iter().take_while(|batch| batch.row.after < last) {
                 for number in 0..batch.row.parts.len() {
-                    let part = self.cache.read_staged_part(batch, number).await?;
+                    let part = self.cache.read_commit_part(batch, number).await?;
                     self.add_event_writes(&mut writes, &part.row.events).await?;
                 }
                 self.add_event_writes(&mut writes, &batch.row.events).await?;

@@ -12,12 +12,12 @@ use bytes::Bytes;
 use matrixkv_base::{
     planted,
     probe::probe,
-    types::{Attempts, Instant},
+    types::{WriteAttemptHistory, Instant},
     wire::{Edit, KeyCondition, Program, Step, StepResult, Ttl, When},
 };
 use prost::Message;
 
-use super::{lessor, progress::ApplyProgress, writer::Writer};
+use super::{lessor, progress::ApplyProgress, writer::KeyspaceWriter};
 use crate::{
     format::{
         Cause, Error,
@@ -37,7 +37,7 @@ const LEASE_CLOCK_SAVE_INTERVAL_MS: u64 = 1500;
 
 /// Holds the head (the keyspace's metadata row) that a write sequencer wrote last, and replaces it by compare-and-swap.
 pub(super) struct Committer<'a> {
-    writer: &'a Writer,
+    writer: &'a KeyspaceWriter,
     cache: &'a KeyspaceCache,
     head: Head,
     /// The encoded value of the head (metadata) row, or `None` if the row does not exist yet.
@@ -52,7 +52,7 @@ pub(super) struct Committer<'a> {
 impl<'a> Committer<'a> {
     /// Takes over the keyspace by writing a new id for its write sequencer into the head (metadata) row. Fails if the
     /// head no longer has the id `predecessor`.
-    pub async fn take_over(writer: &'a Writer, predecessor: u64) -> Result<Committer<'a>, Error> {
+    pub async fn take_over(writer: &'a KeyspaceWriter, predecessor: u64) -> Result<Committer<'a>, Error> {
         let cache = &*writer.cache;
         let host = cache.host();
         let head_row = cache.storage().get(cache.row_keys.head_row_key()).await?;
@@ -65,7 +65,7 @@ impl<'a> Committer<'a> {
         }
         probe!(Etcd, head.applied < head.revision, "a new etcd sequencer finds revisions that are not applied");
         let sequencer_id = host.random();
-        let progress = Arc::new(ApplyProgress::from_head(cache, &head).await);
+        let progress = Arc::new(ApplyProgress::from_head_row(cache, &head).await);
         let retention = cache.shared_resources.retention();
         let mut committer = Committer {
             writer,
@@ -90,7 +90,7 @@ impl<'a> Committer<'a> {
         Ok(committer)
     }
 
-    pub fn head(&self) -> &Head {
+    pub fn head_row(&self) -> &Head {
         &self.head
     }
 
@@ -100,7 +100,7 @@ impl<'a> Committer<'a> {
 
     /// Reads the head (the keyspace's metadata row), and fails with [`Cause::SequencerReplaced`] if another writer has changed
     /// it.
-    pub async fn confirm_head(&self) -> Result<(), Error> {
+    pub async fn check_still_sequencer(&self) -> Result<(), Error> {
         if self.cache.read_linearizable_head().await? == self.head {
             Ok(())
         } else {
@@ -122,7 +122,7 @@ impl<'a> Committer<'a> {
         let is_clock_due =
             next.lease_time >= self.head.lease_time + interval && self.writer.state().leases.has_checkpoints();
         if published_fields(&next) == published_fields(&self.head) && !is_clock_due {
-            self.confirm_head().await
+            self.check_still_sequencer().await
         } else {
             self.commit(next, None, Vec::new(), DiskSpacePolicy::MayUseReserve).await
         }
@@ -132,9 +132,9 @@ impl<'a> Committer<'a> {
     /// were already written to [part rows](crate::format::rows::LogRow::parts), the overflow rows of a large commit.
     /// The keys of those rows include the keyspace's commit count. In that case this method makes an empty commit,
     /// which raises the count, so that the next attempt does not reuse those keys.
-    pub async fn abandon_draft(&mut self, has_parts: bool) -> Result<(), Error> {
+    pub async fn discard_uncommitted_changes(&mut self, has_parts: bool) -> Result<(), Error> {
         if !has_parts {
-            return self.confirm_head().await;
+            return self.check_still_sequencer().await;
         }
         self.commit(self.next_head(), None, Vec::new(), DiskSpacePolicy::MayUseReserve).await?;
         self.apply_progress.schedule_failed_commit_cleanup(&self.head);
@@ -187,15 +187,15 @@ impl<'a> Committer<'a> {
         let elapsed = began.since(self.committed_at);
         writes.extend(row.clone().map(|row| (rows.log_row_key(next.revision), Edit::Put(row))));
         writes.push((rows.head_row_key(), Edit::Put(next_row.clone())));
-        let unchanged = self.encoded_head_row.clone().map_or(KeyCondition::When(When::Absent), KeyCondition::Value);
-        planted!(EtcdCommitWithoutConflictCheck, let unchanged = KeyCondition::When(When::Always));
+        let unchanged = self.encoded_head_row.clone().map_or(KeyCondition::ExistenceOrVersion(When::Absent), KeyCondition::Value);
+        planted!(EtcdCommitWithoutConflictCheck, let unchanged = KeyCondition::ExistenceOrVersion(When::Always));
         let mut conditions = vec![(rows.head_row_key(), unchanged)];
         if row.is_some() && self.head.is_open_and_never_written() && !self.cache.keyspace_name.is_empty() {
             // The first write to a user's keyspace must not race with `ctl etcd give`, which assigns the default
             // keyspace to a user. If both succeeded, the user would have two keyspaces.
             match self.cache.shared_resources.read_default_keyspace_owner().await? {
-                None => conditions.push((default_keyspace_owner_key(), KeyCondition::When(When::Absent))),
-                Some(owner) if *owner == self.cache.keyspace_name => return Err(KeyspaceCache::replaced_error()),
+                None => conditions.push((default_keyspace_owner_key(), KeyCondition::ExistenceOrVersion(When::Absent))),
+                Some(owner) if *owner == self.cache.keyspace_name => return Err(KeyspaceCache::keyspace_replaced_error()),
                 Some(_) => {}
             }
         }
@@ -211,7 +211,7 @@ impl<'a> Committer<'a> {
         // Decode the log row from its encoded bytes before caching it. The original events are slices of request
         // buffers, which the cache would keep alive.
         let batch = row.map(|row| LogBatch::decode(row).expect("a log row that this node encoded is valid"));
-        self.cache.update(Some(&self.head), &next, Vec::from_iter(batch.clone()));
+        self.cache.update_from_head_and_log(Some(&self.head), &next, Vec::from_iter(batch.clone()));
         self.apply_progress.record_commit(&next, batch.as_deref());
         // This commit has stored the time elapsed since `committed_at` in the keyspace's metadata
         // (`next_compaction_age_ms`), rounded down to whole milliseconds. Advance `committed_at` by that rounded
@@ -225,7 +225,7 @@ impl<'a> Committer<'a> {
     /// Runs the transaction that replaces the keyspace's head (metadata) row with `next_row`, and retries while its
     /// outcome is unknown. If a retry finds that the row already equals `next_row`, an earlier attempt has succeeded.
     async fn swap_head_row(&self, program: Program, next_row: &Bytes, space: DiskSpacePolicy) -> Result<(), Error> {
-        let mut attempts = Attempts::default();
+        let mut attempts = WriteAttemptHistory::default();
         for _ in 0..COMMIT_ATTEMPTS {
             match self.cache.storage().transact(program.clone(), space).await {
                 Ok(result) if result.conditions_held => return Ok(()),
@@ -238,7 +238,7 @@ impl<'a> Committer<'a> {
                     probe!(Etcd, is_own, "an etcd sequencer finds its commit whose answer was lost");
                     return if is_own { Ok(()) } else { Err(Error::UNKNOWN) };
                 }
-                Err(error) if error.may_have_happened() => attempts.record(true),
+                Err(error) if error.may_have_happened() => attempts.record_attempt(true),
                 Err(error) if !attempts.may_have_happened() => return Err(error),
                 Err(_) => break,
             }

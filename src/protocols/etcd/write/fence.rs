@@ -79,7 +79,7 @@ impl<'a> FencedWriter<'a> {
             return Ok(());
         }
         let token = self.ensure_fencing_token().await?;
-        let fences = self.cache.row_keys.fence_rows();
+        let fences = self.cache.row_keys.fencing_token_keys();
         let shards = self.split_into_shard_txns(writes);
         probe!(Etcd, shards.len() > 1, "an etcd applier writes several shards at once");
         let shards = Mutex::new(shards);
@@ -114,7 +114,7 @@ impl<'a> FencedWriter<'a> {
         let token = self.cache.host().random();
         let rows = &self.cache.row_keys;
         let writes = rows
-            .fence_rows()
+            .fencing_token_keys()
             .chain([rows.legacy_fencing_token_key()])
             .map(|fence| (fence, Edit::Put(encode_number_row_value(token))));
         // Write the new fencing token. It is safe even if this write reports a failure but takes effect later. In that

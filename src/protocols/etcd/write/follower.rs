@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 use super::{
     forward::SEQUENCER_MOVE_CHECK_INTERVAL,
     routing::{REVISION_POLL_TIMEOUT, SequencerLocator},
-    writer::Writer,
+    writer::KeyspaceWriter,
 };
 use crate::format::call::Command;
 
@@ -17,7 +17,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(160);
 /// Keeps a write sequencer running on the leader of the shard with the keyspace's head (metadata) row, so that leases
 /// expire even if no client writes. Also keeps this node's cached applied revision fresh and, while there are watch
 /// streams, the cached log tail as well.
-pub(crate) async fn follow(writer: Arc<Writer>) {
+pub(crate) async fn follow(writer: Arc<KeyspaceWriter>) {
     let cache = &writer.cache;
     let host = cache.host();
     let mut locator = SequencerLocator::default();
@@ -52,7 +52,7 @@ pub(crate) async fn follow(writer: Arc<Writer>) {
             biased;
             reply = request => reply,
             () = cache.subscriptions().wait_for_first_listener() => continue,
-            () = until_target_changes(&writer, usual_target) => {
+            () = wait_for_sequencer_move(&writer, usual_target) => {
                 locator = SequencerLocator::default();
                 continue;
             }
@@ -63,7 +63,7 @@ pub(crate) async fn follow(writer: Arc<Writer>) {
             (Some(head), _, Some(known)) if known == *head && head.revision > revision => true,
             (Some(head), Some(before), _) if !is_watched && head.generation == before.generation => {
                 if head.commits > before.commits {
-                    cache.update(Some(&before), &head, Vec::new());
+                    cache.update_from_head_and_log(Some(&before), &head, Vec::new());
                 }
                 true
             }
@@ -79,7 +79,7 @@ pub(crate) async fn follow(writer: Arc<Writer>) {
 }
 
 /// Resolves when this node would forward the keyspace's writes to a node other than `target`.
-async fn until_target_changes(writer: &Writer, target: Option<u64>) {
+async fn wait_for_sequencer_move(writer: &KeyspaceWriter, target: Option<u64>) {
     loop {
         writer.host().sleep(SEQUENCER_MOVE_CHECK_INTERVAL).await;
         if SequencerLocator::default().next_node_to_try(writer) != target {

@@ -11,7 +11,7 @@ use matrixkv_base::{buggify::buggify, probe::probe};
 use prost::Message;
 use tokio::sync::oneshot;
 
-use super::{jobs::Job, outbox::ForwardBatch, sequencer, writer::Writer};
+use super::{jobs::SequencerJob, outbox::ForwardBatch, sequencer, writer::KeyspaceWriter};
 use crate::{
     format::{
         Cause, Error,
@@ -64,7 +64,7 @@ fn encode_if_batchable(command: &Command) -> Option<Bytes> {
 
 /// Sends `command` to another node, batched with other writes if possible. Does not retry.
 pub(crate) async fn send(
-    writer: &Arc<Writer>,
+    writer: &Arc<KeyspaceWriter>,
     node: u64,
     command: &Command,
     timeout: Duration,
@@ -110,7 +110,7 @@ async fn call_remote_sequencer(
 }
 
 /// Sends the oldest batch in the outbox, and passes each result to its caller.
-async fn send_oldest_batch(writer: Arc<Writer>) {
+async fn send_oldest_batch(writer: Arc<KeyspaceWriter>) {
     let cache = &writer.cache;
     cache.host().yield_now().await;
     buggify!(Etcd, "etcd-forwarding-late");
@@ -128,14 +128,14 @@ async fn send_oldest_batch(writer: Arc<Writer>) {
 }
 
 /// Submits a forwarded batch of writes to the write sequencer on this node, and collects their results.
-pub(crate) async fn execute(writer: &Arc<Writer>, writes: Vec<Bytes>, timeout: Duration) -> Result<Reply, Error> {
+pub(crate) async fn execute_forwarded_writes(writer: &Arc<KeyspaceWriter>, writes: Vec<Bytes>, timeout: Duration) -> Result<Reply, Error> {
     let writes = writes.into_iter().map(decode).collect::<Result<Vec<ForwardedWrite>, _>>()?;
     let cache = &writer.cache;
     let deadline = cache.host().now() + timeout;
     let submit = |ForwardedWrite { txn, is_put }| {
         let (command, (reply, replied)) =
             (if is_put { Command::Put(txn) } else { Command::Txn(txn) }, oneshot::channel());
-        sequencer::submit(writer, Some(Job { command, deadline, reply }));
+        sequencer::submit(writer, Some(SequencerJob { command, deadline, reply }));
         replied
     };
     let replies = Vec::from_iter(writes.into_iter().map(submit));

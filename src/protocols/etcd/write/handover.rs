@@ -11,7 +11,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use matrixkv_base::{buggify::buggify, probe::probe, types::Instant};
 
-use super::writer::Writer;
+use super::writer::KeyspaceWriter;
 use crate::{
     format::{
         Cause, Error,
@@ -40,7 +40,7 @@ const HANDOVER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// each lease. The map is empty if that sequencer could not hand over its leases, as in a failover. `head` must have
 /// been read after the time `began`.
 pub(super) async fn ask_sequencer_to_resign(
-    writer: &Writer,
+    writer: &KeyspaceWriter,
     head: &Head,
     began: Instant,
 ) -> Result<BTreeMap<i64, Duration>, Error> {
@@ -83,7 +83,7 @@ pub(super) async fn ask_sequencer_to_resign(
 }
 
 /// Stops acknowledging keep-alives on this node, and returns the reply to [`Command::Resign`].
-pub(super) fn resign(writer: &Writer, sequencer_id: u64) -> Reply {
+pub(super) fn resign(writer: &KeyspaceWriter, sequencer_id: u64) -> Reply {
     let remaining = writer.resign(sequencer_id);
     let (leases, remaining_millis) = remaining.into_iter().map(|(id, time)| (id, time.as_millis() as u64 + 1)).unzip();
     Reply { leases, remaining_millis, ..Reply::default() }
@@ -92,7 +92,7 @@ pub(super) fn resign(writer: &Writer, sequencer_id: u64) -> Reply {
 /// Replies to a [`Command::Resign`] that the sequencer (the task that orders a keyspace's writes) has not handled
 /// within [`FINISH_BATCH_TIMEOUT`]. Fails with [`Cause::Busy`] if the sequencer is still making progress, and otherwise makes
 /// it resign.
-pub(super) fn resign_if_stalled(writer: &Writer, sequencer_id: u64) -> Result<Reply, Error> {
+pub(super) fn resign_if_stalled(writer: &KeyspaceWriter, sequencer_id: u64) -> Result<Reply, Error> {
     let host = writer.host();
     let timeout = host.scale_timeout(SEQUENCER_STALL_TIMEOUT);
     let now = host.now();
@@ -128,7 +128,7 @@ async fn request_takeover(cache: &KeyspaceCache, node: u64) {
 /// Hands over the sequencer (the task that orders a keyspace's writes) of a stopping node, and waits until another node
 /// has taken over. Waiting is necessary because this node may not know the new leader yet, and because it must still
 /// send its lease timers to the successor.
-pub(crate) async fn hand_over(writer: &Writer) {
+pub(crate) async fn hand_over(writer: &KeyspaceWriter) {
     let cache = &writer.cache;
     let host = cache.host();
     let began = cache.host().now();

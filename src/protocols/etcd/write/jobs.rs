@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use matrixkv_base::{probe::probe, types::Instant};
 use tokio::sync::oneshot;
 
-use super::lifecycle::WriteCapacity;
+use super::lifecycle::WriteAdmissionState;
 use crate::format::{
     Cause, Error,
     call::{Command, Reply},
@@ -17,14 +17,14 @@ const COMMANDS_PER_COMMIT_MAX: usize = 500;
 
 /// A command that is queued for the sequencer (the task that orders a keyspace's writes), with the channel for its
 /// result.
-pub(crate) struct Job {
+pub(crate) struct SequencerJob {
     pub command: Command,
     /// The time at which the caller stops waiting.
     pub deadline: Instant,
     pub reply: oneshot::Sender<Result<Reply, Error>>,
 }
 
-impl Job {
+impl SequencerJob {
     pub fn respond(self, outcome: Result<Reply, Error>) {
         // Ignore the error: the caller may have stopped waiting.
         let _ = self.reply.send(outcome);
@@ -36,11 +36,11 @@ impl Job {
 #[derive(Default)]
 pub(super) struct Jobs {
     /// The jobs that are waiting for a later batch.
-    pub queue: VecDeque<Job>,
+    pub queue: VecDeque<SequencerJob>,
     /// The jobs that the sequencer (the task that orders a keyspace's writes) is evaluating and committing together.
-    pub current_batch: VecDeque<Job>,
+    pub current_batch: VecDeque<SequencerJob>,
     /// Whether the commit of `batch` has been sent, so that it may take effect.
-    pub is_commit_sent: bool,
+    pub is_batch_commit_sent: bool,
 }
 
 impl Jobs {
@@ -54,7 +54,7 @@ impl Jobs {
         // Jobs that were not part of a commit certainly had no effect. If `error` has an unknown outcome, give them a
         // definite error instead, so that their callers may retry.
         let not_done = if error.may_have_happened() { Cause::SequencerReplaced.into() } else { error };
-        let batch_error = if self.is_commit_sent { Error::UNKNOWN } else { not_done.clone() };
+        let batch_error = if self.is_batch_commit_sent { Error::UNKNOWN } else { not_done.clone() };
         self.current_batch.into_iter().for_each(|job| job.respond(Err(batch_error.clone())));
         self.queue.into_iter().for_each(|job| job.respond(Err(not_done.clone())));
     }
@@ -62,7 +62,7 @@ impl Jobs {
 
 /// Removes and returns a request that tells the write sequencer with the id `sequencer_id` to resign, if its sender is
 /// still waiting. Any other requests to resign that are queued before it are rejected.
-pub(crate) fn take_resign_request(jobs: &mut VecDeque<Job>, sequencer_id: u64) -> Option<Job> {
+pub(crate) fn take_resign_request(jobs: &mut VecDeque<SequencerJob>, sequencer_id: u64) -> Option<SequencerJob> {
     while let Some(index) = jobs.iter().position(|job| matches!(job.command, Command::Resign(_))) {
         let job = jobs.remove(index).expect("position returned a valid index");
         if job.command == Command::Resign(sequencer_id) && !job.reply.is_closed() {
@@ -75,7 +75,7 @@ pub(crate) fn take_resign_request(jobs: &mut VecDeque<Job>, sequencer_id: u64) -
 
 /// Removes the next batch of runnable jobs from `jobs`. Writes stay queued while the log applier lags, and jobs that
 /// are past their deadline are failed.
-pub(crate) fn take_runnable_jobs(jobs: &mut VecDeque<Job>, capacity: WriteCapacity, now: Instant) -> VecDeque<Job> {
+pub(crate) fn take_runnable_jobs(jobs: &mut VecDeque<SequencerJob>, capacity: WriteAdmissionState, now: Instant) -> VecDeque<SequencerJob> {
     let mut batch = VecDeque::new();
     let mut deferred = Vec::new();
     while batch.len() < COMMANDS_PER_COMMIT_MAX
@@ -83,9 +83,9 @@ pub(crate) fn take_runnable_jobs(jobs: &mut VecDeque<Job>, capacity: WriteCapaci
     {
         if job.deadline <= now || job.reply.is_closed() {
             job.respond(Err(Error::unavailable("the writes of this keyspace are too far behind")));
-        } else if capacity == WriteCapacity::DiskFull && job.command.needs_space() {
+        } else if capacity == WriteAdmissionState::DiskFull && job.command.needs_disk_space() {
             job.respond(Err(Cause::NoSpace.into()));
-        } else if capacity == WriteCapacity::DiskFull && job.command.only_deletes() {
+        } else if capacity == WriteAdmissionState::DiskFull && job.command.only_deletes() {
             // On a full disk, run a deletion in a batch of its own. It may be rejected for lack of space, which must
             // not also fail a compaction in the same batch.
             if batch.is_empty() {
@@ -94,7 +94,7 @@ pub(crate) fn take_runnable_jobs(jobs: &mut VecDeque<Job>, capacity: WriteCapaci
                 deferred.push(job)
             }
             break;
-        } else if capacity == WriteCapacity::ApplierBehind && job.command.may_append_events() {
+        } else if capacity == WriteAdmissionState::ApplierBehind && job.command.may_append_events() {
             probe!(Etcd, "an etcd write waits for the applier");
             deferred.push(job);
         } else {

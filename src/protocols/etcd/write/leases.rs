@@ -34,7 +34,7 @@ pub(crate) const LEASE_TTL_SECONDS_MAX: i64 = 9_000_000_000;
 /// If no keep-alive could be acknowledged for this long, the cluster is assumed to have had an outage, and leases are
 /// extended to make up for it. Clients renew a lease when two thirds of its TTL are left, so this threshold is less
 /// than two thirds of the minimum TTL.
-const OUTAGE_THRESHOLD: Duration = Duration::from_millis(1200);
+const KEEP_ALIVE_OUTAGE_THRESHOLD: Duration = Duration::from_millis(1200);
 
 /// The TTL in seconds above which a lease counts as long. The expiry time of a long lease is stored in a checkpoint
 /// once the lease has not been renewed for this time or for half its TTL, whichever is shorter.
@@ -48,12 +48,12 @@ pub(crate) struct Lease {
     pub deadline: Instant,
     /// Whether an outage has extended the lease since its last keep-alive.
     was_extended_by_outage: bool,
-    checkpoint_state: CheckpointState,
+    checkpoint_state: LeaseCheckpointState,
 }
 
 /// Whether the row of a lease has a checkpoint, or when it will get one.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum CheckpointState {
+enum LeaseCheckpointState {
     /// The lease needs no checkpoint.
     NotNeeded,
     /// A checkpoint must be written at the given time.
@@ -71,13 +71,13 @@ pub(super) struct LeaseClock {
     pub id: u64,
     /// The reading of the clock by which leases expire, in milliseconds, at the instant `since`. The clock does not
     /// advance during an outage, so each outage moves `since` forward by its duration.
-    pub reading_millis: u64,
+    pub clock_time_millis: u64,
     pub reading_taken_at: Instant,
 }
 
 /// The result of trying to restart the timer of a lease, which is the first step of a keep-alive.
 #[derive(Clone, Copy)]
-pub(super) enum TimerRestart {
+pub(super) enum LeaseTimerRestartResult {
     /// The timer was restarted with the given TTL. The TTL is zero if the lease does not exist.
     Restarted(i64),
     /// The keep-alive must wait, because the write sequencer's pending commit may grant, revoke or checkpoint the
@@ -119,7 +119,7 @@ fn failover_grace_period() -> Duration {
 
 impl LeaseClock {
     fn millis_at(self, moment: Instant) -> u64 {
-        self.reading_millis + moment.since(self.reading_taken_at).as_millis() as u64
+        self.clock_time_millis + moment.since(self.reading_taken_at).as_millis() as u64
     }
 
     /// Returns the remaining time of a lease with this `checkpoint` after a failover or an outage. That is at least the
@@ -158,7 +158,7 @@ impl Leases {
     /// Starts the timer of a lease that a new sequencer (the task that orders a keyspace's writes) has loaded. Any
     /// checkpoint in `row` must be valid. `remaining` is the time left that the previous sequencer handed over, or
     /// `None` after a failover.
-    pub fn start(&mut self, row: LeaseRow, remaining: Option<Duration>, now: Instant) {
+    pub fn start_timer(&mut self, row: LeaseRow, remaining: Option<Duration>, now: Instant) {
         let by_checkpoint = row
             .checkpoint
             .zip(self.clock)
@@ -167,18 +167,18 @@ impl Leases {
         // After a failover, a lease that has no checkpoint (a persisted expiry time) must get one immediately. Each
         // failover resets such a lease to its full TTL, so frequent failovers would otherwise keep it alive forever.
         let checkpoint_state = match row.checkpoint {
-            Some(checkpoint) => CheckpointState::Written(checkpoint),
-            None if remaining.is_none() && self.clock.is_some() => CheckpointState::DueAt(now),
+            Some(checkpoint) => LeaseCheckpointState::Written(checkpoint),
+            None if remaining.is_none() && self.clock.is_some() => LeaseCheckpointState::DueAt(now),
             None => self.checkpoint_state_for(row.ttl, now),
         };
         self.insert(row.id, Lease { ttl: row.ttl, deadline, was_extended_by_outage: false, checkpoint_state });
     }
 
-    fn checkpoint_state_for(&self, ttl: i64, time: Instant) -> CheckpointState {
+    fn checkpoint_state_for(&self, ttl: i64, time: Instant) -> LeaseCheckpointState {
         if self.clock.is_some() && ttl > LONG_LEASE_TTL_SECONDS.get() {
-            CheckpointState::DueAt(time)
+            LeaseCheckpointState::DueAt(time)
         } else {
-            CheckpointState::NotNeeded
+            LeaseCheckpointState::NotNeeded
         }
     }
 
@@ -187,9 +187,9 @@ impl Leases {
         self.by_id.insert(id, lease);
         self.by_deadline.insert((lease.deadline, id));
         match lease.checkpoint_state {
-            CheckpointState::NotNeeded => {}
-            CheckpointState::DueAt(time) => drop(self.by_checkpoint_time.insert((time, id))),
-            CheckpointState::Written(_) => self.checkpointed_lease_count += 1,
+            LeaseCheckpointState::NotNeeded => {}
+            LeaseCheckpointState::DueAt(time) => drop(self.by_checkpoint_time.insert((time, id))),
+            LeaseCheckpointState::Written(_) => self.checkpointed_lease_count += 1,
         }
         invariant!(
             self.by_deadline.len() == self.by_id.len(),
@@ -201,19 +201,19 @@ impl Leases {
         let Some(lease) = self.by_id.remove(&id) else { return };
         self.by_deadline.remove(&(lease.deadline, id));
         match lease.checkpoint_state {
-            CheckpointState::NotNeeded => {}
-            CheckpointState::DueAt(time) => drop(self.by_checkpoint_time.remove(&(time, id))),
-            CheckpointState::Written(_) => self.checkpointed_lease_count -= 1,
+            LeaseCheckpointState::NotNeeded => {}
+            LeaseCheckpointState::DueAt(time) => drop(self.by_checkpoint_time.remove(&(time, id))),
+            LeaseCheckpointState::Written(_) => self.checkpointed_lease_count -= 1,
         }
     }
 
     /// Restarts the timer of a lease, unless its row has a checkpoint, that is, a stored expiry time that must be
     /// cleared first.
-    pub(super) fn renew(&mut self, id: i64, now: Instant) -> TimerRestart {
+    pub(super) fn renew(&mut self, id: i64, now: Instant) -> LeaseTimerRestartResult {
         let restart = match self.get(id) {
-            None => TimerRestart::Restarted(0),
-            Some(Lease { ttl, checkpoint_state: CheckpointState::Written(checkpoint), .. }) => {
-                TimerRestart::AwaitsCheckpointRemoval(LeaseRow { id, ttl, checkpoint: Some(checkpoint) })
+            None => LeaseTimerRestartResult::Restarted(0),
+            Some(Lease { ttl, checkpoint_state: LeaseCheckpointState::Written(checkpoint), .. }) => {
+                LeaseTimerRestartResult::AwaitsCheckpointRemoval(LeaseRow { id, ttl, checkpoint: Some(checkpoint) })
             }
             Some(Lease { ttl, .. }) => {
                 let checkpoint_state = self.checkpoint_state_for(
@@ -229,17 +229,17 @@ impl Leases {
                         checkpoint_state,
                     },
                 );
-                TimerRestart::Restarted(ttl)
+                LeaseTimerRestartResult::Restarted(ttl)
             }
         };
-        if self.ids_awaiting_commit.contains(&id) { TimerRestart::CommitPending } else { restart }
+        if self.ids_awaiting_commit.contains(&id) { LeaseTimerRestartResult::CommitPending } else { restart }
     }
 
     /// Records that the cluster could acknowledge a keep-alive at `now`. If that ends an outage, extends the leases.
     /// The first outage since a lease's last keep-alive gives a short lease its full TTL back. Further outages add only
     /// their own duration, because otherwise no lease would ever expire in a permanently slow cluster.
     pub fn record_cluster_available(&mut self, now: Instant) {
-        let lost = now.since(self.cluster_last_available_at).saturating_sub(OUTAGE_THRESHOLD);
+        let lost = now.since(self.cluster_last_available_at).saturating_sub(KEEP_ALIVE_OUTAGE_THRESHOLD);
         self.cluster_last_available_at = now;
         if lost.is_zero() {
             return;
@@ -251,8 +251,8 @@ impl Leases {
         for lease in self.by_id.values_mut() {
             let remaining_min = match (lease.checkpoint_state, self.clock) {
                 _ if lease.was_extended_by_outage => None,
-                (CheckpointState::NotNeeded, _) => Some(ttl_to_duration(lease.ttl)),
-                (CheckpointState::Written(checkpoint), Some(clock)) => {
+                (LeaseCheckpointState::NotNeeded, _) => Some(ttl_to_duration(lease.ttl)),
+                (LeaseCheckpointState::Written(checkpoint), Some(clock)) => {
                     Some(clock.remaining(checkpoint, now).min(failover_grace_period()))
                 }
                 _ => Some(failover_grace_period()),
@@ -273,7 +273,7 @@ impl Leases {
     /// Returns the reading in milliseconds of the clock that measures lease TTLs, to be persisted as
     /// [`crate::format::rows::Head::lease_time`]. The time of an ongoing outage is not counted.
     pub fn lease_clock_millis(&self, now: Instant) -> Option<u64> {
-        self.clock.map(|clock| clock.millis_at(now.min(self.cluster_last_available_at + OUTAGE_THRESHOLD)))
+        self.clock.map(|clock| clock.millis_at(now.min(self.cluster_last_available_at + KEEP_ALIVE_OUTAGE_THRESHOLD)))
     }
 
     /// Returns whether any lease has a checkpoint (its persisted expiry time). If so, the keyspace's persisted lease
@@ -285,7 +285,7 @@ impl Leases {
     /// Returns the id of the lease that expires next, but only if its remaining TTL has been persisted as a checkpoint.
     /// A keep-alive for such a lease needs a write, to clear the checkpoint.
     pub fn next_to_expire_if_checkpointed(&self) -> Option<i64> {
-        self.ids().next().filter(|id| matches!(self.by_id[id].checkpoint_state, CheckpointState::Written(_)))
+        self.ids().next().filter(|id| matches!(self.by_id[id].checkpoint_state, LeaseCheckpointState::Written(_)))
     }
 
     pub fn is_checkpoint_due(&self, now: Instant) -> bool {
@@ -312,7 +312,7 @@ impl Leases {
                 deadline: clock.millis_at(lease.deadline) + 1,
                 rollbacks: rollbacks(id),
             };
-            self.insert(id, Lease { checkpoint_state: CheckpointState::Written(checkpoint), ..lease });
+            self.insert(id, Lease { checkpoint_state: LeaseCheckpointState::Written(checkpoint), ..lease });
             self.ids_awaiting_commit.insert(id);
             rows.push(LeaseRow { id, ttl: lease.ttl, checkpoint: Some(checkpoint) });
         }
@@ -321,12 +321,12 @@ impl Leases {
 
     /// Forgets the checkpoint (a lease's persisted expiry time) in `row`, and schedules the lease's next checkpoint for
     /// `time`. The caller must be certain that `row` was not written to storage and never will be.
-    pub fn forget_checkpoint(&mut self, row: LeaseRow, time: Instant) {
+    pub fn discard_unwritten_checkpoint(&mut self, row: LeaseRow, time: Instant) {
         if let Some(lease) = self
             .get(row.id)
-            .filter(|lease| Some(lease.checkpoint_state) == row.checkpoint.map(CheckpointState::Written))
+            .filter(|lease| Some(lease.checkpoint_state) == row.checkpoint.map(LeaseCheckpointState::Written))
         {
-            self.insert(row.id, Lease { checkpoint_state: CheckpointState::DueAt(time), ..lease });
+            self.insert(row.id, Lease { checkpoint_state: LeaseCheckpointState::DueAt(time), ..lease });
         }
     }
 
@@ -336,7 +336,7 @@ impl Leases {
         self.by_deadline
             .first()
             .map(|(deadline, _)| *deadline)
-            .filter(|_| now.since(self.cluster_last_available_at) <= OUTAGE_THRESHOLD)
+            .filter(|_| now.since(self.cluster_last_available_at) <= KEEP_ALIVE_OUTAGE_THRESHOLD)
     }
 
     /// Returns the ids of up to `count_max` expired leases, oldest first, and marks them as [awaiting the
@@ -364,7 +364,7 @@ impl Leases {
 
     /// Returns the remaining time of each lease, for the next sequencer (the task that orders a keyspace's writes).
     /// Leases that a pending commit is changing are omitted, because that commit may have replaced them.
-    pub fn hand_over(&mut self, now: Instant) -> BTreeMap<i64, Duration> {
+    pub fn remaining_ttls_for_handover(&mut self, now: Instant) -> BTreeMap<i64, Duration> {
         // Account for an ongoing outage first, so that it does not count against the leases.
         self.record_cluster_available(now);
         let settled = self.by_id.iter().filter(|(id, _)| !self.ids_awaiting_commit.contains(id));
@@ -376,7 +376,7 @@ impl Leases {
 mod tests {
     use super::*;
 
-    fn at(millis: u64) -> Instant {
+    fn instant_at_millis(millis: u64) -> Instant {
         Instant::default() + Duration::from_millis(millis)
     }
 
@@ -386,39 +386,39 @@ mod tests {
 
     #[test]
     fn no_lease_expires_in_an_outage_and_only_the_first_outage_resets_its_ttl() {
-        let mut leases = Leases::new(None, at(0));
-        leases.start(short_lease(7), None, at(0));
-        assert!(leases.take_expired(at(5000), 9).is_empty());
-        leases.record_cluster_available(at(5000));
-        assert_eq!(leases.next_expiry(at(5000)), Some(at(7000)));
-        leases.record_cluster_available(at(6500));
-        assert_eq!(leases.next_expiry(at(6500)), Some(at(7300)));
-        assert_eq!(leases.take_expired(at(7300), 9), [7]);
+        let mut leases = Leases::new(None, instant_at_millis(0));
+        leases.start_timer(short_lease(7), None, instant_at_millis(0));
+        assert!(leases.take_expired(instant_at_millis(5000), 9).is_empty());
+        leases.record_cluster_available(instant_at_millis(5000));
+        assert_eq!(leases.next_expiry(instant_at_millis(5000)), Some(instant_at_millis(7000)));
+        leases.record_cluster_available(instant_at_millis(6500));
+        assert_eq!(leases.next_expiry(instant_at_millis(6500)), Some(instant_at_millis(7300)));
+        assert_eq!(leases.take_expired(instant_at_millis(7300), 9), [7]);
     }
 
     #[test]
     fn a_lease_that_is_renewed_in_an_outage_gains_no_more_than_its_ttl() {
-        let clock = |time, since| Some(LeaseClock { id: 1, reading_millis: time, reading_taken_at: at(since) });
-        let mut leases = Leases::new(clock(0, 0), at(0));
-        leases.start(LeaseRow { ttl: 20, ..short_lease(7) }, None, at(9000));
-        let row = leases.take_checkpoints(at(9000), 9, |_| 0)[0];
-        leases.record_cluster_available(at(10_000));
-        assert_eq!(leases.next_expiry(at(10_000)), Some(at(30_000)));
-        let mut successor = Leases::new(clock(leases.lease_clock_millis(at(10_000)).unwrap(), 10_000), at(10_000));
-        successor.start(row, None, at(10_000));
-        assert_eq!(successor.next_expiry(at(10_000)), Some(at(30_000)));
+        let clock = |time, since| Some(LeaseClock { id: 1, clock_time_millis: time, reading_taken_at: instant_at_millis(since) });
+        let mut leases = Leases::new(clock(0, 0), instant_at_millis(0));
+        leases.start_timer(LeaseRow { ttl: 20, ..short_lease(7) }, None, instant_at_millis(9000));
+        let row = leases.take_checkpoints(instant_at_millis(9000), 9, |_| 0)[0];
+        leases.record_cluster_available(instant_at_millis(10_000));
+        assert_eq!(leases.next_expiry(instant_at_millis(10_000)), Some(instant_at_millis(30_000)));
+        let mut successor = Leases::new(clock(leases.lease_clock_millis(instant_at_millis(10_000)).unwrap(), 10_000), instant_at_millis(10_000));
+        successor.start_timer(row, None, instant_at_millis(10_000));
+        assert_eq!(successor.next_expiry(instant_at_millis(10_000)), Some(instant_at_millis(30_000)));
     }
 
     #[test]
     fn keep_alive_waits_while_its_lease_is_expiring() {
-        let mut leases = Leases::new(None, at(0));
-        leases.start(short_lease(7), Some(Duration::from_millis(100)), at(0));
-        leases.start(short_lease(8), None, at(0));
-        assert_eq!(leases.take_expired(at(100), 9), [7]);
-        let restarts = [7, 8, 9].map(|id| leases.renew(id, at(200)));
+        let mut leases = Leases::new(None, instant_at_millis(0));
+        leases.start_timer(short_lease(7), Some(Duration::from_millis(100)), instant_at_millis(0));
+        leases.start_timer(short_lease(8), None, instant_at_millis(0));
+        assert_eq!(leases.take_expired(instant_at_millis(100), 9), [7]);
+        let restarts = [7, 8, 9].map(|id| leases.renew(id, instant_at_millis(200)));
         assert!(matches!(
             restarts,
-            [TimerRestart::CommitPending, TimerRestart::Restarted(2), TimerRestart::Restarted(0)]
+            [LeaseTimerRestartResult::CommitPending, LeaseTimerRestartResult::Restarted(2), LeaseTimerRestartResult::Restarted(0)]
         ));
     }
 }

@@ -17,7 +17,7 @@ use prost::Message;
 use super::{
     leases::{LeaseClock, Leases},
     lifecycle::LeaseRenewalResult,
-    writer::Writer,
+    writer::KeyspaceWriter,
 };
 use crate::{
     format::{
@@ -45,7 +45,7 @@ pub(super) fn initial_lease_clock(cache: &KeyspaceCache, head: &Head) -> (u64, u
 /// Returns how many restores and recoveries have affected the shards that hold the lease `id` and its keyspace's
 /// metadata, or `None` if the route of either shard is unknown. See
 /// [`crate::format::rows::LeaseCheckpoint::rollbacks`].
-pub(super) fn lease_data_rollback_count(cache: &KeyspaceCache, id: i64) -> Option<u64> {
+pub(super) fn restore_and_recovery_count(cache: &KeyspaceCache, id: i64) -> Option<u64> {
     let host = cache.host();
     let recoveries = host.quorum_loss_recovery_count(&cache.row_keys.head_row_key())?
         + host.quorum_loss_recovery_count(&cache.row_keys.lease_key(id))?;
@@ -78,7 +78,7 @@ pub(super) async fn load_leases(
     let now = cache.host().now();
     let clock = (head.lease_clock != 0).then_some(LeaseClock {
         id: head.lease_clock,
-        reading_millis: head.lease_time,
+        clock_time_millis: head.lease_time,
         reading_taken_at: now,
     });
     let mut leases = Leases::new(clock, now);
@@ -90,20 +90,20 @@ pub(super) async fn load_leases(
             // it was written. If the shard's number of rollbacks is unknown, fail rather than ignore the checkpoint. A
             // keep-alive would not remove an ignored checkpoint from the lease's row, so after the next failover it
             // could count as valid and expire the lease early.
-            let rollbacks = lease_data_rollback_count(cache, id)
+            let rollbacks = restore_and_recovery_count(cache, id)
                 .ok_or_else(|| Error::unavailable("the route to a lease's shard is not known yet"))?;
             row.checkpoint.take_if(|stored| stored.rollbacks != rollbacks);
         }
         let handed_over = remaining.get(&id).copied();
         probe!(Etcd, handed_over.is_none() && row.checkpoint.is_some(), "an etcd lease goes on from its checkpoint");
         planted!(EtcdExpireAtTakeover, let handed_over = Some(Duration::ZERO));
-        leases.start(row, handed_over, now);
+        leases.start_timer(row, handed_over, now);
     }
     Ok(leases)
 }
 
 /// Renews a lease. The TTL in the reply is zero if the lease does not exist.
-pub(super) async fn keep_alive(writer: &Writer, id: i64) -> Result<Reply, Error> {
+pub(super) async fn keep_alive(writer: &KeyspaceWriter, id: i64) -> Result<Reply, Error> {
     loop {
         let changed = writer.state_changed();
         let now = writer.host().now();
@@ -134,7 +134,7 @@ pub(super) async fn keep_alive(writer: &Writer, id: i64) -> Result<Reply, Error>
 /// Removes the checkpoint (the stored expiry time) from a lease's row, and renews the lease. The write does not go
 /// through the keyspace's ordered commits. That is safe even if it is delayed, because removing a checkpoint can only
 /// extend a lease.
-async fn clear_checkpoint(writer: &Writer, row: LeaseRow) -> Result<(), Error> {
+async fn clear_checkpoint(writer: &KeyspaceWriter, row: LeaseRow) -> Result<(), Error> {
     probe!(Etcd, "an etcd keep-alive clears the checkpoint of its lease");
     let key = writer.cache.row_keys.lease_key(row.id);
     let program = Program {
@@ -145,7 +145,7 @@ async fn clear_checkpoint(writer: &Writer, row: LeaseRow) -> Result<(), Error> {
     writer.cache.storage().transact(program, DiskSpacePolicy::MayUseReserve).await?;
     let now = writer.host().now();
     let mut state = writer.state();
-    state.leases.forget_checkpoint(row, now);
+    state.leases.discard_unwritten_checkpoint(row, now);
     // Renew the lease while `state` is still locked. Otherwise an identical checkpoint (the lease's stored expiry time)
     // could be written before the renewal. A concurrent keep-alive that has just removed the old checkpoint would then
     // wrongly mark the new one as removed.
@@ -155,13 +155,13 @@ async fn clear_checkpoint(writer: &Writer, row: LeaseRow) -> Result<(), Error> {
 
 /// Periodically checks that a keep-alive could be acknowledged, and reports each success to the lease timers. They
 /// treat a long gap between two reports as an outage.
-pub(super) async fn watch_for_outages(writer: &Writer, sequencer: u64) -> Infallible {
+pub(super) async fn watch_for_outages(writer: &KeyspaceWriter, sequencer: u64) -> Infallible {
     let host = writer.host();
     loop {
         host.sleep(OUTAGE_CHECK_INTERVAL).await;
         if writer.state().leases.ids().len() == 0 {
             writer.state().leases.record_cluster_available(host.now());
-        } else if can_ack_keep_alive(writer, sequencer).await {
+        } else if can_renew_next_expiring_lease(writer, sequencer).await {
             writer.state().leases.record_cluster_available(host.now());
             writer.wake_sequencer();
         }
@@ -169,7 +169,7 @@ pub(super) async fn watch_for_outages(writer: &Writer, sequencer: u64) -> Infall
 }
 
 /// Returns whether the holder of the next lease to expire could renew it right now.
-async fn can_ack_keep_alive(writer: &Writer, sequencer: u64) -> bool {
+async fn can_renew_next_expiring_lease(writer: &KeyspaceWriter, sequencer: u64) -> bool {
     let cache = &writer.cache;
     let blocked = writer.state().leases.next_to_expire_if_checkpointed();
     // A keep-alive for a lease with a checkpoint (a persisted remaining TTL) must write the lease's row. That row may

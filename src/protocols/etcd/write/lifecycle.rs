@@ -10,15 +10,15 @@ use std::{collections::BTreeMap, mem, time::Duration};
 
 use matrixkv_base::types::Instant;
 
-use super::leases::{Leases, TimerRestart};
+use super::leases::{Leases, LeaseTimerRestartResult};
 use crate::format::rows::LeaseRow;
 
 /// A sequencer (the task that orders a keyspace's writes) counts as stalled after making no progress for a fixed
 /// timeout plus this many times its average commit latency.
-const STALL_COMMIT_LATENCY_FACTOR: u32 = 4;
+const STALL_TIMEOUT_LATENCY_MULTIPLIER: u32 = 4;
 /// The smoothing factor of the moving average of the commit latency. Each new sample has a weight of one divided by
 /// this number.
-const COMMIT_TIME_SMOOTHING: u32 = 8;
+const COMMIT_LATENCY_EWMA_DIVISOR: u32 = 8;
 /// After a commit has failed on a full disk, writes are rejected for this long without being tried. Other commands,
 /// such as compactions, still run.
 const DISK_FULL_BACKOFF: Duration = Duration::from_millis(300);
@@ -42,7 +42,7 @@ enum SequencerPhase {
 
 /// Whether a keyspace currently accepts writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum WriteCapacity {
+pub(super) enum WriteAdmissionState {
     Available,
     /// Writes wait until the log applier catches up.
     ApplierBehind,
@@ -85,7 +85,7 @@ pub(super) struct SequencerState {
     /// The time until which the disks are assumed to be full.
     disk_full_until: Instant,
     /// Whether the log applier's last pass failed because the disk is full.
-    applier_lacks_space: bool,
+    is_applier_disk_full: bool,
     /// The bytes that deletions have added to the keyspace's event log while using the reserved space of a full disk,
     /// since the last compaction.
     disk_reserve_used_bytes: usize,
@@ -156,14 +156,14 @@ impl SequencerState {
     /// Records a successful commit with the latency `latency`.
     pub fn record_commit(&mut self, latency: Duration, now: Instant) {
         self.average_commit_latency =
-            (self.average_commit_latency * (COMMIT_TIME_SMOOTHING - 1) + latency) / COMMIT_TIME_SMOOTHING;
+            (self.average_commit_latency * (COMMIT_LATENCY_EWMA_DIVISOR - 1) + latency) / COMMIT_LATENCY_EWMA_DIVISOR;
         self.last_progress = now;
     }
 
     /// Returns whether the sequencer (the task that orders a keyspace's writes) has made no progress for longer than
     /// `timeout` plus a multiple of its average commit latency.
     pub fn is_stalled(&self, timeout: Duration, now: Instant) -> bool {
-        now.since(self.last_progress) > timeout + self.average_commit_latency * STALL_COMMIT_LATENCY_FACTOR
+        now.since(self.last_progress) > timeout + self.average_commit_latency * STALL_TIMEOUT_LATENCY_MULTIPLIER
     }
 
     /// Records that the sequencer (the task that orders a keyspace's writes) has exited, so that the next job starts a
@@ -186,7 +186,7 @@ impl SequencerState {
         if self.is_active(sequencer_id) {
             self.phase = SequencerPhase::Resigned;
         }
-        self.leases.hand_over(now)
+        self.leases.remaining_ttls_for_handover(now)
     }
 
     /// Returns the reading of the keyspace's lease clock at `now`, for the next commit to store in
@@ -202,22 +202,22 @@ impl SequencerState {
             SequencerPhase::NotRunning => LeaseRenewalResult::NoSequencer,
             SequencerPhase::TakingOver | SequencerPhase::Resigned => LeaseRenewalResult::MustWait,
             SequencerPhase::Idle | SequencerPhase::ProcessingJobs => match self.leases.renew(id, now) {
-                TimerRestart::Restarted(ttl) => LeaseRenewalResult::Renewed { sequencer: self.sequencer_id, ttl },
-                TimerRestart::CommitPending => LeaseRenewalResult::MustWait,
-                TimerRestart::AwaitsCheckpointRemoval(row) => LeaseRenewalResult::HasCheckpoint(row),
+                LeaseTimerRestartResult::Restarted(ttl) => LeaseRenewalResult::Renewed { sequencer: self.sequencer_id, ttl },
+                LeaseTimerRestartResult::CommitPending => LeaseRenewalResult::MustWait,
+                LeaseTimerRestartResult::AwaitsCheckpointRemoval(row) => LeaseRenewalResult::HasCheckpoint(row),
             },
         }
     }
 
     /// Returns whether the keyspace currently accepts writes. `is_apply_backlog_full` is whether the log applier lags too far
     /// behind.
-    pub fn write_capacity(&self, is_behind: bool, now: Instant) -> WriteCapacity {
-        if now < self.disk_full_until || self.applier_lacks_space {
-            WriteCapacity::DiskFull
+    pub fn write_admission_state(&self, is_behind: bool, now: Instant) -> WriteAdmissionState {
+        if now < self.disk_full_until || self.is_applier_disk_full {
+            WriteAdmissionState::DiskFull
         } else if is_behind {
-            WriteCapacity::ApplierBehind
+            WriteAdmissionState::ApplierBehind
         } else {
-            WriteCapacity::Available
+            WriteAdmissionState::Available
         }
     }
 
@@ -226,8 +226,8 @@ impl SequencerState {
         self.disk_full_until = now + DISK_FULL_BACKOFF;
     }
 
-    pub fn set_applier_lacks_space(&mut self, lacks_space: bool) {
-        self.applier_lacks_space = lacks_space;
+    pub fn set_applier_disk_full(&mut self, lacks_space: bool) {
+        self.is_applier_disk_full = lacks_space;
     }
 
     /// Charges a deletion of `bytes` to the reserve of a full disk. Returns false if the total would exceed
@@ -260,7 +260,7 @@ mod tests {
         assert!(state.try_start() && !state.try_start());
         assert_eq!(state.renew(7, at(0)), LeaseRenewalResult::MustWait);
         let mut leases = Leases::new(None, at(0));
-        leases.start(LeaseRow { id: 7, ttl: 10, checkpoint: None }, None, at(0));
+        leases.start_timer(LeaseRow { id: 7, ttl: 10, checkpoint: None }, None, at(0));
         state.activate(5, leases, at(0));
         state
     }
@@ -288,11 +288,11 @@ mod tests {
         let mut state = active_sequencer();
         state.record_full_disk(at(0));
         assert_eq!(
-            [0, 300].map(|millis| state.write_capacity(true, at(millis))),
-            [WriteCapacity::DiskFull, WriteCapacity::ApplierBehind]
+            [0, 300].map(|millis| state.write_admission_state(true, at(millis))),
+            [WriteAdmissionState::DiskFull, WriteAdmissionState::ApplierBehind]
         );
-        state.set_applier_lacks_space(true);
-        assert_eq!(state.write_capacity(false, at(300)), WriteCapacity::DiskFull);
+        state.set_applier_disk_full(true);
+        assert_eq!(state.write_admission_state(false, at(300)), WriteAdmissionState::DiskFull);
         assert_eq!([6, 6, 4].map(|bytes| state.charge_disk_reserve(bytes, 10)), [true, false, true]);
     }
 }

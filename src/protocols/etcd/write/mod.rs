@@ -20,4 +20,4 @@ mod sequencer;
 mod trimmer;
 mod writer;
 
-pub(crate) use self::writer::Writer;
+pub(crate) use self::writer::KeyspaceWriter;

@@ -16,7 +16,7 @@ pub(super) struct ForwardBatch {
     pub sequencer_node: u64,
     pub timeout: Duration,
     pub writes: Vec<Bytes>,
-    bytes: usize,
+    total_bytes: usize,
     pub replies: Vec<oneshot::Sender<Result<Reply, Error>>>,
 }
 
@@ -37,7 +37,7 @@ impl Outbox {
     ) -> bool {
         let mut batches = self.0.lock().expect("lock poisoned");
         let is_open = |last: &ForwardBatch| {
-            last.sequencer_node == node && last.writes.len() < WRITES_PER_BATCH_MAX && last.bytes < bytes_max
+            last.sequencer_node == node && last.writes.len() < WRITES_PER_BATCH_MAX && last.total_bytes < bytes_max
         };
         let is_new = !batches.last().is_some_and(is_open);
         if is_new {
@@ -45,12 +45,12 @@ impl Outbox {
                 sequencer_node: node,
                 timeout,
                 writes: Vec::new(),
-                bytes: 0,
+                total_bytes: 0,
                 replies: Vec::new(),
             });
         }
         let batch = batches.last_mut().expect("an element was pushed if the list was empty");
-        (batch.timeout, batch.bytes) = (batch.timeout.min(timeout), batch.bytes + write.len());
+        (batch.timeout, batch.total_bytes) = (batch.timeout.min(timeout), batch.total_bytes + write.len());
         batch.writes.push(write);
         batch.replies.push(reply);
         is_new

@@ -20,23 +20,23 @@ pub(crate) struct ApplyProgress {
     /// Notified after each commit.
     commit_notifier: Notify,
     /// Notified when the backlog is large enough that the log applier should start immediately.
-    backlog_ready: Notify,
+    large_backlog_notifier: Notify,
     /// Notified when the trimmer has rows to remove.
     has_rows_to_trim: Notify,
     /// The size in bytes of the committed but unapplied log at which client writes must wait. It is half the size of
     /// the node's cache of recent commits, so that the unapplied commits normally stay cached.
-    backlog_bytes_max: usize,
+    apply_backlog_bytes_max: usize,
     log_part_bytes_max: usize,
 }
 
 /// The mutable part of an [`ApplyProgress`].
 struct ProgressState {
     /// The last committed head (the keyspace's metadata row).
-    head: Head,
+    committed_head_row: Head,
     applied_revision: i64,
     /// The last revision and the size in bytes of each commit that is not applied yet.
     unapplied_commits: VecDeque<(i64, usize)>,
-    backlog_bytes: usize,
+    apply_backlog_bytes: usize,
     /// The revision before which the log has been removed.
     log_trimmed_to_revision: i64,
     /// The failed commit attempts that have left rows behind. A large commit writes some of its events to [separate
@@ -46,15 +46,15 @@ struct ProgressState {
 }
 
 impl ProgressState {
-    fn add(&mut self, revision: i64, bytes: usize) {
+    fn add_unapplied_commit(&mut self, revision: i64, bytes: usize) {
         self.unapplied_commits.push_back((revision, bytes));
-        self.backlog_bytes += bytes;
+        self.apply_backlog_bytes += bytes;
     }
 
     fn next_trim_revision(&self) -> Option<i64> {
         // Trim the log only up to the applied revision in the committed head (metadata) row, not the newer one in
         // memory. Other nodes, and a new sequencer after a failover, replay the log from the committed revision.
-        Some(self.head.compacted.min(self.head.applied)).filter(|bound| *bound > self.log_trimmed_to_revision)
+        Some(self.committed_head_row.compacted.min(self.committed_head_row.applied)).filter(|bound| *bound > self.log_trimmed_to_revision)
     }
 }
 
@@ -63,28 +63,28 @@ impl ProgressState {
 /// `commit_count_bound`.
 #[derive(Clone, Copy)]
 pub(super) struct FailedCommitAttempts {
-    pub head_revision: i64,
-    pub commit_count_bound: u64,
+    pub base_revision: i64,
+    pub commit_count_upper_bound: u64,
 }
 
 impl ApplyProgress {
     /// Returns the initial progress of a new sequencer (the task that orders a keyspace's writes). Reads the log after
     /// the applied revision of `head` to measure the backlog.
-    pub async fn from_head(cache: &KeyspaceCache, head: &Head) -> ApplyProgress {
+    pub async fn from_head_row(cache: &KeyspaceCache, head: &Head) -> ApplyProgress {
         let state = ProgressState {
-            head: head.clone(),
+            committed_head_row: head.clone(),
             applied_revision: head.applied,
             unapplied_commits: VecDeque::new(),
-            backlog_bytes: 0,
+            apply_backlog_bytes: 0,
             log_trimmed_to_revision: 1,
             failed_commits_to_clean: Vec::new(),
         };
         let progress = ApplyProgress {
             state: Mutex::new(state),
             commit_notifier: Notify::new(),
-            backlog_ready: Notify::new(),
+            large_backlog_notifier: Notify::new(),
             has_rows_to_trim: Notify::new(),
-            backlog_bytes_max: cache.log_tail_cache_bytes().div_ceil(2).max(1),
+            apply_backlog_bytes_max: cache.log_tail_cache_bytes().div_ceil(2).max(1),
             log_part_bytes_max: cache.limits().row_and_page_bytes_max,
         };
         let mut done = head.applied;
@@ -94,13 +94,13 @@ impl ApplyProgress {
         {
             for batch in batches.iter().take_while(|batch| batch.row.after < head.revision) {
                 done = batch.row.last;
-                progress.lock().add(done, progress.backlog_bytes_of(batch));
+                progress.lock().add_unapplied_commit(done, progress.backlog_bytes_of(batch));
             }
         }
         if done < head.revision {
             // The remaining unapplied commits were not read from the log, so their size is unknown. Assume that they
             // reach the limit on unapplied bytes, which makes new writes wait until they have been applied.
-            progress.lock().add(head.revision, progress.backlog_bytes_max);
+            progress.lock().add_unapplied_commit(head.revision, progress.apply_backlog_bytes_max);
         }
         progress
     }
@@ -109,7 +109,7 @@ impl ApplyProgress {
     /// commit take no room in the log cache, so they count for at most half of the backlog limit. One commit of any
     /// size therefore does not block writes, but two large ones do.
     fn backlog_bytes_of(&self, batch: &LogBatch) -> usize {
-        batch.bytes + (batch.row.parts.len() * self.log_part_bytes_max).min(self.backlog_bytes_max / 2)
+        batch.bytes + (batch.row.parts.len() * self.log_part_bytes_max).min(self.apply_backlog_bytes_max / 2)
     }
 
     fn lock(&self) -> MutexGuard<'_, ProgressState> {
@@ -122,7 +122,7 @@ impl ApplyProgress {
 
     /// Returns the number of log bytes that the log applier processes in one pass.
     pub fn log_bytes_per_apply_pass(&self) -> usize {
-        self.backlog_bytes_max / 2
+        self.apply_backlog_bytes_max / 2
     }
 
     /// Returns the last revision of the log applier's next pass, which includes at least one commit.
@@ -133,23 +133,23 @@ impl ApplyProgress {
             bytes += more;
             bytes >= self.log_bytes_per_apply_pass()
         });
-        last.map_or(state.head.revision, |(revision, _)| *revision)
+        last.map_or(state.committed_head_row.revision, |(revision, _)| *revision)
     }
 
     /// Returns whether the log applier lags so far behind that writes must wait.
     pub fn is_apply_backlog_full(&self) -> bool {
-        self.lock().backlog_bytes >= self.backlog_bytes_max
+        self.lock().apply_backlog_bytes >= self.apply_backlog_bytes_max
     }
 
     /// Records a commit, and wakes the tasks that apply and trim the log as needed.
     pub fn record_commit(&self, head: &Head, batch: Option<&LogBatch>) {
         let mut state = self.lock();
-        state.head = head.clone();
+        state.committed_head_row = head.clone();
         if let Some(batch) = batch {
-            state.add(head.revision, self.backlog_bytes_of(batch));
+            state.add_unapplied_commit(head.revision, self.backlog_bytes_of(batch));
         }
-        if state.backlog_bytes >= self.backlog_bytes_max / 4 {
-            self.backlog_ready.notify_one();
+        if state.apply_backlog_bytes >= self.apply_backlog_bytes_max / 4 {
+            self.large_backlog_notifier.notify_one();
         }
         if state.next_trim_revision().is_some() {
             self.has_rows_to_trim.notify_one();
@@ -163,7 +163,7 @@ impl ApplyProgress {
     pub fn schedule_failed_commit_cleanup(&self, head: &Head) {
         self.lock()
             .failed_commits_to_clean
-            .push(FailedCommitAttempts { head_revision: head.revision, commit_count_bound: head.commits });
+            .push(FailedCommitAttempts { base_revision: head.revision, commit_count_upper_bound: head.commits });
         self.has_rows_to_trim.notify_one();
     }
 
@@ -197,8 +197,8 @@ impl ApplyProgress {
     }
 
     /// Returns the last committed head (the keyspace's metadata row).
-    pub fn head(&self) -> Head {
-        self.lock().head.clone()
+    pub fn committed_head_row(&self) -> Head {
+        self.lock().committed_head_row.clone()
     }
 
     /// Resolves after the next commit.
@@ -209,19 +209,19 @@ impl ApplyProgress {
     /// Resolves when so many committed events are unapplied that the task which writes them to the per-key rows should
     /// run now, instead of waiting for more commits.
     pub async fn wait_for_large_backlog(&self) {
-        self.backlog_ready.notified().await;
+        self.large_backlog_notifier.notified().await;
     }
 
     /// Records that all events up to the revision `applied` have been written to the per-key rows.
     pub fn advance(&self, applied: i64) {
         let mut state = self.lock();
         assert!(
-            (state.applied_revision..=state.head.revision).contains(&applied),
+            (state.applied_revision..=state.committed_head_row.revision).contains(&applied),
             "the applied revision must neither decrease nor exceed the latest revision"
         );
         state.applied_revision = applied;
         while let Some((_, bytes)) = state.unapplied_commits.pop_front_if(|(last, _)| *last <= applied) {
-            state.backlog_bytes -= bytes;
+            state.apply_backlog_bytes -= bytes;
         }
     }
 }

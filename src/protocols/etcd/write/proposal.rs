@@ -9,9 +9,9 @@ use bytes::Bytes;
 use matrixkv_base::{buggify::buggify, probe::probe, types::Instant};
 
 use super::{
-    jobs::Job,
+    jobs::SequencerJob,
     leases::{LEASE_TTL_SECONDS_MAX, LEASE_TTL_SECONDS_MIN},
-    writer::Writer,
+    writer::KeyspaceWriter,
 };
 use crate::{
     format::{
@@ -20,8 +20,8 @@ use crate::{
         proto::{LeaseGrantRequest, LeaseTimeToLiveRequest, Op},
         rows::Head,
     },
-    host::{Budget, Pool},
-    mvcc::{Draft, LeasedKeys, View, txn},
+    host::{MemoryBudget, MemoryPoolKind},
+    mvcc::{UncommittedKeyspace, LeasedKeys, View, txn},
 };
 
 /// The maximum number of leases that expire in one commit. Their reads are batched, so preparing the commit takes only
@@ -29,29 +29,29 @@ use crate::{
 const LEASE_EXPIRIES_PER_COMMIT_MAX: usize = 100;
 
 /// The changes that the sequencer (the task that orders a keyspace's writes) has evaluated for its next commit.
-pub(super) struct Proposal<'a> {
-    writer: &'a Writer,
-    pub draft: Draft<'a>,
+pub(super) struct CommitProposal<'a> {
+    writer: &'a KeyspaceWriter,
+    pub uncommitted_keyspace: UncommittedKeyspace<'a>,
     /// The leases that the commit grants (`Some` with the TTL) or revokes (`None`), by id.
     pub lease_changes: BTreeMap<i64, Option<i64>>,
     pub compacted_revision: i64,
 }
 
 /// Returns the TTL of the lease `id`, or `None` if the lease does not exist once `changes` are applied.
-fn ttl_of(id: i64, writer: &Writer, changes: &BTreeMap<i64, Option<i64>>) -> Option<i64> {
+fn ttl_of(id: i64, writer: &KeyspaceWriter, changes: &BTreeMap<i64, Option<i64>>) -> Option<i64> {
     changes.get(&id).copied().unwrap_or_else(|| writer.state().leases.get(id).map(|lease| lease.ttl))
 }
 
-impl<'a> Proposal<'a> {
+impl<'a> CommitProposal<'a> {
     /// Returns an empty proposal for the commit that follows `head`.
-    pub fn new(writer: &'a Writer, head: &Head) -> Proposal<'a> {
-        let draft = Draft::new(View::for_sequencer(&writer.cache, head.clone(), writer));
-        Proposal { writer, draft, lease_changes: BTreeMap::new(), compacted_revision: head.compacted }
+    pub fn new(writer: &'a KeyspaceWriter, head: &Head) -> CommitProposal<'a> {
+        let draft = UncommittedKeyspace::new(View::for_sequencer(&writer.cache, head.clone(), writer));
+        CommitProposal { writer, uncommitted_keyspace: draft, lease_changes: BTreeMap::new(), compacted_revision: head.compacted }
     }
 
     /// Evaluates a prefix of `batch` and returns one result per evaluated job. Stops early if the commit has reached
     /// its size limit, if a job fails with a transient error, or if a job fails after making some of its changes.
-    pub async fn evaluate(&mut self, batch: &VecDeque<Job>) -> Vec<Result<Reply, Error>> {
+    pub async fn evaluate(&mut self, batch: &VecDeque<SequencerJob>) -> Vec<Result<Reply, Error>> {
         let mut keys = BTreeSet::new();
         let mut results = Vec::new();
         for job in batch {
@@ -60,12 +60,12 @@ impl<'a> Proposal<'a> {
             }
         }
         // Ignore prefetch errors: a job that needs an unreadable key will fail on its own.
-        let _ = self.draft.prefetch(keys).await;
+        let _ = self.uncommitted_keyspace.prefetch(keys).await;
         for job in batch {
             // A read at an explicit revision sees only committed data, and would miss the uncommitted changes of
             // earlier jobs in the same commit. It must therefore be the first job of its commit.
             let must_be_first = matches!(&job.command, Command::Txn(txn) if txn.has_explicit_revision());
-            if self.draft.is_full() || must_be_first && (!results.is_empty() || self.draft.has_completed_revisions()) {
+            if self.uncommitted_keyspace.is_full() || must_be_first && (!results.is_empty() || self.uncommitted_keyspace.has_completed_revisions()) {
                 break;
             }
             let outcome = self.execute(&job.command).await;
@@ -73,7 +73,7 @@ impl<'a> Proposal<'a> {
             // out. Leave them to the next batch, which checks their deadlines.
             let has_waited = outcome.as_ref().is_err_and(|error| error.is_transient());
             results.push(outcome);
-            if has_waited || self.draft.is_revision_in_progress() {
+            if has_waited || self.uncommitted_keyspace.is_revision_in_progress() {
                 break;
             }
         }
@@ -88,8 +88,8 @@ impl<'a> Proposal<'a> {
         }
         probe!(Etcd, expired.len() > 1, "several etcd leases expire in one round");
         buggify!(Etcd, "etcd-lease-expiry-late");
-        for keys in Box::pin(LeasedKeys::prefetch(&mut self.draft, &expired)).await? {
-            if self.draft.is_full() {
+        for keys in Box::pin(LeasedKeys::prefetch(&mut self.uncommitted_keyspace, &expired)).await? {
+            if self.uncommitted_keyspace.is_full() {
                 break;
             }
             probe!(Etcd, "an etcd lease expires");
@@ -110,10 +110,10 @@ impl<'a> Proposal<'a> {
             }
             Command::Txn(request) | Command::Put(request) => {
                 let has_lease = |id| ttl_of(id, self.writer, &self.lease_changes).is_some();
-                reply.txn = Some(txn::run(&mut self.draft, request, &has_lease).await?);
+                reply.txn = Some(txn::run(&mut self.uncommitted_keyspace, request, &has_lease).await?);
             }
             Command::Compact(revision) if *revision <= self.compacted_revision => return Err(Cause::Compacted.into()),
-            Command::Compact(revision) if *revision > self.draft.revision().await? => {
+            Command::Compact(revision) if *revision > self.uncommitted_keyspace.revision().await? => {
                 return Err(Cause::FutureRevision.into());
             }
             Command::Compact(revision) => self.compacted_revision = *revision,
@@ -129,14 +129,14 @@ impl<'a> Proposal<'a> {
             Command::KeepLeaseAlive(_)
             | Command::PollForRevisionAfter(_)
             | Command::GetClientUrl(_)
-            | Command::Repair(_)
+            | Command::RepairKeyspaces(_)
             | Command::Resign(_)
             | Command::CountWatchers(_)
             | Command::ForwardedWrites(_) => {
                 unreachable!("this command is never evaluated as part of a commit")
             }
         }
-        Ok(Reply { revision: self.draft.revision().await?, ..reply })
+        Ok(Reply { revision: self.uncommitted_keyspace.revision().await?, ..reply })
     }
 
     fn ttl_of(&self, id: i64) -> Option<i64> {
@@ -149,7 +149,7 @@ impl<'a> Proposal<'a> {
     }
 
     fn grant(&mut self, request: &LeaseGrantRequest) -> Result<Reply, Error> {
-        let cache = self.draft.view.cache;
+        let cache = self.uncommitted_keyspace.view.cache;
         let mut id = request.id;
         while id == 0 {
             id = Some((cache.host().random() >> 1) as i64).filter(|id| self.ttl_of(*id).is_none()).unwrap_or(0);
@@ -172,12 +172,12 @@ impl<'a> Proposal<'a> {
     /// Revokes a lease, and deletes all of its keys in one revision.
     async fn revoke(&mut self, id: i64) -> Result<(), Error> {
         self.ttl_of(id).ok_or(Cause::LeaseNotFound)?;
-        self.delete_lease(LeasedKeys::for_lease(&self.draft, id).await?).await
+        self.delete_lease(LeasedKeys::for_lease(&self.uncommitted_keyspace, id).await?).await
     }
 
     async fn revoke_if_within_prefixes(&mut self, LimitedRevoke { id, prefixes }: &LimitedRevoke) -> Result<(), Error> {
         self.ttl_of(*id).ok_or(Cause::LeaseNotFound)?;
-        if !LeasedKeys::all_have_prefix(&mut self.draft, *id, prefixes).await? {
+        if !LeasedKeys::all_have_prefix(&mut self.uncommitted_keyspace, *id, prefixes).await? {
             return Err(Cause::PermissionDenied.into());
         }
         self.revoke(*id).await
@@ -186,19 +186,19 @@ impl<'a> Proposal<'a> {
     /// Removes a lease and deletes all keys that are attached to it, in a single revision. `keys` identifies the lease
     /// and iterates over its keys.
     async fn delete_lease(&mut self, mut keys: LeasedKeys) -> Result<(), Error> {
-        while let Some(kvs) = keys.next(&mut self.draft).await? {
+        while let Some(kvs) = keys.next(&mut self.uncommitted_keyspace).await? {
             for kv in kvs {
-                self.draft.delete_leased(kv).await?;
+                self.uncommitted_keyspace.delete_leased_key(kv).await?;
             }
         }
-        self.draft.end_revision();
+        self.uncommitted_keyspace.end_revision();
         self.lease_changes.insert(keys.lease(), None);
         Ok(())
     }
 
     async fn time_to_live(&mut self, request: &LeaseTimeToLiveRequest) -> Result<Reply, Error> {
         let Some(granted_ttl) = self.ttl_of(request.id) else { return Ok(Reply { ttl: -1, ..Reply::default() }) };
-        let cache = self.draft.view.cache;
+        let cache = self.uncommitted_keyspace.view.cache;
         let lease = self.writer.state().leases.get(request.id);
         let remaining = match lease {
             Some(lease) if !self.lease_changes.contains_key(&request.id) => lease.deadline.since(cache.host().now()),
@@ -206,9 +206,9 @@ impl<'a> Proposal<'a> {
         };
         let mut reply = Reply { ttl: remaining.as_secs() as i64, granted_ttl, ..Reply::default() };
         if request.keys {
-            let mut budget = Budget::new(cache.host(), Pool::Responses, cache.limits().write_response_bytes_max);
-            let mut keys = LeasedKeys::for_lease(&self.draft, request.id).await?;
-            while let Some(kvs) = keys.next(&mut self.draft).await? {
+            let mut budget = MemoryBudget::new(cache.host(), MemoryPoolKind::Responses, cache.limits().write_response_bytes_max);
+            let mut keys = LeasedKeys::for_lease(&self.uncommitted_keyspace, request.id).await?;
+            while let Some(kvs) = keys.next(&mut self.uncommitted_keyspace).await? {
                 budget.charge(kvs.iter().map(|kv| size_of::<Bytes>() + kv.key.len()).sum())?;
                 reply.keys.extend(kvs.into_iter().map(|kv| kv.key));
             }

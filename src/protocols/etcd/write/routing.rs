@@ -8,7 +8,7 @@ use std::{sync::Arc, time::Duration};
 
 use matrixkv_base::probe::probe;
 
-use super::{forward, handover, lessor, sequencer, writer::Writer};
+use super::{forward, handover, lessor, sequencer, writer::KeyspaceWriter};
 use crate::{
     format::{
         Cause, Error,
@@ -24,9 +24,9 @@ const BACKOFF_MAX: Duration = Duration::from_millis(160);
 pub(super) const REVISION_POLL_TIMEOUT: Duration = Duration::from_secs(1);
 /// The minimum number of attempts that an idempotent command gets. One attempt may take at most the request timeout
 /// divided by this number.
-const ATTEMPTS_MIN: u32 = 3;
+const IDEMPOTENT_COMMAND_ATTEMPTS_MIN: u32 = 3;
 /// No retry starts once the remaining time is less than the request timeout divided by this number.
-const RETRY_TIME_LEFT_DIVISOR: u32 = 10;
+const RETRY_CUTOFF_TIMEOUT_DIVISOR: u32 = 10;
 
 /// Tracks one caller's failed attempts to reach the sequencer (the task that orders a keyspace's writes), in order to
 /// choose the next node to try.
@@ -52,7 +52,7 @@ impl SequencerLocator {
 
     /// Returns the node to try next. Prefers the leader of the shard with the keyspace's head (metadata) row, because a
     /// write sequencer on a former leader may be frozen and would leave a write hanging.
-    pub fn next_node_to_try(&self, writer: &Writer) -> Option<u64> {
+    pub fn next_node_to_try(&self, writer: &KeyspaceWriter) -> Option<u64> {
         let host = writer.host();
         let leader = |failures| host.leader_of(&writer.cache.row_keys.head_row_key(), failures);
         let Some(node) = self.known_node(&writer.cache) else { return leader(self.failed_attempts) };
@@ -69,7 +69,7 @@ impl SequencerLocator {
     /// Sends `command` to `target` once, and records the result for the next choice of [`Self::next_node_to_try`].
     pub async fn send(
         &mut self,
-        writer: &Arc<Writer>,
+        writer: &Arc<KeyspaceWriter>,
         target: Option<u64>,
         command: &Command,
         timeout: Duration,
@@ -110,7 +110,7 @@ impl SequencerLocator {
 
 /// Sends `command` to the sequencer (the task that orders a keyspace's writes) and returns its reply. Retries only if
 /// the command certainly had no effect, or is idempotent.
-pub(crate) async fn send(writer: &Arc<Writer>, command: Command) -> Result<Reply, Error> {
+pub(crate) async fn send_to_sequencer(writer: &Arc<KeyspaceWriter>, command: Command) -> Result<Reply, Error> {
     let cache = &writer.cache;
     let host = cache.host();
     let timeout = cache.limits().request_timeout;
@@ -122,7 +122,7 @@ pub(crate) async fn send(writer: &Arc<Writer>, command: Command) -> Result<Reply
     }
     loop {
         let remaining = deadline.since(host.now());
-        let attempt_timeout = if command.is_idempotent() { remaining.min(timeout / ATTEMPTS_MIN) } else { remaining };
+        let attempt_timeout = if command.is_idempotent() { remaining.min(timeout / IDEMPOTENT_COMMAND_ATTEMPTS_MIN) } else { remaining };
         let error = match locator.send(writer, locator.next_node_to_try(writer), &command, attempt_timeout).await {
             Err(error) if error.may_have_happened() && command.is_idempotent() => error,
             Err(error) if !error.may_have_happened() && error.is_transient() => error,
@@ -134,7 +134,7 @@ pub(crate) async fn send(writer: &Arc<Writer>, command: Command) -> Result<Reply
         // over, and a retry that went elsewhere could cause a second takeover.
         host.with_timeout(deadline.since(host.now()), cache.read_linearizable_head()).await;
         // Do not retry with almost no time left, because a write would then time out with an unknown outcome.
-        if deadline.since(host.now()) <= timeout / RETRY_TIME_LEFT_DIVISOR {
+        if deadline.since(host.now()) <= timeout / RETRY_CUTOFF_TIMEOUT_DIVISOR {
             return Err(error);
         }
     }
@@ -142,7 +142,7 @@ pub(crate) async fn send(writer: &Arc<Writer>, command: Command) -> Result<Reply
 
 /// Executes `command` on this node. Fails with [`Cause::NoLeader`] unless the sequencer (the task that orders a
 /// keyspace's writes) runs here or may start here.
-pub(crate) async fn execute(writer: &Arc<Writer>, command: Command, timeout: Duration) -> Result<Reply, Error> {
+pub(crate) async fn execute(writer: &Arc<KeyspaceWriter>, command: Command, timeout: Duration) -> Result<Reply, Error> {
     let cache = &writer.cache;
     let host = cache.host();
     if let Command::Resign(sequencer_id) = command {
@@ -163,7 +163,7 @@ pub(crate) async fn execute(writer: &Arc<Writer>, command: Command, timeout: Dur
         return Err(Cause::NoLeader.into());
     }
     if let Command::ForwardedWrites(all) = command {
-        return Box::pin(forward::execute(writer, all.encoded, timeout)).await;
+        return Box::pin(forward::execute_forwarded_writes(writer, all.encoded, timeout)).await;
     }
     if let Command::KeepLeaseAlive(id) = command {
         sequencer::submit(writer, None);

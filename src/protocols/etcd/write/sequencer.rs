@@ -21,12 +21,12 @@ use super::{
     applier::Applier,
     commit::Committer,
     handover,
-    jobs::{Job, Jobs, take_resign_request, take_runnable_jobs},
+    jobs::{SequencerJob, Jobs, take_resign_request, take_runnable_jobs},
     lessor,
-    lifecycle::WriteCapacity,
-    proposal::Proposal,
-    trimmer::Trimmer,
-    writer::Writer,
+    lifecycle::WriteAdmissionState,
+    proposal::CommitProposal,
+    trimmer::CompactedHistoryTrimmer,
+    writer::KeyspaceWriter,
 };
 use crate::{
     format::{
@@ -47,7 +47,7 @@ const FIRST_TICK_INTERVAL: Duration = Duration::from_millis(250);
 const LEASE_CHECKPOINTS_PER_COMMIT_MAX: usize = 1000;
 
 /// Queues `job`, if any, for the write sequencer on this node, and starts a sequencer if none is running.
-pub(super) fn submit(writer: &Arc<Writer>, job: Option<Job>) {
+pub(super) fn submit(writer: &Arc<KeyspaceWriter>, job: Option<SequencerJob>) {
     if writer.push(job) {
         writer.host().spawn("etcd sequencer", Box::pin(run(writer.clone())));
     }
@@ -56,33 +56,33 @@ pub(super) fn submit(writer: &Arc<Writer>, job: Option<Job>) {
 /// Submits `command` to the local sequencer (the task that orders a keyspace's writes) and waits for the result.
 /// Returns `None` if there is none within `timeout`.
 pub(super) async fn submit_and_wait(
-    writer: &Arc<Writer>,
+    writer: &Arc<KeyspaceWriter>,
     command: Command,
     timeout: Duration,
 ) -> Option<Result<Reply, Error>> {
     let (reply, replied) = oneshot::channel();
-    submit(writer, Some(Job { command, deadline: writer.host().now() + timeout, reply }));
+    submit(writer, Some(SequencerJob { command, deadline: writer.host().now() + timeout, reply }));
     writer.host().with_timeout(timeout, replied).await?.ok()
 }
 
-async fn run(writer: Arc<Writer>) {
+async fn run(writer: Arc<KeyspaceWriter>) {
     let keyspace = &writer.cache.keyspace_name;
     let mut jobs = Jobs::default();
     let error = match Sequencer::take_over(&writer).await {
         Ok(mut sequencer) => {
             log::debug!(keyspace, "started the sequencer of an etcd keyspace");
             let progress = sequencer.committer.progress().clone();
-            let applier = Applier::new(&writer, sequencer.committer.head(), &progress);
-            let sequencer_id = sequencer.committer.head().sequencer;
+            let applier = Applier::new(&writer, sequencer.committer.head_row(), &progress);
+            let sequencer_id = sequencer.committer.head_row().sequencer;
             tokio::select! {
                 biased;
                 // Poll this branch first, so that the task does no further work once it has handed the keyspace over to
                 // another node.
-                () = writer.resigned() => Cause::SequencerReplaced.into(),
+                () = writer.wait_until_resigned() => Cause::SequencerReplaced.into(),
                 error = sequencer.serve(&mut jobs) => error,
                 never = lessor::watch_for_outages(&writer, sequencer_id) => match never {},
                 never = applier.run() => match never {},
-                never = Trimmer::new(&writer.cache, sequencer_id, &progress).run() => match never {},
+                never = CompactedHistoryTrimmer::new(&writer.cache, sequencer_id, &progress).run() => match never {},
             }
         }
         Err(error) => error,
@@ -94,7 +94,7 @@ async fn run(writer: Arc<Writer>) {
 
 /// The task that orders, evaluates and commits the writes of a keyspace.
 struct Sequencer<'a> {
-    writer: &'a Writer,
+    writer: &'a KeyspaceWriter,
     committer: Committer<'a>,
     /// Whether lease expiries filled the last commit and left no room for any job. If so, the next commit is reserved
     /// for jobs.
@@ -102,7 +102,7 @@ struct Sequencer<'a> {
 }
 
 impl<'a> Sequencer<'a> {
-    async fn take_over(writer: &'a Writer) -> Result<Sequencer<'a>, Error> {
+    async fn take_over(writer: &'a KeyspaceWriter) -> Result<Sequencer<'a>, Error> {
         let cache = &*writer.cache;
         let began = writer.host().now();
         let before = cache.read_linearizable_head().await?;
@@ -111,8 +111,8 @@ impl<'a> Sequencer<'a> {
         let committer = Committer::take_over(writer, before.sequencer).await?;
         // Start the lease timers only after the commit that takes over the keyspace. Until then, the predecessor could
         // still acknowledge keep-alives.
-        let leases = lessor::load_leases(cache, committer.head(), remaining).await?;
-        writer.activate(committer.head().sequencer, leases);
+        let leases = lessor::load_leases(cache, committer.head_row(), remaining).await?;
+        writer.activate_sequencer(committer.head_row().sequencer, leases);
         Ok(Sequencer { writer, committer, did_expiries_fill_last_commit: false })
     }
 
@@ -127,7 +127,7 @@ impl<'a> Sequencer<'a> {
             host.yield_now().await;
             buggify!(Etcd, "etcd-sequencer-late");
             self.writer.take_jobs(&mut jobs.queue);
-            let sequencer_id = self.committer.head().sequencer;
+            let sequencer_id = self.committer.head_row().sequencer;
             if let Some(successor) = take_resign_request(&mut jobs.queue, sequencer_id) {
                 probe!(Etcd, "an etcd sequencer follows the leader of its shard");
                 successor.respond(Ok(handover::resign(self.writer, sequencer_id)));
@@ -135,8 +135,8 @@ impl<'a> Sequencer<'a> {
             }
             let now = host.now();
             self.writer.state().record_progress(now);
-            let capacity = self.writer.state().write_capacity(self.committer.progress().is_apply_backlog_full(), now);
-            if capacity != WriteCapacity::DiskFull
+            let capacity = self.writer.state().write_admission_state(self.committer.progress().is_apply_backlog_full(), now);
+            if capacity != WriteAdmissionState::DiskFull
                 && now >= next_checkpoints
                 && self.writer.state().leases.is_checkpoint_due(now)
             {
@@ -148,8 +148,8 @@ impl<'a> Sequencer<'a> {
                 continue;
             }
             jobs.current_batch = take_runnable_jobs(&mut jobs.queue, capacity, now);
-            let expiry = self.writer.state().leases.next_expiry(now).filter(|_| capacity == WriteCapacity::Available);
-            let compacted = self.committer.head().compacted;
+            let expiry = self.writer.state().leases.next_expiry(now).filter(|_| capacity == WriteAdmissionState::Available);
+            let compacted = self.committer.head_row().compacted;
             let outcome = if !jobs.current_batch.is_empty() || expiry.is_some_and(|expiry| expiry <= now) {
                 self.writer.state().begin_job_batch();
                 // Call `end_job_batch` only on success, because it unblocks the keep-alives that wait for this commit. A
@@ -166,7 +166,7 @@ impl<'a> Sequencer<'a> {
             if let Err(error) = outcome {
                 return error;
             }
-            if self.committer.head().compacted > compacted {
+            if self.committer.head_row().compacted > compacted {
                 self.writer.state().reset_disk_reserve_usage();
             }
         }
@@ -174,22 +174,22 @@ impl<'a> Sequencer<'a> {
 
     /// Evaluates and commits the current batch of `jobs`, and the lease expiries up to `now`. Jobs that do not fit are
     /// returned to the queue.
-    async fn commit_job_batch(&mut self, jobs: &mut Jobs, capacity: WriteCapacity, now: Instant) -> Result<(), Error> {
-        let is_full = capacity == WriteCapacity::DiskFull;
-        let mut proposal = Proposal::new(self.writer, self.committer.head());
-        let may_expire = capacity == WriteCapacity::Available
+    async fn commit_job_batch(&mut self, jobs: &mut Jobs, capacity: WriteAdmissionState, now: Instant) -> Result<(), Error> {
+        let is_full = capacity == WriteAdmissionState::DiskFull;
+        let mut proposal = CommitProposal::new(self.writer, self.committer.head_row());
+        let may_expire = capacity == WriteAdmissionState::Available
             && (jobs.current_batch.is_empty() || !self.did_expiries_fill_last_commit);
         let expired = if may_expire { proposal.expire_leases(now).await } else { Ok(()) };
         let mut results = if expired.is_ok() { proposal.evaluate(&jobs.current_batch).await } else { Vec::new() };
         self.did_expiries_fill_last_commit = may_expire && results.is_empty() && !jobs.current_batch.is_empty();
         jobs.requeue_from(results.len());
-        let Proposal { draft, lease_changes, compacted_revision: compacted, .. } = proposal;
+        let CommitProposal { uncommitted_keyspace: draft, lease_changes, compacted_revision: compacted, .. } = proposal;
         probe!(
             Etcd,
             results.len() > 1 && !lease_changes.is_empty(),
             "an etcd commit changes a lease beside other commands"
         );
-        let has_parts = draft.has_staged_parts();
+        let has_parts = draft.has_staged_commit_parts();
         if is_no_space(&expired) {
             drop(draft);
             return self.discard_changes_on_full_disk(has_parts).await;
@@ -197,7 +197,7 @@ impl<'a> Sequencer<'a> {
         expired?;
         if draft.is_revision_in_progress() {
             drop(draft);
-            self.committer.abandon_draft(has_parts).await?;
+            self.committer.discard_uncommitted_changes(has_parts).await?;
             let (job, failure) = jobs
                 .current_batch
                 .pop_back()
@@ -209,8 +209,8 @@ impl<'a> Sequencer<'a> {
         }
         let adds_rows = draft.has_completed_revisions() || lease_changes.values().any(Option::is_some);
         let outcome = match draft.into_log_row().await? {
-            None if lease_changes.is_empty() && compacted == self.committer.head().compacted => {
-                self.committer.confirm_head().await
+            None if lease_changes.is_empty() && compacted == self.committer.head_row().compacted => {
+                self.committer.check_still_sequencer().await
             }
             Some(row) if is_full && !self.charge_disk_reserve(&row) => Err(Cause::NoSpace.into()),
             row => {
@@ -219,16 +219,16 @@ impl<'a> Sequencer<'a> {
                 } else {
                     DiskSpacePolicy::MayUseReserve
                 };
-                jobs.is_commit_sent = true;
+                jobs.is_batch_commit_sent = true;
                 self.commit(row, lease_changes, compacted, space).await
             }
         };
-        jobs.is_commit_sent = false;
+        jobs.is_batch_commit_sent = false;
         if is_full && adds_rows && is_no_space(&outcome) {
             // Reject the whole batch for lack of space. No unrelated job fails as a result: while the disk is full, a
             // batch that adds rows always consists of a single job, which is a deletion.
             jobs.current_batch.drain(..).for_each(|job| job.respond(Err(Cause::NoSpace.into())));
-            return self.committer.abandon_draft(has_parts).await;
+            return self.committer.discard_uncommitted_changes(has_parts).await;
         }
         if adds_rows && is_no_space(&outcome) {
             // The commit failed on a full disk. Requeue all jobs, because their results depend on changes that were not
@@ -249,7 +249,7 @@ impl<'a> Sequencer<'a> {
         // A lease checkpoint records how often its shards were rolled back by a recovery or a restore, and is valid
         // only while that count is unchanged. If the count is unknown, store an impossible value. The checkpoint is
         // then ignored after a failover, and the lease gets its full TTL.
-        let rollbacks = |id| lessor::lease_data_rollback_count(cache, id).unwrap_or(u64::MAX);
+        let rollbacks = |id| lessor::restore_and_recovery_count(cache, id).unwrap_or(u64::MAX);
         let rows = self.writer.state().leases.take_checkpoints(now, LEASE_CHECKPOINTS_PER_COMMIT_MAX, rollbacks);
         let writes = rows.iter().map(|row| (cache.row_keys.lease_key(row.id), Edit::Put(row.encode_to_vec().into())));
         let outcome = self
@@ -259,7 +259,7 @@ impl<'a> Sequencer<'a> {
         if is_no_space(&outcome) {
             let mut state = self.writer.state();
             state.record_full_disk(now);
-            rows.into_iter().for_each(|row| state.leases.forget_checkpoint(row, now + TICK_INTERVAL));
+            rows.into_iter().for_each(|row| state.leases.discard_unwritten_checkpoint(row, now + TICK_INTERVAL));
         } else {
             outcome?;
         }
@@ -281,7 +281,7 @@ impl<'a> Sequencer<'a> {
     /// full.
     async fn discard_changes_on_full_disk(&mut self, has_parts: bool) -> Result<(), Error> {
         probe!(Etcd, "a full disk refuses the commit of an etcd sequencer");
-        self.committer.abandon_draft(has_parts).await?;
+        self.committer.discard_uncommitted_changes(has_parts).await?;
         self.writer.state().record_full_disk(self.writer.host().now());
         Ok(())
     }

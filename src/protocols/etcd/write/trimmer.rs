@@ -31,27 +31,27 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 const TRIM_DELAY_AFTER_COMPACTION: Duration = Duration::from_secs(3);
 
 /// The write sequencer's background task that removes the rows of compacted history.
-pub(super) struct Trimmer<'a> {
+pub(super) struct CompactedHistoryTrimmer<'a> {
     cache: &'a KeyspaceCache,
     progress: &'a ApplyProgress,
     /// The id of the write sequencer that this trimmer belongs to.
     sequencer_id: u64,
     /// The revision before which all [part rows](crate::format::rows::LogRow::parts) of large commits have been
     /// removed.
-    staged_parts_trim_revision: i64,
+    commit_parts_trim_revision: i64,
     /// The number of rows to remove in the next transaction. It doubles after a fast removal, and shrinks after a slow
     /// or failed one.
-    rows_per_removal: usize,
+    rows_per_delete_txn: usize,
 }
 
-impl<'a> Trimmer<'a> {
-    pub fn new(cache: &'a KeyspaceCache, sequencer_id: u64, progress: &'a ApplyProgress) -> Trimmer<'a> {
-        Trimmer {
+impl<'a> CompactedHistoryTrimmer<'a> {
+    pub fn new(cache: &'a KeyspaceCache, sequencer_id: u64, progress: &'a ApplyProgress) -> CompactedHistoryTrimmer<'a> {
+        CompactedHistoryTrimmer {
             cache,
             progress,
             sequencer_id,
-            staged_parts_trim_revision: 0,
-            rows_per_removal: FIRST_TRIM_BATCH_ROWS.min(TXN_KEYS_MAX.get()),
+            commit_parts_trim_revision: 0,
+            rows_per_delete_txn: FIRST_TRIM_BATCH_ROWS.min(TXN_KEYS_MAX.get()),
         }
     }
 
@@ -59,12 +59,12 @@ impl<'a> Trimmer<'a> {
     pub async fn run(mut self) -> Infallible {
         let rows = &self.cache.row_keys;
         loop {
-            while let Some(FailedCommitAttempts { head_revision: revision, commit_count_bound: commits }) =
+            while let Some(FailedCommitAttempts { base_revision: revision, commit_count_upper_bound: commits }) =
                 self.progress.oldest_failed_commit_attempts()
             {
                 self.remove_rows_in_range(
-                    rows.staged_part_key(revision, 0, 0),
-                    rows.staged_part_key(revision, commits, 0),
+                    rows.commit_part_row_key(revision, 0, 0),
+                    rows.commit_part_row_key(revision, commits, 0),
                 )
                 .await;
                 self.progress.pop_failed_commit_attempts();
@@ -83,22 +83,22 @@ impl<'a> Trimmer<'a> {
         self.cache.host().sleep(TRIM_DELAY_AFTER_COMPACTION).await;
         self.remove_rows_in_range(rows.log_row_key(self.progress.trimmed_revision()), rows.log_row_key(bound)).await;
         let first_parts = self
-            .oldest_needed_staged_part_revision(bound, &self.progress.head())
+            .oldest_needed_commit_part_revision(bound, &self.progress.committed_head_row())
             .await
-            .max(self.staged_parts_trim_revision);
+            .max(self.commit_parts_trim_revision);
         self.remove_rows_in_range(
-            rows.staged_part_key(self.staged_parts_trim_revision, 0, 0),
-            rows.staged_part_key(first_parts, 0, 0),
+            rows.commit_part_row_key(self.commit_parts_trim_revision, 0, 0),
+            rows.commit_part_row_key(first_parts, 0, 0),
         )
         .await;
-        self.staged_parts_trim_revision = first_parts;
+        self.commit_parts_trim_revision = first_parts;
         self.progress.record_trimmed_revision(bound);
     }
 
     /// A large commit stores some of its events in [overflow rows](crate::format::rows::LogRow::parts), which are keyed
     /// by the revision that precedes the commit. Returns the lowest such revision whose overflow rows must be kept when
     /// the change log is trimmed to `bound`. Because of how they are keyed, the result is below `bound`.
-    async fn oldest_needed_staged_part_revision(&self, bound: i64, head: &Head) -> i64 {
+    async fn oldest_needed_commit_part_revision(&self, bound: i64, head: &Head) -> i64 {
         loop {
             match self.cache.read_log(bound - 1, head).await {
                 Ok(batches) => return batches[0].row.after,
@@ -113,7 +113,7 @@ impl<'a> Trimmer<'a> {
     /// Removes all rows from `start` to `end`, retrying until it succeeds.
     async fn remove_rows_in_range(&mut self, mut start: Bytes, end: Bytes) {
         while start < end {
-            match self.remove_page(KeyRange { start: start.to_vec(), end: end.to_vec() }).await {
+            match self.remove_first_rows(KeyRange { start: start.to_vec(), end: end.to_vec() }).await {
                 Ok(Some(next)) => start = next,
                 Ok(None) => return,
                 Err(error) => self.back_off(error).await,
@@ -123,11 +123,11 @@ impl<'a> Trimmer<'a> {
 
     /// Removes the first rows of `range` that lie in one shard. Returns the key at which to continue, if more rows may
     /// follow.
-    async fn remove_page(&mut self, range: KeyRange) -> Result<Option<Bytes>, Error> {
+    async fn remove_first_rows(&mut self, range: KeyRange) -> Result<Option<Bytes>, Error> {
         let host = self.cache.host();
         let storage = self.cache.storage();
         let (rows, next) =
-            storage.scan(Scan::keys(range, self.rows_per_removal, self.cache.limits().row_and_page_bytes_max)).await?;
+            storage.scan(Scan::keys(range, self.rows_per_delete_txn, self.cache.limits().row_and_page_bytes_max)).await?;
         let mut removals = Vec::from_iter(rows.into_iter().map(|(key, _)| (key, Edit::Remove)));
         let Some(first_shard) = storage.group_by_shard(&removals).first().cloned() else { return Ok(next) };
         let next = removals.drain(first_shard.end..).next().map(|(key, _)| key).or(next);
@@ -137,8 +137,8 @@ impl<'a> Trimmer<'a> {
         let rows = removals.len();
         let removed = self.cache.write_fenced(self.sequencer_id, removals).await;
         let is_quick = removed.is_ok() && host.now().since(began) < self.cache.limits().request_timeout / 4;
-        self.rows_per_removal =
-            if is_quick { self.rows_per_removal.max(2 * rows).min(TXN_KEYS_MAX.get()) } else { rows.div_ceil(4) };
+        self.rows_per_delete_txn =
+            if is_quick { self.rows_per_delete_txn.max(2 * rows).min(TXN_KEYS_MAX.get()) } else { rows.div_ceil(4) };
         removed.map(|()| next)
     }
 

@@ -9,7 +9,7 @@ use std::{
 
 use tokio::sync::Notify;
 
-use super::{jobs::Job, leases::Leases, lifecycle::SequencerState, outbox::Outbox};
+use super::{jobs::SequencerJob, leases::Leases, lifecycle::SequencerState, outbox::Outbox};
 use crate::{
     host::Host,
     mvcc::{KeyspaceCache, SequencerProgressObserver},
@@ -17,12 +17,12 @@ use crate::{
 
 /// A node's handle to the write path of one keyspace, whether or not the sequencer (the task that orders its writes)
 /// runs on this node.
-pub(crate) struct Writer {
+pub(crate) struct KeyspaceWriter {
     pub cache: Arc<KeyspaceCache>,
     state: Mutex<SequencerState>,
     /// The jobs that the sequencer (the task that orders a keyspace's writes) has not picked up yet, bounded by the
     /// limit on in-flight requests. Pushes hold the lock on `state`, so that no job is stranded when a sequencer exits.
-    inbox: Mutex<VecDeque<Job>>,
+    inbox: Mutex<VecDeque<SequencerJob>>,
     /// Notified when a job arrives, and when the log applier has made progress.
     work_available: Notify,
     /// Notified when a sequencer (the task that orders a keyspace's writes) takes over, resigns or exits, and after a
@@ -31,9 +31,9 @@ pub(crate) struct Writer {
     pub(super) outbox: Outbox,
 }
 
-impl Writer {
-    pub fn new(cache: Arc<KeyspaceCache>) -> Writer {
-        Writer {
+impl KeyspaceWriter {
+    pub fn new(cache: Arc<KeyspaceCache>) -> KeyspaceWriter {
+        KeyspaceWriter {
             cache,
             state: Mutex::default(),
             inbox: Mutex::default(),
@@ -55,23 +55,23 @@ impl Writer {
         self.state.lock().expect("lock poisoned")
     }
 
-    fn inbox(&self) -> MutexGuard<'_, VecDeque<Job>> {
+    fn lock_job_queue(&self) -> MutexGuard<'_, VecDeque<SequencerJob>> {
         self.inbox.lock().expect("lock poisoned")
     }
 
     /// Queues `job`, if any. Returns whether the caller must start a sequencer (the task that orders a keyspace's
     /// writes).
-    pub(super) fn push(&self, job: Option<Job>) -> bool {
+    pub(super) fn push(&self, job: Option<SequencerJob>) -> bool {
         let mut state = self.state();
         if let Some(job) = job {
-            self.inbox().push_back(job);
+            self.lock_job_queue().push_back(job);
             self.wake_sequencer();
         }
         state.try_start()
     }
 
-    pub(super) fn take_jobs(&self, jobs: &mut VecDeque<Job>) {
-        jobs.append(&mut self.inbox());
+    pub(super) fn take_jobs(&self, jobs: &mut VecDeque<SequencerJob>) {
+        jobs.append(&mut self.lock_job_queue());
     }
 
     pub(super) fn wake_sequencer(&self) {
@@ -83,7 +83,7 @@ impl Writer {
         self.work_available.notified().await;
     }
 
-    pub(super) fn activate(&self, sequencer_id: u64, leases: Leases) {
+    pub(super) fn activate_sequencer(&self, sequencer_id: u64, leases: Leases) {
         let now = self.host().now();
         self.state().activate(sequencer_id, leases, now);
         self.sequencer_or_leases_changed.notify_waiters();
@@ -105,7 +105,7 @@ impl Writer {
     }
 
     /// Resolves when the sequencer (the task that orders a keyspace's writes) has resigned.
-    pub(super) async fn resigned(&self) {
+    pub(super) async fn wait_until_resigned(&self) {
         loop {
             let changed = self.state_changed();
             if self.state().has_resigned() {
@@ -117,7 +117,7 @@ impl Writer {
 
     /// Records that the sequencer (the task that orders a keyspace's writes) has exited, and moves the jobs that it has
     /// not picked up to `jobs`.
-    pub(super) fn on_exit(&self, jobs: &mut VecDeque<Job>, is_replaced: bool) {
+    pub(super) fn on_exit(&self, jobs: &mut VecDeque<SequencerJob>, is_replaced: bool) {
         let mut state = self.state();
         state.on_exit(is_replaced);
         self.take_jobs(jobs);
@@ -132,7 +132,7 @@ impl Writer {
     }
 }
 
-impl SequencerProgressObserver for Writer {
+impl SequencerProgressObserver for KeyspaceWriter {
     fn record_progress(&self) {
         let now = self.host().now();
         self.state().record_progress(now);

@@ -10,7 +10,7 @@ use matrixkv_base::{
     config::Limits,
     wire::{Edit, Op, Read, ReadDetail, Ttl, When, Write, WriteReplyDetail},
 };
-use matrixkv_client::api::batch::{BorrowedJsonString, PARTS_MAX, Part, PartKind};
+use matrixkv_client::api::batch::{BorrowedJsonString, BATCH_OPERATIONS_MAX, BatchOperation, BatchOperationKind};
 use matrixkv_node::access::Caller;
 
 use super::{json::BYTE_ORDER_MARK, session::ClientSession};
@@ -29,7 +29,7 @@ pub struct BatchParser<'a> {
     pub caller: &'a Caller,
     pub unix_time: Duration,
     /// The metadata that each read in the batch returns along with the value.
-    pub detail: ReadDetail,
+    pub read_detail: ReadDetail,
 }
 
 impl BatchParser<'_> {
@@ -41,11 +41,11 @@ impl BatchParser<'_> {
             text.map_err(|_| bad_request("the body is not UTF-8; key-base64 and value-base64 take other bytes"))?;
         let mut parts = Vec::new();
         for (number, line) in (1..).zip(text.lines()).filter(|(_, line)| !line.trim_ascii().is_empty()) {
-            if parts.len() == PARTS_MAX {
-                let reason = format!("a batch has more than {PARTS_MAX} parts");
+            if parts.len() == BATCH_OPERATIONS_MAX {
+                let reason = format!("a batch has more than {BATCH_OPERATIONS_MAX} parts");
                 return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "", reason));
             }
-            parts.push(self.operation(parse_line(number, line)?));
+            parts.push(self.parse_operation(parse_line(number, line)?));
         }
         if parts.is_empty() {
             return Err(bad_request(r#"the body is empty; a batch has lines such as {"op":"get","key":"a"}"#));
@@ -53,30 +53,30 @@ impl BatchParser<'_> {
         Ok(parts)
     }
 
-    fn operation(&self, part: Part<'_>) -> Result<Op, ApiError> {
-        let Part { op, key, key_base64, value, value_base64, ttl, if_match, if_none_match, .. } = part;
-        let Part { client_session, idempotency_key, .. } = part;
+    fn parse_operation(&self, part: BatchOperation<'_>) -> Result<Op, ApiError> {
+        let BatchOperation { op, key, key_base64, value, value_base64, ttl, if_match, if_none_match, .. } = part;
+        let BatchOperation { client_session, idempotency_key, .. } = part;
         let key = self.field_bytes("key", key, key_base64)?.ok_or_else(|| bad_request("the field key is missing"))?;
         check_key_bytes("", &key, self.limits)?;
         // Copy the key. The slow request log retains keys, and a slice would keep the whole body alive.
         let key = Bytes::copy_from_slice(&key);
         let edit = match (op, self.field_bytes("value", value, value_base64)?) {
-            (PartKind::Set, Some(value)) => Edit::Put(value),
-            (PartKind::Set, None) => return Err(bad_request("the field value is missing")),
+            (BatchOperationKind::Set, Some(value)) => Edit::Put(value),
+            (BatchOperationKind::Set, None) => return Err(bad_request("the field value is missing")),
             (_, Some(_)) => return Err(bad_request("value: only allowed for set")),
             (_, None) if ttl.is_some() => return Err(bad_request("ttl: only allowed for set")),
-            (PartKind::Delete, None) => Edit::Remove,
-            (PartKind::Get, None) => {
+            (BatchOperationKind::Delete, None) => Edit::Remove,
+            (BatchOperationKind::Get, None) => {
                 if [&if_match, &if_none_match, &client_session, &idempotency_key].iter().any(|field| field.is_some()) {
                     return Err(bad_request("get takes only a key; conditions and retry ids are for set and delete"));
                 }
-                return Ok(Op::Read(Read { key, requested_fields: self.detail }));
+                return Ok(Op::Read(Read { key, requested_fields: self.read_detail }));
             }
         };
         check_value_bytes("", edit.bytes(), self.limits)?;
         let ttl = ttl.map_or(Ok(Ttl::Forever), |BorrowedJsonString(ttl)| parse::parse_ttl_duration(&ttl))?;
         let when = condition(if_match, if_none_match)?;
-        let write = Write { when, ttl, detail: WriteReplyDetail::Version, ..Write::plain(key, edit) };
+        let write = Write { when, ttl, reply_detail: WriteReplyDetail::Version, ..Write::unconditional(key, edit) };
         if idempotency_key
             .as_ref()
             .is_some_and(|BorrowedJsonString(name)| !(1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&name.len()))
@@ -116,7 +116,7 @@ impl BatchParser<'_> {
 }
 
 /// Parses one line of a batch. `number` is the line's number, for the error message.
-fn parse_line(number: usize, line: &str) -> Result<Part<'_>, ApiError> {
+fn parse_line(number: usize, line: &str) -> Result<BatchOperation<'_>, ApiError> {
     const EXPECTED_FORMAT_MESSAGE: &str = "each line of a batch is one JSON object";
     let malformed = |reason: &str| bad_request(format!("line {number}: {reason}"));
     // Require an object explicitly, because serde would also accept the fields as a positional array.

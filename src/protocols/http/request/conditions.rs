@@ -72,7 +72,7 @@ impl Conditions {
     /// Evaluates the conditions against a key's `version`, which is `None` for a missing key. Returns the 304 or 412
     /// status to send instead of the value, or `None` if the conditions hold.
     pub fn failure_status(&self, version: Option<u64>) -> Option<StatusCode> {
-        self.status(|tags| match tags {
+        self.precondition_failure_status(|tags| match tags {
             EtagList::Any => version.is_some(),
             EtagList::Versions(versions) => version.is_some_and(|version| versions.contains(&version)),
         })
@@ -81,10 +81,10 @@ impl Conditions {
     /// Evaluates the conditions for a route that has no `ETag`. Returns the 304 or 412 status to send instead of its
     /// response, if any.
     pub fn failure_status_without_etag(&self) -> Option<StatusCode> {
-        self.status(|tags| *tags == EtagList::Any)
+        self.precondition_failure_status(|tags| *tags == EtagList::Any)
     }
 
-    fn status(&self, matches: impl Fn(&EtagList) -> bool) -> Option<StatusCode> {
+    fn precondition_failure_status(&self, matches: impl Fn(&EtagList) -> bool) -> Option<StatusCode> {
         if !self.if_match.as_ref().is_none_or(&matches) {
             return Some(StatusCode::PRECONDITION_FAILED);
         }

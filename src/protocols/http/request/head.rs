@@ -56,7 +56,7 @@ fn check_write(Parts { method, uri, headers, .. }: &Parts) -> Result<(), ApiErro
     if path.starts_with(KEY_PATH) || matches!(path, "/set" | "/delete" | "/import") {
         return Ok(());
     }
-    if path == batch::PATH {
+    if path == batch::BATCH_ENDPOINT_PATH {
         let names = [header::IF_MATCH, header::IF_NONE_MATCH, IDEMPOTENCY_KEY, super::session::CLIENT_SESSION];
         reject_headers(headers, &names, "in a batch it is a field of each part")?;
     }

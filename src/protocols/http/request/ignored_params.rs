@@ -15,14 +15,14 @@ const IGNORED_PARAM_NAMES_MAX: usize = 16;
 const IGNORED_PARAM_NAME_CHARS_MAX: usize = 64;
 
 /// Bytes that are percent-encoded in a warning, because they would end a name or the quoted text.
-const ESCAPED: &AsciiSet = &CONTROLS.add(b'"').add(b'\\').add(b',');
+const PERCENT_ENCODED_CHARS: &AsciiSet = &CONTROLS.add(b'"').add(b'\\').add(b',');
 
 /// Removes the harmless unknown parameters from `request`. Returns a `Warning` header value that lists them, if there
 /// were any.
 pub fn strip_ignored_params(request: &mut Request) -> Option<HeaderValue> {
     let query = request.uri().query()?;
     let path = request.uri().path();
-    let is_ignored = |pair: &&str| is_harmless(path, pair);
+    let is_ignored = |pair: &&str| is_param_safe_to_ignore(path, pair);
     let pairs = || query.split('&').filter(|pair| !pair.is_empty());
     let names: Vec<_> = pairs().filter(is_ignored).take(IGNORED_PARAM_NAMES_MAX).map(name_for_warning).collect();
     if names.is_empty() {
@@ -40,13 +40,13 @@ fn name_and_value(pair: &str) -> (&str, &str) {
 }
 
 fn name_for_warning(pair: &str) -> String {
-    utf8_percent_encode(name_and_value(pair).0, ESCAPED)
+    utf8_percent_encode(name_and_value(pair).0, PERCENT_ENCODED_CHARS)
         .flat_map(str::chars)
         .take(IGNORED_PARAM_NAME_CHARS_MAX)
         .collect()
 }
 
-fn is_harmless(path: &str, pair: &str) -> bool {
+fn is_param_safe_to_ignore(path: &str, pair: &str) -> bool {
     let (name, value) = name_and_value(pair);
     if path == "/status" {
         return !resembles_can_stop_param(name);

@@ -17,7 +17,7 @@ pub const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
 /// Parses `body` as a JSON object. Any field not in `known` is an error, so that a misspelled field is not silently
 /// ignored.
-pub fn fields(body: &[u8], known: &[&str]) -> Result<Map<String, Value>, ApiError> {
+pub fn parse_object_fields(body: &[u8], known: &[&str]) -> Result<Map<String, Value>, ApiError> {
     let text = str::from_utf8(body.strip_prefix(BYTE_ORDER_MARK).unwrap_or(body));
     let text = text.map_err(|_| ApiError::bad_request("", "the body is not UTF-8"))?;
     let expected = || format!("expected a JSON object with {}", known.join(" and "));
@@ -75,7 +75,7 @@ pub fn describe_error(body: &[u8], error: &serde_json::Error) -> String {
     let example = match mismatch {
         _ if field == "ttl" => r#"; a TTL has a unit, as in "ttl":"30s""#,
         TypeMismatch::StringExpected => "; write it as a string, in quotes",
-        TypeMismatch::StringFound => "; write it without quotes",
+        TypeMismatch::UnexpectedString => "; write it without quotes",
         TypeMismatch::Other => "",
     };
     format!("{field}: {message}{example}")
@@ -84,7 +84,7 @@ pub fn describe_error(body: &[u8], error: &serde_json::Error) -> String {
 /// How the type of a JSON value differs from the type of its field.
 enum TypeMismatch {
     StringExpected,
-    StringFound,
+    UnexpectedString,
     Other,
 }
 
@@ -100,7 +100,7 @@ impl TypeMismatch {
             return None;
         }
         Some(match rest.first() {
-            Some(b'"') => TypeMismatch::StringFound,
+            Some(b'"') => TypeMismatch::UnexpectedString,
             _ if message.contains("expected a string") => TypeMismatch::StringExpected,
             _ => TypeMismatch::Other,
         })
@@ -192,7 +192,7 @@ mod tests {
             let found = describe_error(body.as_bytes(), &Transaction::parse(body.as_bytes()).unwrap_err());
             assert!(found.contains(part), "{body}: {found}");
         }
-        let found = fields(br#"{"key":"k","value":"v","ttl":30}"#, &["key", "value"]).unwrap_err().error;
+        let found = parse_object_fields(br#"{"key":"k","value":"v","ttl":30}"#, &["key", "value"]).unwrap_err().error;
         assert!(found.ends_with("/set?ttl=30s"), "{found}");
     }
 }

@@ -18,15 +18,15 @@ use crate::{
 const ERROR_CHARS_MAX: usize = 400;
 
 /// Parses and validates the transaction in `body`. An error identifies the invalid entry, or the line and column.
-pub fn program(body: &[u8], limits: &Limits) -> Result<Program, ApiError> {
+pub fn parse_txn_program(body: &[u8], limits: &Limits) -> Result<Program, ApiError> {
     let read = || {
         let body = body.strip_prefix(BYTE_ORDER_MARK).unwrap_or(body);
         let Transaction { conditions, then, otherwise } = Transaction::parse(body)
             .map_err(|error| bad_request(format!("the body is not a transaction: {}", describe_error(body, &error))))?;
         Ok(Program {
-            conditions: convert_entries("if", conditions, |entry| parse_condition(entry, limits))?,
-            then: convert_entries("then", then, |entry| parse_step(entry, limits))?,
-            otherwise: convert_entries("else", otherwise, |entry| parse_step(entry, limits))?,
+            conditions: convert_list_items("if", conditions, |entry| parse_condition(entry, limits))?,
+            then: convert_list_items("then", then, |entry| parse_step(entry, limits))?,
+            otherwise: convert_list_items("else", otherwise, |entry| parse_step(entry, limits))?,
         })
     };
     read().map_err(|error: ApiError| ApiError { error: error.error.chars().take(ERROR_CHARS_MAX).collect(), ..error })
@@ -37,7 +37,7 @@ fn bad_request(reason: impl Into<String>) -> ApiError {
 }
 
 /// Converts each entry of the list named `list` with `read`, and prefixes an error with the entry's position.
-fn convert_entries<T, U>(
+fn convert_list_items<T, U>(
     list: &str,
     entries: Vec<T>,
     read: impl Fn(T) -> Result<U, ApiError>,
@@ -56,8 +56,8 @@ fn convert_entries<T, U>(
 fn parse_condition(entry: Condition, limits: &Limits) -> Result<(Bytes, KeyCondition), ApiError> {
     let key = checked_key(required_field("key", field_bytes("key", entry.key, entry.key_base64)?)?, limits)?;
     let test = match (entry.exists, entry.version, field_bytes("value", entry.value, entry.value_base64)?) {
-        (Some(exists), None, None) => KeyCondition::When(if exists { When::Present } else { When::Absent }),
-        (None, Some(digits), None) => KeyCondition::When(When::Version(parse_key_version(&digits)?)),
+        (Some(exists), None, None) => KeyCondition::ExistenceOrVersion(if exists { When::Present } else { When::Absent }),
+        (None, Some(digits), None) => KeyCondition::ExistenceOrVersion(When::Version(parse_key_version(&digits)?)),
         (None, None, Some(wanted)) => KeyCondition::Value(checked_value(wanted, limits)?),
         _ => return Err(bad_request("a condition has one of exists, version and value")),
     };
@@ -69,7 +69,7 @@ fn parse_step(entry: txn::Step, limits: &Limits) -> Result<Step, ApiError> {
     let mut given =
         field_bytes("value", entry.value, entry.value_base64)?.map(|given| checked_value(given, limits)).transpose()?;
     let mut from = field_bytes("from", entry.from, entry.from_base64)?;
-    let mut ttl = entry.ttl.as_deref().map(step_ttl).transpose()?;
+    let mut ttl = entry.ttl.as_deref().map(parse_step_ttl).transpose()?;
     let mut by = entry.by;
     let mut write = |key, edit, default| Step::Write(key, edit, ttl.take().unwrap_or(default));
     let step = match entry.op {
@@ -119,7 +119,7 @@ fn parse_key_version(digits: &str) -> Result<u64, ApiError> {
     version.ok_or_else(|| bad_request("version: expected the digits of an ETag, without its quotes"))
 }
 
-fn step_ttl(ttl: &str) -> Result<Ttl, ApiError> {
+fn parse_step_ttl(ttl: &str) -> Result<Ttl, ApiError> {
     match ttl {
         "none" => Ok(Ttl::Forever),
         "keep" => Ok(Ttl::Keep),
@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     fn read(body: &str) -> Result<Program, ApiError> {
-        program(body.as_bytes(), &Limits { key_bytes_max: 8, value_bytes_max: 10, ..Config::default().limits })
+        parse_txn_program(body.as_bytes(), &Limits { key_bytes_max: 8, value_bytes_max: 10, ..Config::default().limits })
     }
 
     #[test]
@@ -152,8 +152,8 @@ mod tests {
         let raw = || Bytes::from_static(b"\xff");
         let wanted = Program {
             conditions: vec![
-                (a(), KeyCondition::When(When::Absent)),
-                (raw(), KeyCondition::When(When::Version(17))),
+                (a(), KeyCondition::ExistenceOrVersion(When::Absent)),
+                (raw(), KeyCondition::ExistenceOrVersion(When::Version(17))),
                 (a(), KeyCondition::Value(Bytes::new())),
             ],
             then: vec![

@@ -17,12 +17,12 @@ const NAME_BYTES_MAX: usize = 255;
 /// limit moves with the clock, because a shard accepts a new session only if its sequence number is higher than those
 /// of all expired sessions. With a fixed maximum, one request that used the maximum would block all new sessions
 /// forever.
-const SEQUENCE_AHEAD_OF_CLOCK_MAX: u64 = 1 << 52;
+const SEQUENCE_NUMBER_CLOCK_LEAD_MAX: u64 = 1 << 52;
 
 /// A parsed `Client-Session` header: the session's name and the write's sequence number.
 pub struct ClientSession {
     name: String,
-    number: u64,
+    sequence_number: u64,
 }
 
 impl ClientSession {
@@ -38,7 +38,7 @@ impl ClientSession {
     pub fn parse(value: &str) -> Result<ClientSession, ApiError> {
         match value.split_once(' ').filter(|_| value.is_ascii()).map(|(name, number)| (name, number.parse())) {
             Some((name, Ok(number @ 1..))) if (1..=NAME_BYTES_MAX).contains(&name.len()) => {
-                Ok(ClientSession { name: name.into(), number })
+                Ok(ClientSession { name: name.into(), sequence_number: number })
             }
             _ => {
                 let valid = format!("a name of 1 to {NAME_BYTES_MAX} ASCII characters, a space and a number above 0");
@@ -50,11 +50,11 @@ impl ClientSession {
     /// Returns the [`Sequence`] that identifies this write among the sessions of `caller`. Fails if the number is too
     /// far ahead of the clock.
     pub fn to_write_sequence(&self, caller: &Caller, unix_time: Duration) -> Result<SessionSequence, ApiError> {
-        let max = unix_time.as_micros() as u64 + SEQUENCE_AHEAD_OF_CLOCK_MAX;
-        if self.number > max {
+        let max = unix_time.as_micros() as u64 + SEQUENCE_NUMBER_CLOCK_LEAD_MAX;
+        if self.sequence_number > max {
             let valid = format!("the number must be at most {max}; use the Unix time in microseconds, for example");
             return Err(ApiError::bad_request("", format!("{CLIENT_SESSION}: {valid}")));
         }
-        Ok(SessionSequence::new(caller.name(), self.name.as_bytes(), self.number))
+        Ok(SessionSequence::new(caller.name(), self.name.as_bytes(), self.sequence_number))
     }
 }

@@ -9,8 +9,8 @@ use matrixkv_node::{
 };
 
 use super::{
-    group::{PipelinedCommand, RepeatedWriteSupport},
-    plan::{GroupPlan, REPLIES_BYTES_MAX, keys_to_read},
+    group::{PipelinedCommand, RepeatedKeyWriteSupport},
+    plan::{CommandGroupPlan, REPLIES_BYTES_MAX, keys_to_read},
 };
 use crate::{
     batch::{CommandBatch, CommandError, ReservedReply, UNCHARGED_BUFFER_BYTES_MAX},
@@ -20,33 +20,33 @@ use crate::{
 };
 
 /// The outcome of one attempt to execute a group of pipelined commands.
-pub(super) struct GroupOutcome {
+pub(super) struct CommandGroupOutcome {
     pub group: CommandGroup,
     /// The results of a prefix of the group's commands. The remaining commands had no effect, and will be retried.
     pub results: Vec<Result<ReservedReply, Error>>,
 }
 
-impl GroupOutcome {
+impl CommandGroupOutcome {
     /// Returns whether the attempt was a single command that could not reserve memory for its reply, while other
     /// commands of the pipeline were running concurrently.
     pub fn lacks_memory(&self) -> bool {
-        self.group.commands == 1 && self.results.is_empty()
+        self.group.command_count == 1 && self.results.is_empty()
     }
 }
 
 impl CommandBatch {
     /// Chooses the next group of commands from `lane` (a sequence of pipelined commands that must run in order), and
     /// makes one attempt to execute it.
-    pub(super) async fn try_next_group(&self, lane: &[&PipelinedCommand<'_>]) -> GroupOutcome {
+    pub(super) async fn try_next_command_group(&self, lane: &[&PipelinedCommand<'_>]) -> CommandGroupOutcome {
         let group = CommandGroup::longest_atomic_prefix(
             lane,
             &self.pipeline_limits,
-            RepeatedWriteSupport::for_cluster(&self.gateway),
+            RepeatedKeyWriteSupport::from_cluster_version(&self.gateway),
             self.clock(),
         );
-        let commands = &lane[..group.commands];
+        let commands = &lane[..group.command_count];
         if let [command] = commands {
-            return GroupOutcome { group, results: Vec::from_iter(self.run_ungrouped_command(command.command).await) };
+            return CommandGroupOutcome { group, results: Vec::from_iter(self.run_ungrouped_command(command.command).await) };
         }
         let results = match Box::pin(self.run_atomically(commands, group)).await {
             Ok(None) => Vec::from_iter(self.run_ungrouped_command(commands[0].command).await),
@@ -55,14 +55,14 @@ impl CommandBatch {
             Err(CommandError::Failed(failure)) => self.errors_for_failed_group(commands, group, &failure),
         };
         probe!(Transactions, results.len() < commands.len(), "a stretch of a pipeline is tried again, shorter");
-        GroupOutcome { group, results }
+        CommandGroupOutcome { group, results }
     }
 
     /// Runs one command by itself. Returns `None` if there is no memory for its reply while other lanes (independent
     /// command sequences of the pipeline) are running. Waiting would not help then, since those lanes keep the memory
     /// of their replies until this command has returned.
     async fn run_ungrouped_command(&self, command: &PerKeyCommand) -> Option<Result<ReservedReply, Error>> {
-        if self.running_pipeline_lanes == 1 {
+        if self.parallel_command_sequence_count == 1 {
             return Some(self.retry_on_memory_shortage(|| self.run_per_key_command(command)).await);
         }
         match self.run_per_key_command(command).await {
@@ -103,7 +103,7 @@ impl CommandBatch {
         let _in_flight = self.acquire_request_slot(commands.iter().all(|command| is_read(command.command))).await?;
         let keys = keys_to_read(commands);
         let UnlockedRead { key_states: observed, is_atomic } = self.read_unlocked_keys(&keys).await?;
-        let mut plan = GroupPlan::new(commands, &keys, observed, self.clock(), self.gateway.limits.value_bytes_max);
+        let mut plan = CommandGroupPlan::new(commands, &keys, observed, self.clock(), self.gateway.limits.value_bytes_max);
         if plan.command_count() == 0 {
             return Ok(None);
         }
@@ -114,7 +114,7 @@ impl CommandBatch {
         let done = if let Some(program) = plan.take_program() {
             let mut values = Reservation::default();
             let grown_bytes =
-                plan.write_amplification_bytes.saturating_sub(UNCHARGED_BUFFER_BYTES_MAX / self.running_pipeline_lanes);
+                plan.write_amplification_bytes.saturating_sub(UNCHARGED_BUFFER_BYTES_MAX / self.parallel_command_sequence_count);
             self.gateway.budget.request_body_bytes.resize(&mut values, grown_bytes).map_err(Error::from)?;
             let is_conditional = !program.conditions.is_empty();
             results = self
@@ -149,7 +149,7 @@ impl CommandBatch {
     async fn confirm_reads(
         &self,
         commands: &[&PipelinedCommand<'_>],
-        plan: &GroupPlan,
+        plan: &CommandGroupPlan,
         mut keys: Vec<(Bytes, bool)>,
     ) -> Result<usize, CommandError> {
         planted!(PipelineReadsOnce, return Ok(plan.command_count()));

@@ -14,7 +14,7 @@ use crate::{
     group_limits::{CommandGroup, PipelineLimits},
     name::CommandName,
     single_key::SingleKeyCommand,
-    slot::CommandClock,
+    slot::WallClockReading,
 };
 
 /// The maximum total size in bytes of the keys and values that one group of pipelined commands sends to the shards.
@@ -57,7 +57,7 @@ impl<'a> PipelinedCommand<'a> {
         index: usize,
         per_key: &'a PerKeyCommand,
         shards: &mut impl Iterator<Item = Option<ShardId>>,
-        clock: CommandClock,
+        clock: WallClockReading,
         can_be_grouped: bool,
     ) -> PipelinedCommand<'a> {
         let (parts, _) = per_key;
@@ -77,18 +77,18 @@ fn passes_access_and_size_checks((parts, _): &PerKeyCommand, gateway: &Gateway) 
 
 /// Which kinds of transaction may write the same key several times within one shard, given the cluster version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum RepeatedWriteSupport {
+pub(super) enum RepeatedKeyWriteSupport {
     /// Only a transaction that has no conditions may write the same key more than once.
-    UnconditionalOnly,
-    AllTransactions,
+    InUnconditionalTransactionsOnly,
+    InAllTransactions,
 }
 
-impl RepeatedWriteSupport {
-    pub fn for_cluster(gateway: &Gateway) -> RepeatedWriteSupport {
+impl RepeatedKeyWriteSupport {
+    pub fn from_cluster_version(gateway: &Gateway) -> RepeatedKeyWriteSupport {
         if gateway.supports_version(ClusterVersion::SAFE_DEFAULTS) {
-            RepeatedWriteSupport::AllTransactions
+            RepeatedKeyWriteSupport::InAllTransactions
         } else {
-            RepeatedWriteSupport::UnconditionalOnly
+            RepeatedKeyWriteSupport::InUnconditionalTransactionsOnly
         }
     }
 }
@@ -99,16 +99,16 @@ impl CommandGroup {
     pub(super) fn longest_atomic_prefix(
         lane: &[&PipelinedCommand],
         limits: &PipelineLimits,
-        supported: RepeatedWriteSupport,
-        clock: CommandClock,
+        supported: RepeatedKeyWriteSupport,
+        clock: WallClockReading,
     ) -> CommandGroup {
         let mut chosen = CommandGroup {
-            commands: 1,
+            command_count: 1,
             key_count: lane[0].command.0.len(),
             is_one_shard: true,
-            has_repeated_writes: false,
+            has_repeated_key_writes: false,
         };
-        let mut longer = CommandGroup { commands: 0, key_count: 0, ..chosen };
+        let mut longer = CommandGroup { command_count: 0, key_count: 0, ..chosen };
         let mut written = BTreeSet::new();
         let mut bytes = 0;
         let mut has_second_value = false;
@@ -116,16 +116,16 @@ impl CommandGroup {
         let mut are_all_plain = true;
         for command in lane {
             let (parts, _) = command.command;
-            longer.commands += 1;
+            longer.command_count += 1;
             longer.key_count += parts.len();
             longer.is_one_shard &= command.shard == lane[0].shard && command.other_shards.is_empty();
             if !command.can_be_grouped || longer.key_count > limits.keys_max(longer.is_one_shard) {
                 break;
             }
             for (key, part) in parts {
-                bytes += key.len() + part.bytes();
+                bytes += key.len() + part.value_argument_bytes();
                 if !part.is_read() && !written.insert(key) {
-                    longer.has_repeated_writes = true;
+                    longer.has_repeated_key_writes = true;
                     has_second_value |= !changes_only_ttl(part, clock);
                 }
             }
@@ -135,8 +135,8 @@ impl CommandGroup {
                 // If a group of pipelined commands writes a key twice, it must not contain a multi-key write. A shard
                 // runs such a group step by step and may stop after any step, which could leave an `MSET` partly
                 // applied.
-                let is_supported = supported == RepeatedWriteSupport::AllTransactions || are_all_plain;
-                !longer.has_repeated_writes || is_supported && !has_multi_key_write
+                let is_supported = supported == RepeatedKeyWriteSupport::InAllTransactions || are_all_plain;
+                !longer.has_repeated_key_writes || is_supported && !has_multi_key_write
             } else {
                 // End the group before a key is given a second value. A multi-shard transaction applies only one change
                 // per key, so watchers would miss the first value.
@@ -153,12 +153,12 @@ impl CommandGroup {
     /// Returns whether the shard runs this group of commands one write at a time, so that each write gets its own
     /// version and watch event.
     pub(super) fn runs_writes_one_by_one(&self) -> bool {
-        self.is_one_shard && self.has_repeated_writes
+        self.is_one_shard && self.has_repeated_key_writes
     }
 }
 
 /// Returns whether `write` leaves the value alone, and changes at most the TTL.
-fn changes_only_ttl(write: &SingleKeyCommand, clock: CommandClock) -> bool {
+fn changes_only_ttl(write: &SingleKeyCommand, clock: WallClockReading) -> bool {
     match write {
         SingleKeyCommand::Expire(expiry, _) | SingleKeyCommand::GetAndExpire(expiry) => expiry.ttl(clock).is_some(),
         SingleKeyCommand::Persist => true,
@@ -177,7 +177,7 @@ pub(super) mod tests {
         parse::{Command, parse},
     };
 
-    pub const CLOCK: CommandClock = CommandClock { unix_millis: 400 };
+    pub const CLOCK: WallClockReading = WallClockReading { unix_millis: 400 };
 
     pub fn parsed(pipeline: &'static str) -> Vec<PerKeyCommand> {
         let command = |text: &'static str| match parse(&Vec::from_iter(text.split(' ').map(Bytes::from)), 0) {
@@ -188,28 +188,28 @@ pub(super) mod tests {
     }
 
     /// Wraps each test command in a `PipelinedCommand`, using the first byte of each key as the id of that key's shard.
-    pub fn described(commands: &[PerKeyCommand]) -> Vec<PipelinedCommand<'_>> {
+    pub fn to_pipelined_commands(commands: &[PerKeyCommand]) -> Vec<PipelinedCommand<'_>> {
         let mut shards = commands.iter().flat_map(|(parts, _)| parts).map(|(key, _)| Some(ShardId(key[0].into())));
         let describe = |(index, on_keys)| PipelinedCommand::new(index, on_keys, &mut shards, CLOCK, true);
         commands.iter().enumerate().map(describe).collect()
     }
 
     /// Returns the number of commands in the first command group, and whether it runs step by step.
-    fn first_group(pipeline: &'static str, supported: RepeatedWriteSupport) -> (usize, bool) {
+    fn first_group(pipeline: &'static str, supported: RepeatedKeyWriteSupport) -> (usize, bool) {
         let commands = parsed(pipeline);
-        let commands = described(&commands);
+        let commands = to_pipelined_commands(&commands);
         let group = CommandGroup::longest_atomic_prefix(
             &Vec::from_iter(&commands),
-            &PipelineLimits::new(PipelineOrder::Connection),
+            &PipelineLimits::new(PipelineOrder::PerConnection),
             supported,
             CLOCK,
         );
-        (group.commands, group.runs_writes_one_by_one())
+        (group.command_count, group.runs_writes_one_by_one())
     }
 
     #[test]
     fn multi_shard_group_ends_before_a_key_gets_a_second_value() {
-        let first = |pipeline| first_group(pipeline, RepeatedWriteSupport::AllTransactions);
+        let first = |pipeline| first_group(pipeline, RepeatedKeyWriteSupport::InAllTransactions);
         assert_eq!(first("SET a 1; EXPIRE a 9; GET a; MSET b 1 c 1; INCR a"), (4, false));
         assert_eq!(first("SET a 1; SET b 1; EXPIRE a -1"), (2, false));
         assert_eq!(first("INCR a; INCR a; SET b 1"), (2, true));
@@ -218,10 +218,10 @@ pub(super) mod tests {
     #[test]
     fn repeated_writes_run_stepwise_if_the_cluster_version_allows() {
         let pipeline = "INCR a; INCR a; GET a; SET a 1 NX; MSET a1 1 a2 1";
-        assert_eq!(first_group(pipeline, RepeatedWriteSupport::AllTransactions), (4, true));
-        assert_eq!(first_group(pipeline, RepeatedWriteSupport::UnconditionalOnly), (2, true));
+        assert_eq!(first_group(pipeline, RepeatedKeyWriteSupport::InAllTransactions), (4, true));
+        assert_eq!(first_group(pipeline, RepeatedKeyWriteSupport::InUnconditionalTransactionsOnly), (2, true));
         assert_eq!(
-            first_group("MSET a1 1 a2 1; GET a1; SET a3 1; SET a1 2", RepeatedWriteSupport::AllTransactions),
+            first_group("MSET a1 1 a2 1; GET a1; SET a3 1; SET a1 2", RepeatedKeyWriteSupport::InAllTransactions),
             (3, false)
         );
     }

@@ -10,12 +10,12 @@ use crate::group_limits::PipelineOrder;
 /// Divides the commands into lanes: sequences that each run in order, but in parallel with one another. `order` selects
 /// one lane for the whole connection, or one per shard. A command on several shards merges their lanes, since it must
 /// stay ordered with the commands of each.
-pub(super) fn split_into_lanes<'a, 'b>(
+pub(super) fn split_into_parallel_sequences<'a, 'b>(
     commands: &'a [PipelinedCommand<'b>],
     order: PipelineOrder,
 ) -> Vec<Vec<&'a PipelinedCommand<'b>>> {
     planted!(OvertakeInPipeline, let order = PipelineOrder::PerShard);
-    if order == PipelineOrder::Connection {
+    if order == PipelineOrder::PerConnection {
         return vec![commands.iter().collect()];
     }
     let mut joined = ShardUnionFind::default();
@@ -59,21 +59,21 @@ impl ShardUnionFind {
 #[cfg(test)]
 mod tests {
     use super::{
-        super::group::tests::{described, parsed},
+        super::group::tests::{to_pipelined_commands, parsed},
         *,
     };
 
     #[test]
     fn multi_shard_command_stays_ordered_with_commands_on_each_shard() {
         let commands = parsed("SET a 1; GET b; SET c 1; GET a2; MGET c d; GET d; MSET d 1 b 1; GET e");
-        let commands = described(&commands);
+        let commands = to_pipelined_commands(&commands);
         let lane_indexes = |order| -> Vec<Vec<usize>> {
-            split_into_lanes(&commands, order)
+            split_into_parallel_sequences(&commands, order)
                 .iter()
                 .map(|lane| lane.iter().map(|command| command.index).collect())
                 .collect()
         };
         assert_eq!(lane_indexes(PipelineOrder::PerShard), [vec![0, 3], vec![1, 2, 4, 5, 6], vec![7]]);
-        assert_eq!(lane_indexes(PipelineOrder::Connection), [Vec::from_iter(0..8)]);
+        assert_eq!(lane_indexes(PipelineOrder::PerConnection), [Vec::from_iter(0..8)]);
     }
 }

@@ -22,9 +22,9 @@ use std::io;
 use futures_util::{FutureExt, StreamExt, stream::FuturesUnordered};
 use matrixkv_node::error::Error;
 
-use self::{attempt::GroupOutcome, group::PipelinedCommand};
+use self::{attempt::CommandGroupOutcome, group::PipelinedCommand};
 use super::{
-    batch::{CONCURRENT_PIPELINE_LANES_MAX, CommandBatch, ReservedReply},
+    batch::{PARALLEL_COMMAND_SEQUENCES_MAX, CommandBatch, ReservedReply},
     draft::{PerKeyCommand, is_read},
     name::CommandName,
     socket::Socket,
@@ -47,7 +47,7 @@ impl Pipeline {
             [] => Ok(()),
             [(name, command)] => {
                 let result = batch.retry_on_memory_shortage(|| batch.run_per_key_command(command)).await;
-                let reply = reply_to(command, result, batch);
+                let reply = result_to_reply(command, result, batch);
                 push_reply(*name, reply, batch, protocol, socket);
                 socket.flush_if_due(batch).await
             }
@@ -59,32 +59,32 @@ impl Pipeline {
     /// command sequence of the pipeline), and then writes the replies in order, up to the first that is still missing.
     async fn run_in_groups(self, batch: &mut CommandBatch, protocol: u8, socket: &mut Socket) -> io::Result<()> {
         let commands = PipelinedCommand::from_commands(&self.commands, batch);
-        let lanes = lanes::split_into_lanes(&commands, batch.pipeline_limits.order);
+        let lanes = lanes::split_into_parallel_sequences(&commands, batch.pipeline_limits.order);
         let mut lanes: Vec<&[&PipelinedCommand]> = lanes.iter().map(Vec::as_slice).collect();
         let mut replies: Vec<Option<ReservedReply>> = commands.iter().map(|_| None).collect();
-        let mut lanes_max = CONCURRENT_PIPELINE_LANES_MAX.get();
+        let mut lanes_max = PARALLEL_COMMAND_SEQUENCES_MAX.get();
         let mut written = 0;
         while written < commands.len() {
             lanes.retain(|lane| !lane.is_empty());
             lanes.sort_unstable_by_key(|lane| lane[0].index);
-            batch.running_pipeline_lanes = lanes.len().min(lanes_max);
-            let outcomes = try_next_group_per_lane(&lanes[..batch.running_pipeline_lanes], batch).await;
-            batch.running_pipeline_lanes = 1;
+            batch.parallel_command_sequence_count = lanes.len().min(lanes_max);
+            let outcomes = try_next_group_per_sequence(&lanes[..batch.parallel_command_sequence_count], batch).await;
+            batch.parallel_command_sequence_count = 1;
 
             // The pipeline is split into independent command sequences (lanes), which normally run concurrently. If
             // memory ran out, run only one of them in the next round, because a command may wait for memory only while
             // no other sequence is running.
             let lacks_memory = outcomes.iter().any(|(_, outcome)| outcome.lacks_memory());
-            lanes_max = if lacks_memory { 1 } else { CONCURRENT_PIPELINE_LANES_MAX.get().min(2 * lanes_max) };
+            lanes_max = if lacks_memory { 1 } else { PARALLEL_COMMAND_SEQUENCES_MAX.get().min(2 * lanes_max) };
             let waited = batch.elapsed();
             batch
                 .pipeline_limits
-                .adapt(outcomes.iter().map(|(_, outcome)| (outcome.group, outcome.results.len())), waited);
+                .adjust_after_attempts(outcomes.iter().map(|(_, outcome)| (outcome.group, outcome.results.len())), waited);
             for (lane, outcome) in outcomes {
                 let (completed, rest) = lanes[lane].split_at(outcome.results.len());
                 lanes[lane] = rest;
                 for (command, result) in completed.iter().zip(outcome.results) {
-                    replies[command.index] = Some(reply_to(command.command, result, batch));
+                    replies[command.index] = Some(result_to_reply(command.command, result, batch));
                 }
             }
 
@@ -104,21 +104,21 @@ impl Pipeline {
 
 /// Concurrently attempts the next group of commands of each lane (an independent command sequence of the pipeline).
 /// Returns the outcomes, each with the index of its lane.
-async fn try_next_group_per_lane(
+async fn try_next_group_per_sequence(
     lanes: &[&[&PipelinedCommand<'_>]],
     batch: &CommandBatch,
-) -> Vec<(usize, GroupOutcome)> {
+) -> Vec<(usize, CommandGroupOutcome)> {
     if let [lane] = lanes {
-        return vec![(0, batch.try_next_group(lane).await)];
+        return vec![(0, batch.try_next_command_group(lane).await)];
     }
     let running = FuturesUnordered::new();
     for (index, lane) in lanes.iter().enumerate() {
-        running.push(batch.try_next_group(lane).map(move |outcome| (index, outcome)));
+        running.push(batch.try_next_command_group(lane).map(move |outcome| (index, outcome)));
     }
     running.collect().await
 }
 
-fn reply_to(command: &PerKeyCommand, result: Result<ReservedReply, Error>, batch: &mut CommandBatch) -> ReservedReply {
+fn result_to_reply(command: &PerKeyCommand, result: Result<ReservedReply, Error>, batch: &mut CommandBatch) -> ReservedReply {
     result.unwrap_or_else(|failure| {
         if !is_read(command) {
             batch.record_failed_write(&failure);

@@ -15,7 +15,7 @@ use super::group::{GROUP_BYTES_MAX, PipelinedCommand};
 use crate::{
     resp::Reply,
     single_key::SingleKeyCommand,
-    slot::{CommandClock, WorkingKey},
+    slot::{WallClockReading, WorkingKey},
     transaction::to_edit_and_ttl,
 };
 
@@ -47,21 +47,21 @@ struct PrefetchedKey {
     /// The state of the key after the commands evaluated so far.
     working_key: WorkingKey,
     /// The index of the first command that depends on this key.
-    first_use: Option<usize>,
+    first_command_index: Option<usize>,
 }
 
 /// The result of planning a command for one of its keys.
 struct PlannedKeyCommand {
     /// The reply if this node has computed it, or `None` if it depends on the result of the write that is sent to the
     /// shard.
-    reply: Option<Reply>,
+    precomputed_reply: Option<Reply>,
     has_txn_step: bool,
 }
 
 /// The execution plan for a prefix of a group of pipelined commands: the transaction steps to send to the shards, and
 /// the replies that are already known.
-pub(super) struct GroupPlan {
-    read_keys: Vec<PrefetchedKey>,
+pub(super) struct CommandGroupPlan {
+    prefetched_keys: Vec<PrefetchedKey>,
     planned_key_commands: Vec<PlannedKeyCommand>,
     steps: Vec<Step>,
     /// For each command, the total number of transaction steps of that command and all earlier ones.
@@ -73,25 +73,25 @@ pub(super) struct GroupPlan {
     pub write_amplification_bytes: usize,
 }
 
-impl GroupPlan {
+impl CommandGroupPlan {
     /// Plans `commands`, stopping before the first one that cannot be included. `keys` is the result of
     /// [`keys_to_read`], and `observed` has the state of each of those keys.
     pub fn new(
         commands: &[&PipelinedCommand],
         keys: &[(Bytes, bool)],
         observed: Vec<ObservedKey>,
-        clock: CommandClock,
+        clock: WallClockReading,
         value_bytes_max: usize,
-    ) -> GroupPlan {
+    ) -> CommandGroupPlan {
         let read = keys.iter().zip(observed);
         let read = read.map(|((key, _), observed)| PrefetchedKey {
             key: key.clone(),
             working_key: WorkingKey::new(&observed),
             observed,
-            first_use: None,
+            first_command_index: None,
         });
-        let mut plan = GroupPlan {
-            read_keys: read.collect(),
+        let mut plan = CommandGroupPlan {
+            prefetched_keys: read.collect(),
             planned_key_commands: Vec::with_capacity(commands.len()),
             steps: Vec::new(),
             cumulative_step_counts: Vec::with_capacity(commands.len()),
@@ -117,18 +117,18 @@ impl GroupPlan {
     }
 
     /// Plans the next command for one of its keys. Returns `false` if the command has to run alone.
-    fn add(&mut self, key: &Bytes, part: &SingleKeyCommand, clock: CommandClock, value_bytes_max: usize) -> bool {
-        let Ok(index) = self.read_keys.binary_search_by(|read| read.key.cmp(key)) else {
+    fn add(&mut self, key: &Bytes, part: &SingleKeyCommand, clock: WallClockReading, value_bytes_max: usize) -> bool {
+        let Ok(index) = self.prefetched_keys.binary_search_by(|read| read.key.cmp(key)) else {
             let Some(step) = part.to_txn_step(key, clock) else { return false };
             self.steps.push(step);
-            self.planned_key_commands.push(PlannedKeyCommand { reply: None, has_txn_step: true });
+            self.planned_key_commands.push(PlannedKeyCommand { precomputed_reply: None, has_txn_step: true });
             return true;
         };
-        let read = &mut self.read_keys[index];
+        let read = &mut self.prefetched_keys[index];
         if read.observed.may_be_stale {
             return false;
         }
-        read.first_use.get_or_insert(self.cumulative_step_counts.len());
+        read.first_command_index.get_or_insert(self.cumulative_step_counts.len());
         let existed = read.working_key.exists();
         let reply = part.apply(&mut read.working_key, clock, value_bytes_max);
         let change = read.working_key.take_change();
@@ -138,9 +138,9 @@ impl GroupPlan {
             return false;
         }
         self.reply_bytes += reply.bytes();
-        self.planned_key_commands.push(PlannedKeyCommand { reply: Some(reply), has_txn_step: change.is_some() });
+        self.planned_key_commands.push(PlannedKeyCommand { precomputed_reply: Some(reply), has_txn_step: change.is_some() });
         if let Some(change) = change {
-            self.write_amplification_bytes += change.bytes().saturating_sub(part.bytes());
+            self.write_amplification_bytes += change.written_value_bytes().saturating_sub(part.value_argument_bytes());
             let (edit, ttl) = to_edit_and_ttl(change);
             self.steps.push(Step::Write(key.clone(), edit, ttl));
         }
@@ -159,10 +159,10 @@ impl GroupPlan {
             return None;
         }
         let mut program = Program { then: std::mem::take(&mut self.steps), ..Program::default() };
-        for read in &self.read_keys {
-            if read.first_use.is_some_and(|index| index < self.command_count()) {
-                let when = read.observed.found.as_ref().map_or(When::Absent, |found| When::Version(found.version));
-                program.conditions.push((read.key.clone(), KeyCondition::When(when)));
+        for read in &self.prefetched_keys {
+            if read.first_command_index.is_some_and(|index| index < self.command_count()) {
+                let when = read.observed.found_value.as_ref().map_or(When::Absent, |found| When::Version(found.version));
+                program.conditions.push((read.key.clone(), KeyCondition::ExistenceOrVersion(when)));
             }
         }
         Some(program)
@@ -179,9 +179,9 @@ impl GroupPlan {
     /// Returns the number of leading commands whose keys are unchanged in `later`, a second read of the same keys.
     pub fn count_leading_unchanged_commands(&self, later: &[ObservedKey]) -> usize {
         let mut commands = self.command_count();
-        for (read, later) in self.read_keys.iter().zip(later) {
+        for (read, later) in self.prefetched_keys.iter().zip(later) {
             if later.may_be_stale || !later.is_unchanged_since(&read.observed) {
-                commands = commands.min(read.first_use.unwrap_or(commands));
+                commands = commands.min(read.first_command_index.unwrap_or(commands));
             }
         }
         commands
@@ -195,9 +195,9 @@ impl GroupPlan {
         for command in commands {
             let (parts, combine) = command.command;
             let mut key_replies = Vec::with_capacity(parts.len());
-            for ((_, part), PlannedKeyCommand { reply, has_txn_step: has_step }) in parts.iter().zip(&mut planned) {
+            for ((_, part), PlannedKeyCommand { precomputed_reply: reply, has_txn_step: has_step }) in parts.iter().zip(&mut planned) {
                 let result = if has_step { results.next() } else { None };
-                key_replies.push(reply.unwrap_or_else(|| part.step_reply(result)));
+                key_replies.push(reply.unwrap_or_else(|| part.step_result_to_reply(result)));
             }
             replies.push(combine.merge(key_replies));
         }
@@ -210,7 +210,7 @@ mod tests {
     use matrixkv_base::wire::{Edit, FoundValue, Ttl};
 
     use super::{
-        super::group::tests::{CLOCK, described, parsed},
+        super::group::tests::{CLOCK, to_pipelined_commands, parsed},
         *,
     };
 
@@ -218,7 +218,7 @@ mod tests {
     fn observed(version: u64, is_in_doubt: bool) -> ObservedKey {
         let found = Some(FoundValue { value: "7".into(), version, millis_left: None });
         ObservedKey {
-            found,
+            found_value: found,
             expires_at_ms: None,
             revision: version,
             last_removal_revision: 0,
@@ -227,11 +227,11 @@ mod tests {
         }
     }
 
-    fn plan(pipeline: &'static str, observed: Vec<ObservedKey>) -> GroupPlan {
+    fn plan(pipeline: &'static str, observed: Vec<ObservedKey>) -> CommandGroupPlan {
         let commands = parsed(pipeline);
-        let commands = described(&commands);
+        let commands = to_pipelined_commands(&commands);
         let commands = Vec::from_iter(&commands);
-        GroupPlan::new(&commands, &keys_to_read(&commands), observed, CLOCK, 100)
+        CommandGroupPlan::new(&commands, &keys_to_read(&commands), observed, CLOCK, 100)
     }
 
     #[test]
@@ -239,7 +239,7 @@ mod tests {
         let mut plan =
             plan("INCR a; INCR b; EXISTS b; SET b 1 NX; DEL c; GET d", vec![observed(3, false), observed(4, true)]);
         let program = plan.take_program().unwrap();
-        assert_eq!(program.conditions, [("b".into(), KeyCondition::When(When::Version(3)))]);
+        assert_eq!(program.conditions, [("b".into(), KeyCondition::ExistenceOrVersion(When::Version(3)))]);
         assert_eq!(program.then[0], Step::Write("a".into(), Edit::Add(1), Ttl::Keep));
         assert_eq!(program.then[1], Step::Write("b".into(), Edit::Put("8".into()), Ttl::Keep));
         assert_eq!([0, 1, 2, 3].map(|steps| plan.commands_completed_by(steps)), [0, 1, 4, 5]);

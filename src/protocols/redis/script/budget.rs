@@ -43,7 +43,7 @@ impl ScriptBudget {
     }
 
     /// Consumes `steps` steps. Once any limit has been exceeded, this and all later calls fail.
-    pub fn spend(&self, steps: u64) -> mlua::Result<()> {
+    pub fn consume_steps(&self, steps: u64) -> mlua::Result<()> {
         let Some(left) = self.steps_left.get().checked_sub(steps) else {
             return Err(self.abort(format!("the script takes more than {STEPS_MAX} instructions")));
         };

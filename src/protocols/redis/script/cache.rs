@@ -29,14 +29,14 @@ const SCRIPT_SOURCE_BYTES_MAX: usize = 64 << 10;
 /// The maximum number of scripts in one cache. A new script evicts the one with the lowest [`EvictionRank`].
 const SCRIPTS_MAX: usize = 4096;
 /// The maximum total size in bytes of the scripts in one cache.
-const CACHE_BYTES_MAX: usize = 4 << 20;
+const SCRIPT_CACHE_BYTES_MAX: usize = 4 << 20;
 /// The maximum number of scripts that run concurrently. Each needs a thread, and memory.
 const RUNNING_SCRIPTS_MAX: usize = 2;
 
 /// A node's cached scripts, and the limit on concurrently running scripts.
 pub struct Scripts {
     caches: Mutex<ScriptCaches>,
-    threads: ScriptThreads,
+    threads: ScriptThreadLimiter,
 }
 
 /// Separate script caches for users with and without write permission, so that read-only users cannot evict everyone
@@ -53,7 +53,7 @@ struct ScriptCache {
     by_sha: BTreeMap<String, (Bytes, EvictionRank)>,
     by_rank: BTreeMap<EvictionRank, String>,
     bytes: usize,
-    use_clock: u64,
+    lru_counter: u64,
 }
 
 /// The eviction priority of a cached script. The lowest rank is evicted first.
@@ -67,13 +67,13 @@ struct EvictionRank {
 
 /// Limits the number of scripts that run concurrently. Further scripts wait for a thread.
 #[derive(Clone)]
-pub struct ScriptThreads(Arc<Semaphore>);
+pub struct ScriptThreadLimiter(Arc<Semaphore>);
 
 /// An invocation of a script, with its keys and arguments.
 #[derive(Clone)]
 pub struct ScriptCall {
     pub script: Script,
-    pub threads: ScriptThreads,
+    pub threads: ScriptThreadLimiter,
 }
 
 impl ScriptCall {
@@ -83,7 +83,7 @@ impl ScriptCall {
     }
 }
 
-impl ScriptThreads {
+impl ScriptThreadLimiter {
     /// Waits for a permit, and runs `work` on a thread outside the async runtime. The permit is held until `work`
     /// returns, even if the client has disconnected.
     pub async fn run<T: Send + 'static>(
@@ -107,7 +107,7 @@ impl ScriptThreads {
 
 impl Default for Scripts {
     fn default() -> Scripts {
-        Scripts { caches: Mutex::default(), threads: ScriptThreads(semaphore("running scripts", RUNNING_SCRIPTS_MAX)) }
+        Scripts { caches: Mutex::default(), threads: ScriptThreadLimiter(semaphore("running scripts", RUNNING_SCRIPTS_MAX)) }
     }
 }
 
@@ -130,7 +130,7 @@ impl Scripts {
         args: &[Bytes],
         batch: &CommandBatch,
     ) -> Result<Result<ScriptCall, InvalidCommand>, CommandError> {
-        let (keys, rest) = match split_keys(&args[1], &args[2..]) {
+        let (keys, rest) = match split_keys_from_args(&args[1], &args[2..]) {
             Ok(split) => split,
             Err(reason) => return Ok(Err(reason)),
         };
@@ -154,7 +154,7 @@ impl Scripts {
     }
 
     /// Handles `SCRIPT LOAD`, `SCRIPT EXISTS` and `SCRIPT FLUSH`.
-    pub async fn command(&self, args: &[Bytes], batch: &CommandBatch) -> Result<Reply, CommandError> {
+    pub async fn handle_script_command(&self, args: &[Bytes], batch: &CommandBatch) -> Result<Reply, CommandError> {
         let is_mode = |mode: &Bytes| matches!(&to_keyword(mode)[..], "SYNC" | "ASYNC");
         Ok(match (&to_keyword(&args[0])[..], &args[1..]) {
             ("LOAD", [source]) => self.load(source, true, batch).await?.map_or_else(Reply::from, Reply::text),
@@ -214,8 +214,8 @@ impl ScriptCache {
     fn touch(&mut self, sha: &str, is_used_by_hash: bool) -> Option<Bytes> {
         let (source, rank) = self.by_sha.get_mut(sha)?;
         let sha = self.by_rank.remove(rank).expect("each script has a rank");
-        self.use_clock += 1;
-        *rank = EvictionRank { is_used_by_hash: rank.is_used_by_hash || is_used_by_hash, last_use: self.use_clock };
+        self.lru_counter += 1;
+        *rank = EvictionRank { is_used_by_hash: rank.is_used_by_hash || is_used_by_hash, last_use: self.lru_counter };
         self.by_rank.insert(*rank, sha);
         Some(source.clone())
     }
@@ -225,20 +225,20 @@ impl ScriptCache {
             return;
         }
         self.bytes += source.len();
-        while (self.by_sha.len() >= SCRIPTS_MAX || self.bytes > CACHE_BYTES_MAX)
+        while (self.by_sha.len() >= SCRIPTS_MAX || self.bytes > SCRIPT_CACHE_BYTES_MAX)
             && let Some((_, lowest)) = self.by_rank.pop_first()
         {
             self.bytes -= self.by_sha.remove(&lowest).map_or(0, |(source, _)| source.len());
         }
-        self.use_clock += 1;
-        let rank = EvictionRank { is_used_by_hash, last_use: self.use_clock };
+        self.lru_counter += 1;
+        let rank = EvictionRank { is_used_by_hash, last_use: self.lru_counter };
         self.by_sha.insert(sha.to_owned(), (source.clone(), rank));
         self.by_rank.insert(rank, sha.to_owned());
     }
 }
 
 /// Splits the arguments of a script into its `count` keys and the remaining arguments.
-fn split_keys<'a>(count: &Bytes, args: &'a [Bytes]) -> Result<(&'a [Bytes], &'a [Bytes]), InvalidCommand> {
+fn split_keys_from_args<'a>(count: &Bytes, args: &'a [Bytes]) -> Result<(&'a [Bytes], &'a [Bytes]), InvalidCommand> {
     let count = usize::try_from(integer_argument(count)?).map_err(|_| "ERR Number of keys can't be negative")?;
     args.split_at_checked(count).ok_or_else(|| "ERR Number of keys can't be greater than number of args".into())
 }
@@ -254,7 +254,7 @@ mod tests {
         assert_eq!((cache.by_sha.len(), cache.by_sha.contains_key("0")), (SCRIPTS_MAX, false));
         let long = Bytes::from(vec![b' '; SCRIPT_SOURCE_BYTES_MAX]);
         (0..100).for_each(|number| cache.add(&format!("long {number}"), &long, true));
-        assert_eq!((cache.bytes, cache.by_rank.len()), (CACHE_BYTES_MAX, CACHE_BYTES_MAX / SCRIPT_SOURCE_BYTES_MAX));
+        assert_eq!((cache.bytes, cache.by_rank.len()), (SCRIPT_CACHE_BYTES_MAX, SCRIPT_CACHE_BYTES_MAX / SCRIPT_SOURCE_BYTES_MAX));
     }
 
     #[test]

@@ -17,7 +17,7 @@ pub(super) fn sha1_hex(bytes: &[u8]) -> String {
 /// Converts a command's reply into a Lua value. Each item is charged to the budget, since Lua compares a new string
 /// with all strings that have the same hash, which can make a long list slow.
 pub(super) fn to_lua(lua: &Lua, budget: &ScriptBudget, reply: Reply) -> mlua::Result<Value> {
-    budget.spend(1)?;
+    budget.consume_steps(1)?;
     Ok(match reply {
         Reply::Status(text) => Value::Table(lua.create_table_from([("ok", &*text)])?),
         Reply::Error(text) => Value::Table(lua.create_table_from([("err", text)])?),
@@ -41,8 +41,8 @@ pub(super) struct ReplyBuilder<'a> {
 }
 
 impl ReplyBuilder<'_> {
-    pub fn reply(&mut self, value: &Value, depth: usize) -> mlua::Result<Reply> {
-        self.budget.spend(1)?;
+    pub fn convert_lua_value(&mut self, value: &Value, depth: usize) -> mlua::Result<Reply> {
+        self.budget.consume_steps(1)?;
         self.charge_bytes(size_of::<Reply>())?;
         Ok(match value {
             Value::Boolean(true) => Reply::Number(1),
@@ -55,12 +55,12 @@ impl ReplyBuilder<'_> {
             Value::Table(_) if depth >= DEPTH_MAX => {
                 return Err(self.budget.abort(format!("the script's reply has more than {DEPTH_MAX} levels")));
             }
-            Value::Table(table) => self.table(table, depth)?,
+            Value::Table(table) => self.convert_table(table, depth)?,
             _ => Reply::Nil,
         })
     }
 
-    fn table(&mut self, table: &Table, depth: usize) -> mlua::Result<Reply> {
+    fn convert_table(&mut self, table: &Table, depth: usize) -> mlua::Result<Reply> {
         if let Some(text) = self.string_field(table, "err")? {
             return Ok(Reply::Error(text));
         }
@@ -73,7 +73,7 @@ impl ReplyBuilder<'_> {
         if let Value::Table(verbatim) = table.raw_get("verbatim_string")?
             && let text @ Value::String(_) = verbatim.raw_get("string")?
         {
-            return self.reply(&text, depth);
+            return self.convert_lua_value(&text, depth);
         }
         let double: Value = table.raw_get("double")?;
         if let Some(number) = double.as_number().or(double.as_integer().map(|number| number as f64)) {
@@ -83,19 +83,19 @@ impl ReplyBuilder<'_> {
             let mut pairs = Vec::new();
             for pair in map.pairs::<Value, Value>() {
                 let (name, value) = pair?;
-                pairs.push((self.reply(&name, depth + 1)?, self.reply(&value, depth + 1)?));
+                pairs.push((self.convert_lua_value(&name, depth + 1)?, self.convert_lua_value(&value, depth + 1)?));
             }
             return Ok(Reply::Map(pairs));
         }
         if let Value::Table(set) = table.raw_get("set")? {
-            let members = set.pairs::<Value, Value>().map(|pair| self.reply(&pair?.0, depth + 1));
+            let members = set.pairs::<Value, Value>().map(|pair| self.convert_lua_value(&pair?.0, depth + 1));
             return members.collect::<Result<_, _>>().map(Reply::List);
         }
         let mut items = Vec::new();
         loop {
             match table.raw_get(items.len() + 1)? {
                 Value::Nil => return Ok(Reply::List(items)),
-                item => items.push(self.reply(&item, depth + 1)?),
+                item => items.push(self.convert_lua_value(&item, depth + 1)?),
             }
         }
     }

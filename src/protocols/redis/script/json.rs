@@ -25,9 +25,9 @@ pub(super) enum DecodeError {
 /// Decodes a JSON text into a Lua value. `null` becomes `cjson.null`.
 pub(super) fn decode(lua: &Lua, budget: &ScriptBudget, text: &[u8]) -> Result<Value, DecodeError> {
     let mut parser = Parser { lua, budget, text, offset: 0 };
-    let value = parser.value()?;
+    let value = parser.parse_value()?;
     // cjson reads a C string, which ends at a zero byte.
-    if matches!(parser.peek(), None | Some(0)) { Ok(value) } else { Err(parser.expected("the end")) }
+    if matches!(parser.peek(), None | Some(0)) { Ok(value) } else { Err(parser.syntax_error("the end")) }
 }
 
 struct Parser<'a> {
@@ -49,7 +49,7 @@ struct UnclosedContainer {
 impl<'a> Parser<'a> {
     /// Parses a complete value. Uses a loop rather than recursion, because [`DEPTH_MAX`] nested calls could overflow
     /// the thread's stack.
-    fn value(&mut self) -> Result<Value, DecodeError> {
+    fn parse_value(&mut self) -> Result<Value, DecodeError> {
         let mut open = Vec::new();
         let root = self.begin_value(&mut open)?;
         while let Some(innermost) = open.last_mut() {
@@ -58,11 +58,11 @@ impl<'a> Parser<'a> {
                 continue;
             }
             if innermost.item_count > 0 && !self.skip(b',') {
-                return Err(self.expected("a comma or a closing bracket"));
+                return Err(self.syntax_error("a comma or a closing bracket"));
             }
             innermost.item_count += 1;
             let key = if innermost.closing_bracket == b'}' {
-                self.field_name()?
+                self.parse_field_name()?
             } else {
                 Value::Integer(innermost.item_count)
             };
@@ -75,15 +75,15 @@ impl<'a> Parser<'a> {
     /// Parses the start of the next value. An array or an object is returned as an empty table, and pushed onto `open`
     /// to be filled.
     fn begin_value(&mut self, open: &mut Vec<UnclosedContainer>) -> Result<Value, DecodeError> {
-        self.budget.spend(1)?;
+        self.budget.consume_steps(1)?;
         let closing_bracket = match self.peek() {
             Some(b'[') => b']',
             Some(b'{') => b'}',
-            Some(b'"') => return self.string(),
-            _ => return self.literal(),
+            Some(b'"') => return self.parse_string(),
+            _ => return self.parse_literal(),
         };
         if open.len() >= DEPTH_MAX {
-            return Err(self.expected("fewer nested data structures"));
+            return Err(self.syntax_error("fewer nested data structures"));
         }
         self.offset += 1;
         let table = self.lua.create_table()?;
@@ -91,13 +91,13 @@ impl<'a> Parser<'a> {
         Ok(Value::Table(table))
     }
 
-    fn field_name(&mut self) -> Result<Value, DecodeError> {
-        let name = self.string()?;
-        if self.skip(b':') { Ok(name) } else { Err(self.expected("a colon")) }
+    fn parse_field_name(&mut self) -> Result<Value, DecodeError> {
+        let name = self.parse_string()?;
+        if self.skip(b':') { Ok(name) } else { Err(self.syntax_error("a colon")) }
     }
 
-    fn literal(&mut self) -> Result<Value, DecodeError> {
-        let invalid = self.expected("a value");
+    fn parse_literal(&mut self) -> Result<Value, DecodeError> {
+        let invalid = self.syntax_error("a value");
         match self.take_while(|byte| byte.is_ascii_alphanumeric() || b"+-.".contains(&byte)) {
             b"null" => Ok(Value::NULL),
             b"true" => Ok(Value::Boolean(true)),
@@ -114,9 +114,9 @@ impl<'a> Parser<'a> {
         }
     }
 
-    fn string(&mut self) -> Result<Value, DecodeError> {
+    fn parse_string(&mut self) -> Result<Value, DecodeError> {
         if !self.skip(b'"') {
-            return Err(self.expected("a string"));
+            return Err(self.syntax_error("a string"));
         }
         let mut bytes = Vec::new();
         loop {
@@ -124,16 +124,16 @@ impl<'a> Parser<'a> {
             match self.take(1) {
                 Some(b"\"") => return Ok(Value::String(self.lua.create_string(bytes)?)),
                 Some(b"\\") => {
-                    let letter = self.escape().ok_or_else(|| self.expected("a valid escape"))?;
+                    let letter = self.parse_escape().ok_or_else(|| self.syntax_error("a valid escape"))?;
                     bytes.extend_from_slice(letter.encode_utf8(&mut [0; 4]).as_bytes());
                 }
-                _ => return Err(self.expected("the end of the string")),
+                _ => return Err(self.syntax_error("the end of the string")),
             }
         }
     }
 
     /// Parses the escape sequence after a backslash, and returns the character that it denotes.
-    fn escape(&mut self) -> Option<char> {
+    fn parse_escape(&mut self) -> Option<char> {
         match self.take(1)?[0] {
             byte @ (b'"' | b'\\' | b'/') => Some(byte.into()),
             b'b' => Some('\x08'),
@@ -142,17 +142,17 @@ impl<'a> Parser<'a> {
             b'r' => Some('\r'),
             b't' => Some('\t'),
             b'u' => {
-                let first = self.code_unit()?;
+                let first = self.parse_utf16_code_unit()?;
                 char::from_u32(first.into()).or_else(|| {
                     self.take(2).filter(|mark| *mark == b"\\u")?;
-                    char::decode_utf16([first, self.code_unit()?]).next()?.ok()
+                    char::decode_utf16([first, self.parse_utf16_code_unit()?]).next()?.ok()
                 })
             }
             _ => None,
         }
     }
 
-    fn code_unit(&mut self) -> Option<u16> {
+    fn parse_utf16_code_unit(&mut self) -> Option<u16> {
         self.take(4)?.iter().try_fold(0, |unit, digit| Some(unit * 16 + char::from(*digit).to_digit(16)? as u16))
     }
 
@@ -181,7 +181,7 @@ impl<'a> Parser<'a> {
         &self.text[start..self.offset]
     }
 
-    fn expected(&self, expected: &'static str) -> DecodeError {
+    fn syntax_error(&self, expected: &'static str) -> DecodeError {
         DecodeError::Syntax { expected, at: self.offset }
     }
 }

@@ -69,7 +69,7 @@ pub fn run(script: &Script, draft: &mut TxnWorkingSet, budget: &Rc<ScriptBudget>
 }
 
 /// Returns whether `command` is a `SELECT` or a `COPY` that names a database other than 0.
-fn names_other_database(command: &Command) -> bool {
+fn targets_nonzero_database(command: &Command) -> bool {
     match command {
         Command::Invalid(reason) => *reason == InvalidCommand::DbIndexOutOfRange,
         Command::Other(CommandName::Select, args) => check_database(&args[0]) == Err(InvalidCommand::DbIndexOutOfRange),
@@ -91,24 +91,24 @@ fn load_function(lua: &Lua, source: &[u8]) -> mlua::Result<Function> {
 fn evaluate(script: &Script, draft: &mut TxnWorkingSet, budget: &Rc<ScriptBudget>) -> mlua::Result<Reply> {
     let lua = new_state(StdLib::STRING | StdLib::TABLE | StdLib::MATH, budget)?;
     let mut reply_builder = ReplyBuilder { budget, bytes_left: draft.limits.body_bytes_max };
-    let commands = RefCell::new(CommandRunner { script, declared_keys: script.keys.iter().collect(), draft, budget });
+    let commands = RefCell::new(CommandRunner { script, declared_keys: script.keys.iter().collect(), working_set: draft, budget });
     let host = host_function_table(&lua, script, budget)?;
     let (is_done, result): (bool, Value) = lua.scope(|scope| {
         let command =
-            |lua: &Lua, (words, must_be_known)| to_lua(lua, budget, commands.borrow_mut().run(&words, must_be_known)?);
+            |lua: &Lua, (words, must_be_known)| to_lua(lua, budget, commands.borrow_mut().run_redis_command(&words, must_be_known)?);
         host.raw_set("command", scope.create_function(command)?)?;
         let runner: Function = lua.load(include_str!("prelude.lua")).set_name("=library").call(&host)?;
         let counted = budget.clone();
         let count = move |_: &Lua, _: &mlua::debug::Debug| {
-            counted.spend(INSTRUCTIONS_PER_BUDGET_CHECK.into()).map(|()| VmState::Continue)
+            counted.consume_steps(INSTRUCTIONS_PER_BUDGET_CHECK.into()).map(|()| VmState::Continue)
         };
         lua.set_hook(HookTriggers::new().every_nth_instruction(INSTRUCTIONS_PER_BUDGET_CHECK), count)?;
         runner.call(load_function(&lua, &script.source)?)
     })?;
     // Check the time limit once more after the script has ended. The Lua hook checks it only every `INSTRUCTIONS_PER_BUDGET_CHECK`
     // instructions, so never for a very short script, and a transaction may have thousands of short scripts.
-    budget.spend(0)?;
-    let (false, Value::Table(error)) = (is_done, &result) else { return reply_builder.reply(&result, 0) };
+    budget.consume_steps(0)?;
+    let (false, Value::Table(error)) = (is_done, &result) else { return reply_builder.convert_lua_value(&result, 0) };
     let reason = reply_builder.string_field(error, "err")?.unwrap_or_else(|| "ERR unknown error".into());
     let in_text = || reason.split_once("user_script:")?.1.split_once(':')?.0.parse().ok();
     let line = error.raw_get::<u32>("line").ok().or_else(in_text);
@@ -128,10 +128,10 @@ fn host_function_table(lua: &Lua, script: &Script, budget: &Rc<ScriptBudget>) ->
     host.raw_set("version", server::REDIS_VERSION)?;
     host.raw_set("version_number", server::REDIS_VERSION_NUMBER)?;
     let functions = HostFunctions { lua, host: &host, budget };
-    functions.add("spend", |_, budget, steps: f64| budget.spend(steps as u64))?;
+    functions.add("spend", |_, budget, steps: f64| budget.consume_steps(steps as u64))?;
     functions.add(
         "check",
-        |_, budget, is_fatal| if is_fatal { Err(budget.abort_out_of_memory()) } else { budget.spend(0) },
+        |_, budget, is_fatal| if is_fatal { Err(budget.abort_out_of_memory()) } else { budget.consume_steps(0) },
     )?;
     functions.add("lack", |_, budget, name: String| Err::<(), _>(budget.abort(format!("scripts have no '{name}'"))))?;
     functions.add("search", find_pattern)?;
@@ -194,7 +194,7 @@ fn find_pattern(
 ) -> mlua::Result<MultiValue> {
     let text = text.as_bytes();
     let pattern = pattern.as_bytes();
-    let charge = |steps| budget.spend(steps).is_ok();
+    let charge = |steps| budget.consume_steps(steps).is_ok();
     let mut search = PatternMatcher::new(&text, &charge);
     let from = from.min(text.len());
     let found = match (&mode.as_bytes()[..], &pattern[..]) {
@@ -203,7 +203,7 @@ fn find_pattern(
         (b"find" | b"first", [b'^', pattern @ ..]) => search.find(pattern, from, true),
         (_, pattern) => search.find(pattern, from, false),
     };
-    budget.spend(search.uncharged_steps)?;
+    budget.consume_steps(search.uncharged_steps)?;
     let range = match found {
         Ok(Some(range)) => range,
         Err(MatchError::InvalidPattern(reason)) => return (false, reason).into_lua_multi(lua),
@@ -222,7 +222,7 @@ fn find_pattern(
 
 /// Quotes a string as `cjson.encode` does, leaving non-ASCII bytes unchanged.
 fn quote_json_string(lua: &Lua, budget: &ScriptBudget, text: LuaString) -> mlua::Result<(bool, LuaString)> {
-    budget.spend(text.as_bytes().len() as u64)?;
+    budget.consume_steps(text.as_bytes().len() as u64)?;
     let mut quoted = vec![b'"'];
     for byte in text.as_bytes().iter().copied() {
         match byte {
@@ -243,7 +243,7 @@ fn quote_json_string(lua: &Lua, budget: &ScriptBudget, text: LuaString) -> mlua:
 struct CommandRunner<'a> {
     script: &'a Script,
     declared_keys: BTreeSet<&'a Bytes>,
-    draft: &'a mut TxnWorkingSet,
+    working_set: &'a mut TxnWorkingSet,
     budget: &'a ScriptBudget,
 }
 
@@ -251,17 +251,17 @@ impl CommandRunner<'_> {
     /// Executes one Redis command that the script has called. If `must_be_known` is set, an unsupported command or a
     /// database other than 0 aborts the whole transaction instead of returning an error to the script. A script written
     /// for Redis does not expect those errors, and would otherwise be left half applied.
-    fn run(&mut self, words: &Table, must_be_known: bool) -> mlua::Result<Reply> {
+    fn run_redis_command(&mut self, words: &Table, must_be_known: bool) -> mlua::Result<Reply> {
         let request = self.build_request(words)?;
         let error = |reason: &str| Ok(Reply::Error(reason.into()));
-        match parse(&request, self.draft.clock.unix_millis) {
+        match parse(&request, self.working_set.clock.unix_millis) {
             Ok(Command::OnKeys(_, command)) => self.run_key_command(&command),
-            Ok(command) if must_be_known && names_other_database(&command) => {
+            Ok(command) if must_be_known && targets_nonzero_database(&command) => {
                 Err(self.budget.abort("the script uses a database other than 0".into()))
             }
             Ok(Command::Invalid(reason)) => Ok(reason.into()),
             Ok(Command::Other(name, args)) => {
-                match server::stateless_reply(name, &args, Duration::from_millis(self.draft.clock.unix_millis)) {
+                match server::stateless_reply(name, &args, Duration::from_millis(self.working_set.clock.unix_millis)) {
                     Some(reply) => Ok(reply),
                     None if must_be_known => {
                         let command = printable_prefix(&request[0], ERROR_EXCERPT_BYTES_MAX);
@@ -283,7 +283,7 @@ impl CommandRunner<'_> {
         for word in words.sequence_values::<LuaString>() {
             let word = word?;
             bytes += word.as_bytes().len();
-            if bytes > self.draft.limits.body_bytes_max {
+            if bytes > self.working_set.limits.body_bytes_max {
                 return Err(self.budget.abort("a command of the script is too long (limits.body-bytes-max)".into()));
             }
             request.push(Bytes::copy_from_slice(&word.as_bytes()));
@@ -299,7 +299,7 @@ impl CommandRunner<'_> {
             let key = printable_prefix(&empty_key::to_client_key(key.clone()), ERROR_EXCERPT_BYTES_MAX);
             return Err(self.budget.abort(format!("the script uses the key '{key}', which is not among its KEYS")));
         }
-        let reply = self.draft.run(command).map_err(|failure| self.budget.abort(failure.to_string()))?;
+        let reply = self.working_set.run(command).map_err(|failure| self.budget.abort(failure.to_string()))?;
         // Check the reply's size before converting it to Lua values. The conversion copies each value in the reply,
         // even if the same value occurs thousands of times.
         if reply.bytes() > self.budget.memory_max {

@@ -80,14 +80,14 @@ impl Content {
     /// and the parts up to the mark of the head that it has, and the rows that count the applier's transactions.
     pub fn without_dead_rows(&self, mut range: KeyRange) -> Vec<KeyRange> {
         let names =
-            self.rows.keys().filter(|key| range.contains(key)).filter_map(|key| rows::RowKeys::keyspace_of(key));
+            self.rows.keys().filter(|key| range.contains(key)).filter_map(|key| rows::RowKeyBuilder::keyspace_of(key));
         let mut parts = Vec::new();
-        for rows in BTreeSet::from_iter(names).into_iter().map(rows::RowKeys::for_keyspace) {
+        for rows in BTreeSet::from_iter(names).into_iter().map(rows::RowKeyBuilder::for_keyspace) {
             let head = self.rows.get(&rows.head_row_key()[..]).map(|(value, _)| value.clone().into());
             let Ok(Head { applied, .. }) = Head::decode_row(head.as_ref()) else { continue };
             let dead = [
                 (rows.log_row_key(0), rows.log_row_key(applied + 1).into()),
-                (rows.staged_part_key(0, 0, 0), rows.staged_part_key(applied, 0, 0).into()),
+                (rows.commit_part_row_key(0, 0, 0), rows.commit_part_row_key(applied, 0, 0).into()),
                 (rows.legacy_fencing_token_key(), KeyRange::of_prefix(&rows.legacy_fencing_token_key()).end),
             ];
             for (start, end) in dead {

@@ -116,7 +116,7 @@ impl Caller {
     ) -> Result<R, Status> {
         let connection = self.connect().await?;
         let first = async {
-            let mut responses = connection.responses(method, request).await?;
+            let mut responses = connection.call_server_streaming(method, request).await?;
             responses.next().await?.ok_or(Status::new(Code::UNKNOWN, "the stream has no response"))
         };
         self.finish(first).await
@@ -200,7 +200,7 @@ impl Caller {
             let socket = env.connect(&address).await.map_err(Status::unavailable)?;
             let spawning = env.clone();
             let spawner = Spawner(Arc::new(move |task| spawning.spawn("etcd client", task)));
-            let mut connection = Connection::with_window(Box::new(socket), &address, spawner, window).await?;
+            let mut connection = Connection::open_with_flow_window(Box::new(socket), &address, spawner, window).await?;
             if has_users {
                 // This fails until the node has heard of the user, so no call reaches the keyspace without users.
                 let login = AuthenticateRequest { name: name.into(), password: token.into() };

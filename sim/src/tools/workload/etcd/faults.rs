@@ -10,7 +10,7 @@ use madsim::time::timeout;
 use matrixkv::{
     etcd_layer::{
         proto::{Empty, StatusResponse},
-        rows::RowKeys,
+        rows::RowKeyBuilder,
     },
     types::{Rng, Shard},
 };
@@ -63,8 +63,8 @@ pub async fn harm_keyspace(mut caller: Caller, plan: &Plan) {
     }
 }
 
-fn rows_of(world: &World) -> RowKeys {
-    RowKeys::for_keyspace(if world.knobs().has_users { login::NAME } else { "" })
+fn rows_of(world: &World) -> RowKeyBuilder {
+    RowKeyBuilder::for_keyspace(if world.knobs().has_users { login::NAME } else { "" })
 }
 
 fn shard_of_head(world: &World) -> Option<Shard> {
@@ -90,7 +90,7 @@ pub async fn move_leader(world: &World, rng: &mut Rng) {
     world.record().count("etcd leaders moved", command(world, rng, "/operators", body).await.into());
 }
 
-async fn split(world: &World, rows: &RowKeys, rng: &mut Rng) {
+async fn split(world: &World, rows: &RowKeyBuilder, rng: &mut Rng) {
     let (current, logged) = (rows.current_value_key(&key(rng.below(KEYS))), rows.log_row_key(rng.below(100) as i64));
     let boundaries =
         [current, rows.log_row_key(0), logged, rows.head_row_key(), rows.lease_key(0), rows.applier_id_key()];

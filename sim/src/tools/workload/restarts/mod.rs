@@ -116,7 +116,7 @@ fn judge(node: usize, copy: &SimDisk) -> Result<Vec<(Invariant, String)>, Engine
     let config = Config::default();
     let config = StoreConfig::new(&config, config.cluster.clone());
     let store = Store::open(StoreId(1), Incarnation(1), config, Rng::new(0), &engine.view())?;
-    for (shard, why) in store.status().quarantined {
+    for (shard, why) in store.status().quarantine_reasons {
         found.push((Invariant::Quarantined, format!("its replica of {shard} would be out of service: {why}")));
     }
     // redb would otherwise write a clean shutdown.

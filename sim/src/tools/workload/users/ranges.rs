@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join;
 use matrixkv::{
-    api::watch::{Code, Event, Message, Parser, Position},
+    api::watch::{Code, Event, EventWithResumeToken, Parser, Position},
     types::Role,
 };
 use serde_json::json;
@@ -111,7 +111,7 @@ impl Users {
             let messages = messages(&called.text());
             messages.iter().try_for_each(|message| position.apply(message)).map_err(|why| why.to_string())?;
             let is_more =
-                |one: &Message| matches!(&one.event, Event::Put { key, .. } if key.starts_with(MORE.as_bytes()));
+                |one: &EventWithResumeToken| matches!(&one.event, Event::Put { key, .. } if key.starts_with(MORE.as_bytes()));
             let has_ended = messages.last().is_some_and(|last| matches!(last.event, Event::Error { .. }));
             if !has_ended || messages.iter().any(is_more) != may_read_more {
                 return Err(format!("does not follow the right to read {MORE}: {called}"));
@@ -123,7 +123,7 @@ impl Users {
     }
 }
 
-fn messages(body: &str) -> Vec<Message> {
+fn messages(body: &str) -> Vec<EventWithResumeToken> {
     let mut parser = Parser::default();
     parser.push(body.as_bytes());
     std::iter::from_fn(|| parser.next_message().ok()?).collect()

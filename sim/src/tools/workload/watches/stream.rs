@@ -6,7 +6,7 @@ use http_body_util::{BodyExt, Full};
 use hyper::{body::Incoming, client::conn::http1};
 use hyper_util::rt::TokioIo;
 use matrixkv::{
-    api::watch::{Message, Parser},
+    api::watch::{EventWithResumeToken, Parser},
     env::Platform,
 };
 
@@ -51,7 +51,7 @@ impl Stream {
     }
 
     /// The next message; `None` when the connection has ended. Fails with an event that cannot be read.
-    pub async fn next(&mut self) -> Result<Option<Message>, String> {
+    pub async fn next(&mut self) -> Result<Option<EventWithResumeToken>, String> {
         loop {
             if let Some(message) = self.parser.next_message().map_err(|error| error.to_string())? {
                 return Ok(Some(message));

@@ -16,7 +16,7 @@ use std::{
 use bytes::Bytes;
 use madsim::task::JoinHandle;
 use matrixkv::{
-    api::watch::{Code, Event, Message, Position},
+    api::watch::{Code, Event, EventWithResumeToken, Position},
     client::Client as Program,
     env::{Platform, within},
     types::{KeyRange, Rng},
@@ -322,15 +322,15 @@ impl Watch {
 
     /// Moves the position behind `message`. A token that goes back would repeat events, if the watch were resumed
     /// there.
-    fn advance(&mut self, message: &Message) -> Result<(), String> {
+    fn advance(&mut self, message: &EventWithResumeToken) -> Result<(), String> {
         let before = self.position.clone();
         self.position.apply(message).map_err(|why| why.to_string())?;
         let tokens = before.decoded_token().zip(self.position.decoded_token());
         let Some((old, new)) = tokens.filter(|_| !matches!(message.event, Event::ReadAgain { .. })) else {
             return Ok(());
         };
-        for (start, end, had) in old.spans.within(&old.start, &old.end) {
-            if let Some((key, _, has)) = new.spans.within(start, end).find(|(.., has)| *has < had) {
+        for (start, end, had) in old.delivered_revisions_by_range.within(&old.start, &old.end) {
+            if let Some((key, _, has)) = new.delivered_revisions_by_range.within(start, end).find(|(.., has)| *has < had) {
                 return Err(format!("its token goes back from revision {had:?} to {has:?} at {}", show::bytes(key)));
             }
         }

@@ -5,7 +5,7 @@
 use std::{collections::BTreeMap, fmt, ops::Bound, time::Duration};
 
 use bytes::Bytes;
-use matrixkv::types::{ChangeCause, KeyRange, RowChange, ShardId, TraceEvent};
+use matrixkv::types::{RowChangeCause, KeyRange, RowChange, ShardId, TraceEvent};
 
 use super::rows::Place;
 
@@ -65,8 +65,8 @@ impl Change {
     fn of(RowChange { cause, before, after, .. }: &RowChange) -> Option<Change> {
         match (cause, after.version) {
             _ if before.version == after.version => None,
-            (ChangeCause::RangeTombstoneSweep, _) => None,
-            (ChangeCause::Expiry, _) => Some(Change::Expire),
+            (RowChangeCause::RangeTombstoneSweep, _) => None,
+            (RowChangeCause::Expiry, _) => Some(Change::Expire),
             (_, Some(version)) => Some(Change::Put(version)),
             (_, None) => Some(Change::Delete),
         }
@@ -99,7 +99,7 @@ impl Changes {
         match fact {
             TraceEvent::RowChanged { index, command, step, change: row, .. } => {
                 let Some(change) = Change::of(row) else { return };
-                let is_of_transaction = matches!(row.cause, ChangeCause::Transaction { .. });
+                let is_of_transaction = matches!(row.cause, RowChangeCause::Transaction { .. });
                 let content = Content { hash: row.value_hash, has_ttl: row.after.expiry.is_some(), is_of_transaction };
                 let reports = Reports { at, losses: row.epoch.quorum_losses(), nodes: 0, content };
                 let of_key = self.of_keys.entry(row.key.clone()).or_default();

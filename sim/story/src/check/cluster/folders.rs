@@ -19,7 +19,7 @@ struct Saved {
 impl Folders {
     /// `node` reports `fact`.
     pub(super) fn fact(&mut self, node: usize, fact: &TraceEvent) {
-        if let TraceEvent::FencingPersisted { own, admitted, gone } = fact {
+        if let TraceEvent::FencingStatePersisted { own, admitted, gone } = fact {
             self.0.insert(node, Saved { own: *own, admitted: admitted.clone(), gone: gone.clone() });
         }
     }

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use matrixkv::types::{ChangeCause, RowChange, ShardId, TraceEvent};
+use matrixkv::types::{RowChangeCause, RowChange, ShardId, TraceEvent};
 
 #[derive(Clone)]
 pub(super) struct Removals {
@@ -29,7 +29,7 @@ impl Removals {
     pub fn fact(&mut self, node: usize, at: Duration, fact: &TraceEvent) {
         let TraceEvent::RowChanged { shard, change: RowChange { cause, before, after, .. }, .. } = fact else { return };
         // A key may come and go within one transaction.
-        if after.version.is_none() && (before.version.is_some() || matches!(cause, ChangeCause::Transaction { .. })) {
+        if after.version.is_none() && (before.version.is_some() || matches!(cause, RowChangeCause::Transaction { .. })) {
             self.add(node, *shard, at);
         }
     }

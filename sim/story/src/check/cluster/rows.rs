@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, ops::Bound};
 use bytes::Bytes;
 use matrixkv::{
     read_trace::ReadPosition,
-    types::{ChangeCause, Epoch, KeyRange, RowChange, ShardId, TraceEvent},
+    types::{RowChangeCause, Epoch, KeyRange, RowChange, ShardId, TraceEvent},
 };
 
 use crate::show;
@@ -32,7 +32,7 @@ impl Place {
     }
 
     pub fn of_change(index: u64, command: u32, step: u32, change: &RowChange) -> Place {
-        let is_own = !matches!(change.cause, ChangeCause::Expiry | ChangeCause::RangeTombstoneSweep);
+        let is_own = !matches!(change.cause, RowChangeCause::Expiry | RowChangeCause::RangeTombstoneSweep);
         Place { is_own, step, ..Place::of_command(change.epoch, index, command) }
     }
 }

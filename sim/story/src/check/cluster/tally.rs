@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use matrixkv::types::{StaleMessage, TraceEvent};
+use matrixkv::types::{StaleMessageKind, TraceEvent};
 
 /// Numbers that the facts add up to.
 #[derive(Clone, Debug, Default)]
@@ -36,7 +36,7 @@ pub struct Tally {
     /// Replicas put out of service.
     pub quarantined: u64,
     /// Messages that came too late, twice or too early.
-    pub stale: BTreeMap<StaleMessage, u64>,
+    pub stale: BTreeMap<StaleMessageKind, u64>,
 }
 
 impl Tally {

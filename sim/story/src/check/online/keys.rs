@@ -14,7 +14,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use matrixkv::types::{ChangeCause, KeyRange, ReplicaId, RowChange, RowState, ShardId, TraceEvent};
+use matrixkv::types::{RowChangeCause, KeyRange, ReplicaId, RowChange, TracedRowSummary, ShardId, TraceEvent};
 
 use super::{Check, Found, Invariant, Seen};
 use crate::{check::cluster::Place, show};
@@ -54,7 +54,7 @@ struct Link {
     shard: ShardId,
     losses: u64,
     time: u64,
-    after: RowState,
+    after: TracedRowSummary,
     is_locked: bool,
     /// The hash of the row that each replica has left.
     reports: Vec<(ReplicaId, u64)>,
@@ -201,8 +201,8 @@ impl Chain {
         }
         let mut deletions = commands.deletions(key, written?, Place { is_own: true, ..place });
         match cause {
-            ChangeCause::Merge => None,
-            ChangeCause::RangeTombstoneSweep => {
+            RowChangeCause::Merge => None,
+            RowChangeCause::RangeTombstoneSweep => {
                 deletions.next().is_none().then(|| format!("sweeps {}, which no client deleted", describe(*before)))
             }
             // The deletion may be lost with a majority.
@@ -213,7 +213,7 @@ impl Chain {
     }
 
     fn judge_version(&mut self, RowChange { cause, before, after, .. }: &RowChange) -> Option<String> {
-        if *cause == ChangeCause::Lock && (before.version, before.expiry) != (after.version, after.expiry) {
+        if *cause == RowChangeCause::Lock && (before.version, before.expiry) != (after.version, after.expiry) {
             return Some(format!("leaves {} without a write", describe(*after)));
         }
         let (version, highest) = (after.version?, self.highest_version);
@@ -223,7 +223,7 @@ impl Chain {
         }
         self.highest_version = highest.max(version);
         match cause {
-            ChangeCause::Write { is_done: true, .. } | ChangeCause::Transaction { .. } => {
+            RowChangeCause::Write { is_done: true, .. } | RowChangeCause::Transaction { .. } => {
                 (version <= highest).then(|| format!("writes version {version} after version {highest}"))
             }
             _ => (before.version != after.version).then(|| format!("sets version {version} without a write")),
@@ -231,7 +231,7 @@ impl Chain {
     }
 
     fn judge_id(&mut self, RowChange { cause, shard_time_millis: time, .. }: &RowChange) -> Option<String> {
-        let (ChangeCause::Write { id: Some(id), .. } | ChangeCause::Transaction { id: Some(id) }) = cause else {
+        let (RowChangeCause::Write { id: Some(id), .. } | RowChangeCause::Transaction { id: Some(id) }) = cause else {
             return None;
         };
         let millis = time.saturating_sub(self.ids.insert(*id, *time)?);
@@ -248,8 +248,8 @@ pub(super) fn is_primary_lock(key: &[u8]) -> bool {
 /// The content of a key that was locked changes only as its transaction releases it.
 fn judge_lock(RowChange { cause, before, after, is_locked, .. }: &RowChange) -> Option<String> {
     let is_changed = (before.version, before.expiry) != (after.version, after.expiry);
-    let is_settled = matches!(cause, ChangeCause::Transaction { .. }) && !is_locked;
-    (is_changed && !is_settled && *cause != ChangeCause::Merge)
+    let is_settled = matches!(cause, RowChangeCause::Transaction { .. }) && !is_locked;
+    (is_changed && !is_settled && *cause != RowChangeCause::Merge)
         .then(|| format!("changes a held key to {}: {cause:?}", describe(*after)))
 }
 
@@ -257,7 +257,7 @@ fn judge_lock(RowChange { cause, before, after, is_locked, .. }: &RowChange) -> 
 /// clients find a TTL that has become shorter.
 fn judge_merge(change: &RowChange, time_before: Option<u64>, was_locked: bool) -> Option<String> {
     let RowChange { cause, shard_time_millis: time, before, after, is_locked, .. } = change;
-    let earlier = time_before.filter(|_| *cause == ChangeCause::Merge)?;
+    let earlier = time_before.filter(|_| *cause == RowChangeCause::Merge)?;
     let had = before.expiry.map(|expiry| expiry.saturating_sub(earlier));
     let has = after.expiry.map(|expiry| expiry.saturating_sub(*time));
     let is_kept =
@@ -273,12 +273,12 @@ fn judge_time(
     if let Some(earlier) = time_before.filter(|earlier| earlier > time) {
         return Some(format!("goes back from the shard's time {earlier} ms to {time} ms"));
     }
-    let is_removed = *cause == ChangeCause::Expiry && before.version.is_some() && after.version.is_none();
+    let is_removed = *cause == RowChangeCause::Expiry && before.version.is_some() && after.version.is_none();
     let is_early = before.expiry.is_none_or(|expiry| expiry >= *time);
     (is_removed && is_early).then(|| format!("removes {} as expired at {time} ms", describe(*before)))
 }
 
-fn describe(RowState { hash, version, expiry, .. }: RowState) -> String {
+fn describe(TracedRowSummary { hash, version, expiry, .. }: TracedRowSummary) -> String {
     let until = expiry.map_or(String::new(), |expiry| format!(" until {expiry} ms"));
     match version {
         Some(version) => format!("version {version}{until} (row {hash:016x})"),
@@ -294,14 +294,14 @@ mod tests {
     use super::*;
     use crate::check::online::tests::Rig;
 
-    const WRITE: ChangeCause = ChangeCause::Write { id: None, is_done: true };
-    const NONE: RowState = RowState { hash: 0, bytes: 0, version: None, expiry: None };
+    const WRITE: RowChangeCause = RowChangeCause::Write { id: None, is_done: true };
+    const NONE: TracedRowSummary = TracedRowSummary { hash: 0, bytes: 0, version: None, expiry: None };
 
-    fn value(version: u64) -> RowState {
-        RowState { hash: version, bytes: 1, version: Some(version), expiry: Some(500) }
+    fn value(version: u64) -> TracedRowSummary {
+        TracedRowSummary { hash: version, bytes: 1, version: Some(version), expiry: Some(500) }
     }
 
-    fn change(cause: ChangeCause, time: u64, before: RowState, after: RowState) -> RowChange {
+    fn change(cause: RowChangeCause, time: u64, before: TracedRowSummary, after: TracedRowSummary) -> RowChange {
         RowChange {
             key: "k".into(),
             epoch: Epoch::FIRST,
@@ -363,7 +363,7 @@ mod tests {
     #[test]
     fn time_goes_on_and_a_value_stays_until_its_expiry() {
         let removed_at =
-            |time| judge([change(WRITE, 100, NONE, value(1)), change(ChangeCause::Expiry, time, value(1), NONE)]);
+            |time| judge([change(WRITE, 100, NONE, value(1)), change(RowChangeCause::Expiry, time, value(1), NONE)]);
         assert_eq!(removed_at(501), None);
         assert!(removed_at(500).unwrap().contains("as expired"));
         assert!(removed_at(99).unwrap().contains("goes back"));
@@ -372,8 +372,8 @@ mod tests {
     #[test]
     fn a_value_keeps_its_length_while_it_keeps_its_version() {
         let rewritten = |bytes| {
-            let after = RowState { hash: 9, bytes, ..value(1) };
-            judge([change(WRITE, 0, NONE, value(1)), change(ChangeCause::Expiry, 0, value(1), after)])
+            let after = TracedRowSummary { hash: 9, bytes, ..value(1) };
+            judge([change(WRITE, 0, NONE, value(1)), change(RowChangeCause::Expiry, 0, value(1), after)])
         };
         assert_eq!(rewritten(1), None);
         assert!(rewritten(0).unwrap().contains("0 of the 1 bytes"));
@@ -389,8 +389,8 @@ mod tests {
             apply(&mut keys, 1, 7, change).map(|(_, why)| why)
         };
         let merge = |expiry| {
-            let after = RowState { expiry: Some(expiry), ..value(1) };
-            RowChange { epoch: Epoch { conf_ver: 1, version: 9 }, ..change(ChangeCause::Merge, 30, value(1), after) }
+            let after = TracedRowSummary { expiry: Some(expiry), ..value(1) };
+            RowChange { epoch: Epoch { conf_ver: 1, version: 9 }, ..change(RowChangeCause::Merge, 30, value(1), after) }
         };
         assert_eq!(then(merge(130)), None);
         assert!(then(merge(500)).unwrap().contains("by a merge"));
@@ -406,32 +406,32 @@ mod tests {
             apply(&mut keys, 1, 7, change(WRITE, 0, NONE, value(1)));
             apply(&mut keys, 1, 9, change(cause, 0, value(1), NONE)).map(|(_, why)| why)
         };
-        assert_eq!((then(8, ChangeCause::RangeTombstoneSweep), then(6, WRITE)), (None, None));
-        assert_eq!(then(9, ChangeCause::RangeTombstoneSweep), None, "the deletion itself sweeps the first rows");
-        assert!(then(6, ChangeCause::RangeTombstoneSweep).unwrap().contains("no client deleted"));
+        assert_eq!((then(8, RowChangeCause::RangeTombstoneSweep), then(6, WRITE)), (None, None));
+        assert_eq!(then(9, RowChangeCause::RangeTombstoneSweep), None, "the deletion itself sweeps the first rows");
+        assert!(then(6, RowChangeCause::RangeTombstoneSweep).unwrap().contains("no client deleted"));
         assert!(then(8, WRITE).unwrap().contains("after its range was deleted"));
     }
 
     #[test]
     fn a_locked_key_changes_only_at_its_release() {
-        let locked = || RowChange { is_locked: true, ..change(ChangeCause::Lock, 0, value(1), value(1)) };
+        let locked = || RowChange { is_locked: true, ..change(RowChangeCause::Lock, 0, value(1), value(1)) };
         let then = |cause, is_locked| judge([locked(), RowChange { is_locked, ..change(cause, 501, value(1), NONE) }]);
-        assert_eq!(then(ChangeCause::Transaction { id: None }, false), None);
+        assert_eq!(then(RowChangeCause::Transaction { id: None }, false), None);
         for (cause, is_locked) in
-            [(WRITE, false), (ChangeCause::Expiry, false), (ChangeCause::Transaction { id: None }, true)]
+            [(WRITE, false), (RowChangeCause::Expiry, false), (RowChangeCause::Transaction { id: None }, true)]
         {
             assert!(then(cause, is_locked).unwrap().contains("changes a held key"));
         }
         let mut keys = Rig::<Keys>::default();
         apply(&mut keys, 1, 6, locked());
         assert!(keys.model.rows.locked().is_some());
-        apply(&mut keys, 1, 7, change(ChangeCause::Lock, 0, value(1), value(1)));
+        apply(&mut keys, 1, 7, change(RowChangeCause::Lock, 0, value(1), value(1)));
         assert_eq!(keys.model.rows.locked(), None);
     }
 
     #[test]
     fn an_id_is_applied_once_in_ten_minutes() {
-        let once = ChangeCause::Write { id: Some([1; 16]), is_done: true };
+        let once = RowChangeCause::Write { id: Some([1; 16]), is_done: true };
         let again_at = |time| judge([change(once, 1, NONE, value(1)), change(once, time, value(1), value(2))]);
         assert_eq!(again_at(600_002), None);
         assert!(again_at(600_001).unwrap().contains("with an id again"));

@@ -223,7 +223,7 @@ fn counts_others(replica: ReplicaId, shard: &Shard, voters: &[ReplicaId]) -> Opt
 
 #[cfg(test)]
 mod tests {
-    use matrixkv::types::{ChangeCause, Peer, PeerRole, RowChange, RowState};
+    use matrixkv::types::{RowChangeCause, Peer, PeerRole, RowChange, TracedRowSummary};
 
     use super::*;
     use crate::check::online::tests::Rig;
@@ -325,12 +325,12 @@ mod tests {
         }
         assert_eq!(ranges.fact(1, &described(shard(2, "m", "", 2, 5, &[22]))), None, "a late change of members");
         assert!(ranges.model.shards.count() == 1 && ranges.model.shards.lingering().is_some());
-        let (epoch, row) = (right.epoch.after_quorum_loss(), RowState::default());
+        let (epoch, row) = (right.epoch.after_quorum_loss(), TracedRowSummary::default());
         let change = RowChange {
             key: "x".into(),
             epoch,
             shard_time_millis: 0,
-            cause: ChangeCause::Lock,
+            cause: RowChangeCause::Lock,
             before: row,
             after: row,
             is_locked: true,

@@ -20,15 +20,15 @@ pub struct Users {
 impl Check for Users {
     fn fact(&mut self, Seen { node, fact, model, .. }: Seen) -> Found {
         match *fact {
-            TraceEvent::UsersSent { applied, hash, .. } => drop(self.sent.entry(hash).or_default().insert(applied)),
+            TraceEvent::UserListSent { applied, hash, .. } => drop(self.sent.entry(hash).or_default().insert(applied)),
             // Its folder has a list that was sent before the first fact.
-            TraceEvent::UsersApplied { hash }
+            TraceEvent::UserListApplied { hash }
                 if model.intents.past != Past::Known && !self.known.contains_key(&node) =>
             {
                 self.sent.entry(hash).or_default().insert(0);
                 self.known.insert(node, 0);
             }
-            TraceEvent::UsersApplied { hash } => return self.learn(node, hash),
+            TraceEvent::UserListApplied { hash } => return self.learn(node, hash),
             _ => {}
         }
         None
@@ -62,8 +62,8 @@ mod tests {
     use crate::check::online::tests::Rig;
 
     fn learns(users: &mut Rig<Users>, term: u64, applied: u64, hash: u64) -> Found {
-        users.fact(0, &TraceEvent::UsersSent { term, applied, hash });
-        users.fact(1, &TraceEvent::UsersApplied { hash })
+        users.fact(0, &TraceEvent::UserListSent { term, applied, hash });
+        users.fact(1, &TraceEvent::UserListApplied { hash })
     }
 
     #[test]
@@ -75,7 +75,7 @@ mod tests {
         assert!(learns(&mut users, 7, 25, 2).is_some(), "a new leader has not applied its log");
         assert_eq!(learns(&mut users, 7, 40, 3), None);
         assert!(
-            users.fact(1, &TraceEvent::UsersApplied { hash: User::hash_all(&[]) }).is_some(),
+            users.fact(1, &TraceEvent::UserListApplied { hash: User::hash_all(&[]) }).is_some(),
             "a restart forgets them"
         );
     }

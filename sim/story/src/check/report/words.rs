@@ -20,8 +20,8 @@ impl Known {
             What::Fact(
                 _,
                 TraceEvent::ClusterVersionRequired { .. }
-                | TraceEvent::FencingPersisted { .. }
-                | TraceEvent::UsersSent { .. }
+                | TraceEvent::FencingStatePersisted { .. }
+                | TraceEvent::UserListSent { .. }
                 | TraceEvent::AdminCommandAcknowledged { .. }
                 | TraceEvent::PolicyPersisted { .. },
             ) => None,
@@ -82,7 +82,7 @@ impl Known {
             }
             TraceEvent::OrphanedRangeKept { range } => format!("keeps its rows of {}", show::range(range)),
             TraceEvent::RecoveryForced { range, .. } => format!("{} go on without their majority", show::range(range)),
-            TraceEvent::UsersApplied { hash } => format!("knows the list of users {hash:016x}"),
+            TraceEvent::UserListApplied { hash } => format!("knows the list of users {hash:016x}"),
             fact => format!("{fact:?}"),
         };
         Some(text)

@@ -16,7 +16,7 @@ use crate::{
 
 /// How long the next write pause stays reserved for an administrator after an attempt. A coordinator retries within a
 /// second.
-const ADMIN_RESERVATION_TIMEOUT: Duration = Duration::from_secs(2);
+const ADMIN_PAUSE_RESERVATION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A store briefly pauses writes to take a consistent snapshot, and then allows no further pause for a cooldown period.
 /// This is how long after that cooldown the next pause stays reserved for a coordinator that has announced a snapshot
@@ -51,15 +51,15 @@ impl ConsistentSnapshots {
         purpose: SnapshotPurpose,
         cx: &Context,
     ) -> Option<ConsistentSnapshotReply> {
-        if purpose != SnapshotPurpose::SharedByScans && cx.now < self.shared_snapshots_only_until {
+        if purpose != SnapshotPurpose::SharedByScans && cx.now < self.reserved_for_scans_until {
             return self.check_view_limit(purpose, cx).or(Some(ConsistentSnapshotReply::MustUseSharedSnapshot));
         }
         match purpose {
             // Reserve this store's next write pause for the administrator, even if the current request is granted.
             // Another store may reject the snapshot, and the retry succeeds only if no store has paused for someone
             // else in the meantime and is still in the cooldown that follows a pause.
-            SnapshotPurpose::Admin => self.admin_reservation = Some((id, cx.now + ADMIN_RESERVATION_TIMEOUT)),
-            SnapshotPurpose::User if self.admin_reservation.is_some_and(|(_, until)| cx.now < until) => {
+            SnapshotPurpose::Admin => self.admin_pause_reservation = Some((id, cx.now + ADMIN_PAUSE_RESERVATION_TIMEOUT)),
+            SnapshotPurpose::User if self.admin_pause_reservation.is_some_and(|(_, until)| cx.now < until) => {
                 return Some(ConsistentSnapshotReply::RetryLater(format!(
                     "{} keeps its next pause for an administrator's cut",
                     cx.store_id
@@ -78,8 +78,8 @@ impl ConsistentSnapshots {
 
     /// Handles [`crate::wire::ConsistentSnapshotStep::AnnounceSharedSnapshot`]: reserves the next write pause for a shared
     /// snapshot, and returns how long the coordinator should wait for it.
-    pub fn reserve_pause_for_shared_snapshot(&mut self, cx: &mut Context) -> ConsistentSnapshotReply {
-        self.shared_snapshots_only_until = self.next_pause_allowed_at.max(cx.now) + SHARED_SNAPSHOT_RESERVATION_TIMEOUT;
+    pub fn reserve_next_write_pause(&mut self, cx: &mut Context) -> ConsistentSnapshotReply {
+        self.reserved_for_scans_until = self.next_pause_allowed_at.max(cx.now) + SHARED_SNAPSHOT_RESERVATION_TIMEOUT;
         if cx.now < self.next_pause_allowed_at {
             return ConsistentSnapshotReply::RetryAfter(self.next_pause_allowed_at.since(cx.now));
         }
@@ -90,7 +90,7 @@ impl ConsistentSnapshots {
             });
             if let Some((&unused, _)) = old.min_by_key(|(_, snapshot)| snapshot.last_request_at) {
                 probe!(ConsistentSnapshots, "a shared cut gives its slot to the next one");
-                self.release(unused, &mut cx.out);
+                self.release(unused, &mut cx.pending_output);
             }
         }
         let is_ready = !self.is_paused() && self.check_view_limit(SnapshotPurpose::SharedByScans, cx).is_none();
@@ -106,7 +106,7 @@ impl ConsistentSnapshots {
         if purpose == SnapshotPurpose::SharedByScans && !is_reserved_slot_taken {
             return None;
         }
-        let limit = cx.config.snapshots_max.max(2) - usize::from(purpose != SnapshotPurpose::Admin);
+        let limit = cx.config.outgoing_snapshots_max.max(2) - usize::from(purpose != SnapshotPurpose::Admin);
         if purposes.len() - usize::from(is_reserved_slot_taken) < limit {
             return None;
         }

@@ -33,7 +33,7 @@ use crate::{
 };
 
 /// The interval at which a waiting node checks whether the repair after a restore from snapshots is complete.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const REPAIR_STATUS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The timeout for asking another node to start the repair.
 const REPAIR_REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 /// The delay before a failed repair may be retried.
@@ -55,14 +55,14 @@ pub(crate) async fn wait_for_repair(shared: &Arc<SharedResources>) -> Result<(),
         }
         match host.leader_of(&rows::repair_status_key(), 0) {
             Some(node) if node != host.cluster_and_node_id().1 => {
-                let call = Call { command: Some(Command::Repair(Empty {})), ..Call::default() };
+                let call = Call { command: Some(Command::RepairKeyspaces(Empty {})), ..Call::default() };
                 // Ignore the result: the next iteration reads the repair's status row, which shows whether the repair
                 // is done.
                 let _ = host.call(node, call.encode_to_vec().into(), host.scale_timeout(REPAIR_REQUEST_TIMEOUT)).await;
             }
             _ => start_repair(shared),
         }
-        host.sleep(POLL_INTERVAL).await;
+        host.sleep(REPAIR_STATUS_POLL_INTERVAL).await;
     }
     Ok(())
 }
@@ -76,7 +76,7 @@ pub(crate) fn start_repair(shared: &Arc<SharedResources>) {
     if !leads || host.restore_generation() == 0 {
         return;
     }
-    let Some(permit) = shared.repair_permit() else { return };
+    let Some(permit) = shared.try_acquire_repair_permit() else { return };
     let shared = shared.clone();
     let task = async move {
         if let Err(error) = repair_all(&shared).await {
@@ -141,7 +141,7 @@ impl RepairFence<'_> {
         let program = Program {
             conditions: vec![(
                 rows::repair_status_key(),
-                self.expected_status_row.clone().map_or(KeyCondition::When(When::Absent), KeyCondition::Value),
+                self.expected_status_row.clone().map_or(KeyCondition::ExistenceOrVersion(When::Absent), KeyCondition::Value),
             )],
             then: writes.into_iter().map(|(key, edit)| Step::Write(key, edit, Ttl::Forever)).collect(),
             otherwise: Vec::new(),

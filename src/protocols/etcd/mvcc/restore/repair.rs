@@ -18,7 +18,7 @@ use crate::{
     format::{
         Error,
         proto::{Event, KeyValue},
-        rows::{Head, LogRow, RowKeys, encode_key_row_value, encode_lease_row_value},
+        rows::{Head, LogRow, RowKeyBuilder, encode_key_row_value, encode_lease_row_value},
     },
     host::Scan,
     mvcc::{LogBatch, SharedResources},
@@ -34,12 +34,12 @@ pub(super) struct KeyspaceRepair<'a> {
     shared_resources: &'a SharedResources,
     repair_fence: &'a RepairFence<'a>,
     keyspace_name: &'a str,
-    row_keys: RowKeys,
+    row_keys: RowKeyBuilder,
     /// The highest revision seen in any row so far.
     highest_seen_revision: i64,
     /// The buffered events from the keyspace's log that have yet to be compared with the rows that store the keys'
     /// current values. Holds only the latest event of each key, indexed by the key of that row.
-    events: BTreeMap<Bytes, Event>,
+    unverified_events_by_row_key: BTreeMap<Bytes, Event>,
     pending_event_bytes: usize,
 }
 
@@ -49,9 +49,9 @@ impl<'a> KeyspaceRepair<'a> {
             shared_resources: shared,
             repair_fence: fence,
             keyspace_name: name,
-            row_keys: RowKeys::for_keyspace(name),
+            row_keys: RowKeyBuilder::for_keyspace(name),
             highest_seen_revision: 0,
-            events: BTreeMap::new(),
+            unverified_events_by_row_key: BTreeMap::new(),
             pending_event_bytes: 0,
         }
     }
@@ -79,7 +79,7 @@ impl<'a> KeyspaceRepair<'a> {
         if head.is_open_and_never_written() {
             return Ok(());
         }
-        let (raised, _) = head.with_bumped_revision(0);
+        let (raised, _) = head.after_restore_revision_bump(0);
         let revision = raised.revision;
         let raised = Head { applied: revision, generation: restore, ..raised };
         // Add an entry without events to the keyspace's log for the new revision, because a watch that starts at that
@@ -127,7 +127,7 @@ impl<'a> KeyspaceRepair<'a> {
     }
 
     async fn has_all_staged_parts(&self, row: &LogRow) -> Result<bool, Error> {
-        let key = |number| self.row_keys.staged_part_key(row.after, row.commits, number).into();
+        let key = |number| self.row_keys.commit_part_row_key(row.after, row.commits, number).into();
         let parts = row.parts.len();
         Ok(parts == 0
             || self.shared_resources.storage.count(KeyRange { start: key(0), end: key(parts) }).await? == parts as u64)
@@ -149,7 +149,7 @@ impl<'a> KeyspaceRepair<'a> {
                     let part = self
                         .shared_resources
                         .storage
-                        .get(self.row_keys.staged_part_key(row.after, row.commits, number))
+                        .get(self.row_keys.commit_part_row_key(row.after, row.commits, number))
                         .await?;
                     if let Some(Ok(part)) = part.map(LogBatch::decode) {
                         self.buffer_events(&part.row.events).await?;
@@ -164,8 +164,8 @@ impl<'a> KeyspaceRepair<'a> {
     async fn buffer_events(&mut self, events: &[Event]) -> Result<(), Error> {
         for event in events {
             self.pending_event_bytes += event.encoded_len();
-            self.events.insert(self.row_keys.current_value_key(&event.key_value().key), event.clone());
-            if self.events.len() >= ROWS_PER_BATCH
+            self.unverified_events_by_row_key.insert(self.row_keys.current_value_key(&event.key_value().key), event.clone());
+            if self.unverified_events_by_row_key.len() >= ROWS_PER_BATCH
                 || self.pending_event_bytes >= self.shared_resources.limits.row_and_page_bytes_max
             {
                 self.flush().await?;
@@ -176,7 +176,7 @@ impl<'a> KeyspaceRepair<'a> {
 
     /// Applies the buffered events to the per-key rows, except where a row is already newer.
     async fn flush(&mut self) -> Result<(), Error> {
-        let events = mem::take(&mut self.events);
+        let events = mem::take(&mut self.unverified_events_by_row_key);
         self.pending_event_bytes = 0;
         let found = try_join_all(events.keys().map(|key| self.shared_resources.storage.get(key.clone()))).await?;
         let mut writes = Vec::new();

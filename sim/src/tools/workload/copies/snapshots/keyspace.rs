@@ -56,7 +56,7 @@ async fn put_at(env: &Platform, address: String, has_users: bool) -> Result<PutR
     let socket = env.connect(&address).await.map_err(Status::unavailable)?;
     let spawning = env.clone();
     let spawner = Spawner(Arc::new(move |task| spawning.spawn("etcd client", task)));
-    let mut connection = Connection::with_window(Box::new(socket), &address, spawner, None).await?;
+    let mut connection = Connection::open_with_flow_window(Box::new(socket), &address, spawner, None).await?;
     if has_users {
         let login = AuthenticateRequest { name: login::NAME.into(), password: login::TOKEN.into() };
         let response: AuthenticateResponse = connection.call("Auth/Authenticate", &login).await?;
